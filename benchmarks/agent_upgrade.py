@@ -2,7 +2,7 @@
 
     .venv/bin/python benchmarks/agent_upgrade.py --rounds 5 [--profile fast] [--json]
 
-Three real nodes run as their service units would (`cli/demo_units.py`); clients write through the
+Three real nodes run as their service units would (`local/units.py`); clients write through the
 routers. Each round replaces the primary's agent by one from a copied tree. The floor is the longest
 gap between two acknowledgements in a stretch of the same length before, when nothing happens.
 """
@@ -20,12 +20,12 @@ from pathlib import Path
 
 import msgspec
 
-from primacy.cli.demo_ledger import outage, read_ledger
-from primacy.cli.demo_mariadb import MariaDbDemo
-from primacy.cli.demo_scene import Scene
-from primacy.cli.demo_units import UnitCluster
 from primacy.clock import SystemClock
 from primacy.config import PROFILES
+from primacy.demo.ledger import outage, read_ledger
+from primacy.demo.mariadb import MariaDbDemo
+from primacy.local.observer import ClusterObserver
+from primacy.local.units import UnitCluster
 from primacy.model import NodeId
 
 READY_WITHIN_S = 120.0
@@ -40,7 +40,7 @@ def settings(profile: str) -> str:
 
 
 async def one_round(
-    cluster: UnitCluster, scene: Scene, ledger: Path, clock: SystemClock
+    cluster: UnitCluster, scene: ClusterObserver, ledger: Path, clock: SystemClock
 ) -> dict[str, float]:
     primary = scene.primary
     assert primary is not None
@@ -76,7 +76,7 @@ def writing(root: Path, database: MariaDbDemo) -> "subprocess.Popen[bytes]":
     spec = root / "writers.json"
     spec.write_bytes(msgspec.json.encode(database.writers()))
     return subprocess.Popen(
-        [sys.executable, "-m", "primacy.cli.demo_writers", str(spec)], stdin=subprocess.PIPE
+        [sys.executable, "-m", "primacy.demo.writers", str(spec)], stdin=subprocess.PIPE
     )
 
 
@@ -84,7 +84,7 @@ async def measure(rounds: int, profile: str) -> list[dict[str, float]]:
     root = place()
     clock = SystemClock()
     cluster = UnitCluster(root, clock=clock, names=("a", "b", "c"), settings=settings(profile))
-    scene = Scene(cluster, clock=clock, say=lambda _who, _what: None)
+    scene = ClusterObserver(cluster, clock=clock, say=lambda _who, _what: None)
     watching = asyncio.get_running_loop().create_task(scene.run())
     writers: subprocess.Popen[bytes] | None = None
     try:

@@ -27,13 +27,13 @@ from pathlib import Path
 
 import msgspec
 
-from primacy.cli.demo_database import DemoDatabase, database_of
-from primacy.cli.demo_ledger import LedgerFile, Owner, outage, settle
-from primacy.cli.demo_nodes import LocalCluster
-from primacy.cli.demo_scene import Scene
 from primacy.clock import SystemClock
 from primacy.config import PROFILES
+from primacy.demo.database import DemoDatabase, database_of
+from primacy.demo.ledger import LedgerFile, Owner, outage, settle
 from primacy.errors import PrimacyError, Unavailable
+from primacy.local.nodes import LocalCluster
+from primacy.local.observer import ClusterObserver
 from primacy.model import NodeId
 
 NODES = ("a", "b", "c")
@@ -93,7 +93,7 @@ class Hour:
         self._began_s = self._clock.now_s()
         self._seen = Seen()
         self._is_measuring = False
-        self._scene = Scene(cluster, clock=self._clock, say=self._hear)
+        self._scene = ClusterObserver(cluster, clock=self._clock, say=self._hear)
         self._database = database_of(options.engine)(cluster)
         self._ledger = LedgerFile(cluster.root / "ledger")
 
@@ -222,7 +222,7 @@ def writing(root: Path, database: DemoDatabase) -> Iterator[None]:
     spec = root / "writers.json"
     spec.write_bytes(msgspec.json.encode(database.writers()))
     writers = subprocess.Popen(
-        [sys.executable, "-m", "primacy.cli.demo_writers", str(spec)], stdin=subprocess.PIPE
+        [sys.executable, "-m", "primacy.demo.writers", str(spec)], stdin=subprocess.PIPE
     )
     try:
         yield

@@ -4,7 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
-from primacy.cli.demo_programs import SEARCH_PATH, run, tried
+from primacy.local.programs import SEARCH_PATH, run, tried
 
 
 def why_no_loop() -> str:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.sim.mutants import MUTANTS, engine_of
 
-from primacy.cli.shrinking import Shrinking
+from primacy.cli.commands.shrink_progress import ShrinkProgress
 from primacy.clock import SystemClock
 from primacy.errors import Rejected
 from primacy.sim.choices import decoded
@@ -43,7 +43,7 @@ def main() -> int:
         return 0 if verdict.broken is None else 1
     path = options.out or Path(f"{options.name}-{options.seed}.choices.json")
     replay = f"python -m tests.sim.shrink_mutant {options.name} {options.seed} --choices {path}"
-    shrinking = Shrinking(
+    shrinking = ShrinkProgress(
         options.seed, path, SystemClock(), within_s=options.within_s, replay=replay
     )
     try:

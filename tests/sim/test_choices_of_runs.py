@@ -7,8 +7,8 @@ import msgspec
 import pytest
 from tests.sim.mutants import MUTANTS
 
+from primacy.cli.commands.shrink_progress import ShrinkProgress
 from primacy.cli.main import exit_code_of
-from primacy.cli.shrinking import Shrinking
 from primacy.clock import SystemClock
 from primacy.sim.choices import Mishaps, decoded, encoded
 from primacy.sim.run import Assembly, run_seed
@@ -92,7 +92,7 @@ def test_a_planted_bug_is_shrunk_to_one_fault_or_two(
     seed = failing_seed(assembly)
     path = tmp_path / "smallest.json"
     clock = CountingClock()
-    shrinking = Shrinking(seed, path, clock, within_s=RUNS_MAX, replay="replay it")
+    shrinking = ShrinkProgress(seed, path, clock, within_s=RUNS_MAX, replay="replay it")
     shrinking.run(60.0, assembly=assembly)
     first, smallest = shrinking.first, shrinking.smallest
     assert decoded(path.read_bytes(), "file") == smallest.record

@@ -193,8 +193,8 @@ def test_the_lock_file_pins_every_dependency_with_hashes() -> None:
 
 
 GOES_ON_AFTER_A_GROUP = {
-    "src/primacy/cli/agent.py": "each life of the store is a task of its own",
-    "src/primacy/cli/demo.py": "the end of a demo",
+    "src/primacy/daemon/agent.py": "each life of the store is a task of its own",
+    "src/primacy/demo/runner.py": "the end of a demo",
     "src/primacy/cluster/control/rolling.py": "raises the error, and its task ends with it",
     "src/primacy/engines/sqlite/server/replica.py": "its task ends with it",
 }

@@ -37,18 +37,18 @@ COMMANDS = {
     "failover": "requests",
     "durability": "durability",
     "diverged": "diverged",
-    "history": "past",
-    "why": "past",
+    "history": "history",
+    "why": "history",
     "pause": "requests",
     "resume": "requests",
     "reinit": "reinit",
     "restart": "restart",
     "report": "report",
-    "config": "configuring",
+    "config": "config",
     "kv": "kv",
     "log": "log",
-    "lock": "hold",
-    "elect": "hold",
+    "lock": "lock",
+    "elect": "lock",
     "sql": "sql",
     "demo": "processes",
     "sim": "simulate",
@@ -69,7 +69,7 @@ def application(wanted: str = "") -> typer.Typer:
     )
     app.callback()(_all_commands)
     for name in [wanted] if wanted in COMMANDS else COMMANDS:
-        module = importlib.import_module(f"primacy.cli.{COMMANDS[name]}")
+        module = importlib.import_module(f"primacy.cli.commands.{COMMANDS[name]}")
         if hasattr(module, "app"):
             app.add_typer(module.app, name=name)
         else:

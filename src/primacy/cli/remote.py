@@ -29,12 +29,12 @@ ANSWER_BYTES_MAX = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Remote:
+class ApiClient:
     url: str
     token: str | None = None
 
     @classmethod
-    def at(cls, url: str, token_file: Path | None) -> "Remote":
+    def at(cls, url: str, token_file: Path | None) -> "ApiClient":
         """`Rejected` for an address that is none, or a token that cannot be used."""
         parts = urllib.parse.urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:

@@ -9,9 +9,9 @@ from tests.conformance.engine.conftest import Scene
 from tests.conformance.engine.harness import A, B, C, D
 from tests.conformance.engine.stage import Stage
 
-from primacy.cli.demo_disks import SmallDisk, why_no_disk
 from primacy.clock import SystemClock
 from primacy.engines.api import ServerState
+from primacy.local.disks import SmallDisk, why_no_disk
 
 Run = Callable[[Scene], None]
 LOOKS_FOR_SPACE_S = 80.0

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.demo_disks import ROOM, SmallDisk, why_no_disk
-from primacy.cli.demo_programs import tried
 from primacy.clock import SystemClock
+from primacy.local.disks import ROOM, SmallDisk, why_no_disk
+from primacy.local.programs import tried
 
 WHY_NOT = why_no_disk(bears_room=False)
 WHY_NO_ROOM = tried([*ROOM, "mount", "-t", "tmpfs", "tmpfs", "/mnt"]).stderr.strip()
@@ -40,7 +40,7 @@ def test_in_a_room_of_its_own_a_process_has_a_small_disk_that_nobody_else_sees(
 ) -> None:
     script = f"""
 import asyncio, pathlib
-from primacy.cli.demo_disks import SmallDisk, why_no_disk
+from primacy.local.disks import SmallDisk, why_no_disk
 from primacy.clock import SystemClock
 assert why_no_disk(bears_room=False) == ""
 place = pathlib.Path({str(tmp_path)!r})

@@ -5,7 +5,7 @@ import random
 import pytest
 from tests.demos import OF_NO_SERVER, a_promoted_laggard_fails, nothing_is_lost_by
 
-from primacy.cli.demo_faults.catalogue import named, programme
+from primacy.demo.faults.catalogue import named, programme
 
 pytestmark = pytest.mark.integration
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.demo import Demo, DemoOptions
-from primacy.cli.demo_faults.catalogue import programme
-from primacy.cli.demo_nodes import LocalCluster
 from primacy.clock import SystemClock
+from primacy.demo.faults.catalogue import programme
+from primacy.demo.runner import Demo, DemoOptions
+from primacy.local.nodes import LocalCluster
 from primacy.model import NodeId
 from primacy.runtime.processes import watch
 

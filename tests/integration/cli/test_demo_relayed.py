@@ -10,9 +10,9 @@ from dataclasses import dataclass
 import pytest
 from tests.ports import free_ports
 
-from primacy.cli.demo_relay import WINDOW_PIECES
-from primacy.cli.demo_relayed import Relayed, why_no_relay
 from primacy.errors import Unavailable
+from primacy.local.relay import WINDOW_PIECES
+from primacy.local.relay_network import RelayNetwork, why_no_relay
 from primacy.model import NodeId
 
 pytestmark = [
@@ -30,7 +30,7 @@ SILENT_FOR_S = 0.3
 class Wire:
     """b's door, and a relay through which a reaches it."""
 
-    network: Relayed
+    network: RelayNetwork
     door: socket.socket
     port: int
     """Of b's door."""
@@ -77,7 +77,7 @@ def is_silent(line: socket.socket) -> bool:
 def wire() -> Iterator[Wire]:
     with ExitStack() as kept:
         port, unused = free_ports(2)
-        network = Relayed((A, B), random.Random())
+        network = RelayNetwork((A, B), random.Random())
         kept.callback(network.close)
         network.open({A: (unused,), B: (port, unused)})
         door = kept.enter_context(socket.create_server((network.host(B), port)))

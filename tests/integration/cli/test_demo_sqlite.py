@@ -13,12 +13,12 @@ import pytest
 from tests.integration.sqlite.serving import Served
 
 import primacy.driver as db
-from primacy.cli.demo_ledger import read_ledger
-from primacy.cli.demo_nodes import LocalCluster
-from primacy.cli.demo_sqlite import USERS_FILE, SqliteDemo
-from primacy.cli.demo_writers import LedgerLine
 from primacy.clock import SystemClock
+from primacy.demo.ledger import read_ledger
+from primacy.demo.sqlite import USERS_FILE, SqliteDemo
+from primacy.demo.writers import LedgerLine
 from primacy.errors import Unavailable
+from primacy.local.nodes import LocalCluster
 from primacy.model import NodeId
 
 pytestmark = pytest.mark.integration
@@ -60,7 +60,7 @@ class Alone:
         direct = tuple(each for each in spec.writers if each.door == A)
         path.write_bytes(msgspec.json.encode(msgspec.structs.replace(spec, writers=direct)))
         writers = subprocess.Popen(
-            [sys.executable, "-m", "primacy.cli.demo_writers", str(path)], stdin=subprocess.PIPE
+            [sys.executable, "-m", "primacy.demo.writers", str(path)], stdin=subprocess.PIPE
         )
         try:
             yield

@@ -18,8 +18,8 @@ from tests.ports import free_ports
 
 import primacy
 import primacy.driver as db
-from primacy.cli.kits.sqlite import SqliteKit, sqlite_settings
 from primacy.config import Config, load
+from primacy.daemon.adapters.sqlite import SqliteAdapter, sqlite_settings
 from primacy.model import NodeId
 
 pytestmark = pytest.mark.integration
@@ -197,7 +197,7 @@ def _check_what_is_told(cluster: Cluster) -> None:
     packed = subprocess.run(
         ["tar", "xzOf", str(target)], capture_output=True, text=True, check=True
     )
-    verifiers = SqliteKit().secrets(cluster.config)
+    verifiers = SqliteAdapter().secrets(cluster.config)
     assert verifiers
     for secret in (*verifiers, cluster.config.secret().hex()):
         assert secret not in packed.stdout
@@ -205,7 +205,7 @@ def _check_what_is_told(cluster: Cluster) -> None:
 
 
 def _check_that_a_login_is_needed(cluster: Cluster) -> None:
-    url = SqliteKit().url(cluster.config, user="app", is_read=False)
+    url = SqliteAdapter().url(cluster.config, user="app", is_read=False)
     with pytest.raises(db.DatabaseError, match="wrong user or password"):
         primacy.connect(url, password="guessed").close()
     password = (cluster.folder / "app.password").read_text().strip()

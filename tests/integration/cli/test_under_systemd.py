@@ -13,10 +13,10 @@ from tests.integration.cli.systemd_world import World, systemd_world
 from tests.integration.cluster.conftest import Live, run
 from tests.integration.sqlite.clusters import rows, write
 
-from primacy.cli.demo_nodes import LocalCluster
-from primacy.cli.demo_scene import Scene
-from primacy.cli.demo_sqlite import SqliteDemo
 from primacy.clock import SystemClock
+from primacy.demo.sqlite import SqliteDemo
+from primacy.local.nodes import LocalCluster
+from primacy.local.observer import ClusterObserver
 from primacy.model import NodeId
 
 pytestmark = pytest.mark.integration
@@ -60,7 +60,7 @@ async def served() -> AsyncIterator[tuple[Live, Units]]:
     root = Path(tempfile.mkdtemp(prefix="primacy-test-"))
     clock = SystemClock()
     nodes = LocalCluster(root, clock=clock, names=("a", "b", "c"), settings=SETTINGS)
-    scene = Scene(nodes, clock=clock, say=lambda _who, _what: None)
+    scene = ClusterObserver(nodes, clock=clock, say=lambda _who, _what: None)
     watching = asyncio.get_running_loop().create_task(scene.run())
     try:
         with systemd_world(root / "world") as world:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.units import Placed, agent_unit, guard_unit
+from primacy.daemon.systemd_units import UnitPaths, agent_unit, guard_unit
 from primacy.model import NodeId
 
 pytestmark = pytest.mark.integration
@@ -18,8 +18,8 @@ MISTAKES = {
 }
 
 
-def placed(folder: Path, python: Path) -> Placed:
-    return Placed(
+def placed(folder: Path, python: Path) -> UnitPaths:
+    return UnitPaths(
         cluster="shop",
         node=NodeId("a"),
         python=python,
@@ -43,7 +43,7 @@ def objections(folder: Path, units: dict[str, str]) -> list[str]:
     return [line for line in done.stderr.splitlines() if "primacy-shop" in line]
 
 
-def units_of(each: Placed) -> dict[str, str]:
+def units_of(each: UnitPaths) -> dict[str, str]:
     masked = ("mariadb.service",)
     return {each.guard_unit: guard_unit(each, masked), each.agent_unit: agent_unit(each, masked)}
 

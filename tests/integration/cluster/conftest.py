@@ -13,13 +13,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from primacy.cli.demo_database import DemoDatabase
-from primacy.cli.demo_ledger import read_ledger
-from primacy.cli.demo_mariadb import MariaDbDemo
-from primacy.cli.demo_nodes import LocalCluster
-from primacy.cli.demo_scene import Scene
-from primacy.cli.demo_writers import LedgerLine
 from primacy.clock import SystemClock
+from primacy.demo.database import DemoDatabase
+from primacy.demo.ledger import read_ledger
+from primacy.demo.mariadb import MariaDbDemo
+from primacy.demo.writers import LedgerLine
+from primacy.local.nodes import LocalCluster
+from primacy.local.observer import ClusterObserver
 from primacy.model import NodeId
 
 READY_WITHIN_S = 120.0
@@ -62,7 +62,7 @@ class Live:
     """One running cluster with clients that never stop trying."""
 
     cluster: LocalCluster
-    scene: Scene
+    scene: ClusterObserver
     database: DemoDatabase
     ledger: Path
     clock: SystemClock
@@ -156,7 +156,7 @@ async def live_cluster(
     cluster = cluster_of(
         root, clock=clock, names=("a", "b", "c"), settings=given, witnesses=witnesses
     )
-    scene = Scene(cluster, clock=clock, say=lambda _who, _what: None)
+    scene = ClusterObserver(cluster, clock=clock, say=lambda _who, _what: None)
     database = MariaDbDemo(cluster)
     writers: subprocess.Popen[bytes] | None = None
     watching = asyncio.get_running_loop().create_task(scene.run())
@@ -172,7 +172,7 @@ async def live_cluster(
             asked = msgspec.structs.replace(database.writers(), pause_s=WRITES_EVERY_S)
             spec.write_bytes(msgspec.json.encode(asked))
             writers = subprocess.Popen(
-                [sys.executable, "-m", "primacy.cli.demo_writers", str(spec)],
+                [sys.executable, "-m", "primacy.demo.writers", str(spec)],
                 stdin=subprocess.PIPE,
                 start_new_session=True,
             )

@@ -4,7 +4,7 @@ import random
 
 from tests.demos import OF_NO_SERVER, nothing_is_lost_by
 
-from primacy.cli.demo_faults.catalogue import named, programme
+from primacy.demo.faults.catalogue import named, programme
 
 
 def test_no_fault_that_can_happen_here_loses_a_write() -> None:

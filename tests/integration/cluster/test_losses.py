@@ -9,7 +9,7 @@ from tests.freezing import freeze
 from tests.integration.cluster.asking import asked
 from tests.integration.cluster.conftest import SETTINGS, Live, Shared
 
-from primacy.cli.demo_mariadb_client import TABLE
+from primacy.demo.mariadb_client import TABLE
 from primacy.model import Incarnation, NodeId
 
 HISTORY = "SELECT * FROM primacy.epochs ORDER BY epoch"

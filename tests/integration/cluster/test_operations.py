@@ -9,8 +9,8 @@ from pathlib import Path
 
 from tests.integration.cluster.conftest import Live, live_cluster, run, settings
 
-from primacy.cli.redaction import SECRET_MIN
-from primacy.cli.report import secrets_of
+from primacy.cli.commands.redaction import SECRET_MIN
+from primacy.cli.commands.report import secrets_of
 from primacy.config import load
 from primacy.model import NodeId
 from primacy.replication.records import NodeStatus

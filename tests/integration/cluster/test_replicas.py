@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import pymysql
 from tests.integration.cluster.conftest import Live, Shared
 
-from primacy.cli.demo_mariadb_client import TABLE
+from primacy.demo.mariadb_client import TABLE
 from primacy.model import NodeId
 
 

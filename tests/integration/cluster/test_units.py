@@ -4,7 +4,7 @@ import asyncio
 
 from tests.integration.cluster.conftest import live_cluster, run, settings
 
-from primacy.cli.demo_units import UnitCluster
+from primacy.local.units import UnitCluster
 
 PATIENT = settings(lease_ttl_s=12.0)
 """A program may take seconds to start where tests share a machine. How long it takes by itself, and

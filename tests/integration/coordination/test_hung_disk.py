@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from tests.loops import why_no_loop
 
-from primacy.cli.demo_programs import run
 from primacy.coordination.api import Put, Txn
+from primacy.local.programs import run
 from primacy.model import NodeId
 
 pytestmark = [

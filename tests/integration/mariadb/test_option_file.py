@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.init import Wish, checked, rendered
-from primacy.cli.kits.mariadb import mariadb_settings
+from primacy.cli.commands.init import InitOptions, checked, rendered
+from primacy.daemon.adapters.mariadb import mariadb_settings
 from primacy.engines.mariadb.config_file import quoted
 from primacy.engines.mariadb.directory import Directory
 from primacy.model import NodeId
@@ -43,7 +43,7 @@ def test_only_the_server_reads_what_its_operator_has_set(tmp_path: Path) -> None
     secret = tmp_path / "primacy.secret"
     secret.touch(0o600)
     secret.write_text("0f" * 32)
-    wish = Wish(
+    wish = InitOptions(
         name="shop", engine="mariadb", nodes=(("a", "127.0.0.1"),), acks=0, state_dir="state"
     )
     text = rendered(wish) + '[mariadb.settings]\nssl_passphrase = "hush-hush"\n'

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.demo_disks import SmallDisk, why_no_disk
 from primacy.clock import SystemClock
+from primacy.local.disks import SmallDisk, why_no_disk
 from primacy.model import Epoch, NodeId
 from primacy.replication.log import inspecting
 from primacy.replication.log.log import Log, LogLimits

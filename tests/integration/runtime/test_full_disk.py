@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.demo_disks import SmallDisk, why_no_disk
 from primacy.clock import SystemClock
 from primacy.consensus.machine import Entry, Persist
+from primacy.local.disks import SmallDisk, why_no_disk
 from primacy.model import LogIndex, NodeId, Term
 from primacy.runtime.files import DiskFull
 from primacy.runtime.storage import MemberStorage

@@ -11,11 +11,11 @@ from types import MappingProxyType
 from tests.integration.cluster.conftest import Live, tell_logs
 
 import primacy
-from primacy.cli.demo_nodes import LocalCluster
-from primacy.cli.demo_scene import Scene
-from primacy.cli.demo_sqlite import SqliteDemo
 from primacy.clock import SystemClock
+from primacy.demo.sqlite import SqliteDemo
 from primacy.driver.aio import AsyncConnection
+from primacy.local.nodes import LocalCluster
+from primacy.local.observer import ClusterObserver
 from primacy.model import NodeId
 
 STAR: Mapping[str, str] = MappingProxyType({})
@@ -30,7 +30,7 @@ async def cluster(
     root = Path(tempfile.mkdtemp(prefix="primacy-test-"))
     clock = SystemClock()
     nodes = LocalCluster(root, clock=clock, names=names, settings=settings, upstreams=upstreams)
-    scene = Scene(nodes, clock=clock, say=lambda _who, _what: None)
+    scene = ClusterObserver(nodes, clock=clock, say=lambda _who, _what: None)
     watching = asyncio.get_running_loop().create_task(scene.run())
     try:
         nodes.start_all()

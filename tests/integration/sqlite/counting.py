@@ -25,14 +25,14 @@ from pathlib import Path
 
 import primacy
 import primacy.driver as db
-from primacy.cli.demo_faults import primary
-from primacy.cli.demo_faults.stage import Run, Stage
-from primacy.cli.demo_nodes import LocalCluster
-from primacy.cli.demo_scene import Scene
-from primacy.cli.demo_sqlite import SqliteDemo
-from primacy.cli.demo_sqlite_client import DATABASE
 from primacy.clock import SystemClock
+from primacy.demo.faults import primary
+from primacy.demo.faults.context import FaultContext, Run
+from primacy.demo.sqlite import SqliteDemo
+from primacy.demo.sqlite_client import DATABASE
 from primacy.driver.aio import AsyncConnection
+from primacy.local.nodes import LocalCluster
+from primacy.local.observer import ClusterObserver
 from primacy.model import NodeId
 
 CLIENTS = 16
@@ -208,7 +208,7 @@ class Client:
             await connection.close()
 
 
-async def agent(stage: Stage, node: NodeId) -> None:
+async def agent(stage: FaultContext, node: NodeId) -> None:
     """SIGKILL of the agent alone: its guard ends the primary at the deadline. Back when another
     leads."""
     epoch = stage.epoch
@@ -230,7 +230,7 @@ FAULTS: Mapping[str, Run] = {
 class Counting:
     """One cluster and its clients."""
 
-    def __init__(self, stage: Stage, database: SqliteDemo, clock: SystemClock) -> None:
+    def __init__(self, stage: FaultContext, database: SqliteDemo, clock: SystemClock) -> None:
         self._stage = stage
         self._clock = clock
         self._login = database.writers()
@@ -316,7 +316,9 @@ class Counting:
 
 
 @asynccontextmanager
-async def staged(root: Path, *, seed: int) -> AsyncIterator[tuple[Stage, SqliteDemo, SystemClock]]:
+async def staged(
+    root: Path, *, seed: int
+) -> AsyncIterator[tuple[FaultContext, SqliteDemo, SystemClock]]:
     """Three nodes, whole and led; every process is gone when it ends."""
     clock = SystemClock()
     cluster = LocalCluster(
@@ -328,7 +330,7 @@ async def staged(root: Path, *, seed: int) -> AsyncIterator[tuple[Stage, SqliteD
     def say(who: str, what: str) -> None:
         lines.append(f"{clock.now_s() - began_s:8.3f}  {who:<6} {what}\n")
 
-    scene = Scene(cluster, clock=clock, say=say)
+    scene = ClusterObserver(cluster, clock=clock, say=say)
     database = SqliteDemo(cluster)
     watching = asyncio.get_running_loop().create_task(scene.run())
     try:
@@ -337,7 +339,7 @@ async def staged(root: Path, *, seed: int) -> AsyncIterator[tuple[Stage, SqliteD
         await scene.wait_until(lambda: not scene.ailments(), what, READY_WITHIN_S)
         chance = random.Random(seed)
         yield (
-            Stage(
+            FaultContext(
                 cluster=cluster,
                 scene=scene,
                 database=database,

@@ -17,10 +17,10 @@ from tests.ports import LOOPBACK
 
 import primacy
 import primacy.driver as db
-from primacy.cli.demo_disks import SmallDisk, why_no_disk
 from primacy.clock import SystemClock
 from primacy.driver import Connection
 from primacy.errors import Rejected
+from primacy.local.disks import SmallDisk, why_no_disk
 from primacy.model import Address, Epoch, NodeId
 from primacy.replication.log import inspecting
 from primacy.replication.log.record import VERSION

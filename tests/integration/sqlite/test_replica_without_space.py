@@ -8,11 +8,11 @@ from tests.integration.sqlite.test_roles import Trio, count, damage, given_up, t
 
 import primacy
 import primacy.driver as db
-from primacy.cli.demo_disks import SmallDisk, why_no_disk
 from primacy.clock import SystemClock
 from primacy.engines.sqlite.server.replica import Replica
 from primacy.engines.sqlite.storage.applier import Applier
 from primacy.errors import Conflict
+from primacy.local.disks import SmallDisk, why_no_disk
 from primacy.replication.log.record import Point
 from primacy.replication.pull.acks import Requirement
 from primacy.replication.pull.messages import Refusal

@@ -12,7 +12,7 @@ from tests.integration.web.conftest import TOKEN, Served, serving
 from tests.integration.web.obeying import Asked, cluster_that_obeys
 from tests.integration.web.test_remote import by_http, by_store, ticking
 
-from primacy.cli.ways import RestartWish, Way
+from primacy.cli.access import ClusterAccess, RestartOptions
 from primacy.cluster.control.diverged import READABLE_NAME
 from primacy.cluster.control.durability import Wish
 from primacy.cluster.control.requests import tell_nobody
@@ -50,7 +50,7 @@ def saved(served: Served, folder: Path, ident: str = "a-2-5") -> None:
 
 
 @contextmanager
-def both(served: Served) -> Iterator[tuple[tuple[Way, Way], list[Asked]]]:
+def both(served: Served) -> Iterator[tuple[tuple[ClusterAccess, ClusterAccess], list[Asked]]]:
     """A cluster that obeys, and the two ways to it."""
     with cluster_that_obeys(served.store) as taken:
         yield (by_http(served), by_store(served)), taken
@@ -132,7 +132,7 @@ def tasks_of(taken: list[Asked]) -> list[NodeTask]:
 def test_a_rolling_restart_says_what_it_did(served: Served, *, is_http: bool) -> None:
     with both(served) as (ways, taken):
         way = ways[0] if is_http else ways[1]
-        wish = RestartWish(node=None, databases=True, agents=False, timeout_s=WITHIN_S)
+        wish = RestartOptions(node=None, databases=True, agents=False, timeout_s=WITHIN_S)
         with pytest.raises(Conflict, match="while a server restarts, 0 other"):
             told(way.restart(wish, Progress(), tell_nobody))
         told(way.set_policy(Wish(acks=0), within_s=WITHIN_S, tell=tell_nobody))
@@ -149,11 +149,11 @@ def test_an_agent_does_not_restart_itself_on_the_way(served: Served) -> None:
     """It could not tell how it ended. Another node's it can, and the witness's."""
     with both(served) as (ways, taken):
         for node in (None, "a"):
-            wish = RestartWish(node=node, databases=False, agents=True, timeout_s=WITHIN_S)
+            wish = RestartOptions(node=node, databases=False, agents=True, timeout_s=WITHIN_S)
             with pytest.raises(Rejected, match="the agent of a, which is asked"):
                 told(ways[0].restart(wish, Progress(), tell_nobody))
         for node in ("b", "w"):
-            wish = RestartWish(node=node, databases=False, agents=True, timeout_s=WITHIN_S)
+            wish = RestartOptions(node=node, databases=False, agents=True, timeout_s=WITHIN_S)
             assert told(ways[0].restart(wish, Progress(), tell_nobody)).is_done
     assert [(each.node, each.kind) for each in tasks_of(taken)] == [
         ("b", "restart-agent"),
@@ -166,7 +166,7 @@ def test_a_cluster_that_nobody_has_heard_of_is_left_alone(served: Served) -> Non
     said = served.post("/restart", {"databases": True, "timeout_s": 1})
     assert said.status == 409
     assert said.json()["error"] == "not begun: there is no primary with open doors"
-    wish = RestartWish(node="z", databases=True, agents=False, timeout_s=1.0)
+    wish = RestartOptions(node="z", databases=True, agents=False, timeout_s=1.0)
     with pytest.raises(NotFound):
         told(by_store(served).restart(wish, Progress(), tell_nobody))
     with pytest.raises(Unavailable, match="b has not reported yet"):

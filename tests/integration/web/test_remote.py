@@ -19,9 +19,9 @@ from tests.integration.web.conftest import (
 from tests.integration.web.obeying import cluster_that_obeys
 from tests.ports import free_ports
 
+from primacy.cli.access import ClusterAccess, HttpAccess, StoreAccess
 from primacy.cli.main import exit_code_of
-from primacy.cli.remote import Remote
-from primacy.cli.ways import ThroughApi, ThroughStore, Way
+from primacy.cli.remote import ApiClient
 from primacy.clock import SystemClock
 from primacy.cluster.control.requests import Desk, tell_nobody
 from primacy.coordination.api import Put, Txn
@@ -45,13 +45,13 @@ from primacy.replication.records import (
 )
 
 
-def by_http(served: Served, token: str | None = None) -> Way:
-    return ThroughApi(Remote(served.url, token))
+def by_http(served: Served, token: str | None = None) -> ClusterAccess:
+    return HttpAccess(ApiClient(served.url, token))
 
 
-def by_store(served: Served) -> Way:
+def by_store(served: Served) -> ClusterAccess:
     singles = dict.fromkeys(ROSTER.members, served.store)
-    return ThroughStore(Desk(served.store, ROSTER, SystemClock()), singles, CAPABILITIES)
+    return StoreAccess(Desk(served.store, ROSTER, SystemClock()), singles, CAPABILITIES)
 
 
 async def _remembers(served: Served) -> None:
@@ -144,7 +144,7 @@ def test_a_wrong_token_is_wrong_input(tmp_path: Path) -> None:
 
 
 def test_nobody_there_means_that_nothing_was_asked() -> None:
-    way = ThroughApi(Remote(f"http://127.0.0.1:{free_ports(1)[0]}"))
+    way = HttpAccess(ApiClient(f"http://127.0.0.1:{free_ports(1)[0]}"))
     with pytest.raises(Unavailable, match="does not answer"):
         asyncio.run(way.resume())
 
@@ -197,7 +197,7 @@ STRANGE: dict[str, tuple[int, bytes, type[PrimacyError], str]] = {
 @pytest.mark.parametrize(("status", "body", "kind", "says"), STRANGE.values(), ids=STRANGE)
 def test_what_becomes_of(status: int, body: bytes, kind: type[PrimacyError], says: str) -> None:
     with stranger(status, body) as url, pytest.raises(kind, match=says):
-        asyncio.run(ThroughApi(Remote(url)).resume())
+        asyncio.run(HttpAccess(ApiClient(url)).resume())
 
 
 WRONG_LINES: dict[str, tuple[list[str], str]] = {

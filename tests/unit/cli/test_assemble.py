@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.kits.mariadb import mariadb_settings
 from primacy.config import Config, parse
+from primacy.daemon.adapters.mariadb import mariadb_settings
 from primacy.model import NodeId
 
 SECRET = "00" * 32

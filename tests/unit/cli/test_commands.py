@@ -15,7 +15,7 @@ NOT_FOR_THE_AGENT = ("rich", "starlette", "uvicorn", "primacy.sim", "primacy.dri
 def test_an_agent_starts_without_what_only_other_commands_need() -> None:
     """A primary's next agent has to be there before the lease ends, on a busy host too."""
     script = (
-        "import primacy.cli.agent, primacy.engines.mariadb.engine;"
+        "import primacy.daemon.agent, primacy.engines.mariadb.engine;"
         " KITS['mariadb'](); application('run')"
     )
     loaded = modules_after(script)
@@ -26,7 +26,9 @@ def test_an_agent_starts_without_what_only_other_commands_need() -> None:
 @pytest.mark.parametrize("engine", ["mariadb", "sqlite"])
 def test_a_router_starts_without_what_an_agent_is_made_of(engine: str) -> None:
     """After a crash of the host's router, its clients wait for the next one."""
-    loaded = modules_after(f"import primacy.cli.router; KITS[{engine!r}](); application('router')")
+    loaded = modules_after(
+        f"import primacy.daemon.router; KITS[{engine!r}](); application('router')"
+    )
     assert "primacy.routing.router" in loaded
     agents = ("primacy.cluster.agent", "primacy.consensus.raft.node")
     foreign = (*agents, f"primacy.engines.{engine}.engine", "primacy.sim", "primacy.web")
@@ -34,9 +36,7 @@ def test_a_router_starts_without_what_an_agent_is_made_of(engine: str) -> None:
 
 
 def modules_after(script: str) -> set[str]:
-    begin = (
-        "import sys; from primacy.cli.kit import KITS; from primacy.cli.main import application; "
-    )
+    begin = "import sys; from primacy.daemon.adapter import KITS; from primacy.cli.main import application; "
     done = subprocess.run(
         [sys.executable, "-c", f"{begin}{script}; print(*sys.modules)"],
         capture_output=True,

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.config_keeper import ConfigKeeper, parsed, take_over
-from primacy.cli.configuring import ConfigChange, distribute, unfinished
+from primacy.cli.commands.config import ConfigChange, distribute, unfinished
 from primacy.cli.main import exit_code_of
 from primacy.clock import SystemClock
 from primacy.config.changes import digest
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.memory import MemoryStore
+from primacy.daemon.config_sync import ConfigSync, parsed, take_over
 from primacy.errors import Conflict, Unavailable
 from primacy.model import NodeId
 from primacy.replication.records import (
@@ -73,7 +73,7 @@ def story(hosts: Hosts, tell: Callable[[], Awaitable[None]], *nodes: NodeId) -> 
     async def told() -> None:
         loop = asyncio.get_running_loop()
         keepers = [
-            ConfigKeeper(
+            ConfigSync(
                 hosts.paths[node],
                 node,
                 f"life-{node}",

@@ -7,10 +7,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from primacy.cli.demo_faults import catalogue
-from primacy.cli.demo_faults.catalogue import FAULTS, NEEDS, named, programme
-from primacy.cli.demo_ledger import Account, LedgerFile, Owner, settle
-from primacy.cli.demo_writers import LedgerLine
+from primacy.demo.faults import catalogue
+from primacy.demo.faults.catalogue import FAULTS, NEEDS, named, programme
+from primacy.demo.ledger import Account, LedgerFile, Owner, settle
+from primacy.demo.writers import LedgerLine
 from primacy.errors import Rejected
 
 NOTHING_MISSING = dict.fromkeys(NEEDS, lambda _engine: "")

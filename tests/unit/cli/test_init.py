@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.init import Wish, checked, next_steps, rendered
+from primacy.cli.commands.init import InitOptions, checked, next_steps, rendered
 from primacy.cli.main import exit_code_of
 from primacy.config import ConfigRejected, load
 from primacy.engines.sqlite.scram import proof_of, signature_for, verifiers_in
@@ -115,13 +115,13 @@ def test_two_data_nodes_and_a_witness_are_warned_of(
 
 def test_nodes_on_one_machine_get_ports_of_their_own() -> None:
     nodes = (("a", "127.0.0.1"), ("b", "127.0.0.1"), ("c", "127.0.0.1"))
-    config = checked(rendered(Wish(name="x", engine="mariadb", nodes=nodes)), Path("/etc"))
+    config = checked(rendered(InitOptions(name="x", engine="mariadb", nodes=nodes)), Path("/etc"))
     assert [config.node(each).rw_port for each in "abc"] == [3307, 3317, 3327]
     assert not any("Copy" in each for each in next_steps(config, Path("/etc/primacy.toml")))
 
 
 def test_odd_text_is_refused_by_rule_and_never_breaks_the_file() -> None:
-    wish = Wish(name='x"\n[nodes.q]', engine="mariadb", nodes=(("a b", "127.0.0.1"),))
+    wish = InitOptions(name='x"\n[nodes.q]', engine="mariadb", nodes=(("a b", "127.0.0.1"),))
     with pytest.raises(ConfigRejected) as caught:
         checked(rendered(wish), Path("/etc"))
     assert {each.key for each in caught.value.problems} >= {"cluster.name", "nodes.a b"}

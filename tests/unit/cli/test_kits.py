@@ -6,10 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli import kit
-from primacy.cli.kits.sqlite import SqliteKit, library_problems, sqlite_settings, users_problems
-from primacy.cli.users import user_line
+from primacy.cli.commands.users import user_line
 from primacy.config import ENGINES, Config, Problem, parse
+from primacy.daemon import adapter
+from primacy.daemon.adapters.sqlite import (
+    SqliteAdapter,
+    library_problems,
+    sqlite_settings,
+    users_problems,
+)
 from primacy.engines.sqlite.storage.connection import Logging
 from primacy.errors import Rejected
 from primacy.model import Address, NodeId
@@ -36,16 +41,16 @@ def config(directory: Path, engine: str = "sqlite", **sections: dict[str, object
 
 
 def test_every_engine_of_the_configuration_has_a_kit() -> None:
-    assert set(kit.KITS) == set(ENGINES)
+    assert set(adapter.ADAPTERS) == set(ENGINES)
 
 
 WITHOUT = """
 import sys
 for name in {blocked!r}:
     sys.modules[name] = None
-from primacy.cli.kit import KITS
+from primacy.daemon.adapter import KITS
 from primacy.cli.main import application
-import primacy.cli.agent, primacy.engines.{engine}.engine
+import primacy.daemon.agent, primacy.engines.{engine}.engine
 KITS[{engine!r}]()
 application("run"), application("router"), application("report"), application("service")
 print(*[each for each in sys.modules if each.startswith("primacy.engines.")])
@@ -84,10 +89,10 @@ def test_a_missing_package_is_named(
 ) -> None:
     module, source = missing
     found = config(tmp_path, engine)
-    assert kit.kit_of(found).page(found, A).name.startswith("primacy-shop-a-")
+    assert adapter.adapter_for(found).page(found, A).name.startswith("primacy-shop-a-")
     monkeypatch.setitem(sys.modules, module, None)
     with pytest.raises(Rejected, match=f"needs the package {module}.*pip install '{source}'"):
-        kit.kit_of(found)
+        adapter.adapter_for(found)
 
 
 def test_the_file_becomes_the_engines_settings(tmp_path: Path) -> None:
@@ -123,7 +128,7 @@ def test_the_file_becomes_the_engines_settings(tmp_path: Path) -> None:
 
 
 def test_the_url_leads_through_every_router(tmp_path: Path) -> None:
-    found, at = config(tmp_path), SqliteKit()
+    found, at = config(tmp_path), SqliteAdapter()
     assert at.url(found, user="", is_read=False) == (
         "primacy://10.1.2.3:3307,[fd00::4]:3307,10.1.2.5:3307/db"
     )
@@ -135,7 +140,7 @@ def test_the_url_leads_through_every_router(tmp_path: Path) -> None:
 def test_the_shell_of_another_protocol_is_named(tmp_path: Path) -> None:
     found = config(tmp_path, "mariadb")
     with pytest.raises(Rejected, match=r"mariadb -h 10\.1\.2\.3 -P 3307"):
-        kit.kit_of(found).url(found, user="", is_read=False)
+        adapter.adapter_for(found).url(found, user="", is_read=False)
 
 
 LIBRARIES = {
@@ -154,7 +159,7 @@ def test_a_library_that_cannot_capture_is_named(
 
 
 def test_the_library_that_is_pinned_will_do(tmp_path: Path) -> None:
-    assert list(SqliteKit().program_problems(config(tmp_path))) == []
+    assert list(SqliteAdapter().program_problems(config(tmp_path))) == []
 
 
 USERS = {
@@ -184,17 +189,17 @@ def test_verifiers_are_kept_out_of_a_report(tmp_path: Path) -> None:
     line = user_line("app", "secret")
     (tmp_path / "users").write_text(f"{line}\n")
     found = config(tmp_path, sqlite={"users_file": "users"})
-    assert SqliteKit().secrets(found) == {line.split()[1]}
+    assert SqliteAdapter().secrets(found) == {line.split()[1]}
     (tmp_path / "users").write_text("nonsense\n")
-    assert SqliteKit().secrets(found) == set()
+    assert SqliteAdapter().secrets(found) == set()
 
 
 def test_data_of_somebody_else_are_named_and_not_touched(tmp_path: Path) -> None:
     found = config(tmp_path)
-    assert list(SqliteKit().data_problems(found, A)) == []
+    assert list(SqliteAdapter().data_problems(found, A)) == []
     data = found.state_dir("a") / "data"
     data.mkdir(parents=True)
     (data / "db.sqlite").write_text("somebody's")
-    (problem,) = SqliteKit().data_problems(found, A)
+    (problem,) = SqliteAdapter().data_problems(found, A)
     assert problem.key == "nodes.a.state_dir"
     assert "It is never touched" in problem.rule

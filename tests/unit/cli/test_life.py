@@ -3,14 +3,14 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from primacy.cli.living import Life
+from primacy.daemon.lifecycle import ProcessLifecycle
 
 
-def told(story: Callable[[Life, list[str]], Awaitable[None]]) -> list[str]:
+def told(story: Callable[[ProcessLifecycle, list[str]], Awaitable[None]]) -> list[str]:
     happened: list[str] = []
 
     async def run() -> None:
-        life = Life()
+        life = ProcessLifecycle()
         life.ends_by(lambda: happened.append("the lease is let go"))
         async with asyncio.timeout(20):
             await story(life, happened)
@@ -20,7 +20,7 @@ def told(story: Callable[[Life, list[str]], Awaitable[None]]) -> list[str]:
 
 
 def test_what_is_slow_ends_before_the_rest() -> None:
-    async def story(life: Life, happened: list[str]) -> None:
+    async def story(life: ProcessLifecycle, happened: list[str]) -> None:
         has_begun = asyncio.Event()
 
         async def api() -> None:
@@ -43,7 +43,7 @@ def test_what_is_slow_ends_before_the_rest() -> None:
 
 
 def test_without_an_api_or_after_its_end_nothing_is_waited_for() -> None:
-    async def story(life: Life, happened: list[str]) -> None:
+    async def story(life: ProcessLifecycle, happened: list[str]) -> None:
         life.end()
         assert happened == ["the lease is let go"]
         over = asyncio.get_running_loop().create_task(asyncio.sleep(0))
@@ -55,10 +55,10 @@ def test_without_an_api_or_after_its_end_nothing_is_waited_for() -> None:
 
 
 def test_to_begin_again_is_an_end_too() -> None:
-    async def story(life: Life, happened: list[str]) -> None:
+    async def story(life: ProcessLifecycle, happened: list[str]) -> None:
         assert not life.is_to_begin_again
         life.begin_again()
         assert life.is_to_begin_again
 
     assert told(story) == ["the lease is let go"]
-    assert Life().name != Life().name
+    assert ProcessLifecycle().name != ProcessLifecycle().name

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from primacy.cli.past import decision_line, history_row
+from primacy.cli.commands.history import decision_line, history_row
 from primacy.cluster.control.answers import (
     EpochAnswer,
     as_json,

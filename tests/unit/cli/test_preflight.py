@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from tests.ports import free_ports
 
-from primacy.cli.init import Wish, base_ports, checked, rendered
-from primacy.cli.preflight import check_router, check_run, serves_http
+from primacy.cli.commands.init import InitOptions, base_ports, checked, rendered
 from primacy.config import Api, Config, ConfigRejected
+from primacy.daemon.preflight import check_router, check_run, serves_http
 from primacy.runtime.processes import process_start_time
 
 NODES = (("a", "127.0.0.1"), ("b", "127.0.0.1"), ("c", "127.0.0.1"))
@@ -22,7 +22,7 @@ NODES = (("a", "127.0.0.1"), ("b", "127.0.0.1"), ("c", "127.0.0.1"))
 @pytest.fixture
 def config(tmp_path: Path) -> Config:
     tmp_path.chmod(0o755)
-    text = rendered(Wish(name="shop", engine="mariadb", nodes=NODES, state_dir="state"))
+    text = rendered(InitOptions(name="shop", engine="mariadb", nodes=NODES, state_dir="state"))
     keys = [line for line in text.splitlines() if "_port = " in line]
     ports = iter(free_ports(len(keys) + len(base_ports("mariadb"))))
     for key in keys:

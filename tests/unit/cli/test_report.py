@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from primacy.cli import report
-from primacy.cli.redaction import REMOVED, SECRET_MIN, Redactor
+from primacy.cli.commands import report
+from primacy.cli.commands.redaction import REMOVED, SECRET_MIN, Redactor
 from primacy.config import Config, load
 from primacy.engines.mariadb.accounts import ADMIN, login, replication_account, write_secrets
 from primacy.model import NodeId

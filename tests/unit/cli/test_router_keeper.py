@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.init import Wish, checked, rendered
-from primacy.cli.living import pid_file
-from primacy.cli.parts import Parts, router_digest, router_pid_file
-from primacy.cli.router_keeper import RouterKeeper
+from primacy.cli.commands.init import InitOptions, checked, rendered
 from primacy.clock import SystemClock
+from primacy.daemon.components import Components, router_digest, router_pid_file
+from primacy.daemon.lifecycle import pid_file
+from primacy.daemon.router_supervisor import RouterSupervisor
 from primacy.model import NodeId
 from primacy.telemetry import Event
 
@@ -21,17 +21,17 @@ NODES = (("a", "127.0.0.1"), ("b", "127.0.0.1"), ("c", "127.0.0.1"))
 
 def first_event(folder: Path, pid: int, note: str) -> Event:
     """Of the keeper of node a, whose router's file names that process. Its launcher is away."""
-    text = rendered(Wish(name="shop", engine="sqlite", nodes=NODES, state_dir="state"))
+    text = rendered(InitOptions(name="shop", engine="sqlite", nodes=NODES, state_dir="state"))
     events: list[Event] = []
     config, node = checked(text, folder), NodeId("a")
     away = folder / "no-launcher.sock"
-    parts = Parts(config, folder / "primacy.toml", node, SystemClock(), events.append, away)
+    parts = Components(config, folder / "primacy.toml", node, SystemClock(), events.append, away)
     path = router_pid_file(config, node)
     path.parent.mkdir(parents=True)
     path.write_text(f"{pid} {note}".strip() + "\n")
 
     async def kept() -> None:
-        running = asyncio.get_running_loop().create_task(RouterKeeper(parts).run())
+        running = asyncio.get_running_loop().create_task(RouterSupervisor(parts).run())
         async with asyncio.timeout(WITHIN_S):
             while not events:
                 await asyncio.sleep(0.005)
@@ -80,7 +80,7 @@ def test_clients_keep_their_router_where_nothing_of_it_changes(
     tmp_path: Path, more: str, *, is_same: bool
 ) -> None:
     hosts = tuple((name, f"127.0.0.{number}") for number, name in enumerate("abc", 1))
-    text = rendered(Wish(name="shop", engine="sqlite", nodes=hosts))
+    text = rendered(InitOptions(name="shop", engine="sqlite", nodes=hosts))
     before, after = checked(text, tmp_path), checked(f"{text}{more}\n", tmp_path)
     assert (router_digest(before) == router_digest(after)) == is_same
 

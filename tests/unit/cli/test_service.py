@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from primacy.cli.commands.service import placed_of, planned, refuse_while_running, to_remove
 from primacy.cli.main import exit_code_of
-from primacy.cli.service import placed_of, planned, refuse_while_running, to_remove
-from primacy.cli.units import Placed, agent_unit, guard_unit, masked_by
 from primacy.config import Config, load
+from primacy.daemon.systemd_units import UnitPaths, agent_unit, guard_unit, masked_by
 from primacy.errors import Conflict, Rejected
 from primacy.model import NodeId
 
@@ -47,7 +47,7 @@ def config(folder: Path) -> Config:
     return load(folder / "primacy.toml")
 
 
-def placed(config: Config, folder: Path, node: str = "a") -> Placed:
+def placed(config: Config, folder: Path, node: str = "a") -> UnitPaths:
     return placed_of(config, node, folder / "primacy.toml")
 
 
@@ -99,7 +99,7 @@ def test_the_guard_keeps_what_it_needs(config: Config, folder: Path) -> None:
 
 
 def test_odd_paths_are_quoted_as_systemd_reads_them() -> None:
-    odd = Placed(
+    odd = UnitPaths(
         cluster="shop",
         node=NodeId("a"),
         python=Path("/opt/my python/bin/python3"),

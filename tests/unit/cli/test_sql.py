@@ -1,6 +1,6 @@
 """A script for `primacy sql`, taken apart."""
 
-from primacy.cli.sql import _parts
+from primacy.cli.commands.sql import _parts
 
 
 def test_commands_stand_on_lines_of_their_own_between_statements() -> None:

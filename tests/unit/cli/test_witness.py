@@ -2,10 +2,10 @@
 
 import asyncio
 
-from primacy.cli.witness import WitnessTasks
 from primacy.clock import SystemClock
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.memory import MemoryStore
+from primacy.daemon.witness import WitnessTasks
 from primacy.model import NodeId
 from primacy.replication.records import (
     OUTCOMES_PREFIX,

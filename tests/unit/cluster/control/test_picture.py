@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from primacy.cli.status import COLUMNS, headline, rows
+from primacy.cli.commands.status import COLUMNS, headline, rows
 from primacy.cluster.control.answers import as_json
 from primacy.cluster.control.picture import (
     Picture,

@@ -13,7 +13,7 @@ from tests.unit.cluster.control.test_picture import (
     well,
 )
 
-from primacy.cli.status import headline
+from primacy.cli.commands.status import headline
 from primacy.cluster.control.picture import answer_of, picture_of, problems
 from primacy.model import Epoch, Member, Revision
 from primacy.replication.records import (

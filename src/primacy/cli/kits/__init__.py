@@ -1,1 +1,0 @@
-"""What the commands do differently for each engine: one module for each, behind `cli/kit.py`."""

@@ -1,0 +1,129 @@
+"""The process `primacy run`: the store's member, the brain beside the database, and the router's
+keeper.
+
+Stopping it (SIGTERM, SIGINT) leaves database, guard and router running: an upgrade of
+the agent is no outage. A primary whose agent stays away is killed by its guard at the deadline.
+"""
+
+import asyncio
+import importlib
+import os
+import sys
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from pathlib import Path
+
+from primacy.clock import SystemClock
+from primacy.cluster.showing import Window
+from primacy.config import Config
+from primacy.coordination.api import Store
+from primacy.coordination.embedded.server import StoreServer
+from primacy.daemon.agent_wiring import agent_of, hooks_of, store_server
+from primacy.daemon.components import Components, store_client
+from primacy.daemon.config_sync import ConfigSync
+from primacy.daemon.lifecycle import ProcessLifecycle, event_sink, pid_file, until_signal
+from primacy.daemon.preflight import serves_http
+from primacy.daemon.router_supervisor import RouterSupervisor
+from primacy.daemon.witness import WitnessTasks
+from primacy.model import NodeId
+from primacy.runtime import loops
+from primacy.runtime.descriptors import allow_open_files
+from primacy.runtime.files import DiskFull, make_open_folder
+from primacy.telemetry import Counted, Event
+
+SWITCH_INTERVAL_S = 0.001
+"""How long another thread (the HTTP API's, a driver's) may keep the interpreter while the agent's
+loop waits for it. Python's own 5 ms add up over the steps of one renewal."""
+
+STORE_AGAIN_AFTER_S = 1.0
+"""A member of the store whose disk was full looks for space after this long."""
+
+AGENT_FILES = 4096
+"""Open at once: the store's clients (1000) and peers, its log, the HTTP API, a copy for a clone."""
+
+
+def run_node(
+    config: Config, node: str, *, path: Path, launcher: Path | None, is_json: bool
+) -> None:
+    """Runs until SIGTERM or SIGINT. Errors: those of the parts, when no retry can mend them."""
+    name = NodeId(node)
+    clock = SystemClock()
+    events = event_sink(clock, name, is_json=is_json)
+    parts = Components(config, path.absolute(), name, clock, events, launcher)
+    life = ProcessLifecycle()
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    allow_open_files(AGENT_FILES)
+    run_dir = config.state_dir(node) / "run"
+    make_open_folder(run_dir)
+    with pid_file(run_dir / "agent.pid"):
+        loops.run(until_signal(lambda: _node(parts, life), life))
+    sys.stderr.flush()
+    if life.is_to_begin_again:
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+    os._exit(0)  # All is closed: the interpreter's own end would only keep the next agent waiting.
+
+
+async def _node(parts: Components, life: ProcessLifecycle) -> None:
+    counted, window = Counted(parts.events), Window()
+    parts = replace(parts, events=counted)
+    async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
+        store = await stack.enter_async_context(
+            store_client(parts.config, parts.clock, near=parts.node)
+        )
+        server = store_server(parts, on_leader=store.led_by)
+        tasks.create_task(_keep_store(server, parts), name="store")
+        files = ConfigSync(
+            parts.path, parts.node, life.name, store=store, clock=parts.clock, events=parts.events
+        )
+        tasks.create_task(files.run(), name="config-keeper")
+        keeper = RouterSupervisor(parts)
+        tasks.create_task(keeper.run(), name="router-keeper")
+        if parts.node in parts.config.data_nodes:
+            hooks = hooks_of(parts)
+            agent = await stack.enter_async_context(
+                agent_of(parts, store, window, hooks, life=life.name, restart=life.begin_again)
+            )
+            tasks.create_task(hooks.run(), name="hooks")
+            tasks.create_task(agent.run(), name="agent")
+        else:
+            tasks.create_task(_witness(parts, life, store), name="witness")
+        if serves_http(parts.config):
+            api = tasks.create_task(_api(parts, server, window, counted), name="api")
+            life.ends_first(api)
+
+
+async def _witness(parts: Components, life: ProcessLifecycle, store: Store) -> None:
+    waiting = WitnessTasks(
+        parts.node, life.name, store=store, clock=parts.clock, events=parts.events
+    )
+    await waiting.asked_to_begin_again()
+    life.begin_again()
+
+
+async def _api(parts: Components, server: StoreServer, window: Window, counted: Counted) -> None:
+    """Begins when the member does, so that its imports are in nobody's way at the start."""
+    await server.is_open.wait()
+    http = await asyncio.to_thread(importlib.import_module, "primacy.daemon.http_wiring")
+    await http.api_server(parts, window=window, server=server, counted=counted).run()
+
+
+async def _keep_store(server: StoreServer, parts: Components) -> None:
+    """This host's member of the store. While its disk is full it is no member, and the brain goes
+    on with the others: it has to end what this host leads, and to say why.
+
+    Each life is a task of its own: a group that fails in it leaves a cancellation counted there.
+    """
+    while True:
+        try:
+            await asyncio.get_running_loop().create_task(server.run(), name="store-life")
+        except* DiskFull as full:
+            reason = str(leaf_of(full))
+            parts.events(Event("store-stopped", {"node": parts.node, "reason": reason}))
+        await parts.clock.sleep(STORE_AGAIN_AFTER_S)
+
+
+def leaf_of(error: BaseException) -> BaseException:
+    """The first error of a group of groups."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error

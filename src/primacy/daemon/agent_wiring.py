@@ -1,0 +1,98 @@
+"""From a configuration to running objects: every constructor call, as a parts list."""
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+from primacy.cluster.agent import Agent
+from primacy.cluster.holding import Holding
+from primacy.cluster.hooks import Hooks, HookSettings
+from primacy.cluster.paging import PageSight
+from primacy.cluster.policy import Policy
+from primacy.cluster.showing import Window
+from primacy.config import Config
+from primacy.consensus.raft.node import Timing
+from primacy.coordination.api import Store
+from primacy.coordination.embedded.server import StoreServer, StoreSettings
+from primacy.daemon.adapter import EngineContext, adapter_for
+from primacy.daemon.components import Components, chance
+from primacy.model import NodeId
+
+
+def policy(config: Config) -> Policy:
+    """What the operator wants, resolved to numbers."""
+    data_nodes = config.data_nodes
+    return Policy(
+        data_nodes=data_nodes,
+        acks=config.acks,
+        ack_on=config.durability.ack_on,
+        on_timeout=config.durability.on_timeout,
+        timeout_s=config.durability.timeout_s,
+        degrade_failover=config.durability.degrade_failover,
+        lossy_wait_s=config.durability.wait_s,
+        lease_ttl_s=config.lease_ttl_s,
+        failovers_before_back_off=config.cluster.failovers_before_back_off,
+        priority={name: config.node(name).priority for name in data_nodes},
+        never_promote=frozenset(name for name in data_nodes if config.node(name).never_promote),
+        upstreams=config.upstreams,
+        preferred=frozenset(config.preferred_nodes),
+        return_to_preferred=config.cluster.return_to_preferred,
+    )
+
+
+def store_server(parts: Components, *, on_leader: Callable[[NodeId], None]) -> StoreServer:
+    config, node = parts.config, parts.node
+    settings = StoreSettings(
+        cluster=config.cluster.name,
+        node=node,
+        members={name: config.node(name).peer for name in config.members},
+        door=config.node(node).store,
+        directory=config.state_dir(node) / "store",
+        timing=Timing.for_lease(config.lease_ttl_s),
+    )
+    return StoreServer(
+        settings, clock=parts.clock, chance=chance(), events=parts.events, on_leader=on_leader
+    )
+
+
+def hooks_of(parts: Components) -> Hooks:
+    config = parts.config
+    settings = HookSettings(
+        cluster=config.cluster.name,
+        node=parts.node,
+        command=tuple(config.hooks.role_changed),
+        timeout_s=config.hooks.timeout_s,
+    )
+    return Hooks(settings, clock=parts.clock, events=parts.events)
+
+
+@asynccontextmanager
+async def agent_of(
+    parts: Components,
+    store: Store,
+    window: Window,
+    hooks: Hooks,
+    *,
+    life: str,
+    restart: Callable[[], None],
+) -> AsyncIterator[Agent]:
+    """The agent of a data node, with its engine's clone door open. It shows itself in `window`;
+    `life` names this process, `restart` ends it, to begin again."""
+    config, node, clock, events = parts.config, parts.node, parts.clock, parts.events
+    kit = adapter_for(config)
+    around = EngineContext(launcher=parts.launcher, clock=clock, events=events)
+    async with kit.engine(config, node, around) as engine:
+        holding = Holding(node=node, store=store, engine=engine, clock=clock, events=events)
+        yield Agent(
+            node=node,
+            store=store,
+            engine=engine,
+            holding=holding,
+            policy=policy(config),
+            clock=clock,
+            read_page=PageSight(kit.page(config, node)),
+            events=events,
+            show=window.show,
+            on_role=hooks.tell,
+            life=life,
+            restart=restart,
+        )

@@ -1,0 +1,77 @@
+"""What both long-lived processes of a host are built from: the agent and the router."""
+
+import random
+from dataclasses import dataclass
+from pathlib import Path
+
+from primacy.clock import Clock
+from primacy.config import Config
+from primacy.config.changes import digest
+from primacy.coordination.embedded.client import ATTEMPT_S, StoreClient
+from primacy.model import NodeId
+from primacy.telemetry import Sink
+
+ATTEMPTS_PER_LEASE = 4
+"""A member of the store that froze or was cut off must not use up a lease by its silence."""
+
+OF_THE_BRAIN = {
+    "failovers_before_back_off",
+    "never_promote",
+    "preferred_site",
+    "priority",
+    "return_to_preferred",
+    "site",
+    "upstream",
+}
+"""Keys of a node or of the cluster that decide who leads, which a router reads in the store."""
+
+
+@dataclass(frozen=True, slots=True)
+class Components:
+    """What the rooms are built from."""
+
+    config: Config
+    path: Path
+    """Of the configuration: the router is started with the same."""
+    node: NodeId
+    clock: Clock
+    events: Sink
+    launcher: Path | None = None
+    """The socket of the host's launcher: what outlives the agent is started by it."""
+
+
+def chance() -> random.Random:
+    """Spreads timeouts and reconnects; nothing secret comes from it."""
+    return random.Random()
+
+
+def store_client(config: Config, clock: Clock, *, near: NodeId) -> StoreClient:
+    """Of an agent or a router on the host of `near`."""
+    return StoreClient(
+        {name: config.node(name).store for name in config.members},
+        clock,
+        chance(),
+        attempt_s=min(ATTEMPT_S, config.lease_ttl_s / ATTEMPTS_PER_LEASE),
+        near=near,
+    )
+
+
+def router_pid_file(config: Config, node: NodeId) -> Path:
+    return config.state_dir(node) / "run" / "router.pid"
+
+
+def router_digest(config: Config) -> str:
+    """Names the settings by which a router runs: one with others is started again, which costs its
+    clients their connections. So neither what only the brain reads is in it, nor a default, such
+    as that of a key that a later release knows."""
+    shown = config.model_dump_json(
+        include={"router", "nodes", "cluster"},
+        exclude={"nodes": {"__all__": OF_THE_BRAIN}, "cluster": OF_THE_BRAIN},
+        exclude_defaults=True,
+    )
+    return digest(shown)
+
+
+def router_socket(config: Config, node: NodeId) -> Path:
+    """Where this host's router says how it is."""
+    return config.state_dir(node) / "run" / "router.sock"

@@ -1,0 +1,201 @@
+"""Keeps this host's configuration file as the cluster has agreed: written beside, then renamed.
+
+    operator --apply--> store: ConfigRecord --watch--> each host's keeper --> primacy.toml
+                                                             |
+                        store: ConfigSeen of each node <-----+
+
+Promises  A file is replaced only where it is the very one that the change was made from, by a text
+          that passes every rule here, and that changes nothing a running cluster cannot take over.
+          The one before stays beside it as `.previous`. What is in the way is looked at again.
+Does not  Restart anything: a process reads its file when it starts.
+"""
+
+import asyncio
+import contextlib
+import errno
+import fcntl
+import os
+import shutil
+import threading
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from primacy.clock import Clock
+from primacy.config import Config, Problem, parse
+from primacy.config.changes import digest, refusals
+from primacy.coordination.api import Put, Store, Txn
+from primacy.errors import PrimacyError
+from primacy.model import NodeId, Revision
+from primacy.replication.records import (
+    CONFIG_KEY,
+    CONFIG_SEEN_PREFIX,
+    ConfigRecord,
+    ConfigSeen,
+    decoded,
+    encoded,
+    node_key,
+)
+from primacy.runtime.files import replace_file
+from primacy.telemetry import Event, Sink, Value
+
+AGAIN_AFTER_S = 1.0
+LOOK_AGAIN_AFTER_S = 2.0
+"""While this host has not taken a change over."""
+PREVIOUS = ".previous"
+LOCK_TRIES, LOCK_PAUSE_S = 100, 0.02
+"""A node has the folder for some milliseconds, and there are few on one machine."""
+
+
+class ConfigSync:
+    """`run` it in a task of the owner, on witnesses too."""
+
+    def __init__(
+        self, path: Path, node: NodeId, life: str, *, store: Store, clock: Clock, events: Sink
+    ) -> None:
+        """`life` names this process."""
+        self._path = path
+        self._node = node
+        self._life = life
+        self._store = store
+        self._clock = clock
+        self._events = events
+        self._running = _digest_at(path)
+        self._said: ConfigSeen | None = None
+
+    async def run(self) -> None:
+        while True:
+            try:
+                found = await self._store.range(CONFIG_KEY)
+                record = decoded(ConfigRecord, found.items[0].value) if found.items else None
+                problem = "" if record is None else await self._consider(record)
+                await self._say(problem, version=0 if record is None else record.version)
+                await self._changed(
+                    Revision(found.revision + 1), within_s=LOOK_AGAIN_AFTER_S if problem else None
+                )
+            except (PrimacyError, msgspec.ValidationError) as error:
+                self._said = None
+                self._events(Event("config-not-followed", {"reason": str(error)}))
+                await self._clock.sleep(AGAIN_AFTER_S)
+
+    async def _changed(self, revision: Revision, *, within_s: float | None) -> None:
+        """Returns once the record is another one; or then, since a disk may have space again, and a
+        file that was in the way may have been corrected."""
+        with contextlib.suppress(TimeoutError):
+            async with (
+                asyncio.timeout(within_s),
+                self._store.watch(CONFIG_KEY, from_revision=revision) as batches,
+            ):
+                async for batch in batches:
+                    if batch.changes:  # Others only say that nothing has happened.
+                        return
+
+    async def _consider(self, record: ConfigRecord) -> str:
+        """Takes it over; or says why not."""
+        try:
+            is_new, problem = await asyncio.to_thread(take_over, self._path, record)
+        except OSError as error:
+            is_new, problem = False, f"{self._path} cannot be written: {error.strerror}"
+        fields: dict[str, Value] = {"version": record.version, "path": str(self._path)}
+        if problem and (self._said is None or problem != self._said.problem):
+            self._events(Event("config-not-applied", fields | {"reason": problem}))
+        elif is_new:
+            self._events(Event("config-applied", fields))
+        return problem
+
+    async def _say(self, problem: str, *, version: int) -> None:
+        seen = ConfigSeen(
+            node=self._node,
+            file=await asyncio.to_thread(_digest_at, self._path),
+            running=self._running,
+            agent=self._life,
+            problem=problem,
+            version=version,
+        )
+        if seen != self._said:
+            key = node_key(CONFIG_SEEN_PREFIX, self._node)
+            await self._store.txn(Txn(then=(Put(key, encoded(seen)),)))
+            self._said = seen
+
+
+def take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
+    """Whether the file was replaced, and why it could not be. Blocks; raises `OSError`."""
+    with _alone_in(path.parent):
+        return _take_over(path, record)
+
+
+@contextlib.contextmanager
+def _alone_in(folder: Path) -> Iterator[None]:
+    """Where all nodes are on one machine they share one file, and are told of a change at once. Not
+    waited for without an end: any user who may read the folder may lock it, and an agent that ends
+    waits for this thread."""
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        for _ in range(LOCK_TRIES):
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                threading.Event().wait(LOCK_PAUSE_S)
+        else:
+            raise OSError(errno.EWOULDBLOCK, f"another process holds a lock on {folder}")
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
+    try:
+        here = _read(path)
+    except (OSError, UnicodeDecodeError) as error:
+        return False, f"{path} cannot be read: {_reason(error)}"
+    if digest(here) == record.digest:
+        return False, ""
+    if digest(here) != record.base:
+        return False, (
+            f"{path} is not the file that the change was made from: it is left alone. Compare it"
+            " with the others' and apply again"
+        )
+    before, after = parsed(here, path.parent)[0], parsed(record.text, path.parent)
+    problems = after[1]
+    if before is not None and after[0] is not None:
+        problems += refusals(before, after[0])
+    if before is None or after[0] is None or problems or digest(record.text) != record.digest:
+        return False, "; ".join(map(str, problems)) or "the text or the file cannot be read"
+    _replace(path, record.text)
+    return True, ""
+
+
+def parsed(text: str, directory: Path) -> tuple[Config | None, list[Problem]]:
+    try:
+        return parse(tomllib.loads(text), directory)
+    except ValueError as error:
+        return None, [Problem("file", "", f"not TOML: {error}")]
+
+
+def _read(path: Path) -> str:
+    return path.read_text(encoding="utf-8")
+
+
+def _digest_at(path: Path) -> str:
+    """Empty for a file that cannot be read: it is no reason to end an agent that runs."""
+    try:
+        return digest(_read(path))
+    except (OSError, UnicodeDecodeError):
+        return ""
+
+
+def _reason(error: OSError | UnicodeDecodeError) -> str:
+    return error.strerror or str(error) if isinstance(error, OSError) else "not text"
+
+
+def _replace(path: Path, text: str) -> None:
+    """Whole or not at all, with the mode and owner of the one before, which stays beside it. Where
+    `path` is a link, whoever set it looks at the file that it leads to."""
+    path = path.resolve()
+    was = path.stat()
+    shutil.copy2(path, path.with_name(path.name + PREVIOUS))
+    owner = (was.st_uid, was.st_gid) if os.geteuid() == 0 else None
+    replace_file(path, [text.encode()], mode=was.st_mode & 0o7777, owner=owner)

@@ -1,0 +1,159 @@
+"""How a long-lived process of a host begins and ends: its pid file, its events, its signals."""
+
+import asyncio
+import contextlib
+import os
+import secrets
+import signal
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from primacy.clock import Clock
+from primacy.model import NodeId
+from primacy.runtime.files import is_full, new_file
+from primacy.runtime.lines import tell
+from primacy.runtime.processes import own_name, process_start_time
+from primacy.telemetry import Event, Sink
+
+STARTED = "started="
+"""In a pid file, before the time at which the process began: a number alone is no name. Files of
+earlier releases do not have it, nor have those of database servers."""
+
+
+class ProcessLifecycle:
+    """Of this process: its name for `status`, and how it ends: for good, or to begin again with
+    whatever is installed by then.
+
+    What takes its time to end goes first, while the lease is still renewed: the time without an
+    agent is what a primary must outlive.
+    """
+
+    def __init__(self) -> None:
+        self.name = secrets.token_hex(4)
+        self.is_to_begin_again = False
+        self._end: Callable[[], object] = lambda: None
+        self._slow: asyncio.Task[None] | None = None
+
+    def ends_by(self, end: Callable[[], object]) -> None:
+        self._end = end
+
+    def ends_first(self, slow: "asyncio.Task[None]") -> None:
+        self._slow = slow
+
+    def end(self) -> None:
+        if self._slow is None or self._slow.done():
+            self._end()
+            return
+        self._slow.add_done_callback(lambda _: self._end())
+        self._slow.cancel()
+
+    def begin_again(self) -> None:
+        self.is_to_begin_again = True
+        self.end()
+
+
+async def until_signal(
+    work: Callable[[], Awaitable[None]], life: ProcessLifecycle | None = None
+) -> None:
+    """SIGTERM and SIGINT cancel the work, and so does `life`; it cleans up and ends."""
+    loop = asyncio.get_running_loop()
+    running = asyncio.current_task()
+    if running is None:
+        return
+    end: Callable[[], object] = running.cancel
+    if life is not None:
+        life.ends_by(running.cancel)
+        end = life.end
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, end)
+    with contextlib.suppress(asyncio.CancelledError):
+        await work()
+
+
+@contextmanager
+def pid_file(path: Path, *, note: str = "") -> Iterator[bool]:
+    """Says who runs, for operators and tests; removed at a clean end. A full disk has no place for
+    it, and what runs is needed all the same: then it yields False."""
+    try:
+        yield is_noted(path, note)
+    finally:
+        path.unlink(missing_ok=True)
+
+
+def is_noted(path: Path, note: str) -> bool:
+    """Writes it, whole or not at all. False: the disk is full."""
+    own = own_name()
+    words = [str(own.pid), *([note] if note else []), f"{STARTED}{own.started}"]
+    beside = path.with_name(path.name + ".new")
+    try:
+        with os.fdopen(new_file(beside, mode=0o644), "w") as file:
+            file.write(" ".join(words) + "\n")
+        beside.replace(path)
+    except OSError as error:
+        if not is_full(error):
+            raise
+        return False
+    return True
+
+
+class Noted(NamedTuple):
+    """What a pid file says of a process that lives."""
+
+    pid: int
+    started: int
+    note: str
+
+
+def noted(path: Path, is_it: Callable[[list[str]], bool]) -> Noted | None:
+    """The living process that the file names, if `is_it` by its arguments. A file outlives a crash,
+    and its number is given again: in a container to this very process, as a rule."""
+    try:
+        number, *rest = path.read_text().split()
+        pid = int(number)
+    except (OSError, ValueError):
+        return None
+    said = [word for word in rest if word.startswith(STARTED)]
+    started = process_start_time(pid)
+    is_another = started is None or (said and said != [f"{STARTED}{started}"])
+    if is_another or pid == os.getpid() or not is_it(_arguments(pid)):
+        return None
+    return Noted(pid, started or 0, " ".join(word for word in rest if word not in said))
+
+
+def unnoted(is_it: Callable[[list[str]], bool]) -> Noted | None:
+    """The same without a file: the disk was full when it began, or somebody has cleaned up. Looks
+    at every process of the host once, which takes milliseconds."""
+    numbers = [int(each.name) for each in Path("/proc").iterdir() if each.name.isdigit()]
+    for pid in numbers:
+        started = process_start_time(pid)
+        if pid != os.getpid() and started is not None and is_it(_arguments(pid)):
+            return Noted(pid, started, "")
+    return None
+
+
+def _arguments(pid: int) -> list[str]:
+    """Empty for a process that has ended."""
+    try:
+        command = Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:
+        return []
+    return command.decode(errors="replace").split("\0")
+
+
+def event_sink(clock: Clock, node: NodeId, *, is_json: bool) -> Sink:
+    """One line per event on standard error."""
+
+    def write(event: Event) -> None:
+        wall_s = clock.wall_s()
+        if is_json:
+            fields = {"at_s": round(wall_s, 3), "node": node, "event": event.name, **event.fields}
+            line = msgspec.json.encode(fields).decode()
+        else:
+            line = f"{wall_s:.3f} {node} {event}"
+        tell(line)
+
+    return write

@@ -1,0 +1,128 @@
+"""The process `primacy router`: the clients' doors. It outlives an agent that restarts, and begins
+without importing what an agent is made of: after a crash its clients wait for it."""
+
+import asyncio
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+from primacy.clock import SystemClock
+from primacy.config import Config
+from primacy.coordination.api import Store
+from primacy.daemon.adapter import adapter_for
+from primacy.daemon.components import (
+    Components,
+    router_digest,
+    router_pid_file,
+    router_socket,
+    store_client,
+)
+from primacy.daemon.lifecycle import event_sink, is_noted, pid_file, until_signal
+from primacy.model import NodeId
+from primacy.routing.doors import DoorLimits
+from primacy.routing.latepage import LatePage
+from primacy.routing.route import RoutePolicy
+from primacy.routing.router import Router, RouterSettings
+from primacy.routing.session import Permits
+from primacy.routing.telling import telling
+from primacy.runtime import loops
+from primacy.runtime.descriptors import allow_open_files
+from primacy.runtime.files import make_open_folder
+from primacy.telemetry import Event
+
+NOTED_AGAIN_AFTER_S = 2.0
+"""A router that began on a full disk tries after this long to write its pid file, and to make the
+socket by which it is asked."""
+ROUTER_FILES = 64
+"""Open at once beside two for each connection: doors, the store, what the interpreter needs."""
+
+
+def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
+    """Runs until SIGTERM or SIGINT."""
+    name = NodeId(node)
+    clock = SystemClock()
+    events = event_sink(clock, name, is_json=is_json)
+    run_dir = config.state_dir(node) / "run"
+    make_open_folder(run_dir)
+    parts = Components(config, path.absolute(), name, clock, events)
+    with pid_file(router_pid_file(config, name), note=router_digest(config)) as is_written:
+        loops.run(until_signal(lambda: _router(parts, is_noted=is_written)))
+
+
+async def _router(parts: Components, *, is_noted: bool) -> None:
+    connections_max = _connections_max(parts)
+    async with AsyncExitStack() as stack:
+        store = await stack.enter_async_context(
+            store_client(parts.config, parts.clock, near=parts.node)
+        )
+        router = router_of(parts, store, connections_max=connections_max)
+        tasks = await stack.enter_async_context(asyncio.TaskGroup())
+        tasks.create_task(_tell(parts, router))
+        if not is_noted:
+            tasks.create_task(_note_in_the_end(parts))
+        await router.run()
+
+
+async def _tell(parts: Components, router: Router) -> None:
+    """A full disk has no place for the socket, and clients come all the same. Until there is one
+    the agent takes this router for none."""
+    while True:
+        try:
+            async with telling(router_socket(parts.config, parts.node), router.status):
+                await asyncio.Event().wait()
+        except OSError as error:
+            parts.events(Event("router-untold", {"reason": str(error)}))
+            await parts.clock.sleep(NOTED_AGAIN_AFTER_S)
+
+
+async def _note_in_the_end(parts: Components) -> None:
+    """An agent that does not find this router would start another, which finds its doors taken."""
+    path = router_pid_file(parts.config, parts.node)
+    while not is_noted(path, router_digest(parts.config)):
+        await parts.clock.sleep(NOTED_AGAIN_AFTER_S)
+
+
+def _connections_max(parts: Components) -> int:
+    """As configured, if the system allows so many: whoever comes on top shall be refused in words,
+    and never cost the router its way to the store."""
+    wanted = parts.config.router.max_connections
+    allowed = allow_open_files(2 * wanted + ROUTER_FILES)
+    possible = max(1, (allowed - ROUTER_FILES) // 2)
+    if possible < wanted:
+        parts.events(Event("router-narrow", {"connections": possible, "configured": wanted}))
+    return min(wanted, possible)
+
+
+def router_of(parts: Components, store: Store, *, connections_max: int) -> Router:
+    config, node = parts.config, parts.node
+    own = config.node(node)
+    settings = RouterSettings(
+        node=node,
+        databases={name: config.node(name).database_door for name in config.data_nodes},
+        peer_doors={name: config.node(name).peer_router for name in config.members},
+        rw=own.rw,
+        ro=own.ro,
+        peer=own.peer_router,
+        policy=RoutePolicy(
+            ttl_s=config.lease_ttl_s,
+            lag_max_transactions=config.router.lag_max_transactions,
+            lag_max_s=config.router.lag_max_s,
+            ro_to_primary=config.router.ro_to_primary,
+        ),
+        words=adapter_for(config).words,
+        hold_s=config.router.hold_s,
+        limits=DoorLimits(connections_max=connections_max),
+    )
+    return Router(
+        settings,
+        store=store,
+        clock=parts.clock,
+        permits=_permits(config, node),
+        events=parts.events,
+    )
+
+
+def _permits(config: Config, node: NodeId) -> Permits:
+    """The deadline page of this host's database; a witness has none, and nothing passes there."""
+    if node not in config.data_nodes:
+        return LatePage(None)
+    return LatePage(adapter_for(config).page(config, node))

@@ -1,0 +1,70 @@
+"""Keeps the router of a host running, beside its agent."""
+
+import asyncio
+import signal
+import sys
+from pathlib import Path
+
+import primacy
+from primacy.daemon.components import Components, router_digest, router_pid_file
+from primacy.daemon.lifecycle import noted, unnoted
+from primacy.engines.process import SEARCH_PATH
+from primacy.errors import PrimacyError
+from primacy.runtime.launching import Launch, launch
+from primacy.runtime.processes import Watched, reap, watch
+from primacy.telemetry import Event
+
+SOURCES = str(Path(primacy.__file__).resolve().parent.parent)
+"""Where this very version of the program stands: a router of another one is not started."""
+
+ROUTER_AGAIN_AFTER_S = 0.5
+"""A router that exits is started again after this long."""
+
+
+class RouterSupervisor:
+    """Keeps this host's router running. One that an earlier agent started is not doubled, unless it
+    was started with other settings: then it ends, and its clients connect again."""
+
+    def __init__(self, parts: Components) -> None:
+        self._parts = parts
+        self._pid_file = router_pid_file(parts.config, parts.node)
+
+    async def run(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            watched = self._running() or self._start()
+            if watched is not None:
+                await watched.exit_future(loop)
+                reap(watched.name.pid)
+                watched.close()
+                self._parts.events(Event("router-exited", {"node": self._parts.node}))
+            await self._parts.clock.sleep(ROUTER_AGAIN_AFTER_S)
+
+    def _running(self) -> Watched | None:
+        """Only a router of this node: whatever else has the number by now is left alone. One that
+        no file names holds the doors all the same; by which settings it runs is not known."""
+        parts = self._parts
+        own = {"router", parts.node}
+        found = noted(self._pid_file, own.issubset) or unnoted({*own, str(parts.path)}.issubset)
+        watched = None if found is None else watch(found.pid, started=found.started)
+        if found is None or watched is None:
+            return None
+        if found.note != router_digest(parts.config):
+            parts.events(Event("router-outdated", {"pid": found.pid}))
+            watched.kill(signal.SIGTERM)
+        return watched
+
+    def _start(self) -> Watched | None:
+        """By the launcher if there is one: clients keep their connections while the agent's unit is
+        stopped. Its events go where the starter's go."""
+        parts = self._parts
+        arguments = ["router", "--config", str(parts.path), "--node", parts.node]
+        what = Launch(
+            argv=[sys.executable, "-P", "-m", "primacy.cli.main", *arguments],
+            environment={"PYTHONPATH": SOURCES, "PATH": SEARCH_PATH, "LC_ALL": "C.UTF-8"},
+        )
+        try:
+            return watch(launch(what, launcher=parts.launcher))
+        except PrimacyError as error:
+            parts.events(Event("router-not-started", {"reason": str(error)}))
+            return None
