@@ -21,10 +21,10 @@ from primacy.coordination.embedded.commands import encoded as entry
 from primacy.coordination.embedded.kv import Kv
 from primacy.errors import Rejected
 from primacy.model import LogIndex, Revision, Term
-from primacy.sim.linearizability import Model, Operation, check
-from primacy.sim.models import Cas, Read, Register
-from primacy.sim.models import Write as Set
-from primacy.sim.store_model import StoreModel
+from primacy.sim.checks.linearizability import Model, Operation, check
+from primacy.sim.checks.models import Cas, Read, Register
+from primacy.sim.checks.models import Write as Set
+from primacy.sim.checks.store_model import StoreModel
 
 CLIENTS = 16
 OPEN_SHARE = 0.002

@@ -23,7 +23,7 @@ from primacy.replication.records import (
     PRIMARY_KEY,
     SWITCHOVER_KEY,
 )
-from primacy.sim.store_client import SimStore
+from primacy.sim.store.store_client import SimStore
 
 # ---- the brain
 

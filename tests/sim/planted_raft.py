@@ -16,7 +16,7 @@ from primacy.coordination.embedded.leases import LeaseTable
 from primacy.coordination.embedded.member import StoreMember
 from primacy.coordination.embedded.sessions import SessionRecord, Sessions
 from primacy.model import LogIndex, NodeId, Term
-from primacy.sim.member_host import SeenRaft
+from primacy.sim.store.member_host import SeenRaft
 
 # ---- its disk
 

@@ -5,10 +5,10 @@ from typing import Any  # Arguments that are passed through as they came.
 
 from primacy.engines.api import Observation, ProgressSink
 from primacy.model import Epoch, NodeId, Position
-from primacy.sim.engine_log import Files
-from primacy.sim.engine_model import ModelEngine
-from primacy.sim.guard_model import Page, SimGuard
-from primacy.sim.shipping import Receiver
+from primacy.sim.engines.engine_log import Files
+from primacy.sim.engines.engine_model import ModelEngine
+from primacy.sim.engines.guard_model import Page, SimGuard
+from primacy.sim.engines.replication import Receiver
 
 # ---- the database
 

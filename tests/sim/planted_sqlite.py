@@ -4,10 +4,10 @@ from dataclasses import replace
 
 from primacy.engines.api import Replication
 from primacy.model import Epoch, NodeId
-from primacy.sim.engine_log import Record
-from primacy.sim.sqlite_model import SqliteModel
-from primacy.sim.sqlite_pipeline import Pipeline
-from primacy.sim.sqlite_pull import PullReceiver, PullSource, Report
+from primacy.sim.engines.engine_log import Record
+from primacy.sim.engines.sqlite_model import SqliteModel
+from primacy.sim.engines.sqlite_pipeline import Pipeline
+from primacy.sim.engines.sqlite_pull import PullReceiver, PullSource, Report
 
 # ---- the log and the database
 

@@ -30,10 +30,10 @@ from primacy.coordination.embedded.sessions import SessionRecord, Sessions
 from primacy.coordination.leasing import LeaseKeeper
 from primacy.errors import LeaseLost, OutcomeUnknown, Unavailable
 from primacy.model import LogIndex
-from primacy.sim.disk import Disk
-from primacy.sim.member_files import MemberFiles
-from primacy.sim.member_host import SeenRaft
-from primacy.sim.store_client import SimStore
+from primacy.sim.core.disk import Disk
+from primacy.sim.store.member_files import MemberFiles
+from primacy.sim.store.member_host import SeenRaft
+from primacy.sim.store.store_client import SimStore
 
 # ---- disks
 

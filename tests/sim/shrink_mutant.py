@@ -15,7 +15,7 @@ from tests.sim.mutants import MUTANTS, engine_of
 from primacy.cli.commands.shrink_progress import ShrinkProgress
 from primacy.clock import SystemClock
 from primacy.errors import Rejected
-from primacy.sim.choices import decoded
+from primacy.sim.core.choices import decoded
 from primacy.sim.run import Assembly, run_seed
 
 DURATION_S = 60.0

@@ -10,7 +10,7 @@ from tests.sim.mutants import MUTANTS
 from primacy.cli.commands.shrink_progress import ShrinkProgress
 from primacy.cli.main import exit_code_of
 from primacy.clock import SystemClock
-from primacy.sim.choices import Mishaps, decoded, encoded
+from primacy.sim.core.choices import Mishaps, decoded, encoded
 from primacy.sim.run import Assembly, run_seed
 
 PLANTED = "opened-before-row"

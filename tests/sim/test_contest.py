@@ -17,7 +17,7 @@ from primacy.coordination.embedded.requests import (
     Read,
     Reply,
 )
-from primacy.sim.invariants import Invariants
+from primacy.sim.checks.invariants import Invariants
 from primacy.sim.node import Parts
 from primacy.sim.run import Assembly, genuine, run_seed
 from primacy.sim.settings import Setup

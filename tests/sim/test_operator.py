@@ -17,7 +17,7 @@ from primacy.replication.records import (
     encoded,
     node_key,
 )
-from primacy.sim.engine_model import ModelEngine
+from primacy.sim.engines.engine_model import ModelEngine
 from primacy.sim.node import Parts
 from primacy.sim.run import Run, genuine, run_seed
 from primacy.sim.settings import EngineName, Setup

@@ -7,7 +7,7 @@ import pytest
 
 from primacy.cluster.agent import OBSERVE_SOON_S
 from primacy.engines.api import Observation
-from primacy.sim.engine_model import ModelEngine
+from primacy.sim.engines.engine_model import ModelEngine
 from primacy.sim.run import Run, run_seed
 
 SEED = 6

@@ -2,7 +2,7 @@
 
 from primacy.errors import Unavailable
 from primacy.model import NodeId, Revision
-from primacy.sim.choices import Choices
+from primacy.sim.core.choices import Choices
 from primacy.sim.run import Run
 
 SEED = 2

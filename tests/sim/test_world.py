@@ -8,12 +8,12 @@ import pytest
 from primacy.coordination.api import Change, KeyValue, RangeResult
 from primacy.errors import InvariantBroken
 from primacy.model import Revision
-from primacy.sim.disk import Disk, DiskRates
-from primacy.sim.history import StoreHistory
-from primacy.sim.loop import SimClock, new_loop
-from primacy.sim.network import Network, NetworkRates
-from primacy.sim.trace import Trace
-from primacy.sim.world import NodeClock, Process, World
+from primacy.sim.checks.history import StoreHistory
+from primacy.sim.core.disk import Disk, DiskRates
+from primacy.sim.core.loop import SimClock, new_loop
+from primacy.sim.core.network import Network, NetworkRates
+from primacy.sim.core.trace import Trace
+from primacy.sim.core.world import NodeClock, Process, World
 
 
 def make_world(seed: int = 1) -> World:

@@ -10,17 +10,17 @@ from primacy.cluster.agent import Agent
 from primacy.cluster.holding import Holding
 from primacy.errors import Corrupt, InvariantBroken
 from primacy.model import NodeId
-from primacy.sim.disk import Disk
-from primacy.sim.engine_model import ModelEngine
-from primacy.sim.guard_model import Page, SimGuard
-from primacy.sim.invariants import Invariants
-from primacy.sim.loop import SimClock, SimLoop, new_loop
-from primacy.sim.member_host import MemberHost, StoreParts
-from primacy.sim.network import STORE_FLOWS, Network
+from primacy.sim.checks.invariants import Invariants
+from primacy.sim.core.disk import Disk
+from primacy.sim.core.loop import SimClock, SimLoop, new_loop
+from primacy.sim.core.network import STORE_FLOWS, Network
+from primacy.sim.core.world import NodeClock, World
+from primacy.sim.engines.engine_model import ModelEngine
+from primacy.sim.engines.guard_model import Page, SimGuard
 from primacy.sim.settings import Setup
-from primacy.sim.store_client import SimStore
+from primacy.sim.store.member_host import MemberHost, StoreParts
+from primacy.sim.store.store_client import SimStore
 from primacy.sim.workload import RouterModel
-from primacy.sim.world import NodeClock, World
 from primacy.telemetry import Event
 
 

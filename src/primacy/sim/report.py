@@ -3,8 +3,8 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
-from primacy.sim.choices import Choices
-from primacy.sim.expected import EXPECTED
+from primacy.sim.core.choices import Choices
+from primacy.sim.coverage import EXPECTED
 from primacy.sim.settings import EngineName, Setup
 
 DURATION_S = 60.0

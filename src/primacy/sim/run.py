@@ -21,25 +21,25 @@ from primacy.coordination.api import NO_LEASE, Op, Put, Txn
 from primacy.errors import InvariantBroken, PrimacyError
 from primacy.model import NodeId
 from primacy.replication.records import SWITCHOVER_KEY, SwitchoverRequest, encoded
-from primacy.sim.choices import Choices, Chooser, Luck, narrowed
-from primacy.sim.contest import Contest
-from primacy.sim.engine_model import ModelEngine
-from primacy.sim.faults import Faults
-from primacy.sim.healing import Healing
-from primacy.sim.invariants import Invariants
-from primacy.sim.loop import SimClock, new_loop
-from primacy.sim.member_host import StoreParts
-from primacy.sim.network import Network
+from primacy.sim.checks.invariants import Invariants
+from primacy.sim.checks.windows import Histories
+from primacy.sim.core.choices import Choices, Chooser, Luck, narrowed
+from primacy.sim.core.loop import SimClock, new_loop
+from primacy.sim.core.network import Network
+from primacy.sim.core.trace import Trace
+from primacy.sim.core.world import NodeClock, Process, World
+from primacy.sim.engines.engine_model import ModelEngine
+from primacy.sim.engines.sqlite_model import SqliteModel
+from primacy.sim.faults.context import FaultContext
+from primacy.sim.faults.injector import FaultInjector
+from primacy.sim.liveness import LivenessCheck
 from primacy.sim.node import Node, Parts
 from primacy.sim.report import DURATION_S, Break, Report, Verdict
-from primacy.sim.scene import Scene
 from primacy.sim.settings import EngineName, Setup, draw
-from primacy.sim.sqlite_model import SqliteModel
-from primacy.sim.store_client import SimStore
-from primacy.sim.trace import Trace
-from primacy.sim.windows import Histories
+from primacy.sim.store.contention import Contest
+from primacy.sim.store.member_host import StoreParts
+from primacy.sim.store.store_client import SimStore
 from primacy.sim.workload import CLIENT_HOST, DirectWriter, Uids, Writer, write_in_order, write_once
-from primacy.sim.world import NodeClock, Process, World
 
 CALM_SHARE = 0.75
 """Of a run's duration faults strike; the rest is calm."""
@@ -126,7 +126,7 @@ class Run:
         self._uids = Uids()
         self._add_writers(data)
         self._scene = self._set_scene()
-        self.faults = Faults(
+        self.faults = FaultInjector(
             self._scene,
             weights=setup.faults,
             every_s=setup.fault_every_s,
@@ -138,8 +138,8 @@ class Run:
         """What an operator writes, once there is anything."""
         self._add_contest()
 
-    def _set_scene(self) -> Scene:
-        return Scene(
+    def _set_scene(self) -> FaultContext:
+        return FaultContext(
             self.world,
             self.network,
             self.nodes,
@@ -302,7 +302,7 @@ class Run:
         """no-dead-end: everything is whole, and a write goes through a router again."""
         started = {each.name for each in self._chooser.clients}
         writers = [writer for writer in self.writers if writer.name in started]
-        healing = Healing(
+        healing = LivenessCheck(
             self.nodes, self.setup.policy, self.invariants, spoiled=self._scene.spoiled
         )
         deadline_s = self.world.now_s + CONVERGE_WITHIN_S

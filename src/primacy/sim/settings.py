@@ -14,10 +14,10 @@ from primacy.consensus.raft.node import Limits, Timing
 from primacy.coordination.embedded.member import MemberLimits
 from primacy.model import NodeId
 from primacy.replication.pull.acks import AckOn
-from primacy.sim.disk import DiskRates
-from primacy.sim.faults import FAULTS, STORE_FAULTS
-from primacy.sim.network import NetworkRates
-from primacy.sim.world import CLOCK_SKEW_MAX
+from primacy.sim.core.disk import DiskRates
+from primacy.sim.core.network import NetworkRates
+from primacy.sim.core.world import CLOCK_SKEW_MAX
+from primacy.sim.faults.injector import FAULTS, STORE_FAULTS
 
 SWARM_FACTORS = (0.0, 1.0, 1.0, 3.0)
 """One fault of four is absent from a run, and one is frequent."""
@@ -43,7 +43,7 @@ MOMENTS: Kinds = (
     ("slow-record", {"on_timeout": "degrade", "timeout_s": 1.0, "degrade_failover": "refuse"}),
     ("brief-lead", {}),
 )
-"""There one kind of `losses.py` strikes alone, with the policy that it needs."""
+"""There one kind of `data_loss.py` strikes alone, with the policy that it needs."""
 
 SERVER_MOMENTS: Mapping[str, Kinds] = {
     "mariadb": (("guard-asleep", {}), ("full-primary", {})),

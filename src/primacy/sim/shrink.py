@@ -19,7 +19,7 @@ from typing import TypeVar
 import msgspec
 
 from primacy.errors import Rejected
-from primacy.sim.choices import Choices, Mishaps, Strike, misfortunes
+from primacy.sim.core.choices import Choices, Mishaps, Strike, misfortunes
 from primacy.sim.run import Assembly, genuine, run_seed
 from primacy.sim.settings import EngineName, draw
 

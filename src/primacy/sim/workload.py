@@ -11,14 +11,14 @@ from collections.abc import Callable, Sequence
 from primacy.coordination.api import Op, Put, Txn
 from primacy.errors import PrimacyError
 from primacy.model import Epoch, NodeId
-from primacy.sim.engine_log import Record
-from primacy.sim.engine_model import ModelEngine
-from primacy.sim.guard_model import Page
-from primacy.sim.invariants import ONCE_PREFIX, Invariants
-from primacy.sim.loop import SimClock
-from primacy.sim.network import Network
-from primacy.sim.store_client import SimStore
-from primacy.sim.world import Process, World
+from primacy.sim.checks.invariants import ONCE_PREFIX, Invariants
+from primacy.sim.core.loop import SimClock
+from primacy.sim.core.network import Network
+from primacy.sim.core.world import Process, World
+from primacy.sim.engines.engine_log import Record
+from primacy.sim.engines.engine_model import ModelEngine
+from primacy.sim.engines.guard_model import Page
+from primacy.sim.store.store_client import SimStore
 
 GIVE_UP_S = 1.5
 CLIENT_HOST = "client"

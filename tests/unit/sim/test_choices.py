@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from primacy.errors import Rejected
-from primacy.sim.choices import (
+from primacy.sim.core.choices import (
     CLOCK_RATES,
     Choices,
     Chooser,

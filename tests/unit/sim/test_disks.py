@@ -8,10 +8,10 @@ import pytest
 from primacy.consensus.machine import Entry, HardState, Persist, SnapshotMeta
 from primacy.errors import Corrupt
 from primacy.model import LogIndex, Term
-from primacy.sim.disk import Disk, DiskRates
-from primacy.sim.member_files import MemberFiles
-from primacy.sim.trace import Trace
-from primacy.sim.world import NodeClock, Process, World
+from primacy.sim.core.disk import Disk, DiskRates
+from primacy.sim.core.trace import Trace
+from primacy.sim.core.world import NodeClock, Process, World
+from primacy.sim.store.member_files import MemberFiles
 
 
 def make(seed: int = 1) -> tuple[World, Process, Disk]:

@@ -33,8 +33,8 @@ from primacy.coordination.api import (
     absent,
 )
 from primacy.model import Revision
-from primacy.sim.linearizability import Model, Operation, check
-from primacy.sim.models import (
+from primacy.sim.checks.linearizability import Model, Operation, check
+from primacy.sim.checks.models import (
     Acquire,
     Add,
     Cas,
@@ -50,7 +50,7 @@ from primacy.sim.models import (
     Use,
     Write,
 )
-from primacy.sim.store_model import StoreModel, check_store
+from primacy.sim.checks.store_model import StoreModel, check_store
 
 Asked = tuple[Any, Any]  # Any: a request and an answer of whichever object it is.
 

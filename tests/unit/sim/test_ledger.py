@@ -8,11 +8,11 @@ import pytest
 from primacy.cluster.policy import Policy
 from primacy.model import Epoch, Incarnation, Member, NodeId, Position
 from primacy.replication.records import DurabilityRecord, SealNote
-from primacy.sim.engine_log import Files, Kind, Record
-from primacy.sim.ledger import Ledger
-from primacy.sim.moments import Moments
-from primacy.sim.trace import Trace
-from primacy.sim.world import World
+from primacy.sim.checks.ledger import Ledger
+from primacy.sim.core.trace import Trace
+from primacy.sim.core.triggers import Triggers
+from primacy.sim.core.world import World
+from primacy.sim.engines.engine_log import Files, Kind, Record
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 E1, E2 = Epoch(1), Epoch(2)
@@ -45,7 +45,7 @@ def ledger_of(*servers: Server) -> tuple[Ledger, list[str]]:
         failures.append(name)
 
     world = World(1, trace=Trace())
-    ledger = Ledger(world, fail, Moments(), Policy(data_nodes=(A, B, C)))
+    ledger = Ledger(world, fail, Triggers(), Policy(data_nodes=(A, B, C)))
     ledger.engines = cast(Any, {each.node: each for each in servers})
     ledger.claimed(E1, A)
     members = tuple(Member(node, Incarnation(f"{node}1")) for node in (B, C))

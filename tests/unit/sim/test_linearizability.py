@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from primacy.coordination.api import Delete, Put, Range, RangeResult, Txn, TxnResult, absent
 from primacy.errors import Rejected
 from primacy.model import Revision
-from primacy.sim.linearizability import Model, Operation, Search, check, components
-from primacy.sim.models import (
+from primacy.sim.checks.linearizability import Model, Operation, Search, check, components
+from primacy.sim.checks.models import (
     Acquire,
     Add,
     Cas,
@@ -34,7 +34,7 @@ from primacy.sim.models import (
     Use,
     Write,
 )
-from primacy.sim.store_model import StoreModel, check_store
+from primacy.sim.checks.store_model import StoreModel, check_store
 
 History = Sequence[Operation[Any, Any]]  # Any: requests and answers of whichever object it is.
 

@@ -18,8 +18,8 @@ from primacy.coordination.embedded.commands import (
 from primacy.coordination.embedded.leases import LeaseRecord, LeaseTable
 from primacy.errors import InvariantBroken
 from primacy.model import LogIndex, Term
-from primacy.sim.member_files import MemberFiles
-from primacy.sim.snapshots import SeenKv
+from primacy.sim.checks.snapshots import SeenKv
+from primacy.sim.store.member_files import MemberFiles
 
 GRANTED_AT = LogIndex(2)
 LEASE = LeaseId(GRANTED_AT)

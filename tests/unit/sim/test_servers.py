@@ -5,12 +5,12 @@ from typing import Any, cast  # The witness of the tests is the few calls that t
 import pytest
 
 from primacy.model import Epoch, NodeId
-from primacy.sim.disk import Disk, DiskRates
-from primacy.sim.engine_log import Files, Kind, Record
-from primacy.sim.engine_model import ModelEngine
-from primacy.sim.network import Network, NetworkRates
-from primacy.sim.trace import Trace
-from primacy.sim.world import NodeClock, World
+from primacy.sim.core.disk import Disk, DiskRates
+from primacy.sim.core.network import Network, NetworkRates
+from primacy.sim.core.trace import Trace
+from primacy.sim.core.world import NodeClock, World
+from primacy.sim.engines.engine_log import Files, Kind, Record
+from primacy.sim.engines.engine_model import ModelEngine
 
 A, B = NodeId("a"), NodeId("b")
 E1 = Epoch(1)

@@ -12,14 +12,14 @@ from primacy.engines.api import Diverged
 from primacy.errors import Unavailable
 from primacy.model import Epoch, Incarnation, NodeId, Position
 from primacy.replication.pull.acks import AckOn
-from primacy.sim.disk import Disk, DiskRates
-from primacy.sim.engine_log import Kind, Record
-from primacy.sim.loop import new_loop
-from primacy.sim.network import Network, NetworkRates
-from primacy.sim.sqlite_files import SqliteFiles
-from primacy.sim.sqlite_model import SqliteModel
-from primacy.sim.trace import Trace
-from primacy.sim.world import NodeClock, World
+from primacy.sim.core.disk import Disk, DiskRates
+from primacy.sim.core.loop import new_loop
+from primacy.sim.core.network import Network, NetworkRates
+from primacy.sim.core.trace import Trace
+from primacy.sim.core.world import NodeClock, World
+from primacy.sim.engines.engine_log import Kind, Record
+from primacy.sim.engines.sqlite_files import SqliteFiles
+from primacy.sim.engines.sqlite_model import SqliteModel
 
 A, B = NodeId("a"), NodeId("b")
 E1, E2, E3 = Epoch(1), Epoch(2), Epoch(3)

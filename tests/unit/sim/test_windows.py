@@ -17,8 +17,8 @@ from primacy.coordination.api import (
 )
 from primacy.errors import InvariantBroken
 from primacy.model import Revision
-from primacy.sim.store_model import StoreRequest
-from primacy.sim.windows import Call, Histories
+from primacy.sim.checks.store_model import StoreRequest
+from primacy.sim.checks.windows import Call, Histories
 
 
 class Story:

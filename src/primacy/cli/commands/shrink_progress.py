@@ -4,7 +4,7 @@ from pathlib import Path
 
 from primacy.cli.format import Json, complain
 from primacy.clock import Clock
-from primacy.sim.choices import encoded
+from primacy.sim.core.choices import encoded
 from primacy.sim.run import Assembly, genuine
 from primacy.sim.settings import EngineName
 from primacy.sim.shrink import Effort, Outcome, shrink_seed

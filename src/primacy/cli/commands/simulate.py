@@ -11,7 +11,7 @@ from primacy.clock import SystemClock
 from primacy.errors import Rejected
 
 if TYPE_CHECKING:
-    from primacy.sim.choices import Choices
+    from primacy.sim.core.choices import Choices
     from primacy.sim.report import Report, Verdict
 
 PROGRESS_EVERY = 25
@@ -126,7 +126,7 @@ def shrink(
 
 
 def _choices_in(path: Path, seed: int) -> "Choices":
-    from primacy.sim.choices import decoded
+    from primacy.sim.core.choices import decoded
 
     choices = decoded(path.read_bytes(), str(path))
     if choices.seed != seed:

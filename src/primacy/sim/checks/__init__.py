@@ -1,0 +1,1 @@
+"""The invariants and linearizability checks that run during a simulation."""

@@ -1,0 +1,1 @@
+"""Models of the database servers and of the guard, for the simulator."""

@@ -1,0 +1,104 @@
+"""What goes wrong while the store elects: who may lead is slow, behind, or too sure of itself."""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from primacy.model import NodeId
+from primacy.sim.core.network import STORE_FLOWS
+from primacy.sim.core.triggers import Trigger
+from primacy.sim.faults.context import FaultContext
+from primacy.sim.faults.delays import Cut
+from primacy.sim.faults.disks import DiskFaults
+
+PEER_FLOWS = ("raft", "snapshot")
+"""What members of the store say to each other."""
+
+
+class ElectionFaults:
+    """By name, what strikes a member, or whoever leads the store."""
+
+    def __init__(self, scene: FaultContext, damage: DiskFaults) -> None:
+        self._scene = scene
+        self._damage = damage
+        self.kinds: Mapping[str, Callable[[NodeId], None]] = {
+            "contested-election": self._contested_election,
+            "stale-candidate": self._stale_candidate,
+            "boastful-leader": self._boastful_leader,
+            "late-peers": self._late_peers,
+        }
+
+    def _contested_election(self, name: NodeId) -> None:
+        """The store's leader dies; one member is slow to write its vote down; and the first that
+        grants one crashes at that moment, and is back before the election is over, perhaps with a
+        blank disk."""
+        leader, slow = self._scene.leader() or name, self._scene.chance.choice(self._scene.names)
+        disk = self._scene.nodes[slow].member.disk
+        disk.slowness = 50.0
+        self._scene.later(0.5, 2 * self._scene.ttl_s, setattr, disk, "slowness", 1.0)
+        self._scene.at_next(Trigger.VOTED, self._stumble, within_s=0.0)
+        self._scene.crash_agent(leader)
+
+    def _stumble(self, name: NodeId) -> None:
+        node = self._scene.nodes[name]
+        if not node.agent_process.is_running:
+            return
+        self._scene.world.trace.sometimes("crash after a vote")
+        if self._scene.chance.random() < 0.3 and self._damage.may_spoil(name):
+            self._scene.spoiled.add(name)
+            node.crash_agent()
+            node.member.wipe()
+        else:
+            node.crash_agent()
+        self._scene.after(0.005 + 0.02 * self._scene.chance.random(), self._scene.revive, name)
+
+    def _stale_candidate(self, name: NodeId) -> None:
+        """A member misses what the others agree on. It is back at the moment at which the leader
+        dies, and may be the first to campaign."""
+        scene = self._scene
+        leader = scene.leader() or name
+        stale = scene.other_than(leader)
+        links = scene.both_ways(stale)
+        cut = [(one, other, flow) for one, other in links for flow in STORE_FLOWS]
+        scene.network.flow_cuts.update(cut)
+        after_s = scene.ttl_s * scene.chance.uniform(0.3, 1.0)
+        scene.after(after_s, scene.network.flow_cuts.difference_update, cut)
+        scene.after(after_s, scene.crash_agent, leader, 2 * scene.ttl_s, 0.5 * scene.ttl_s)
+
+    def _boastful_leader(self, name: NodeId) -> None:
+        """The leader is cut off from its peers, and not from its clients: its log grows by what
+        nobody else has. Its successor dies once it has committed a little, and then the first one
+        is back, with the longest log and an old one."""
+        scene = self._scene
+        leader = scene.leader() or name
+        links = scene.both_ways(leader)
+        cut: Cut = [(one, other, flow) for one, other in links for flow in PEER_FLOWS]
+        scene.network.flow_cuts.update(cut)
+        scene.at_next(Trigger.LED, partial(self._succeed_briefly, leader, cut), within_s=0.0)
+        scene.after(2 * scene.ttl_s, scene.network.flow_cuts.difference_update, cut)
+
+    def _succeed_briefly(self, before: NodeId, cut: Cut, name: NodeId) -> None:
+        scene = self._scene
+        if name == before:
+            return
+        after_s = scene.chance.uniform(0.005, 0.1)
+        scene.after(after_s, scene.crash_agent, name, 2 * scene.ttl_s, scene.ttl_s)
+        scene.after(after_s, scene.network.flow_cuts.difference_update, cut)
+
+    def _late_peers(self, name: NodeId) -> None:
+        """What a member has said to its peers, or they to it, arrives behind what comes next:
+        votes, appends and acknowledgements of a term that may be over."""
+        scene = self._scene
+        if scene.chance.random() < 0.5:
+            name = scene.leader() or name
+        links = [(name, each) for each in scene.names if each != name]
+        if scene.chance.random() < 0.5:
+            links += [(each, name) for each in scene.names if each != name]
+        late = [(one, other, "raft") for one, other in links]
+        lag_s = scene.ttl_s * scene.chance.uniform(0.2, 1.5)
+        scene.network.lags_s.update(dict.fromkeys(late, lag_s))
+        scene.after(scene.ttl_s * scene.chance.uniform(0.02, 0.5), self._connect_anew, name, late)
+
+    def _connect_anew(self, name: NodeId, late: Cut) -> None:
+        for link in late:
+            self._scene.network.lags_s.pop(link, None)
+        self._scene.network.forget_flows(name, ("raft",))

@@ -1,0 +1,95 @@
+"""What people ask of a running cluster, however things stand: a new copy of the data of a node, a
+restart of its server, a pause, another policy. In the end all of it is taken back."""
+
+from collections.abc import Callable, Mapping
+
+from primacy.coordination.api import Delete, Put
+from primacy.model import NodeId
+from primacy.replication.records import (
+    PAUSE_KEY,
+    POLICY_KEY,
+    TASKS_PREFIX,
+    DurabilityPolicy,
+    NodeTask,
+    Pause,
+    encoded,
+    node_key,
+)
+from primacy.sim.faults.context import FaultContext
+
+STANDS_TTLS = 8.0
+"""As long as somebody waits for what was asked of a node."""
+
+
+class OperatorRequests:
+    """By name, as faults are: the node that is struck does not matter."""
+
+    def __init__(self, scene: FaultContext) -> None:
+        self._scene = scene
+        self._count = 0
+        self._keys: set[str] = set()
+        """What stands in the store, or may."""
+        self._wishes: list[Callable[[NodeId], None]] = [
+            self._copy,
+            self._restart_database,
+            self._pause,
+            self._other_policy,
+            self._other_policy,
+        ]
+        self.kinds: Mapping[str, Callable[[NodeId], None]] = {"operator": self._wish}
+
+    def heal(self) -> None:
+        for key in sorted(self._keys):
+            self._withdraw(key)
+
+    def _wish(self, name: NodeId) -> None:
+        """And perhaps the primary's host dies while it is carried out."""
+        scene = self._scene
+        self._count += 1
+        scene.chance.choice(self._wishes)(scene.chance.choice(scene.data))
+        if scene.chance.random() < 0.3:
+            scene.later(0.0, scene.ttl_s, scene.crash_host, scene.primary() or name)
+
+    def _ask(self, key: str, value: bytes, *, for_s: float) -> None:
+        self._keys.add(key)
+        self._scene.write(Put(key, value))
+        self._scene.after(for_s, self._withdraw, key)
+
+    def _withdraw(self, key: str) -> None:
+        if key in self._keys:
+            self._keys.discard(key)
+            self._scene.write(Delete(key))
+
+    def _copy(self, name: NodeId) -> None:
+        incarnation = self._scene.nodes[name].engine.files.incarnation
+        if incarnation is not None:
+            task = NodeTask(request_id=f"o{self._count}", node=name, kind="reinit", of=incarnation)
+            self._ask_of(name, task)
+
+    def _restart_database(self, name: NodeId) -> None:
+        start = str(self._scene.nodes[name].engine.starts)
+        task = NodeTask(request_id=f"o{self._count}", node=name, kind="restart-database", of=start)
+        self._ask_of(name, task)
+
+    def _ask_of(self, name: NodeId, task: NodeTask) -> None:
+        for_s = STANDS_TTLS * self._scene.ttl_s
+        self._ask(node_key(TASKS_PREFIX, name), encoded(task), for_s=for_s)
+
+    def _pause(self, name: NodeId) -> None:
+        del name
+        self._ask(PAUSE_KEY, encoded(Pause()), for_s=2 * self._scene.ttl_s)
+
+    def _other_policy(self, name: NodeId) -> None:
+        """Of the seed's own it differs in what is asked for, not in what may be lost after a
+        degradation."""
+        del name
+        chance = self._scene.chance
+        policy = DurabilityPolicy(
+            request_id=f"o{self._count}",
+            acks=chance.choice([0, 1, 1, min(2, len(self._scene.data) - 1)]),
+            on_timeout=chance.choice(["block", "degrade"]),
+            timeout_s=1.0,
+            degrade_failover="refuse",
+        )
+        for_s = self._scene.ttl_s * chance.uniform(1.0, STANDS_TTLS)
+        self._ask(POLICY_KEY, encoded(policy), for_s=for_s)

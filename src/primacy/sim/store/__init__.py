@@ -1,0 +1,1 @@
+"""Simulated members and clients of the embedded store."""
