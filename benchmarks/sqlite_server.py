@@ -28,7 +28,15 @@ import apsw
 import uvloop
 
 from primacy.clock import SystemClock
-from primacy.engines.sqlite.protocol import (
+from primacy.engines.sqlite.server.__main__ import SWITCH_INTERVAL_S
+from primacy.engines.sqlite.server.process import SqliteServer
+from primacy.engines.sqlite.server.spec import PullSpec, Spec
+from primacy.model import Address, Epoch, Incarnation, Member, NodeId
+from primacy.replication.log.record import VERSION
+from primacy.replication.pull.acks import Requirement
+from primacy.replication.pull.receiver import Following
+from primacy.runtime.ports import PortBlocks
+from primacy.sqlwire.protocol import (
     PROTOCOL_VERSION,
     Done,
     Failure,
@@ -43,14 +51,6 @@ from primacy.engines.sqlite.protocol import (
     from_client,
     from_server,
 )
-from primacy.engines.sqlite.server.__main__ import SWITCH_INTERVAL_S
-from primacy.engines.sqlite.server.process import SqliteServer
-from primacy.engines.sqlite.server.spec import PullSpec, Spec
-from primacy.model import Address, Epoch, Incarnation, Member, NodeId
-from primacy.replication.log.record import VERSION
-from primacy.replication.pull.acks import Requirement
-from primacy.replication.pull.receiver import Following
-from primacy.runtime.ports import PortBlocks
 from primacy.telemetry import ignore
 from primacy.wire import FrameDecoder
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from primacy.clock import SystemClock
 from primacy.consensus.machine import Entry, Persist
 from primacy.model import LogIndex, Term
-from primacy.runtime.wal import Wal
+from primacy.runtime.member.wal import Wal
 
 DATA = b"x" * 200
 SECONDS = 2.0

@@ -32,7 +32,7 @@ from primacy.cluster.actions import (
 from primacy.cluster.failing import NOT_FAILING, RETRY_AFTER_S, Failing
 from primacy.cluster.holding import Holding
 from primacy.cluster.perform import Hands
-from primacy.cluster.plan import plan
+from primacy.cluster.planner.plan import plan
 from primacy.cluster.policy import Policy
 from primacy.cluster.publishing import Acting, Publisher
 from primacy.cluster.roles import RoleSeen, role_of

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import msgspec
 
 from primacy.clock import Clock
-from primacy.cluster.plan_sync_set import BLOCKED_SHOWN_AFTER_S
+from primacy.cluster.planner.plan_sync_set import BLOCKED_SHOWN_AFTER_S
 from primacy.cluster.suspicion import STATUS_EVERY_S
 from primacy.cluster.transactions import decision_txn, status_txn
 from primacy.cluster.view import View

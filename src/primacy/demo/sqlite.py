@@ -14,10 +14,10 @@ import primacy
 from primacy.demo.sqlite_client import DATABASE, TABLE, url_of
 from primacy.demo.writers import WritersSpec, at_doors
 from primacy.driver import Connection
-from primacy.engines.sqlite.scram import SALT_BYTES, verifier_of
 from primacy.errors import PrimacyError, Unavailable
 from primacy.local.nodes import LocalCluster, there
 from primacy.model import NodeId
+from primacy.sqlwire.scram import SALT_BYTES, verifier_of
 
 CONNECT_TIMEOUT_S = 10.0
 TIMEOUT_S = 30.0

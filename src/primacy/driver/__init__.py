@@ -24,8 +24,8 @@ from primacy.driver.exceptions import Warning as Warning  # noqa: A004 - PEP 249
 from primacy.driver.exceptions import misused
 from primacy.driver.rows import Row as Row
 from primacy.driver.rows import dict_row as dict_row
-from primacy.engines.sqlite.tokens import key_at
 from primacy.errors import Rejected
+from primacy.sqlwire.tokens import key_at
 
 apilevel = "2.0"
 threadsafety = 1

@@ -13,7 +13,7 @@ from primacy.driver.scripts import bound, statements_in
 from primacy.driver.session import Session
 from primacy.driver.shown import ShownResults, ShownSession
 from primacy.driver.target import Target, target_of
-from primacy.engines.sqlite.protocol import Access, Value
+from primacy.sqlwire.protocol import Access, Value
 
 T = TypeVar("T")
 

@@ -17,7 +17,7 @@ from primacy.driver.session import Session, checked_level
 from primacy.driver.shown import ShownResults, ShownSession
 from primacy.driver.sockets import BlockingRunner
 from primacy.driver.target import Target, target_of
-from primacy.engines.sqlite.protocol import NONCE_BYTES, Access, Cancel, Value, frame_of
+from primacy.sqlwire.protocol import NONCE_BYTES, Access, Cancel, Value, frame_of
 
 T = TypeVar("T")
 

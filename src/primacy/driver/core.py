@@ -29,7 +29,8 @@ from primacy.driver.exceptions import (
 from primacy.driver.joining import Joiner
 from primacy.driver.line import Clock, Line, Lost, NotSent
 from primacy.driver.target import Target, Wanted
-from primacy.engines.sqlite.protocol import (
+from primacy.errors import Rejected
+from primacy.sqlwire.protocol import (
     SMALLER_PARTS,
     Access,
     Branch,
@@ -42,8 +43,7 @@ from primacy.engines.sqlite.protocol import (
     Statement,
     excess_of,
 )
-from primacy.engines.sqlite.tokens import later
-from primacy.errors import Rejected
+from primacy.sqlwire.tokens import later
 
 SERVER_SHARE = 0.8
 """Of the time that is left: how long the server may wait, so that its reason still arrives."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from primacy.driver.ordering import Link, rows_in_order, tables_in_order
-from primacy.engines.sqlite.protocol import Row, Value
+from primacy.sqlwire.protocol import Row, Value
 
 Ask = Callable[[str], Iterable[Row]]
 """Runs a query. Its rows are read to their end before the next is asked."""

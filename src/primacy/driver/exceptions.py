@@ -18,7 +18,7 @@ So `except primacy.errors.OutcomeUnknown` and `except OperationalError` both cat
 """
 
 from primacy import errors
-from primacy.engines.sqlite.protocol import Branch, Failure, Kind
+from primacy.sqlwire.protocol import Branch, Failure, Kind
 
 
 class Warning(Exception):  # noqa: A001 - PEP 249 names it so.

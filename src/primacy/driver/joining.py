@@ -7,7 +7,8 @@ from primacy.driver.exceptions import ProgrammingError, Unavailable, raised_by
 from primacy.driver.finding import Finder
 from primacy.driver.line import Clock, Line, Lost
 from primacy.driver.target import Target, Wanted, address_of
-from primacy.engines.sqlite.protocol import (
+from primacy.model import Address
+from primacy.sqlwire.protocol import (
     PROTOCOL_VERSION,
     Branch,
     Challenge,
@@ -19,8 +20,7 @@ from primacy.engines.sqlite.protocol import (
     Welcome,
     said_at_login,
 )
-from primacy.engines.sqlite.scram import proof_of
-from primacy.model import Address
+from primacy.sqlwire.scram import proof_of
 
 ATTEMPT_S = 2.0
 """For one of several hosts, and for a leader that was named. A single one, a router perhaps, gets

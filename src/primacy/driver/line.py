@@ -11,7 +11,8 @@ from typing import TypeVar
 from primacy.driver.effects import Effect, Receive, Send, Steps
 from primacy.driver.exceptions import DataError
 from primacy.driver.finding import SILENCE
-from primacy.engines.sqlite.protocol import (
+from primacy.errors import Corrupt, Rejected
+from primacy.sqlwire.protocol import (
     ANSWER_BYTES_MAX,
     REQUEST_BYTES_MAX,
     CloseCursor,
@@ -26,7 +27,6 @@ from primacy.engines.sqlite.protocol import (
     frame_of,
     from_server,
 )
-from primacy.errors import Corrupt, Rejected
 from primacy.wire import FrameDecoder
 
 M = TypeVar("M")

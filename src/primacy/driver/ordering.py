@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from primacy.engines.sqlite.protocol import Row, Value
+from primacy.sqlwire.protocol import Row, Value
 
 Key = tuple[Value, ...]
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 
 from primacy.driver.exceptions import DataError, ProgrammingError
-from primacy.engines.sqlite.protocol import Parameters, Value
+from primacy.sqlwire.protocol import Parameters, Value
 
 Given = Sequence[object] | Mapping[str, object]
 

@@ -4,7 +4,7 @@ from collections import deque
 
 from primacy.driver.exceptions import Error, ProgrammingError
 from primacy.driver.rows import Described
-from primacy.engines.sqlite.protocol import Done, Row
+from primacy.sqlwire.protocol import Done, Row
 
 
 class Results:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, overload
 
-from primacy.engines.sqlite.protocol import Value
+from primacy.sqlwire.protocol import Value
 
 Described = tuple[tuple[str, None, None, None, None, None, None], ...]
 """A cursor's `description`: of each column its name, as sqlite3 has it."""

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Iterator
 
-from primacy.engines.sqlite.keywords import CHANGES_ROWS, first_word, is_blank
-from primacy.engines.sqlite.protocol import SQL_BYTES_MAX, Value
+from primacy.sqlwire.keywords import CHANGES_ROWS, first_word, is_blank
+from primacy.sqlwire.protocol import SQL_BYTES_MAX, Value
 
 _MARKS = re.compile(
     r"""'[^']*' | "[^"]*" | `[^`]*` | \[[^]]*] | --[^\n]* | /\*.*?\*/ | (?P<end>;)""", re.S | re.X

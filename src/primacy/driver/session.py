@@ -20,7 +20,8 @@ from primacy.driver.line import Clock
 from primacy.driver.parameters import Given, parameters_of, rows_of
 from primacy.driver.results import Results
 from primacy.driver.target import Target, Wanted
-from primacy.engines.sqlite.keywords import (
+from primacy.errors import Rejected
+from primacy.sqlwire.keywords import (
     CHANGES_ROWS,
     Control,
     control_of,
@@ -29,7 +30,7 @@ from primacy.engines.sqlite.keywords import (
     is_blank,
     is_query,
 )
-from primacy.engines.sqlite.protocol import (
+from primacy.sqlwire.protocol import (
     Access,
     CloseCursor,
     Done,
@@ -39,8 +40,7 @@ from primacy.engines.sqlite.protocol import (
     Statement,
     frame_of,
 )
-from primacy.engines.sqlite.tokens import created_ms_of
-from primacy.errors import Rejected
+from primacy.sqlwire.tokens import created_ms_of
 
 ISOLATION_LEVELS = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
 

@@ -5,7 +5,7 @@ from typing import Any
 from primacy.driver.results import Results
 from primacy.driver.rows import Described, RowFactory
 from primacy.driver.session import Session
-from primacy.engines.sqlite.protocol import Row
+from primacy.sqlwire.protocol import Row
 
 
 class ShownSession:

@@ -22,7 +22,7 @@ from typing import TypeVar
 import msgspec
 
 from primacy.errors import Rejected, Unavailable
-from primacy.runtime.proofs import proof_of
+from primacy.net.proofs import proof_of
 
 CONTROL_BYTES_MAX = 16 * 1024
 PIECE_BYTES = 256 * 1024

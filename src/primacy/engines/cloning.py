@@ -14,8 +14,8 @@ from typing import TypeVar
 from primacy.engines import clone_wire as wire
 from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.model import Address, NodeId
-from primacy.runtime import proofs
-from primacy.runtime.listening import listening
+from primacy.net import proofs
+from primacy.net.bind import listening
 from primacy.telemetry import Event, Sink
 
 H = TypeVar("H", bound=wire.Hello)

@@ -12,12 +12,12 @@ from enum import Enum
 
 from primacy.errors import Rejected
 from primacy.model import Address
+from primacy.net.bind import listening
 from primacy.routing.pipe import ClientSide
 from primacy.routing.proxyprotocol import Ends, decode
 from primacy.routing.route import Intent
 from primacy.routing.session import Arrival, Outcome, Session, Surroundings
 from primacy.routing.words import Refusal
-from primacy.runtime.listening import listening
 from primacy.telemetry import Event, Sink
 
 HEADER_TIMEOUT_S = 2.0

@@ -17,7 +17,6 @@ from primacy.clock import SystemClock
 from primacy.coordination.api import Delete, Put, Txn
 from primacy.coordination.memory import MemoryStore
 from primacy.driver.aio import AsyncConnection
-from primacy.engines.sqlite.protocol import Greeting, from_server
 from primacy.model import Address, Epoch, Incarnation, Member, NodeId
 from primacy.replication.records import (
     DURABILITY_KEY,
@@ -37,6 +36,7 @@ from primacy.routing.latepage import LatePage
 from primacy.routing.route import RoutePolicy
 from primacy.routing.router import Router, RouterSettings
 from primacy.routing.sqlprotocol import failure_frame
+from primacy.sqlwire.protocol import Greeting, from_server
 from primacy.telemetry import Event
 from primacy.wire import FrameDecoder
 

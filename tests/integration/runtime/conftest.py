@@ -24,9 +24,9 @@ from primacy.consensus.machine import (
 from primacy.consensus.raft.messages import Message
 from primacy.consensus.raft.node import Limits, Raft, State, Timing
 from primacy.model import NodeId
-from primacy.runtime.host import MachineHost
-from primacy.runtime.storage import MemberStorage
-from primacy.runtime.tcp import TcpTransport
+from primacy.net.tcp import TcpTransport
+from primacy.runtime.member.host import MachineHost
+from primacy.runtime.member.storage import MemberStorage
 
 NODES = [NodeId("a"), NodeId("b"), NodeId("c")]
 DEADLINE_S = 20.0

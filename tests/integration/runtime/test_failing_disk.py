@@ -10,7 +10,7 @@ from tests.loops import FailingDisk, forget_cached, why_no_loop
 from primacy.consensus.machine import Entry, Persist
 from primacy.errors import Unavailable
 from primacy.model import LogIndex, Term
-from primacy.runtime.wal import Wal
+from primacy.runtime.member.wal import Wal
 
 DEADLINE_S = 20.0
 ENTRY_BYTES = 200_000

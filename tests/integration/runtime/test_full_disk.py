@@ -10,7 +10,7 @@ from primacy.consensus.machine import Entry, Persist
 from primacy.local.disks import SmallDisk, why_no_disk
 from primacy.model import LogIndex, NodeId, Term
 from primacy.runtime.files import DiskFull
-from primacy.runtime.storage import MemberStorage
+from primacy.runtime.member.storage import MemberStorage
 
 WHY_NOT = why_no_disk(bears_room=False)
 

@@ -25,9 +25,9 @@ from primacy.consensus.machine import (
 )
 from primacy.errors import Unavailable
 from primacy.model import Address, LogIndex, NodeId, Term
-from primacy.runtime.host import INBOX_MAX, MachineHost
-from primacy.runtime.storage import MemberStorage
-from primacy.runtime.tcp import TcpTransport
+from primacy.net.tcp import TcpTransport
+from primacy.runtime.member.host import INBOX_MAX, MachineHost
+from primacy.runtime.member.storage import MemberStorage
 from primacy.telemetry import Event
 
 pytestmark = pytest.mark.integration

@@ -14,7 +14,7 @@ from tests.ports import free_addresses
 from primacy.clock import SystemClock
 from primacy.errors import Rejected
 from primacy.model import Address, NodeId
-from primacy.runtime.tcp import Hello, TcpTransport
+from primacy.net.tcp import Hello, TcpTransport
 from primacy.wire import encode_frame
 
 pytestmark = pytest.mark.integration

@@ -13,7 +13,7 @@ from tests.ports import LOOPBACK, free_ports
 
 import primacy
 from primacy.driver import Connection
-from primacy.engines.sqlite.protocol import FromClient, FromServer, frame_of, from_server
+from primacy.sqlwire.protocol import FromClient, FromServer, frame_of, from_server
 from primacy.wire import FrameDecoder
 
 START_S = 60.0

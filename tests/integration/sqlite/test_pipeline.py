@@ -12,7 +12,6 @@ import apsw
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.engines.sqlite.protocol import Access, Branch, Done, End, Failure, Run, Statement
 from primacy.engines.sqlite.server.committing import Committer, Outside, State
 from primacy.engines.sqlite.server.jobs import Answer, Job, Own
 from primacy.engines.sqlite.server.pipeline import Pipeline
@@ -25,6 +24,7 @@ from primacy.errors import Conflict, PrimacyError
 from primacy.model import Epoch, NodeId
 from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import Kind, Point, decode
+from primacy.sqlwire.protocol import Access, Branch, Done, End, Failure, Run, Statement
 from primacy.telemetry import ignore
 
 pytestmark = pytest.mark.integration

@@ -14,7 +14,9 @@ from tests.integration.sqlite.serving import Raw, Served
 
 import primacy.driver as db
 from primacy.driver import Connection, core
-from primacy.engines.sqlite.protocol import (
+from primacy.runtime.page import PageWriter
+from primacy.runtime.processes import own_name
+from primacy.sqlwire.protocol import (
     LOGIN_BYTES_MAX,
     PROTOCOL_VERSION,
     Access,
@@ -27,9 +29,7 @@ from primacy.engines.sqlite.protocol import (
     Statement,
     Welcome,
 )
-from primacy.engines.sqlite.scram import verifier_of
-from primacy.runtime.page import PageWriter
-from primacy.runtime.processes import own_name
+from primacy.sqlwire.scram import verifier_of
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,7 @@ import pytest
 from tests.integration.sqlite.serving import Served
 
 from primacy.cli.main import exit_code_of
-from primacy.engines.sqlite.scram import proof_of, signature_for, verifiers_in
+from primacy.sqlwire.scram import proof_of, signature_for, verifiers_in
 
 pytestmark = pytest.mark.integration
 

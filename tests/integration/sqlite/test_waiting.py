@@ -11,7 +11,9 @@ from tests.integration.sqlite.serving import Raw, Served
 import primacy
 import primacy.driver as db
 from primacy.driver import core
-from primacy.engines.sqlite.protocol import (
+from primacy.engines.sqlite.server.readers import Readers
+from primacy.engines.sqlite.storage.connection import StorageSettings
+from primacy.sqlwire.protocol import (
     PROTOCOL_VERSION,
     Access,
     Branch,
@@ -24,8 +26,6 @@ from primacy.engines.sqlite.protocol import (
     Statement,
     frame_of,
 )
-from primacy.engines.sqlite.server.readers import Readers
-from primacy.engines.sqlite.storage.connection import StorageSettings
 
 pytestmark = pytest.mark.integration
 

@@ -9,7 +9,7 @@ import pytest
 from primacy.cli.commands.init import InitOptions, checked, next_steps, rendered
 from primacy.cli.main import exit_code_of
 from primacy.config import ConfigRejected, load
-from primacy.engines.sqlite.scram import proof_of, signature_for, verifiers_in
+from primacy.sqlwire.scram import proof_of, signature_for, verifiers_in
 
 THREE = ("--node", "a=10.0.0.1", "--node", "b=10.0.0.2", "--node", "c=10.0.0.3")
 

@@ -26,7 +26,7 @@ from tests.unit.cluster.situations import (
 )
 
 from primacy.cluster import actions as do
-from primacy.cluster.plan import plan
+from primacy.cluster.planner.plan import plan
 from primacy.cluster.policy import back_off_s
 from primacy.cluster.view import LeaseView, PageView, Transition, View
 from primacy.engines.api import Diverged, Observation, Replication, Sending, ServerState

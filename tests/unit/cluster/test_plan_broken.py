@@ -20,7 +20,7 @@ from tests.unit.cluster.situations import (
 )
 
 from primacy.cluster import actions as do
-from primacy.cluster.plan import plan
+from primacy.cluster.planner.plan import plan
 from primacy.cluster.view import View
 from primacy.engines.api import Diverged, Observation, Replication
 from primacy.model import Position

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.cluster.situations import POLICY, A, B, C, primary, record, seen, status, store
 
 from primacy.cluster import actions as do
-from primacy.cluster.plan import plan
+from primacy.cluster.planner.plan import plan
 from primacy.cluster.view import View
 from primacy.engines.api import Sending
 from primacy.model import NodeId

@@ -17,7 +17,7 @@ from tests.unit.cluster.situations import (
 )
 
 from primacy.cluster import actions as do
-from primacy.cluster.plan import plan
+from primacy.cluster.planner.plan import plan
 from primacy.cluster.transactions import claim_txn
 from primacy.coordination.api import LeaseId, Put
 from primacy.model import Epoch, Member, Position, Revision

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from primacy.cluster import actions as do
-from primacy.cluster.plan import plan
+from primacy.cluster.planner.plan import plan
 from primacy.cluster.policy import Policy
 from primacy.cluster.view import HOPELESS_SALVAGES, LeaseView, PageView, StoreView, View
 from primacy.engines.api import Diverged, Observation, Replication, Sending, ServerState

@@ -21,7 +21,7 @@ from tests.unit.cluster.situations import (
 )
 
 from primacy.cluster import actions as do
-from primacy.cluster.plan import plan
+from primacy.cluster.planner.plan import plan
 from primacy.cluster.policy import Policy
 from primacy.cluster.transactions import ask_switchover_txn
 from primacy.cluster.view import View

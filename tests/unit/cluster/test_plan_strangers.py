@@ -5,7 +5,7 @@ from dataclasses import replace
 from tests.unit.cluster.situations import POLICY, A, B, C, record, replica, status, store
 
 from primacy.cluster import actions as do
-from primacy.cluster.plan import plan
+from primacy.cluster.planner.plan import plan
 from primacy.cluster.view import PageView, StoreView, View
 from primacy.cluster.viewing import Sight
 

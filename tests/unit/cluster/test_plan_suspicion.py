@@ -20,7 +20,7 @@ from tests.unit.cluster.situations import (
 )
 
 from primacy.cluster import actions as do
-from primacy.cluster.plan import plan
+from primacy.cluster.planner.plan import plan
 from primacy.cluster.suspicion import CERTAIN_PHI
 from primacy.cluster.view import LeaseView, View
 from primacy.model import Epoch

@@ -17,8 +17,8 @@ from tests.unit.cluster.situations import (
 )
 
 from primacy.cluster import actions as do
-from primacy.cluster.plan import plan
-from primacy.cluster.plan_primary import OFFERS_MAX
+from primacy.cluster.planner.plan import plan
+from primacy.cluster.planner.plan_primary import OFFERS_MAX
 from primacy.cluster.transactions import begin_handover_txn
 from primacy.cluster.view import LeaseView, PageView, View
 from primacy.coordination.api import Put

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.cluster.situations import AT, E1, INC, POLICY, A, B, C, record, status
 
 from primacy.cluster.actions import Clone, Follow, Mark
-from primacy.cluster.plan import plan
+from primacy.cluster.planner.plan import plan
 from primacy.cluster.policy import Policy
 from primacy.cluster.upstreams import PASSED_OVER_S, UNSERVED_AFTER_S, Detours, ack_nodes
 from primacy.cluster.view import LeaseView, PageView, StoreView, View

@@ -17,7 +17,7 @@ from primacy.driver.exceptions import (
 )
 from primacy.driver.results import Results
 from primacy.driver.session import Session
-from primacy.engines.sqlite.protocol import (
+from primacy.sqlwire.protocol import (
     Access,
     Branch,
     CloseCursor,
@@ -30,7 +30,7 @@ from primacy.engines.sqlite.protocol import (
     Run,
     ServerRole,
 )
-from primacy.engines.sqlite.tokens import key_at
+from primacy.sqlwire.tokens import key_at
 
 KEY = key_at(1_700_000_000_000, "order-1")
 WRITE = "INSERT INTO t VALUES (1)"

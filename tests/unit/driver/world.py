@@ -7,7 +7,8 @@ from typing import TypeVar
 from primacy.driver.effects import Close, Connect, Effect, Pause, Receive, Send
 from primacy.driver.session import Session
 from primacy.driver.target import target_of
-from primacy.engines.sqlite.protocol import (
+from primacy.model import Address
+from primacy.sqlwire.protocol import (
     PROTOCOL_VERSION,
     Done,
     End,
@@ -21,7 +22,6 @@ from primacy.engines.sqlite.protocol import (
     frame_of,
     from_client,
 )
-from primacy.model import Address
 from primacy.wire import FrameDecoder
 
 T = TypeVar("T")

@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from primacy.engines.sqlite.protocol import ANSWER_BYTES_MAX, Branch, Failure, from_server
 from primacy.errors import Rejected
 from primacy.model import Epoch
 from primacy.routing.mysql import MESSAGE_BYTES_MAX, error_packet
@@ -15,6 +14,7 @@ from primacy.routing.proxyprotocol import Ends, Forwarded, decode, encode
 from primacy.routing.route import Intent
 from primacy.routing.sqlprotocol import failure_frame
 from primacy.routing.words import Refusal
+from primacy.sqlwire.protocol import ANSWER_BYTES_MAX, Branch, Failure, from_server
 from primacy.wire import FrameDecoder
 
 ports = st.integers(0, 65535)

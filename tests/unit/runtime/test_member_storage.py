@@ -12,8 +12,8 @@ from primacy.consensus.raft.messages import Append
 from primacy.consensus.raft.node import Raft, Timing
 from primacy.errors import Conflict, Corrupt, Rejected
 from primacy.model import LogIndex, NodeId, Term
-from primacy.runtime.snapshots import SnapshotStore
-from primacy.runtime.storage import MemberStorage
+from primacy.runtime.member.snapshots import SnapshotStore
+from primacy.runtime.member.storage import MemberStorage
 
 A, B = NodeId("a"), NodeId("b")
 

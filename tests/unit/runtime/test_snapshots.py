@@ -10,7 +10,7 @@ from typing import Any
 from primacy.clock import SystemClock
 from primacy.consensus.machine import SnapshotMeta
 from primacy.model import LogIndex, Term
-from primacy.runtime.snapshots import SnapshotStore
+from primacy.runtime.member.snapshots import SnapshotStore
 
 WITHIN_S = 10.0
 

@@ -14,7 +14,7 @@ from primacy.consensus.machine import Entry, HardState, Persist, SnapshotMeta
 from primacy.errors import Corrupt, Unavailable
 from primacy.model import LogIndex, NodeId, Term
 from primacy.runtime.files import DiskFull
-from primacy.runtime.wal import Image, Wal, segment_numbers, segment_path
+from primacy.runtime.member.wal import Image, Wal, segment_numbers, segment_path
 from primacy.telemetry import Event
 
 DEADLINE_S = 10.0

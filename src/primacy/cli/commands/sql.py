@@ -18,8 +18,8 @@ from primacy.daemon.adapter import adapter_for
 from primacy.driver.connection import Connection
 from primacy.driver.scripts import is_complete, statements_in
 from primacy.driver.target import target_of
-from primacy.engines.sqlite.keywords import is_blank
 from primacy.errors import PrimacyError, Rejected
+from primacy.sqlwire.keywords import is_blank
 
 DEFAULT_URL = "primacy://127.0.0.1/"
 HISTORY = Path("~/.primacy_sql_history")

@@ -7,8 +7,8 @@ from primacy.cli.format import Json, console, say, say_json, table
 from primacy.driver.connection import Connection, Cursor
 from primacy.driver.dump import dumped, literal
 from primacy.driver.scripts import bound
-from primacy.engines.sqlite.protocol import Row, Value
 from primacy.errors import Rejected
+from primacy.sqlwire.protocol import Row, Value
 
 ROWS_SHOWN_MAX = 1000
 """In a table, which is laid out as a whole. JSON and .dump have no end."""

@@ -2,8 +2,8 @@
 
 import os
 
-from primacy.engines.sqlite.scram import SALT_BYTES, verifier_of
 from primacy.errors import Rejected
+from primacy.sqlwire.scram import SALT_BYTES, verifier_of
 
 
 def checked_user(name: str) -> str:

@@ -19,7 +19,7 @@ from primacy.coordination.embedded.protocol import (
 from primacy.coordination.embedded.requests import RequestBody
 from primacy.errors import Corrupt, OutcomeUnknown, Unavailable
 from primacy.model import Address
-from primacy.runtime.tcp import set_options
+from primacy.net.tcp import set_options
 from primacy.wire import FrameDecoder, encode_frame
 
 WATCH_QUEUE_MAX = 256

@@ -31,8 +31,8 @@ from primacy.coordination.embedded.protocol import (
 from primacy.coordination.embedded.requests import ClientRequest, Reply
 from primacy.errors import Compacted, Corrupt
 from primacy.model import Address, Revision
-from primacy.runtime.listening import listening
-from primacy.runtime.tcp import set_options
+from primacy.net.bind import listening
+from primacy.net.tcp import set_options
 from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder, encode_frame
 

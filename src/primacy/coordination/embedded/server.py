@@ -42,11 +42,11 @@ from primacy.coordination.embedded.requests import (
     SnapshotDue,
 )
 from primacy.model import Address, NodeId
-from primacy.runtime.host import HostCounts, MachineHost
-from primacy.runtime.snapshots import SnapshotStore
+from primacy.net.tcp import TcpTransport
+from primacy.runtime.member.host import HostCounts, MachineHost
+from primacy.runtime.member.snapshots import SnapshotStore
+from primacy.runtime.member.storage import MemberStorage
 from primacy.runtime.stalls import StallMeter
-from primacy.runtime.storage import MemberStorage
-from primacy.runtime.tcp import TcpTransport
 from primacy.telemetry import Event, Sink
 
 _ENCODER = msgspec.msgpack.Encoder()

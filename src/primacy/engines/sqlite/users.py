@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from primacy.engines.sqlite.scram import Verifier, verifiers_in
 from primacy.errors import Rejected
+from primacy.sqlwire.scram import Verifier, verifiers_in
 
 USERS_BYTES_MAX = 1 << 20
 

@@ -21,6 +21,8 @@ from primacy import telemetry
 from primacy.clock import Clock
 from primacy.errors import Conflict, Corrupt, PrimacyError
 from primacy.model import Address, Epoch, Member, NodeId
+from primacy.net.bind import listening
+from primacy.net.proofs import NONCE_BYTES
 from primacy.replication.log.reading import Purged, damage_in
 from primacy.replication.log.record import Point
 from primacy.replication.pull.client import Client
@@ -59,8 +61,6 @@ from primacy.replication.pull.source import (
     Ticked,
 )
 from primacy.replication.pull.views import DoorCounts, ReceiverView, view_of
-from primacy.runtime.listening import listening
-from primacy.runtime.proofs import NONCE_BYTES
 from primacy.telemetry import Event, Sink
 
 READERS = 4

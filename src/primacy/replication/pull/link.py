@@ -8,8 +8,8 @@ import asyncio
 from typing import Protocol, cast
 
 from primacy.errors import Corrupt
+from primacy.net.tcp import set_options
 from primacy.replication.pull.messages import STRANGER_BYTES_MAX
-from primacy.runtime.tcp import set_options
 from primacy.wire import FrameDecoder
 
 

@@ -20,9 +20,9 @@ import msgspec
 
 from primacy.errors import Corrupt
 from primacy.model import Epoch, Incarnation, Member, NodeId
+from primacy.net.proofs import proof_of
 from primacy.replication.log.record import Point, header_at, length_at
 from primacy.replication.topology import Hop
-from primacy.runtime.proofs import proof_of
 from primacy.wire import encode_frame
 
 PROTOCOL = 1

@@ -21,6 +21,7 @@ from typing import assert_never
 
 from primacy.errors import InvariantBroken
 from primacy.model import Epoch, Incarnation, NodeId
+from primacy.net.proofs import is_proof
 from primacy.replication.log.record import Point
 from primacy.replication.pull.comparing import Search
 from primacy.replication.pull.limits import PullLimits
@@ -44,7 +45,6 @@ from primacy.replication.pull.messages import (
     source_proof,
 )
 from primacy.replication.topology import Hop, is_cycle
-from primacy.runtime.proofs import is_proof
 
 
 class SessionState(Enum):

@@ -27,6 +27,7 @@ from primacy import telemetry
 from primacy.clock import Clock
 from primacy.errors import Conflict
 from primacy.model import Address, Epoch, NodeId
+from primacy.net.proofs import NONCE_BYTES
 from primacy.replication.log.record import ORIGIN_POINT, Point
 from primacy.replication.pull.lag import LEVEL, Lag
 from primacy.replication.pull.limits import PullLimits
@@ -47,7 +48,6 @@ from primacy.replication.pull.receiver import (
 )
 from primacy.replication.pull.source import Reign
 from primacy.replication.topology import Hop
-from primacy.runtime.proofs import NONCE_BYTES
 from primacy.telemetry import Event, Sink
 
 

@@ -22,6 +22,7 @@ from enum import Enum
 from typing import assert_never
 
 from primacy.model import Epoch, Member, NodeId
+from primacy.net.proofs import is_proof
 from primacy.replication.log.record import Point
 from primacy.replication.pull.limits import PullLimits
 from primacy.replication.pull.messages import (
@@ -45,7 +46,6 @@ from primacy.replication.pull.messages import (
     source_proof,
 )
 from primacy.replication.topology import Hop
-from primacy.runtime.proofs import is_proof
 
 
 class SourceState(Enum):

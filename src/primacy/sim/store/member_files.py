@@ -1,8 +1,8 @@
 """What one store member keeps on its disk, and how recovery reads it: by the rules of `runtime`.
 
 Promises  A torn tail is cut; any other damage is refused, with its place, and nothing is changed
-          (`runtime/wal.py`). A damaged snapshot is passed over where an older one is whole and the
-          log reaches back to it (`runtime/storage.py`). Another disk is another life.
+          (`runtime/member/wal.py`). A damaged snapshot is passed over where an older one is whole and the
+          log reaches back to it (`runtime/member/storage.py`). Another disk is another life.
 """
 
 import random

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from primacy.engines.sqlite.keywords import Control, control_of, first_word, is_blank, is_query
+from primacy.sqlwire.keywords import Control, control_of, first_word, is_blank, is_query
 
 WORDS = {
     "select 1": "SELECT",

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from primacy.engines.sqlite import protocol
-from primacy.engines.sqlite.protocol import (
+from primacy.errors import Corrupt, Rejected
+from primacy.sqlwire import protocol
+from primacy.sqlwire.protocol import (
     Access,
     Branch,
     Cancel,
@@ -33,7 +34,6 @@ from primacy.engines.sqlite.protocol import (
     from_client,
     from_server,
 )
-from primacy.errors import Corrupt, Rejected
 from primacy.wire import FrameDecoder
 
 VALUES = st.one_of(

@@ -4,7 +4,8 @@ import base64
 
 import pytest
 
-from primacy.engines.sqlite.scram import (
+from primacy.errors import Rejected
+from primacy.sqlwire.scram import (
     ITERATIONS_MAX,
     proof_of,
     signature_for,
@@ -12,7 +13,6 @@ from primacy.engines.sqlite.scram import (
     verifier_of,
     verifiers_in,
 )
-from primacy.errors import Rejected
 
 SALT = b"0123456789abcdef"
 SAID = b"all that was said before"

@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from primacy.engines.sqlite.tokens import (
+from primacy.errors import Rejected
+from primacy.sqlwire.tokens import (
     NO_TOKEN,
     Token,
     created_ms_of,
@@ -13,7 +14,6 @@ from primacy.engines.sqlite.tokens import (
     later,
     token_in,
 )
-from primacy.errors import Rejected
 
 
 def test_a_token_is_read_as_it_is_written() -> None:

@@ -12,18 +12,18 @@ from enum import Enum
 import apsw
 
 from primacy.clock import Clock
-from primacy.engines.sqlite.protocol import Branch, Failure
 from primacy.engines.sqlite.server.failures import WRITES_RESUME, failure_of
 from primacy.engines.sqlite.server.jobs import Answer, Job
 from primacy.engines.sqlite.server.spec import Limits
 from primacy.engines.sqlite.storage.recording import Change
 from primacy.engines.sqlite.storage.writer import Writer
-from primacy.engines.sqlite.tokens import token_prefix
 from primacy.errors import OutcomeUnknown, PrimacyError, Unavailable
 from primacy.model import Epoch, NodeId
 from primacy.replication.log.log import Log
 from primacy.replication.log.record import Entry, Kind, Point, epoch_entry
 from primacy.runtime.files import DiskFull, free_bytes
+from primacy.sqlwire.protocol import Branch, Failure
+from primacy.sqlwire.tokens import token_prefix
 from primacy.telemetry import Event, Sink
 
 

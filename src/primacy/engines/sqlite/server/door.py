@@ -11,7 +11,14 @@ from collections.abc import Callable, Mapping
 from types import TracebackType
 from typing import cast
 
-from primacy.engines.sqlite.protocol import (
+from primacy.engines.sqlite.server.session import Around, Session
+from primacy.engines.sqlite.server.spec import Spec
+from primacy.errors import PrimacyError, Rejected
+from primacy.model import Address
+from primacy.net.bind import listening
+from primacy.net.proxy import header_in
+from primacy.net.tcp import set_options
+from primacy.sqlwire.protocol import (
     LOGIN_BYTES_MAX,
     NONCE_BYTES,
     PROTOCOL_VERSION,
@@ -30,14 +37,7 @@ from primacy.engines.sqlite.protocol import (
     from_client,
     said_at_login,
 )
-from primacy.engines.sqlite.scram import Verifier, signature_for, unknown_user
-from primacy.engines.sqlite.server.proxy import header_in
-from primacy.engines.sqlite.server.session import Around, Session
-from primacy.engines.sqlite.server.spec import Spec
-from primacy.errors import PrimacyError, Rejected
-from primacy.model import Address
-from primacy.runtime.listening import listening
-from primacy.runtime.tcp import set_options
+from primacy.sqlwire.scram import Verifier, signature_for, unknown_user
 from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder
 

@@ -2,9 +2,9 @@
 
 import apsw
 
-from primacy.engines.sqlite.protocol import Branch, Failure, Kind
 from primacy.engines.sqlite.storage.failures import KeysViolated
 from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Unavailable
+from primacy.sqlwire.protocol import Branch, Failure, Kind
 
 WRITES_RESUME = "Free space on its disk; writes go on by themselves then. Reads go on meanwhile."
 

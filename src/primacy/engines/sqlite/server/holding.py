@@ -10,13 +10,13 @@ Runs in the writer's thread, from its first request to its last.
 
 import apsw
 
-from primacy.engines.sqlite.protocol import Branch, Done, End, Failure, Run
 from primacy.engines.sqlite.server.committing import Committer
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
 from primacy.engines.sqlite.server.jobs import Inbox, Job, Left
 from primacy.engines.sqlite.server.running import done_of, run_undoably
 from primacy.engines.sqlite.storage.failures import GroupLost, is_damage
 from primacy.errors import Unavailable
+from primacy.sqlwire.protocol import Branch, Done, End, Failure, Run
 
 
 class _Undo(Exception):

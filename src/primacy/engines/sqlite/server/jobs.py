@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 import msgspec
 
-from primacy.engines.sqlite.protocol import Access, Done, End, Failure, Run
 from primacy.errors import PrimacyError
 from primacy.replication.log.record import Kind
+from primacy.sqlwire.protocol import Access, Done, End, Failure, Run
 
 Answer = Done | Failure
 

@@ -14,10 +14,10 @@ from hashlib import blake2b
 import msgspec
 
 from primacy.clock import Clock
-from primacy.engines.sqlite.protocol import Row, Run
 from primacy.engines.sqlite.storage.writer import Writer
-from primacy.engines.sqlite.tokens import created_ms_of, first_key_at, next_key
 from primacy.errors import Conflict, OutcomeUnknown, Rejected
+from primacy.sqlwire.protocol import Row, Run
+from primacy.sqlwire.tokens import created_ms_of, first_key_at, next_key
 
 ANSWER_BYTES_MAX = 64 << 10
 """Of one kept answer. Whoever asks with a key should ask for little."""

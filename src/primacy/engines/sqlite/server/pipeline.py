@@ -25,7 +25,6 @@ from collections.abc import Sequence
 
 import apsw
 
-from primacy.engines.sqlite.protocol import Branch, Failure, Run
 from primacy.engines.sqlite.server.committing import Committer, InDoubt, State, too_late
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
 from primacy.engines.sqlite.server.holding import expired, hold
@@ -37,6 +36,7 @@ from primacy.engines.sqlite.storage.recording import Change
 from primacy.errors import Conflict, PrimacyError
 from primacy.replication.log.record import Kind
 from primacy.runtime.files import DiskFull
+from primacy.sqlwire.protocol import Branch, Failure, Run
 
 AGAIN = "Connect again: the driver finds the primary."
 DOORS_CLOSED = "the doors are closed"

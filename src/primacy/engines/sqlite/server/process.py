@@ -8,8 +8,6 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from primacy.clock import Clock
-from primacy.engines.sqlite.protocol import Branch
-from primacy.engines.sqlite.scram import Verifier
 from primacy.engines.sqlite.server.controlling import ControlDoor
 from primacy.engines.sqlite.server.door import Door
 from primacy.engines.sqlite.server.obeying import Obeying
@@ -32,6 +30,8 @@ from primacy.replication.pull.acks import Requirement
 from primacy.replication.pull.door import PullDoor
 from primacy.replication.pull.source import Identity
 from primacy.runtime.page import PageReader
+from primacy.sqlwire.protocol import Branch
+from primacy.sqlwire.scram import Verifier
 from primacy.telemetry import Event, Sink
 
 WATCH_EVERY_S = 0.5

@@ -15,12 +15,12 @@ from typing import TypeVar
 
 import apsw
 
-from primacy.engines.sqlite.keywords import is_blank
-from primacy.engines.sqlite.protocol import PAGE_BYTES, PAGE_ROWS_MAX, Parameters, Row, Run
 from primacy.engines.sqlite.storage.connection import StorageSettings, open_reader
 from primacy.engines.sqlite.storage.rules import Rules
 from primacy.engines.sqlite.storage.running import weight_of
 from primacy.errors import Rejected, Unavailable
+from primacy.sqlwire.keywords import is_blank
+from primacy.sqlwire.protocol import PAGE_BYTES, PAGE_ROWS_MAX, Parameters, Row, Run
 
 T = TypeVar("T")
 

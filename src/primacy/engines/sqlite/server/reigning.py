@@ -15,7 +15,6 @@ from collections.abc import Callable
 
 from primacy.clock import Clock
 from primacy.engines.sqlite.control import Doors, Writes
-from primacy.engines.sqlite.protocol import Branch
 from primacy.engines.sqlite.server.committing import Committer, Outside, State
 from primacy.engines.sqlite.server.jobs import Own
 from primacy.engines.sqlite.server.leading import Leading
@@ -31,6 +30,7 @@ from primacy.replication.pull.acks import Requirement
 from primacy.replication.pull.door import PullDoor
 from primacy.replication.pull.source import Reign
 from primacy.replication.topology import Hop
+from primacy.sqlwire.protocol import Branch
 from primacy.telemetry import Event, Sink
 
 MARKER_WAIT_S = 0.1

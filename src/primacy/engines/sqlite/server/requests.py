@@ -1,7 +1,8 @@
 """What can be said of a request before anybody runs it, and an answer as a frame. Pure."""
 
-from primacy.engines.sqlite.keywords import MAY_READ, READS, Control, control_of, first_word
-from primacy.engines.sqlite.protocol import (
+from primacy.errors import Rejected
+from primacy.sqlwire.keywords import MAY_READ, READS, Control, control_of, first_word
+from primacy.sqlwire.protocol import (
     Access,
     Branch,
     Done,
@@ -11,7 +12,6 @@ from primacy.engines.sqlite.protocol import (
     Run,
     frame_of,
 )
-from primacy.errors import Rejected
 
 
 def framed(answer: FromServer) -> bytes:

@@ -1,6 +1,10 @@
 """One client transaction inside a group: its statements, and the answer. In the writer's thread."""
 
-from primacy.engines.sqlite.protocol import (
+from primacy.engines.sqlite.server.kept import Kept, KeptAnswer
+from primacy.engines.sqlite.storage.recording import Change
+from primacy.engines.sqlite.storage.running import Result, weight_of
+from primacy.engines.sqlite.storage.writer import Writer
+from primacy.sqlwire.protocol import (
     PAGE_BYTES,
     PAGE_ROWS_MAX,
     Done,
@@ -8,10 +12,6 @@ from primacy.engines.sqlite.protocol import (
     Row,
     Run,
 )
-from primacy.engines.sqlite.server.kept import Kept, KeptAnswer
-from primacy.engines.sqlite.storage.recording import Change
-from primacy.engines.sqlite.storage.running import Result, weight_of
-from primacy.engines.sqlite.storage.writer import Writer
 
 
 def run_alone(writer: Writer, run: Run, kept: Kept) -> tuple[KeptAnswer, Change | None]:

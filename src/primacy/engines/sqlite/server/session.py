@@ -18,7 +18,16 @@ from typing import Any, Protocol, assert_never
 import apsw
 
 from primacy.clock import Clock
-from primacy.engines.sqlite.protocol import (
+from primacy.engines.sqlite.server.failures import ERRORS, failure_of
+from primacy.engines.sqlite.server.jobs import Answer, Job, Left
+from primacy.engines.sqlite.server.pipeline import Pipeline
+from primacy.engines.sqlite.server.readers import Page, Reader, Readers
+from primacy.engines.sqlite.server.requests import check_controls, check_whole, framed, may_read
+from primacy.engines.sqlite.server.running import pages_of
+from primacy.engines.sqlite.server.spec import Limits
+from primacy.engines.sqlite.server.state import ServerState
+from primacy.errors import PrimacyError, Rejected, Unavailable
+from primacy.sqlwire.protocol import (
     Access,
     Branch,
     Cancel,
@@ -30,15 +39,6 @@ from primacy.engines.sqlite.protocol import (
     Row,
     Run,
 )
-from primacy.engines.sqlite.server.failures import ERRORS, failure_of
-from primacy.engines.sqlite.server.jobs import Answer, Job, Left
-from primacy.engines.sqlite.server.pipeline import Pipeline
-from primacy.engines.sqlite.server.readers import Page, Reader, Readers
-from primacy.engines.sqlite.server.requests import check_controls, check_whole, framed, may_read
-from primacy.engines.sqlite.server.running import pages_of
-from primacy.engines.sqlite.server.spec import Limits
-from primacy.engines.sqlite.server.state import ServerState
-from primacy.errors import PrimacyError, Rejected, Unavailable
 
 WAITING_MAX = 64
 """Requests of one client that wait for its earlier ones."""

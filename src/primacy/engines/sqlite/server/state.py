@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import Callable
 
 from primacy.clock import Clock
-from primacy.engines.sqlite.protocol import ServerRole
 from primacy.engines.sqlite.server.pipeline import Pipeline
-from primacy.engines.sqlite.tokens import NO_TOKEN, Token, token_in
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, NodeId
 from primacy.replication.gtid import Gtid
 from primacy.replication.log.record import Point
+from primacy.sqlwire.protocol import ServerRole
+from primacy.sqlwire.tokens import NO_TOKEN, Token, token_in
 
 Permits = Callable[[int], bool]
 

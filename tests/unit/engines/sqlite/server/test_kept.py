@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.engines.sqlite.protocol import Run, Statement
 from primacy.engines.sqlite.server.kept import FORGET_EVERY_S, Kept
 from primacy.engines.sqlite.server.running import run_alone
 from primacy.engines.sqlite.storage.connection import StorageSettings
 from primacy.engines.sqlite.storage.writer import Writer
-from primacy.engines.sqlite.tokens import key_at
 from primacy.errors import OutcomeUnknown
+from primacy.sqlwire.protocol import Run, Statement
+from primacy.sqlwire.tokens import key_at
 
 KEEP_S = 3600.0
 DAY_S = 86_400.0

@@ -8,7 +8,18 @@ from pathlib import Path
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.engines.sqlite.protocol import (
+from primacy.engines.sqlite.server.failures import failure_of
+from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job, Left, Own
+from primacy.engines.sqlite.server.obeying import address_in
+from primacy.engines.sqlite.server.running import pages_of
+from primacy.engines.sqlite.server.spec import Spec, read_spec
+from primacy.engines.sqlite.server.state import ServerState
+from primacy.errors import Conflict, Corrupt, OutcomeUnknown, Rejected, Unavailable
+from primacy.model import Address, Epoch, NodeId
+from primacy.net.proxy import SIGNATURE, header_in
+from primacy.replication.gtid import Gtid
+from primacy.replication.log.record import Point
+from primacy.sqlwire.protocol import (
     PAGE_ROWS_MAX,
     Access,
     Branch,
@@ -18,17 +29,6 @@ from primacy.engines.sqlite.protocol import (
     Run,
     ServerRole,
 )
-from primacy.engines.sqlite.server.failures import failure_of
-from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job, Left, Own
-from primacy.engines.sqlite.server.obeying import address_in
-from primacy.engines.sqlite.server.proxy import SIGNATURE, header_in
-from primacy.engines.sqlite.server.running import pages_of
-from primacy.engines.sqlite.server.spec import Spec, read_spec
-from primacy.engines.sqlite.server.state import ServerState
-from primacy.errors import Conflict, Corrupt, OutcomeUnknown, Rejected, Unavailable
-from primacy.model import Address, Epoch, NodeId
-from primacy.replication.gtid import Gtid
-from primacy.replication.log.record import Point
 
 # ---- the specification ------------------------------------------------------------------------
 

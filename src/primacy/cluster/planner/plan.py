@@ -13,10 +13,10 @@ Source    docs/protocols/failover.md, the rules. The rooms of the decision:
 """
 
 from primacy.cluster.actions import GiveUp, Plan, act, wait
-from primacy.cluster.plan_opening import plan_opening
-from primacy.cluster.plan_primary import plan_primary
-from primacy.cluster.plan_replica import plan_replica
-from primacy.cluster.plan_vacant import plan_vacant
+from primacy.cluster.planner.plan_opening import plan_opening
+from primacy.cluster.planner.plan_primary import plan_primary
+from primacy.cluster.planner.plan_replica import plan_replica
+from primacy.cluster.planner.plan_vacant import plan_vacant
 from primacy.cluster.policy import Policy
 from primacy.cluster.view import View
 from primacy.engines.api import ServerState

@@ -32,11 +32,11 @@ from primacy.consensus.machine import (
 )
 from primacy.errors import Rejected, Unavailable
 from primacy.model import NodeId, Term
+from primacy.net.tcp import TcpTransport
 from primacy.runtime.files import DiskFull, is_full
+from primacy.runtime.member.storage import MemberStorage
+from primacy.runtime.member.transfers import Piece, Receipt, SnapshotReceiver, SnapshotSender
 from primacy.runtime.stalls import StallMeter
-from primacy.runtime.storage import MemberStorage
-from primacy.runtime.tcp import TcpTransport
-from primacy.runtime.transfers import Piece, Receipt, SnapshotReceiver, SnapshotSender
 from primacy.telemetry import Event, Sink
 
 INBOX_MAX = 20_000

@@ -24,8 +24,8 @@ from primacy.consensus.raft.core import Restored
 from primacy.errors import Corrupt, Rejected
 from primacy.model import NodeId
 from primacy.runtime.files import DiskFull, is_full, lock_directory, replace_file
-from primacy.runtime.snapshots import SnapshotStore
-from primacy.runtime.wal import Image, Wal, segment_numbers, segment_path
+from primacy.runtime.member.snapshots import SnapshotStore
+from primacy.runtime.member.wal import Image, Wal, segment_numbers, segment_path
 from primacy.telemetry import Event, Sink
 
 TRAILING_ENTRIES = 5_000

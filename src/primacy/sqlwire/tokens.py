@@ -12,8 +12,8 @@ is a row of the database, and only what it says counts.
 import re
 from typing import NamedTuple
 
-from primacy.engines.sqlite.protocol import KEY_BYTES_MAX
 from primacy.errors import Rejected
+from primacy.sqlwire.protocol import KEY_BYTES_MAX
 
 _TIME_DIGITS = 14
 """Milliseconds since 1970, with leading zeros: keys sort by their age. Enough until 5138."""

@@ -27,7 +27,7 @@ from primacy.cluster.actions import (
     wait,
 )
 from primacy.cluster.members import is_known_silent, may_acknowledge, member_of
-from primacy.cluster.plan_giving_up import others_at_work
+from primacy.cluster.planner.plan_step_down import others_at_work
 from primacy.cluster.policy import Policy
 from primacy.cluster.upstreams import ack_nodes
 from primacy.cluster.view import DISK_FULL, View, is_silent

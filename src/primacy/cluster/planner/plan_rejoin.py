@@ -26,7 +26,7 @@ from primacy.cluster.actions import (
     act,
     wait,
 )
-from primacy.cluster.plan_task import is_to_be_copied
+from primacy.cluster.planner.plan_task import is_to_be_copied
 from primacy.cluster.policy import Policy
 from primacy.cluster.upstreams import follows
 from primacy.cluster.view import View, is_silent

@@ -23,7 +23,7 @@ from primacy.cluster.actions import (
     act,
     wait,
 )
-from primacy.cluster.plan_rejoin import (
+from primacy.cluster.planner.plan_rejoin import (
     CUT_NAMED_AFTER_TTLS,
     TORN,
     is_settled,
@@ -33,7 +33,7 @@ from primacy.cluster.plan_rejoin import (
     plan_errant,
     plan_rejoin,
 )
-from primacy.cluster.plan_task import is_to_be_copied, plan_task
+from primacy.cluster.planner.plan_task import is_to_be_copied, plan_task
 from primacy.cluster.policy import Policy
 from primacy.cluster.upstreams import upstream_of
 from primacy.cluster.view import DISK_FULL, View, is_silent

@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 
 from primacy.cluster.actions import Claim, Initialise, Plan, Salvage, Seal, Start, act, wait
-from primacy.cluster.plan_opening import STARTS_PER_CLAIM
+from primacy.cluster.planner.plan_opening import STARTS_PER_CLAIM
 from primacy.cluster.policy import Policy, back_off_s
 from primacy.cluster.view import DISK_FULL, View, is_silent
 from primacy.engines.api import ServerState

@@ -17,10 +17,10 @@ from primacy.cluster.actions import (
     act,
     wait,
 )
-from primacy.cluster.plan_giving_up import why_give_up
-from primacy.cluster.plan_opening import make_able, other_ack_on
-from primacy.cluster.plan_sync_set import carry_on, resend, steer
-from primacy.cluster.plan_task import plan_task
+from primacy.cluster.planner.plan_opening import make_able, other_ack_on
+from primacy.cluster.planner.plan_step_down import why_give_up
+from primacy.cluster.planner.plan_sync_set import carry_on, resend, steer
+from primacy.cluster.planner.plan_task import plan_task
 from primacy.cluster.policy import Policy
 from primacy.cluster.upstreams import ack_nodes
 from primacy.cluster.view import View

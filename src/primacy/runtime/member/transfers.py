@@ -17,7 +17,7 @@ import msgspec
 from primacy.consensus.machine import SnapshotMeta, SnapshotReceived, SnapshotSent
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import LogIndex, NodeId, Term
-from primacy.runtime.snapshots import SnapshotFile, SnapshotStore
+from primacy.runtime.member.snapshots import SnapshotFile, SnapshotStore
 from primacy.telemetry import Event, Sink
 
 PIECE_BYTES = 256 << 10

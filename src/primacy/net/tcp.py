@@ -24,7 +24,7 @@ from primacy import telemetry
 from primacy.clock import Clock
 from primacy.errors import Corrupt
 from primacy.model import Address, NodeId
-from primacy.runtime.listening import listening
+from primacy.net.bind import listening
 from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder, encode_frame
 

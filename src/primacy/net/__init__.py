@@ -1,0 +1,1 @@
+"""TCP connections between primacy's processes: listening, connecting and authentication."""

@@ -1,0 +1,1 @@
+"""Runs a consensus member on real disks and sockets, with its log and snapshots."""

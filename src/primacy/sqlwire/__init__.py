@@ -1,0 +1,1 @@
+"""The SQL wire protocol shared by the SQLite server, the driver and the router."""
