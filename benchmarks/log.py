@@ -21,7 +21,6 @@ from pathlib import Path
 from primacy.clock import SystemClock
 from primacy.model import Epoch, NodeId
 from primacy.replication.log.log import Log, LogLimits
-from primacy.replication.log.received import judged
 from primacy.replication.log.record import (
     ORIGIN_POINT,
     Entry,
@@ -33,6 +32,7 @@ from primacy.replication.log.record import (
     source_id,
 )
 from primacy.replication.log.spans import Span
+from primacy.replication.log.validation import judged
 from primacy.telemetry import ignore
 
 PAYLOAD = bytes(range(100))

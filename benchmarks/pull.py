@@ -30,11 +30,11 @@ from primacy.clock import SystemClock
 from primacy.model import Address, Epoch, Incarnation, Member, NodeId
 from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import VERSION, Entry, Kind, Point, epoch_entry
-from primacy.replication.pull.door import PullDoor
+from primacy.replication.pull.follower import Receiver
 from primacy.replication.pull.messages import Hop, Report
 from primacy.replication.pull.receiver import Following
-from primacy.replication.pull.receiving import Receiver
-from primacy.replication.pull.source import Identity, Reign
+from primacy.replication.pull.server import PullServer
+from primacy.replication.pull.source import Identity, SourceEpoch
 
 A, B, EPOCH = NodeId("a"), NodeId("b"), Epoch(1)
 TOTAL_BYTES = 96 << 20
@@ -77,8 +77,8 @@ async def serve(directory: Path, secret: bytes, size: int) -> None:
         acknowledged = report.received.index
         came.set()
 
-    async with PullDoor(identity, log, listen=address, clock=CLOCK, on_report=on_report) as door:
-        door.serve(Reign(EPOCH, (Hop(A),)))
+    async with PullServer(identity, log, listen=address, clock=CLOCK, on_report=on_report) as door:
+        door.serve(SourceEpoch(EPOCH, (Hop(A),)))
         print(address.port, log.end.index, flush=True)
         loop = asyncio.get_running_loop()
         entry = Entry(Kind.ROWS, os.urandom(150), 1, 2)

@@ -29,7 +29,7 @@ from primacy.replication.records import (
     PrimaryRecord,
     encoded,
 )
-from primacy.routing.doors import Door
+from primacy.routing.listeners import PortKind
 from primacy.routing.route import RoutePolicy
 from primacy.routing.router import Router, RouterSettings
 from primacy.telemetry import ignore
@@ -109,7 +109,7 @@ def route(told: Connection, database_port: int) -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(router.run())
             await router.listening.wait()
-            told.send((os.getpid(), router.addresses[Door.RW].port))
+            told.send((os.getpid(), router.addresses[PortKind.RW].port))
 
     uvloop.run(run())
 

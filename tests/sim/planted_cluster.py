@@ -7,13 +7,13 @@ import msgspec
 
 from primacy.cluster.actions import Adopt, Exclude, GiveUp, Mark, OfferHandover, Plan, Swap
 from primacy.cluster.agent import Agent
-from primacy.cluster.holding import Holding
-from primacy.cluster.perform import Hands
+from primacy.cluster.executor import Executor
 from primacy.cluster.policy import Policy
+from primacy.cluster.primary_lease import PrimaryLease
 from primacy.cluster.transactions import offer_txn
 from primacy.cluster.view import View
 from primacy.coordination.api import Lease, LeaseId, Put, Txn, TxnResult
-from primacy.coordination.leasing import LeaseKeeper
+from primacy.coordination.lease_keeper import LeaseKeeper
 from primacy.engines.api import ServerState
 from primacy.model import Epoch, Member, Position
 from primacy.replication.records import (
@@ -152,7 +152,7 @@ class WaitsForTheDead(Agent):
         return replace(view, store=heard)
 
 
-class OffersWithOpenDoors(Hands):
+class OffersWithOpenDoors(Executor):
     """The lead is offered at the end of a log that still grows."""
 
     async def _offer(self, action: OfferHandover, view: View) -> None:
@@ -237,7 +237,7 @@ class TakesDegradedForLossy(Agent):
 # ---- the hands
 
 
-class AdoptsWithoutSettling(Hands):
+class AdoptsWithoutSettling(Executor):
     """An agent that adopts a primary leaves the swaps of its former life on their way."""
 
     async def _adopt(self, action: Adopt, view: View) -> None:
@@ -250,7 +250,7 @@ class UnsettledAdopter(Agent):
         self._hands.__class__ = AdoptsWithoutSettling
 
 
-class ReleasesFirst(Hands):
+class ReleasesFirst(Executor):
     """The lease is given up before the page is closed and the database gone."""
 
     async def _give_up(self, action: GiveUp, view: View) -> None:
@@ -264,7 +264,7 @@ class EarlyReleaser(Agent):
         self._hands.__class__ = ReleasesFirst
 
 
-class AdoptsOnTrust(Holding):
+class AdoptsOnTrust(PrimaryLease):
     """An adopted lease is taken to live, and its deadline to begin now: no renewal proves it."""
 
     async def adopt(self, lease: int, epoch: Epoch, ttl_s: float) -> None:

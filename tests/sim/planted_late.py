@@ -9,12 +9,12 @@ import msgspec
 
 from primacy.cluster.actions import Mark, Plan, Seal, WithdrawHandover
 from primacy.cluster.agent import Agent
-from primacy.cluster.holding import Holding
-from primacy.cluster.perform import Hands
-from primacy.cluster.publishing import Acting
+from primacy.cluster.executor import Executor
+from primacy.cluster.primary_lease import PrimaryLease
+from primacy.cluster.publisher import Acting
 from primacy.cluster.transactions import seal_note, seal_txn, withdraw_txn
 from primacy.cluster.view import View
-from primacy.cluster.viewing import Records
+from primacy.cluster.view_builder import Records
 from primacy.coordination.api import Change, KeyValue
 from primacy.model import Epoch, Revision
 from primacy.replication.records import NodeStatus
@@ -116,7 +116,7 @@ class SaysWhatItHasHeard(Agent):
         return view, replace(acting, durability=view.store.durability_mod)
 
 
-class TellsTheViewBefore(Hands):
+class TellsTheViewBefore(Executor):
     """A seal says how far the log went when the node looked last, not when it was sealed."""
 
     async def _seal(self, action: Seal, view: View) -> None:
@@ -148,7 +148,7 @@ class BelievesInTheDeparted(Agent):
         self._records.__class__ = KeepsWhatIsGone
 
 
-class OpensAndWithdraws(Hands):
+class OpensAndWithdraws(Executor):
     """The doors open again before the offer of the lead is taken back."""
 
     async def _withdraw(self, action: WithdrawHandover, view: View) -> None:
@@ -187,7 +187,7 @@ class LowersFirst(Agent):
         await super()._act(step, view)
 
 
-class AdoptsFromTheReply(Holding):
+class AdoptsFromTheReply(PrimaryLease):
     """The deadline of an adopted lease counts from the answer that proved it."""
 
     async def adopt(self, lease: int, epoch: Epoch, ttl_s: float) -> None:

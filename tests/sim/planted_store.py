@@ -6,7 +6,7 @@ from typing import Any  # Arguments that are passed through as they came.
 
 import msgspec
 
-from primacy.cluster.holding import Holding
+from primacy.cluster.primary_lease import PrimaryLease
 from primacy.consensus.machine import Effect, Entry, Event, Persist, ReadReady, SnapshotMeta
 from primacy.consensus.raft.election import Election
 from primacy.consensus.raft.log import Log
@@ -27,7 +27,7 @@ from primacy.coordination.embedded.requests import (
     Reply,
 )
 from primacy.coordination.embedded.sessions import SessionRecord, Sessions
-from primacy.coordination.leasing import LeaseKeeper
+from primacy.coordination.lease_keeper import LeaseKeeper
 from primacy.errors import LeaseLost, OutcomeUnknown, Unavailable
 from primacy.model import LogIndex
 from primacy.sim.core.disk import Disk
@@ -339,13 +339,13 @@ class FencesLate(LeaseKeeper):
         return sent_at_s + 1.1 * self.ttl_s
 
 
-class TrustsTheReply(Holding):
+class TrustsTheReply(PrimaryLease):
     def _keep(self, keeper: LeaseKeeper) -> None:
         keeper.__class__ = CountsFromReply
         super()._keep(keeper)
 
 
-class HoldsTooLong(Holding):
+class HoldsTooLong(PrimaryLease):
     def _keep(self, keeper: LeaseKeeper) -> None:
         keeper.__class__ = FencesLate
         super()._keep(keeper)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from primacy.cluster.suspicion import STATUS_EVERY_S
+from primacy.cluster.failure_detector import STATUS_EVERY_S
 from primacy.coordination.api import Delete, Op, Put, Txn
 from primacy.errors import PrimacyError, Unavailable
 from primacy.replication.records import (

@@ -195,7 +195,7 @@ def test_the_lock_file_pins_every_dependency_with_hashes() -> None:
 GOES_ON_AFTER_A_GROUP = {
     "src/primacy/daemon/agent.py": "each life of the store is a task of its own",
     "src/primacy/demo/runner.py": "the end of a demo",
-    "src/primacy/cluster/control/rolling.py": "raises the error, and its task ends with it",
+    "src/primacy/cluster/control/rolling_restart.py": "raises the error, and its task ends with it",
     "src/primacy/engines/sqlite/server/replica.py": "its task ends with it",
 }
 

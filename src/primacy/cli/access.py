@@ -15,7 +15,7 @@ from typing import Protocol, TypeVar
 from primacy.cli.options import loaded
 from primacy.cli.remote import ApiClient
 from primacy.clock import SystemClock
-from primacy.cluster.control import diverged, durability, requests, rolling, tasks
+from primacy.cluster.control import diverged, durability, requests, rolling_restart, tasks
 from primacy.cluster.control.answers import (
     ClusterAnswer,
     DecisionsAnswer,
@@ -27,17 +27,17 @@ from primacy.cluster.control.answers import (
     RestartAnswer,
     done_answer,
 )
-from primacy.cluster.control.durability import Wish
-from primacy.cluster.control.past import (
+from primacy.cluster.control.durability import PolicyChange
+from primacy.cluster.control.history import (
     decisions_answer,
     history_answer,
     read_decisions,
     read_history,
 )
-from primacy.cluster.control.picture import answer_of
-from primacy.cluster.control.reading import read_picture
-from primacy.cluster.control.requests import Desk, Tell
-from primacy.cluster.control.rolling import ALL_WELL, Progress
+from primacy.cluster.control.requests import ControlContext, Tell
+from primacy.cluster.control.rolling_restart import ALL_WELL, Progress
+from primacy.cluster.control.status import answer_of
+from primacy.cluster.control.status_reader import read_picture
 from primacy.config import ENGINES
 from primacy.coordination.api import Store
 from primacy.daemon.store_access import roster, singles_of, store_of
@@ -85,7 +85,9 @@ class ClusterAccess(Protocol):
 
     async def policy(self) -> PolicyAnswer: ...
 
-    async def set_policy(self, wish: Wish, *, within_s: float, tell: Tell) -> PolicyAnswer: ...
+    async def set_policy(
+        self, wish: PolicyChange, *, within_s: float, tell: Tell
+    ) -> PolicyAnswer: ...
 
     async def reset_policy(self, *, within_s: float, tell: Tell) -> PolicyAnswer: ...
 
@@ -106,7 +108,7 @@ class ClusterAccess(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class StoreAccess:
-    desk: Desk
+    desk: ControlContext
     singles: Mapping[NodeId, Store]
     capabilities: Capabilities
 
@@ -150,7 +152,7 @@ class StoreAccess:
     async def policy(self) -> PolicyAnswer:
         return await durability.show(self.desk)
 
-    async def set_policy(self, wish: Wish, *, within_s: float, tell: Tell) -> PolicyAnswer:
+    async def set_policy(self, wish: PolicyChange, *, within_s: float, tell: Tell) -> PolicyAnswer:
         return await durability.set_policy(
             self.desk, wish, self.capabilities, within_s=within_s, tell=tell
         )
@@ -182,9 +184,9 @@ class StoreAccess:
         )
 
     async def restart(self, wish: RestartOptions, progress: Progress, tell: Tell) -> RestartAnswer:
-        await rolling.restart(
+        await rolling_restart.restart(
             self.desk,
-            parts=rolling.parts_of(databases=wish.databases, agents=wish.agents),
+            parts=rolling_restart.parts_of(databases=wish.databases, agents=wish.agents),
             only=None if wish.node is None else self.desk.roster.node(wish.node),
             progress=progress,
             timeout_s=wish.timeout_s,
@@ -232,7 +234,7 @@ class HttpAccess:
     async def policy(self) -> PolicyAnswer:
         return await asyncio.to_thread(self.remote.get, "/durability", {}, PolicyAnswer)
 
-    async def set_policy(self, wish: Wish, *, within_s: float, tell: Tell) -> PolicyAnswer:
+    async def set_policy(self, wish: PolicyChange, *, within_s: float, tell: Tell) -> PolicyAnswer:
         body = {**asdict(wish), "within_s": within_s}
         return await self._ended("/durability/set", body, PolicyAnswer, within_s, tell)
 
@@ -286,5 +288,5 @@ async def way_of(
         return
     found = loaded(config)
     async with store_of(found) as store, singles_of(found) as singles:
-        desk = Desk(store, roster(found), SystemClock(), singles)
+        desk = ControlContext(store, roster(found), SystemClock(), singles)
         yield StoreAccess(desk, singles, ENGINES[found.cluster.engine])

@@ -5,10 +5,10 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from primacy.cluster.control.wording import Json as Json
-from primacy.cluster.control.wording import seconds as seconds
-from primacy.cluster.control.wording import steps as steps
-from primacy.cluster.control.wording import when as when
+from primacy.cluster.control.display import Json as Json
+from primacy.cluster.control.display import seconds as seconds
+from primacy.cluster.control.display import steps as steps
+from primacy.cluster.control.display import when as when
 
 if TYPE_CHECKING:  # The long-lived processes print no tables, and are to start at once.
     from rich.console import Console

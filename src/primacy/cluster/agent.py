@@ -29,18 +29,18 @@ from primacy.cluster.actions import (
     Start,
     wait,
 )
-from primacy.cluster.failing import NOT_FAILING, RETRY_AFTER_S, Failing
-from primacy.cluster.holding import Holding
-from primacy.cluster.perform import Hands
+from primacy.cluster.backoff import NOT_FAILING, RETRY_AFTER_S, ActionBackoff
+from primacy.cluster.executor import Executor
 from primacy.cluster.planner.plan import plan
 from primacy.cluster.policy import Policy
-from primacy.cluster.publishing import Acting, Publisher
+from primacy.cluster.primary_lease import PrimaryLease
+from primacy.cluster.publisher import Acting, Publisher
 from primacy.cluster.roles import RoleSeen, role_of
-from primacy.cluster.showing import Shown
+from primacy.cluster.snapshot import AgentSnapshot
 from primacy.cluster.view import PageView, View
-from primacy.cluster.viewing import Records, Sight
+from primacy.cluster.view_builder import Records, ViewBuilder
 from primacy.coordination.api import Store
-from primacy.coordination.listing import read_all
+from primacy.coordination.pagination import read_all
 from primacy.engines.api import Engine
 from primacy.errors import Compacted, PrimacyError
 from primacy.model import NodeId, Revision
@@ -79,12 +79,12 @@ class Agent:
         node: NodeId,
         store: Store,
         engine: Engine,
-        holding: Holding,
+        holding: PrimaryLease,
         policy: Policy,
         clock: Clock,
         read_page: Callable[[], PageView],
         events: Sink,
-        show: Callable[[Shown], None] | None = None,
+        show: Callable[[AgentSnapshot], None] | None = None,
         on_role: Callable[[RoleSeen], None] | None = None,
         life: str = "",
         restart: Callable[[], None] | None = None,
@@ -103,8 +103,8 @@ class Agent:
         self._show = show
         self._on_role = on_role
         self._records = Records(node, clock.now_s())
-        self._sight = Sight(node, clock.now_s(), agent=life)
-        self._hands = Hands(
+        self._sight = ViewBuilder(node, clock.now_s(), agent=life)
+        self._hands = Executor(
             store=store,
             engine=engine,
             holding=holding,
@@ -128,7 +128,7 @@ class Agent:
         """By which records the action that runs now was decided."""
         self._is_eager = False
         self._eager_since_s: float | None = None
-        self._failures: dict[str, Failing] = {}
+        self._failures: dict[str, ActionBackoff] = {}
         """Of each kind of action: its failures in a row under the present premise."""
         self._premise: tuple[object, ...] = ()
 
@@ -272,8 +272,8 @@ class Agent:
             failing=self._failures,
         )
 
-    def _shown(self) -> Shown:
-        return Shown(
+    def _shown(self) -> AgentSnapshot:
+        return AgentSnapshot(
             view=self._view(),
             history=tuple(record for record, _ in self._records.history.values()),
             doing=self._hands.progress or self._reason,

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from primacy.cluster.suspicion import CERTAIN_PHI
+from primacy.cluster.failure_detector import CERTAIN_PHI
 from primacy.model import NodeId
 from primacy.replication.pull.acks import AckOn
 from primacy.replication.records import DurabilityPolicy

@@ -17,8 +17,7 @@ from primacy.config.engines import (
     SERVER_DOORS,
     door_keys,
 )
-from primacy.config.problems import ConfigRejected, Problem
-from primacy.config.reading import (
+from primacy.config.loader import (
     CONFIG_BYTES_MAX,
     CONFIG_NAME,
     CONFIG_VARIABLE,
@@ -26,6 +25,7 @@ from primacy.config.reading import (
     parse,
     path_of,
 )
+from primacy.config.problems import ConfigRejected, Problem
 from primacy.config.rules import (
     OWNED_SETTINGS,
     is_loopback,

@@ -24,7 +24,7 @@ from primacy.coordination.api import (
     Txn,
     absent,
 )
-from primacy.coordination.listing import read_all
+from primacy.coordination.pagination import read_all
 from primacy.errors import Compacted, Conflict, InvariantBroken, LeaseLost, OutcomeUnknown
 from primacy.model import Revision
 

@@ -17,7 +17,7 @@ from types import TracebackType
 from primacy.clock import Clock
 from primacy.coordination.contention import Contender, line_prefix
 from primacy.coordination.guarantees import EXCLUSION, DeclaredStore, require
-from primacy.coordination.leasing import LeaseKeeper
+from primacy.coordination.lease_keeper import LeaseKeeper
 from primacy.errors import (
     Conflict,
     LeaseLost,

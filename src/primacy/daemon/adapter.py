@@ -15,7 +15,7 @@ from primacy.config import Config, Problem
 from primacy.engines.api import Engine
 from primacy.errors import Rejected
 from primacy.model import NodeId
-from primacy.routing.words import Refusal
+from primacy.routing.refusals import Refusal
 from primacy.telemetry import Sink
 
 HEALTH_SHARE = 0.6
@@ -46,7 +46,7 @@ class EngineAdapter(Protocol):
         ...
 
     def words(self, refusal: Refusal, message: str) -> bytes:
-        """How a router sends a client away (`routing/words.py`)."""
+        """How a router sends a client away (`routing/refusals.py`)."""
         ...
 
     def page(self, config: Config, node: NodeId) -> Path:

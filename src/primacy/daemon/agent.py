@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from primacy.clock import SystemClock
-from primacy.cluster.showing import Window
+from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config import Config
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.server import StoreServer
@@ -64,7 +64,7 @@ def run_node(
 
 
 async def _node(parts: Components, life: ProcessLifecycle) -> None:
-    counted, window = Counted(parts.events), Window()
+    counted, window = Counted(parts.events), SnapshotSlot()
     parts = replace(parts, events=counted)
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
         store = await stack.enter_async_context(
@@ -100,7 +100,9 @@ async def _witness(parts: Components, life: ProcessLifecycle, store: Store) -> N
     life.begin_again()
 
 
-async def _api(parts: Components, server: StoreServer, window: Window, counted: Counted) -> None:
+async def _api(
+    parts: Components, server: StoreServer, window: SnapshotSlot, counted: Counted
+) -> None:
     """Begins when the member does, so that its imports are in nobody's way at the start."""
     await server.is_open.wait()
     http = await asyncio.to_thread(importlib.import_module, "primacy.daemon.http_wiring")

@@ -4,11 +4,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from primacy.cluster.agent import Agent
-from primacy.cluster.holding import Holding
 from primacy.cluster.hooks import Hooks, HookSettings
-from primacy.cluster.paging import PageSight
+from primacy.cluster.page_monitor import PageMonitor
 from primacy.cluster.policy import Policy
-from primacy.cluster.showing import Window
+from primacy.cluster.primary_lease import PrimaryLease
+from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config import Config
 from primacy.consensus.raft.node import Timing
 from primacy.coordination.api import Store
@@ -69,7 +69,7 @@ def hooks_of(parts: Components) -> Hooks:
 async def agent_of(
     parts: Components,
     store: Store,
-    window: Window,
+    window: SnapshotSlot,
     hooks: Hooks,
     *,
     life: str,
@@ -81,7 +81,7 @@ async def agent_of(
     kit = adapter_for(config)
     around = EngineContext(launcher=parts.launcher, clock=clock, events=events)
     async with kit.engine(config, node, around) as engine:
-        holding = Holding(node=node, store=store, engine=engine, clock=clock, events=events)
+        holding = PrimaryLease(node=node, store=store, engine=engine, clock=clock, events=events)
         yield Agent(
             node=node,
             store=store,
@@ -89,7 +89,7 @@ async def agent_of(
             holding=holding,
             policy=policy(config),
             clock=clock,
-            read_page=PageSight(kit.page(config, node)),
+            read_page=PageMonitor(kit.page(config, node)),
             events=events,
             show=window.show,
             on_role=hooks.tell,

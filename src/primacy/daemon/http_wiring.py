@@ -5,8 +5,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from starlette.types import ASGIApp
 
-from primacy.cluster.control.requests import Desk
-from primacy.cluster.showing import Window
+from primacy.cluster.control.requests import ControlContext
+from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config import ENGINES, is_loopback
 from primacy.coordination.embedded.server import StoreServer
 from primacy.daemon.adapter import adapter_for
@@ -16,13 +16,13 @@ from primacy.daemon.store_access import roster, singles_of, store_of
 from primacy.telemetry import Counted
 from primacy.web.access import Access
 from primacy.web.app import Api
+from primacy.web.collector import FactCollector, Node
 from primacy.web.facts import ProcessFacts
-from primacy.web.looking import Look, Node
-from primacy.web.serving import ApiServer
+from primacy.web.server import ApiServer
 
 
 def api_server(
-    parts: Components, *, window: Window, server: StoreServer, counted: Counted
+    parts: Components, *, window: SnapshotSlot, server: StoreServer, counted: Counted
 ) -> ApiServer:
     """The API of this node, for a task of the agent."""
     config, node = parts.config, parts.node
@@ -37,7 +37,7 @@ def api_server(
         async with AsyncExitStack() as stack:
             store = await stack.enter_async_context(store_of(config))
             singles = await stack.enter_async_context(singles_of(config))
-            look = Look(
+            look = FactCollector(
                 node_of(parts),
                 window=window,
                 count=count,
@@ -45,7 +45,7 @@ def api_server(
                 clock=parts.clock,
             )
             yield Api(
-                desk=Desk(store, roster(config), parts.clock, singles),
+                desk=ControlContext(store, roster(config), parts.clock, singles),
                 singles=singles,
                 look=look,
                 capabilities=ENGINES[config.cluster.engine],

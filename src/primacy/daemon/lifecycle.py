@@ -15,8 +15,8 @@ import msgspec
 from primacy.clock import Clock
 from primacy.model import NodeId
 from primacy.runtime.files import is_full, new_file
-from primacy.runtime.lines import tell
 from primacy.runtime.processes import own_name, process_start_time
+from primacy.runtime.stderr import tell
 from primacy.telemetry import Event, Sink
 
 STARTED = "started="

@@ -18,12 +18,12 @@ from primacy.daemon.components import (
 )
 from primacy.daemon.lifecycle import event_sink, is_noted, pid_file, until_signal
 from primacy.model import NodeId
-from primacy.routing.doors import DoorLimits
-from primacy.routing.latepage import LatePage
+from primacy.routing.lazy_page import LazyPage
+from primacy.routing.listeners import ListenerLimits
 from primacy.routing.route import RoutePolicy
 from primacy.routing.router import Router, RouterSettings
 from primacy.routing.session import Permits
-from primacy.routing.telling import telling
+from primacy.routing.status_socket import telling
 from primacy.runtime import loops
 from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.files import make_open_folder
@@ -110,7 +110,7 @@ def router_of(parts: Components, store: Store, *, connections_max: int) -> Route
         ),
         words=adapter_for(config).words,
         hold_s=config.router.hold_s,
-        limits=DoorLimits(connections_max=connections_max),
+        limits=ListenerLimits(connections_max=connections_max),
     )
     return Router(
         settings,
@@ -124,5 +124,5 @@ def router_of(parts: Components, store: Store, *, connections_max: int) -> Route
 def _permits(config: Config, node: NodeId) -> Permits:
     """The deadline page of this host's database; a witness has none, and nothing passes there."""
     if node not in config.data_nodes:
-        return LatePage(None)
-    return LatePage(adapter_for(config).page(config, node))
+        return LazyPage(None)
+    return LazyPage(adapter_for(config).page(config, node))

@@ -10,8 +10,8 @@ from primacy.daemon.components import Components, router_digest, router_pid_file
 from primacy.daemon.lifecycle import noted, unnoted
 from primacy.engines.process import SEARCH_PATH
 from primacy.errors import PrimacyError
-from primacy.runtime.launching import Launch, launch
 from primacy.runtime.processes import Watched, reap, watch
+from primacy.runtime.spawn import Launch, launch
 from primacy.telemetry import Event
 
 SOURCES = str(Path(primacy.__file__).resolve().parent.parent)

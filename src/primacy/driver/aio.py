@@ -5,13 +5,13 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
+from primacy.driver.attributes import ConnectionAttributes, CursorAttributes
 from primacy.driver.connection import monotonic_s, nonce
 from primacy.driver.effects import Close, Connect, Effect, Pause, Receive, Send, Steps
 from primacy.driver.parameters import Given
 from primacy.driver.rows import RowFactory
 from primacy.driver.scripts import bound, statements_in
 from primacy.driver.session import Session
-from primacy.driver.shown import ShownResults, ShownSession
 from primacy.driver.target import Target, target_of
 from primacy.sqlwire.protocol import Access, Value
 
@@ -136,7 +136,7 @@ class AsyncRunner:
         return self._transport, self._stream
 
 
-class AsyncConnection(ShownSession):
+class AsyncConnection(ConnectionAttributes):
     """One session with the cluster; one call at a time.
 
     As a context manager it commits, or rolls back after an error, and stays open, as the blocking
@@ -227,7 +227,7 @@ class AsyncConnection(ShownSession):
             self._is_busy = False
 
 
-class AsyncCursor(ShownResults):
+class AsyncCursor(CursorAttributes):
     """Rows arrive in pages as they are fetched: `async for`, or the fetches."""
 
     def __init__(self, connection: AsyncConnection, session: Session) -> None:

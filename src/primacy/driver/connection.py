@@ -8,13 +8,13 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
 from primacy.driver import exceptions
+from primacy.driver.attributes import ConnectionAttributes, CursorAttributes
 from primacy.driver.dump import dumped
 from primacy.driver.effects import Steps
 from primacy.driver.parameters import Given
 from primacy.driver.rows import RowFactory
 from primacy.driver.scripts import bound, statements_in
 from primacy.driver.session import Session, checked_level
-from primacy.driver.shown import ShownResults, ShownSession
 from primacy.driver.sockets import BlockingRunner
 from primacy.driver.target import Target, target_of
 from primacy.sqlwire.protocol import NONCE_BYTES, Access, Cancel, Value, frame_of
@@ -30,7 +30,7 @@ def nonce() -> bytes:
     return secrets.token_bytes(NONCE_BYTES)
 
 
-class Connection(ShownSession):
+class Connection(ConnectionAttributes):
     """One session with the cluster. Not for several threads at once, except `interrupt`.
 
     As a context manager it commits, or rolls back after an error, and stays open (as sqlite3's).
@@ -157,7 +157,7 @@ class Connection(ShownSession):
             self._calling.release()
 
 
-class Cursor(ShownResults):
+class Cursor(CursorAttributes):
     """Rows arrive in pages as they are fetched."""
 
     def __init__(self, connection: Connection, session: Session) -> None:

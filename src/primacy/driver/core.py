@@ -16,6 +16,7 @@ Promises  Nothing that could take effect twice is sent twice.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from primacy.driver.channel import Channel, Clock, Lost, NotSent
 from primacy.driver.effects import Close, Pause, Steps
 from primacy.driver.exceptions import (
     DataError,
@@ -26,8 +27,7 @@ from primacy.driver.exceptions import (
     misused,
     raised_by,
 )
-from primacy.driver.joining import Joiner
-from primacy.driver.line import Clock, Line, Lost, NotSent
+from primacy.driver.handshake import Connector
 from primacy.driver.target import Target, Wanted
 from primacy.errors import Rejected
 from primacy.sqlwire.protocol import (
@@ -73,8 +73,8 @@ class Core:
     def __init__(self, target: Target, *, now_s: Clock, nonce: Callable[[], bytes]) -> None:
         self.target = target
         self._now_s = now_s
-        self._joiner = Joiner(target, now_s=now_s, nonce=nonce)
-        self._line: Line | None = None
+        self._joiner = Connector(target, now_s=now_s, nonce=nonce)
+        self._line: Channel | None = None
         self._leader = ""
         self.outstanding = 0
         """The number of the request that waits for its answer; 0: none does."""
@@ -240,7 +240,7 @@ class Core:
         return run
 
     def _asked(
-        self, line: Line, request: Run | End | Fetch, deadline_s: float
+        self, line: Channel, request: Run | End | Fetch, deadline_s: float
     ) -> Steps[Done | Failure]:
         self.outstanding = request.number
         try:
@@ -259,7 +259,7 @@ class Core:
             self.token = later(self.token, answer.token)
         return answer
 
-    def _connected(self, deadline_s: float) -> Steps[Line]:
+    def _connected(self, deadline_s: float) -> Steps[Channel]:
         self._check_open()
         if self._line is None:
             leader, self._leader = self._leader, ""

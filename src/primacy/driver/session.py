@@ -6,6 +6,7 @@ import contextlib
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 
+from primacy.driver.channel import Clock
 from primacy.driver.core import Asked, Core, rows_lost
 from primacy.driver.effects import Steps
 from primacy.driver.exceptions import (
@@ -16,7 +17,6 @@ from primacy.driver.exceptions import (
     Unavailable,
     misused,
 )
-from primacy.driver.line import Clock
 from primacy.driver.parameters import Given, parameters_of, rows_of
 from primacy.driver.results import Results
 from primacy.driver.target import Target, Wanted

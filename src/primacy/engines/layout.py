@@ -7,7 +7,7 @@ STATE_DIR/copies/          copies for other nodes, while they fetch them
 STATE_DIR/run/             sockets of the server
 STATE_DIR/guard/           the guard's own files
 STATE_DIR/secrets/         passwords and the like, 0600
-STATE_DIR/notes/           what must survive a crash of the agent (notes.py)
+STATE_DIR/notes/           what must survive a crash of the agent (node_state.py)
 STATE_DIR/diverged/        transactions that lost their place in the history
 """
 

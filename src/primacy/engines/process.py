@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 
 from primacy.clock import Clock
-from primacy.engines.guarding import Guarded, attach, guard_spec, start_guard
+from primacy.engines.guard_supervisor import GuardSupervisor, attach, guard_spec, start_guard
 from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Address
 from primacy.runtime.outgoing import cut_outgoing
@@ -43,10 +43,10 @@ class ServerProcess:
         self._port = port
         self._launcher = launcher
         self._unix_user = unix_user
-        self._guarded: Guarded | None = None
+        self._guarded: GuardSupervisor | None = None
 
     @property
-    def guarded(self) -> Guarded | None:
+    def guarded(self) -> GuardSupervisor | None:
         """Guard and server, while both run."""
         return self._guarded if self.is_alive() else None
 

@@ -5,9 +5,9 @@ import random
 from collections.abc import Callable
 
 from primacy.clock import Clock
-from primacy.cluster.control.wellness import ailments
+from primacy.cluster.control.health import health_problems
 from primacy.cluster.view import StoreView
-from primacy.cluster.viewing import Records
+from primacy.cluster.view_builder import Records
 from primacy.coordination.api import Change
 from primacy.coordination.embedded.client import StoreClient
 from primacy.errors import PrimacyError, Unavailable
@@ -111,7 +111,7 @@ class ClusterObserver:
         not of a cascade."""
         view = self.view()
         acks = view.durability.acks if view.durability else 0
-        return ailments(view, self.nodes, self._counted if acks else ())
+        return health_problems(view, self.nodes, self._counted if acks else ())
 
     def lag(self) -> int:
         """How many transactions the last of the replicas has still to apply."""

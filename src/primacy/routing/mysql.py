@@ -5,7 +5,7 @@ connections; every driver shows its text. Layout in docs/protocols/router.md.
 Source: MariaDB's protocol, ERR_Packet: 3 bytes length, sequence 0, 0xFF, code, '#', SQL state.
 """
 
-from primacy.routing.words import Refusal
+from primacy.routing.refusals import Refusal
 
 MESSAGE_BYTES_MAX = 480
 """The servers cut theirs at 512 bytes, and some drivers keep no more."""

@@ -16,15 +16,15 @@ import msgspec
 
 from primacy.clock import Clock
 from primacy.coordination.api import Store
-from primacy.coordination.listing import read_all
+from primacy.coordination.pagination import read_all
 from primacy.errors import Compacted, PrimacyError
 from primacy.model import Address, NodeId
 from primacy.replication.records import PREFIX, PRIMARY_KEY
-from primacy.routing.doors import Door, DoorLimits, Doors
+from primacy.routing.listeners import ListenerLimits, Listeners, PortKind
+from primacy.routing.refusals import RefusalEncoder
 from primacy.routing.route import RoutePolicy, is_confirmed, state_of_rw
-from primacy.routing.session import Permits, Surroundings
+from primacy.routing.session import Permits, SessionContext
 from primacy.routing.view import RouterView, confirmed, followed, listed
-from primacy.routing.words import Words
 from primacy.telemetry import Event, Sink
 
 RECONNECT_S = 0.1
@@ -52,11 +52,11 @@ class RouterSettings:
     peer: Address
     """Where this router itself listens."""
     policy: RoutePolicy
-    words: Words
+    words: RefusalEncoder
     """How a refusal is said, in the databases' protocol."""
     hold_s: float = 10.0
     send_proxy_header: bool = True
-    limits: DoorLimits = field(default_factory=DoorLimits)
+    limits: ListenerLimits = field(default_factory=ListenerLimits)
 
 
 class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,14 +96,14 @@ class Router:
         self._events = events
         self._view = RouterView()
         self._turn = 0
-        self._doors: Doors | None = None
+        self._doors: Listeners | None = None
         self._peer_hosts: dict[NodeId, frozenset[str]] = {}
         self._stranger_came = asyncio.Event()
         self._page_awaited = asyncio.Event()
         self._was_rw_open = False
         self._rw: tuple[object, ...] = ()
         self.listening = asyncio.Event()
-        self.addresses: dict[Door, Address] = {}
+        self.addresses: dict[PortKind, Address] = {}
         """Where each door listens, once `listening` is set."""
 
     @property
@@ -114,7 +114,7 @@ class Router:
         """Raises `Rejected` where a door cannot be opened. Sessions end with it."""
         await self._resolve_peers()
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
-            doors = Doors(
+            doors = Listeners(
                 self._surroundings(),
                 self._settings.limits,
                 is_peer=self._is_peer,
@@ -122,9 +122,9 @@ class Router:
                 events=self._events,
             )
             wanted = {
-                Door.RW: self._settings.rw,
-                Door.RO: self._settings.ro,
-                Door.PEER: self._settings.peer,
+                PortKind.RW: self._settings.rw,
+                PortKind.RO: self._settings.ro,
+                PortKind.PEER: self._settings.peer,
             }
             for door, where in wanted.items():
                 self.addresses[door] = await doors.open(door, where, stack)
@@ -156,9 +156,9 @@ class Router:
             to_clients_bytes=counts.to_clients_bytes if counts else 0,
         )
 
-    def _surroundings(self) -> Surroundings:
+    def _surroundings(self) -> SessionContext:
         settings = self._settings
-        return Surroundings(
+        return SessionContext(
             here=settings.node,
             policy=settings.policy,
             hold_s=settings.hold_s,

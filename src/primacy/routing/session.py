@@ -17,6 +17,7 @@ from primacy.clock import Clock
 from primacy.model import Address, Epoch, NodeId
 from primacy.routing.pipe import ClientSide, ServerSide, Why
 from primacy.routing.proxyprotocol import Ends, Forwarded, encode
+from primacy.routing.refusals import Refusal, RefusalEncoder
 from primacy.routing.route import (
     Destination,
     Hold,
@@ -32,7 +33,6 @@ from primacy.routing.route import (
     why_cut,
 )
 from primacy.routing.view import RouterView
-from primacy.routing.words import Refusal, Words
 from primacy.telemetry import Event, Sink
 
 CONNECT_TIMEOUT_S = 2.0
@@ -53,14 +53,14 @@ class Permits(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Surroundings:
+class SessionContext:
     """What every session of a router shares."""
 
     here: NodeId
     policy: RoutePolicy
     hold_s: float
     send_proxy_header: bool
-    words: Words
+    words: RefusalEncoder
     databases: dict[NodeId, Address]
     peer_doors: dict[NodeId, Address]
     permits: Permits
@@ -92,7 +92,7 @@ class Outcome:
 class Session:
     """Owned by one task, which runs `run` to its end. `review` may be called at any moment."""
 
-    def __init__(self, client: ClientSide, arrival: Arrival, around: Surroundings) -> None:
+    def __init__(self, client: ClientSide, arrival: Arrival, around: SessionContext) -> None:
         self._client = client
         self._arrival = arrival
         self._around = around

@@ -6,7 +6,7 @@ driver tries the next host and then this one again. See `docs/protocols/sql.md`.
 
 from typing import assert_never
 
-from primacy.routing.words import Refusal
+from primacy.routing.refusals import Refusal
 from primacy.sqlwire.protocol import Branch, Failure, frame_of
 
 MESSAGE_CHARACTERS_MAX = 1000

@@ -22,9 +22,9 @@ import sys
 from pathlib import Path
 
 from primacy.errors import PrimacyError
-from primacy.runtime.launching import Launch, peer_uid, received, spawn
-from primacy.runtime.lines import tell
 from primacy.runtime.processes import ProcessName, Watched, boot_id, watch
+from primacy.runtime.spawn import Launch, peer_uid, received, spawn
+from primacy.runtime.stderr import tell
 
 REQUEST_WITHIN_S = 1.0
 """A connection that has said nothing by then is dropped: nobody can hold the launcher up."""

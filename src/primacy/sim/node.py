@@ -7,7 +7,7 @@ guard, the page, the router and everything between hosts are models.
 from dataclasses import dataclass
 
 from primacy.cluster.agent import Agent
-from primacy.cluster.holding import Holding
+from primacy.cluster.primary_lease import PrimaryLease
 from primacy.errors import Corrupt, InvariantBroken
 from primacy.model import NodeId
 from primacy.sim.checks.invariants import Invariants
@@ -34,7 +34,7 @@ class Parts:
     disk: type[Disk] = Disk
     page: type[Page] = Page
     guard: type[SimGuard] = SimGuard
-    holding: type[Holding] = Holding
+    holding: type[PrimaryLease] = PrimaryLease
     client: type[SimStore] = SimStore
 
 

@@ -27,15 +27,15 @@ from starlette.routing import Route
 
 from primacy.cluster.control import diverged, durability
 from primacy.cluster.control.answers import Problem
-from primacy.cluster.control.past import (
+from primacy.cluster.control.history import (
     decisions_answer,
     history_answer,
     read_decisions,
     read_history,
 )
-from primacy.cluster.control.picture import answer_of
-from primacy.cluster.control.reading import read_picture
-from primacy.cluster.control.requests import Desk
+from primacy.cluster.control.requests import ControlContext
+from primacy.cluster.control.status import answer_of
+from primacy.cluster.control.status_reader import read_picture
 from primacy.coordination.api import Store
 from primacy.engines.api import Capabilities
 from primacy.errors import PrimacyError
@@ -43,7 +43,7 @@ from primacy.model import NodeId
 from primacy.telemetry import Event, Sink
 from primacy.web import metrics
 from primacy.web.access import Access
-from primacy.web.asking import Asking, Endpoint
+from primacy.web.collector import FactCollector
 from primacy.web.exchange import (
     JSON,
     as_response,
@@ -56,7 +56,6 @@ from primacy.web.exchange import (
 )
 from primacy.web.facts import Facts
 from primacy.web.health import PATHS, Check, judged
-from primacy.web.looking import Look
 from primacy.web.openapi import (
     DECISIONS_DEFAULT,
     DECISIONS_MAX,
@@ -64,6 +63,7 @@ from primacy.web.openapi import (
     HISTORY_MAX,
     document,
 )
+from primacy.web.operations import Endpoint, Operations
 
 METRICS_KEPT_S = 0.25
 """Far shorter than anybody's scrape interval."""
@@ -77,9 +77,9 @@ class Api:
     def __init__(
         self,
         *,
-        desk: Desk,
+        desk: ControlContext,
         singles: Mapping[NodeId, Store],
-        look: Look,
+        look: FactCollector,
         capabilities: Capabilities,
         access: Access,
         events: Sink,
@@ -88,7 +88,7 @@ class Api:
         self._desk = desk
         self._singles = singles
         self._look = look
-        self._asking = Asking(
+        self._asking = Operations(
             desk=desk, node=look.node, capabilities=capabilities, access=access, events=events
         )
         self._events = events

@@ -7,7 +7,7 @@ that is cut off must still be able to say so.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from primacy.cluster.showing import Shown
+from primacy.cluster.snapshot import AgentSnapshot
 from primacy.coordination.api import StoreStatus
 from primacy.engines.api import ServerState
 from primacy.model import NodeId, Role
@@ -53,7 +53,7 @@ class Facts:
     lease_ttl_s: float
     status_stale_after_s: float
     """A node whose status has not changed for this long is taken for silent."""
-    shown: Shown | None = None
+    shown: AgentSnapshot | None = None
     """The agent's newest view; None before the first, and always on a witness."""
     shown_age_s: float = 0.0
     page: PageFacts = field(default_factory=PageFacts)

@@ -18,7 +18,7 @@ from primacy.cluster.control.answers import (
     Problem,
     RestartAnswer,
 )
-from primacy.cluster.control.wording import Json
+from primacy.cluster.control.display import Json
 from primacy.web.bodies import (
     IDENT_MAX,
     NAME_MAX,

@@ -13,7 +13,7 @@ from primacy.engines.api import Engine
 from primacy.engines.mariadb.accounts import Login
 from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.notes import NoteFile
+from primacy.engines.node_state import NodeStateFile
 from primacy.errors import Conflict, PrimacyError, Rejected
 from primacy.model import NodeId, Position
 
@@ -70,7 +70,7 @@ class MariaDbHarness:
         return self._nodes[node].pid
 
     async def publish_more(self, node: NodeId, count: int) -> None:
-        notes = NoteFile(self._settings(node).layout.notes)
+        notes = NodeStateFile(self._settings(node).layout.notes)
         said = notes.notes.published
         more = Position(said.epoch, said.sequence + count)
         notes.save(msgspec.structs.replace(notes.notes, published=more))

@@ -14,7 +14,7 @@ from tests.integration.sqlite.trio import PATIENT, Node, Trio
 
 import primacy.driver as db
 from primacy.engines.api import Engine
-from primacy.engines.notes import NoteFile
+from primacy.engines.node_state import NodeStateFile
 from primacy.engines.sqlite.directory import database_in
 from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.model import NodeId, Position
@@ -64,7 +64,7 @@ class SqliteHarness:
         return self._node(node).pid
 
     async def publish_more(self, node: NodeId, count: int) -> None:
-        notes = NoteFile(self._settings(node).layout.notes)
+        notes = NodeStateFile(self._settings(node).layout.notes)
         said = notes.notes.published
         more = Position(said.epoch, said.sequence + count)
         notes.save(msgspec.structs.replace(notes.notes, published=more))

@@ -9,7 +9,7 @@ import pytest
 from primacy.clock import SystemClock
 from primacy.coordination.election import Election
 from primacy.coordination.guarantees import DeclaredStore
-from primacy.coordination.leasing import LeaseKeeper
+from primacy.coordination.lease_keeper import LeaseKeeper
 from primacy.coordination.lock import Lock
 from primacy.errors import Conflict, LeaseLost
 

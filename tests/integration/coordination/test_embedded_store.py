@@ -18,7 +18,7 @@ from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.embedded.protocol import Request, WatchKeys, payload_of
 from primacy.coordination.embedded.requests import Read
 from primacy.coordination.embedded.server import StoreServer, StoreSettings
-from primacy.coordination.leasing import LeaseKeeper
+from primacy.coordination.lease_keeper import LeaseKeeper
 from primacy.errors import LeaseLost, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Address, NodeId, Revision
 from primacy.telemetry import ignore

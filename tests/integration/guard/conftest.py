@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from primacy.engines import guardclient, guarding
+from primacy.engines import guard_supervisor, guardclient
+from primacy.engines.guard_supervisor import guard_spec
 from primacy.engines.guardchild import GuardSpec
-from primacy.engines.guarding import guard_spec
 
 STUBBORN = ("/bin/sh", "-c", "trap '' TERM HUP; sleep 100000 & wait; sleep 100000")
 """A program that any user may execute, which the interpreter of a virtual environment is not."""
@@ -23,7 +23,7 @@ def patient_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     """An agent soon gives up a guard that is silent, for it has a lease to keep. Here a silent one
     is only kept from a processor."""
     monkeypatch.setattr(guardclient, "ANSWER_WITHIN_S", PATIENT_S)
-    monkeypatch.setattr(guarding, "GUARD_LEAVES_WITHIN_S", PATIENT_S)
+    monkeypatch.setattr(guard_supervisor, "GUARD_LEAVES_WITHIN_S", PATIENT_S)
 
 
 @pytest.fixture

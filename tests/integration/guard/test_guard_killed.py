@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 
 import primacy
+from primacy.engines.guard_supervisor import guard_spec
 from primacy.engines.guardchild import GuardSpec, StartRefused, fork_database
-from primacy.engines.guarding import guard_spec
 from primacy.runtime.page import PageState, close_page
 from primacy.runtime.processes import ProcessName, Watched, watch
 

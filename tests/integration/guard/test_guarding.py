@@ -16,9 +16,9 @@ import pytest
 import uvloop
 
 from primacy.clock import SystemClock
+from primacy.engines.guard_supervisor import GuardSupervisor, attach, start_guard
 from primacy.engines.guardchild import GuardSpec
 from primacy.engines.guardclient import Client, Standing, obeyed
-from primacy.engines.guarding import Guarded, attach, start_guard
 from primacy.engines.process import ServerProcess
 from primacy.errors import Conflict, OutcomeUnknown, Rejected
 from primacy.model import Epoch
@@ -39,7 +39,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await CLOCK.sleep(0.005)
 
 
-async def freeze(guarded: Guarded) -> None:
+async def freeze(guarded: GuardSupervisor) -> None:
     """SIGSTOP to a guard that waits in poll(), and not in the middle of a round."""
     stat = Path(f"/proc/{guarded.guard.name.pid}/stat")
 
@@ -56,7 +56,7 @@ def in_s(seconds: float) -> float:
 
 
 @asynccontextmanager
-async def started(spec: GuardSpec) -> AsyncIterator[Guarded]:
+async def started(spec: GuardSpec) -> AsyncIterator[GuardSupervisor]:
     """A guard whose database has forked its child; all of it is gone afterwards."""
     guarded = await start_guard(spec)
     database = guarded.database.name
@@ -304,7 +304,7 @@ import asyncio, sys
 from pathlib import Path
 from primacy.clock import SystemClock
 from primacy.engines.guardchild import read_spec
-from primacy.engines.guarding import start_guard
+from primacy.engines.guard_supervisor import start_guard
 from primacy.model import Epoch
 
 async def main():

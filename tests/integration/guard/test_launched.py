@@ -6,8 +6,8 @@ import pytest
 from tests.integration.guard.test_guarding import in_s, run
 from tests.integration.runtime.test_launcher import launcher
 
+from primacy.engines.guard_supervisor import attach, start_guard
 from primacy.engines.guardchild import GuardSpec
-from primacy.engines.guarding import attach, start_guard
 from primacy.errors import Rejected
 from primacy.model import Epoch
 from primacy.runtime.page import PageReader, PageState

@@ -11,7 +11,7 @@ from tests.integration.mariadb.conftest import A, B, C, Trio, run
 
 from primacy.engines.mariadb.accounts import Login
 from primacy.engines.mariadb.connection import rows
-from primacy.engines.notes import NoteFile
+from primacy.engines.node_state import NodeStateFile
 from primacy.errors import PrimacyError, Unavailable
 from primacy.model import Epoch, NodeId, Position
 
@@ -202,7 +202,7 @@ def test_what_was_published_binds_until_it_is_there_again_or_no_history_reaches_
     """A member that lost the end of its relay log has acknowledged it: it must not seal below."""
 
     def publish(position: Position) -> None:
-        notes = NoteFile(trio[C].settings.layout.notes)
+        notes = NodeStateFile(trio[C].settings.layout.notes)
         notes.save(msgspec.structs.replace(notes.notes, published=position))
         trio[C].restart_agent()
 

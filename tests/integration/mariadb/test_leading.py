@@ -12,7 +12,7 @@ from tests.integration.waiting import until_it_waits
 from primacy.engines.api import Branch, ServerState
 from primacy.engines.mariadb.accounts import Login
 from primacy.engines.mariadb.connection import rows
-from primacy.engines.notes import NoteFile
+from primacy.engines.node_state import NodeStateFile
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
 from primacy.model import Epoch, Position
 
@@ -96,7 +96,7 @@ def test_an_epoch_whose_row_was_written_and_not_heard_of_is_begun_all_the_same(t
     """Else a node that was once cut could never return, once its own record stands (seed 1124)."""
 
     def forget() -> None:
-        notes = NoteFile(trio[A].settings.layout.notes)
+        notes = NodeStateFile(trio[A].settings.layout.notes)
         notes.save(msgspec.structs.replace(notes.notes, is_cut=True, led_from=0))
         trio[A].restart_agent()
 
@@ -212,7 +212,7 @@ def test_an_old_primary_whose_whole_epoch_was_cut_seals_for_what_came_before(tri
             await trio[A].app(insert(1))
             end = (await trio[A].engine.observe()).received
             await trio[A].engine.kill()
-            notes = NoteFile(trio[A].settings.layout.notes)
+            notes = NodeStateFile(trio[A].settings.layout.notes)
             row = Position(Epoch(2), end.sequence + 1)
             led = msgspec.structs.replace(
                 notes.notes, led_epoch=row.epoch, led_from=row.sequence, published=row

@@ -12,7 +12,7 @@ import pytest
 from tests.integration.mariadb.conftest import SECRET, TIMING, A, B, C, Node, Trio, run
 
 from primacy.engines.api import Branch, Progress, ServerState
-from primacy.engines.cloning import Ends, asking, new_nonce
+from primacy.engines.clone_transport import Ends, asking, new_nonce
 from primacy.engines.mariadb.accounts import Login
 from primacy.engines.mariadb.clone import Hello
 from primacy.engines.mariadb.connection import rows

@@ -12,12 +12,12 @@ from primacy.clock import Clock, SystemClock
 from primacy.model import Address, Epoch, Incarnation, Member, NodeId
 from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import VERSION, Entry, Kind, Point, epoch_entry
-from primacy.replication.pull.door import OnReport, PullDoor
+from primacy.replication.pull.follower import Receiver, ReceiverState
 from primacy.replication.pull.limits import PullLimits
 from primacy.replication.pull.messages import Report, last_point
 from primacy.replication.pull.receiver import Following
-from primacy.replication.pull.receiving import Receiver, ReceiverState
-from primacy.replication.pull.source import Identity, Reign
+from primacy.replication.pull.server import OnReport, PullServer
+from primacy.replication.pull.source import Identity, SourceEpoch
 from primacy.replication.topology import Hop
 from primacy.telemetry import Event
 
@@ -70,7 +70,7 @@ class Node:
             cluster=CLUSTER, node=self.name, secret=SECRET, log_version=VERSION
         )
         self.log = self.open_log()
-        self.door: PullDoor
+        self.door: PullServer
         self.receiver: Receiver
 
     def open_log(self) -> Log:
@@ -81,7 +81,7 @@ class Node:
         async with AsyncExitStack() as parts:
             parts.callback(self.log.close)
             self.door = await parts.enter_async_context(
-                PullDoor(
+                PullServer(
                     self.identity,
                     self.log,
                     listen=self.address,
@@ -115,7 +115,7 @@ class Node:
 
     def lead(self, epoch: int) -> None:
         """Begin an epoch and serve it."""
-        self.door.serve(Reign(Epoch(epoch), (Hop(self.name),)))
+        self.door.serve(SourceEpoch(Epoch(epoch), (Hop(self.name),)))
         start = epoch_entry(self.name, schema_hash=0, commit_time_us=0)
         self.append_entries([start], epoch)
 

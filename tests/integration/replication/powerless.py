@@ -7,7 +7,7 @@ import random
 import struct
 from pathlib import Path
 
-from primacy.replication.log import inspecting
+from primacy.replication.log import inspection
 
 WAL_HEAD_BYTES, FRAME_HEAD_BYTES = 32, 24
 _CHECKPOINTED_OFFSETS = (96, 128)
@@ -16,9 +16,9 @@ _CHECKPOINTED_OFFSETS = (96, 128)
 
 def lose_log_tail(directory: Path, durable: int, chance: random.Random) -> None:
     """What no sync covered reached the disk in part, or not at all."""
-    last = inspecting.verify(directory).files[-1]
+    last = inspection.verify(directory).files[-1]
     path = directory / last.file
-    found = inspecting.find_index(directory, durable)
+    found = inspection.find_index(directory, durable)
     begin = last.durable_offset  # By its marks: of a sync, maybe, that was not reported any more.
     if found.file == last.file:
         begin = max(begin, found.offset + found.header.length)

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from tests.integration.replication.nodes import Node, logs_are_equal, until
 
-from primacy.engines.sqlite.server.leading import Leading
+from primacy.engines.sqlite.server.log_sender import LogSender
 from primacy.errors import Conflict
 from primacy.model import Epoch, Member
 from primacy.replication.log.record import Entry, Kind, Point, epoch_entry
 from primacy.replication.pull.acks import Requirement
 from primacy.replication.pull.messages import Report
-from primacy.replication.pull.source import Reign
+from primacy.replication.pull.source import SourceEpoch
 from primacy.replication.topology import Hop
 
 pytestmark = pytest.mark.integration
@@ -27,10 +27,10 @@ class Primary:
 
     def __init__(self, node: Node, requirement: Requirement) -> None:
         self.node = node
-        self.leading = Leading(EPOCH, durable=node.log.durable.index, door=node.door)
+        self.leading = LogSender(EPOCH, durable=node.log.durable.index, door=node.door)
         self.leading.require(requirement, may_release=False)
         node.on_report = self.leading.report
-        node.door.serve(Reign(EPOCH, (Hop(node.name),)))
+        node.door.serve(SourceEpoch(EPOCH, (Hop(node.name),)))
 
     async def append(self, *entries: Entry) -> Point:
         def work() -> Point:

@@ -8,8 +8,8 @@ import pytest
 from tests.integration.replication.nodes import Node, until
 
 from primacy.model import Epoch
-from primacy.replication.pull.receiving import ReceiverState
-from primacy.replication.pull.source import Reign
+from primacy.replication.pull.follower import ReceiverState
+from primacy.replication.pull.source import SourceEpoch
 from primacy.replication.topology import Hop
 
 pytestmark = pytest.mark.integration
@@ -21,7 +21,7 @@ PLACES = {"in its length": 1, "in its payload": 100}
 def serve_again(node: Node) -> None:
     """What was appended last is not at hand any more."""
     node.door.withdraw()
-    node.door.serve(Reign(Epoch(1), (Hop(node.name),)))
+    node.door.serve(SourceEpoch(Epoch(1), (Hop(node.name),)))
 
 
 async def with_damage(tmp_path: Path, byte: int) -> None:

@@ -9,7 +9,7 @@ import pytest
 from primacy.clock import SystemClock
 from primacy.local.disks import SmallDisk, why_no_disk
 from primacy.model import Epoch, NodeId
-from primacy.replication.log import inspecting
+from primacy.replication.log import inspection
 from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import Entry, Kind, epoch_entry
 from primacy.runtime.files import DiskFull
@@ -54,7 +54,7 @@ def test_a_full_disk_is_said_once_and_with_space_the_log_goes_on(
         asyncio.run(disk.fill())
         full_at = appended(log, size)
         assert durable <= full_at == log.end.index
-        assert inspecting.verify(directory).damage is None
+        assert inspection.verify(directory).damage is None
         disk.free()
         log.append([Entry(Kind.ROWS, bytes(size), 0, 0)], epoch=ONE, source=A)
         durable = log.sync().index
@@ -62,7 +62,7 @@ def test_a_full_disk_is_said_once_and_with_space_the_log_goes_on(
     log.close()
     with Log.open(directory, limits=LIMITS, events=ignore) as found:
         assert found.end.index == durable
-    assert inspecting.verify(directory).records == durable
+    assert inspection.verify(directory).records == durable
 
 
 def test_a_log_is_opened_and_closed_on_a_full_disk(tmp_path: Path, disk: SmallDisk) -> None:

@@ -10,7 +10,7 @@ import pytest
 from tests.integration.replication.log_writer import payload_of
 from tests.integration.replication.powerless import lose_log_tail
 
-from primacy.replication.log import inspecting
+from primacy.replication.log import inspection
 from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import Kind, decode, epoch_start
 from primacy.telemetry import Event
@@ -70,6 +70,6 @@ def test_every_durable_record_survives_a_kill_and_nothing_is_invented(
             assert log.end.index >= durable >= before
             check(log)
             before = log.end.index
-        assert inspecting.verify(directory).damage is None
+        assert inspection.verify(directory).damage is None
         assert len(told) <= 1
     assert len(list(directory.glob("log-*.bin"))) > 3

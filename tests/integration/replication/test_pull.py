@@ -14,9 +14,9 @@ from primacy.clock import SystemClock
 from primacy.errors import Conflict, Corrupt
 from primacy.model import Epoch, NodeId
 from primacy.replication.log.record import Entry, Kind
+from primacy.replication.pull.follower import ReceiverState
 from primacy.replication.pull.messages import Refusal
-from primacy.replication.pull.receiving import ReceiverState
-from primacy.replication.pull.source import Reign
+from primacy.replication.pull.source import SourceEpoch
 from primacy.replication.topology import Hop
 
 pytestmark = pytest.mark.integration
@@ -24,8 +24,8 @@ pytestmark = pytest.mark.integration
 STREAMING = ReceiverState.STREAMING
 
 
-def reign_of(node: Node, epoch: int) -> Reign:
-    return Reign(Epoch(epoch), (Hop(node.name),))
+def reign_of(node: Node, epoch: int) -> SourceEpoch:
+    return SourceEpoch(Epoch(epoch), (Hop(node.name),))
 
 
 def test_a_replica_gets_the_log_byte_for_byte_and_acknowledges(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 from tests.integration.replication.nodes import Node, Wire, everything, logs_are_equal, until
 
 from primacy.replication.log.record import Entry, Kind, decode
-from primacy.replication.pull.receiving import ReceiverState
+from primacy.replication.pull.follower import ReceiverState
 
 pytestmark = pytest.mark.integration
 

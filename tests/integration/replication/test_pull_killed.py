@@ -14,7 +14,7 @@ from tests.integration.replication.nodes import DEADLINE_S, Node, logs_are_equal
 from tests.ports import LOOPBACK
 
 from primacy.model import Address
-from primacy.replication.pull.receiving import ReceiverState
+from primacy.replication.pull.follower import ReceiverState
 
 pytestmark = pytest.mark.integration
 

@@ -11,7 +11,7 @@ from tests.ports import free_addresses
 
 from primacy.clock import SystemClock
 from primacy.model import Address
-from primacy.replication.pull.receiving import ReceiverState
+from primacy.replication.pull.follower import ReceiverState
 
 pytestmark = pytest.mark.integration
 

@@ -34,8 +34,8 @@ from primacy.replication.records import (
     encoded,
     node_key,
 )
-from primacy.routing import doors, route, session
-from primacy.routing.doors import Door, DoorLimits
+from primacy.routing import listeners, route, session
+from primacy.routing.listeners import ListenerLimits, PortKind
 from primacy.routing.mysql import error_packet
 from primacy.routing.proxyprotocol import SIGNATURE, Header, decode
 from primacy.routing.route import RoutePolicy
@@ -251,7 +251,7 @@ class World:
                 policy=RoutePolicy(ttl_s=TTL_S),
                 words=error_packet,
                 hold_s=WITHIN_S,
-                limits=DoorLimits(),
+                limits=ListenerLimits(),
             )
             router = Router(
                 replace(settings, **changes),  # type: ignore[arg-type]  # Named by each test.
@@ -264,7 +264,7 @@ class World:
             assert self._tasks is not None
             self._running.append(self._tasks.create_task(router.run()))
             await asyncio.wait_for(router.listening.wait(), WITHIN_S)
-            self._peer_doors[node] = router.addresses[Door.PEER]
+            self._peer_doors[node] = router.addresses[PortKind.PEER]
             self.routers[node] = router
 
     async def lead(self, node: NodeId, epoch: int) -> None:
@@ -296,7 +296,7 @@ class World:
         )
         await self.put(node_key(NODES_PREFIX, node), encoded(status))
 
-    async def connect(self, node: NodeId, door: Door = Door.RW) -> Client:
+    async def connect(self, node: NodeId, door: PortKind = PortKind.RW) -> Client:
         address = self.routers[node].addresses[door]
         client = Client(*await asyncio.open_connection(address.host, address.port))
         self._clients.append(client)
@@ -322,7 +322,7 @@ Told = Callable[[Coroutine[object, object, None]], None]
 def world(monkeypatch: pytest.MonkeyPatch) -> World:
     """Whatever stands still for seconds: connections are made, and a switchover goes on."""
     monkeypatch.setattr(session, "CONNECT_TIMEOUT_S", WITHIN_S)
-    monkeypatch.setattr(doors, "HEADER_TIMEOUT_S", WITHIN_S)
+    monkeypatch.setattr(listeners, "HEADER_TIMEOUT_S", WITHIN_S)
     monkeypatch.setattr(route, "SWITCHOVER_HOLD_S", 3 * WITHIN_S)
     return World()
 

@@ -4,7 +4,7 @@ import pytest
 from tests.integration.routing.conftest import TTL_S, Told, World
 
 from primacy.model import NodeId
-from primacy.routing.doors import Door, DoorLimits
+from primacy.routing.listeners import ListenerLimits, PortKind
 from primacy.routing.route import RoutePolicy
 
 pytestmark = pytest.mark.integration
@@ -21,9 +21,9 @@ def test_replicas_elsewhere_are_used_in_turn_and_the_one_here_first(
             for node in (A, B, C):
                 await world.report(node)
             await world.start(A, B, C)
-            greetings = {await (await world.connect(A, Door.RO)).line() for _ in range(4)}
+            greetings = {await (await world.connect(A, PortKind.RO)).line() for _ in range(4)}
             assert greetings == {b"i am b\n", b"i am c\n"}
-            assert await (await world.connect(B, Door.RO)).line() == b"i am b\n"
+            assert await (await world.connect(B, PortKind.RO)).line() == b"i am b\n"
 
     told(story())
 
@@ -36,7 +36,7 @@ def test_a_replica_that_does_not_answer_is_passed_over(world: World, told: Told)
                 await world.report(node)
             await world.start(A, B)  # C's router is not running: its door is closed.
             for _ in range(3):
-                assert await (await world.connect(A, Door.RO)).line() == b"i am b\n"
+                assert await (await world.connect(A, PortKind.RO)).line() == b"i am b\n"
 
     told(story())
 
@@ -48,11 +48,11 @@ def test_a_replica_whose_router_is_full_is_passed_over(world: World, told: Told)
             for node in (A, B, C):
                 await world.report(node)
             await world.start(A, C)
-            await world.start(B, limits=DoorLimits(connections_max=1))
-            own = await world.connect(B, Door.RO)
+            await world.start(B, limits=ListenerLimits(connections_max=1))
+            own = await world.connect(B, PortKind.RO)
             assert await own.line() == b"i am b\n"
             for _ in range(3):
-                assert await (await world.connect(A, Door.RO)).line() == b"i am c\n"
+                assert await (await world.connect(A, PortKind.RO)).line() == b"i am c\n"
 
     told(story())
 
@@ -67,8 +67,8 @@ def test_without_a_replica_in_the_bound_the_primary_serves_if_the_policy_says_so
             await world.report(B, sequence=10)
             await world.start(A)
             await world.start(B, hold_s=0.2, policy=RoutePolicy(ttl_s=TTL_S, ro_to_primary=False))
-            assert await (await world.connect(A, Door.RO)).line() == b"i am a\n"
-            packet = await (await world.connect(B, Door.RO)).rest()
+            assert await (await world.connect(A, PortKind.RO)).line() == b"i am a\n"
+            packet = await (await world.connect(B, PortKind.RO)).rest()
             assert b"no replica is within the lag bound" in packet
 
     told(story())
@@ -82,7 +82,7 @@ def test_an_ro_session_is_cut_when_its_replica_becomes_the_primary(
             await world.lead(A, 1)
             await world.report(B)
             await world.start(A, B)
-            client = await world.connect(B, Door.RO)
+            client = await world.connect(B, PortKind.RO)
             assert await client.line() == b"i am b\n"
             await world.lead(B, 2)
             with pytest.raises(ConnectionResetError):
@@ -99,6 +99,6 @@ def test_a_replica_that_accepts_and_says_nothing_is_passed_over(world: World, to
                 await world.report(node)
             world.databases[B].is_greeting.clear()  # Its process stands still, not its kernel.
             await world.start(A, B, C)
-            assert await (await world.connect(B, Door.RO)).line() == b"i am c\n"
+            assert await (await world.connect(B, PortKind.RO)).line() == b"i am c\n"
 
     told(story())

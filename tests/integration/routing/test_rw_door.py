@@ -15,7 +15,7 @@ from primacy.replication.records import (
     SwitchoverRequest,
     encoded,
 )
-from primacy.routing.doors import Door, DoorLimits
+from primacy.routing.listeners import ListenerLimits, PortKind
 from primacy.routing.route import RoutePolicy
 from primacy.routing.router import PAGE_LOOK_S, Router
 
@@ -181,7 +181,7 @@ def test_clients_that_are_not_to_be_held_are_led_on_where_there_is_a_primary(
 def test_connections_past_the_limit_are_refused_at_once(world: World, told: Told) -> None:
     async def story() -> None:
         async with world:
-            await world.start(A, limits=DoorLimits(held_max=2))
+            await world.start(A, limits=ListenerLimits(held_max=2))
             clients = [await world.connect(A) for _ in range(3)]
             assert b"#08004primacy: 2 connections wait" in await clients[2].rest()
 
@@ -357,7 +357,7 @@ def test_the_peer_door_refuses_whoever_brings_no_header(world: World, told: Told
         async with world:
             await world.lead(A, 1)
             await world.start(A)
-            client = await world.connect(A, Door.PEER)
+            client = await world.connect(A, PortKind.PEER)
             client.writer.write(b"GET / HTTP/1.1\r\n\r\n")
             with pytest.raises(ConnectionResetError):
                 await client.rest()

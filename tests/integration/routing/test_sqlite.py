@@ -31,8 +31,8 @@ from primacy.replication.records import (
     node_key,
 )
 from primacy.routing import route
-from primacy.routing.doors import Door, DoorLimits
-from primacy.routing.latepage import LatePage
+from primacy.routing.lazy_page import LazyPage
+from primacy.routing.listeners import ListenerLimits, PortKind
 from primacy.routing.route import RoutePolicy
 from primacy.routing.router import Router, RouterSettings
 from primacy.routing.sqlprotocol import failure_frame
@@ -79,15 +79,15 @@ class Front:
                 replace(settings, **changes),  # type: ignore[arg-type]  # Named by each test.
                 store=self.store,
                 clock=SystemClock(),
-                permits=LatePage(self.trio[node].settings.page),
+                permits=LazyPage(self.trio[node].settings.page),
                 events=self.events.append,
             )
             self.running.append(self.tasks.create_task(router.run()))
             await asyncio.wait_for(router.listening.wait(), 10)
-            self.peer_doors[node] = router.addresses[Door.PEER]
+            self.peer_doors[node] = router.addresses[PortKind.PEER]
             self.routers[node] = router
 
-    async def connect(self, door: Door, *nodes: NodeId, options: str = "") -> AsyncConnection:
+    async def connect(self, door: PortKind, *nodes: NodeId, options: str = "") -> AsyncConnection:
         hosts = ",".join(str(self.routers[node].addresses[door]) for node in nodes or NODES)
         return await primacy.connect_async(f"primacy://{hosts}/db?{options}", isolation_level=None)
 
@@ -152,10 +152,10 @@ def test_writes_reach_the_primary_and_reads_a_replica_that_has_them(tmp_path: Pa
     async def story() -> None:
         async with front(tmp_path) as given:
             for node in NODES:
-                writer = await given.connect(Door.RW, node)
+                writer = await given.connect(PortKind.RW, node)
                 assert writer.server == A
                 await writer.execute("INSERT INTO t DEFAULT VALUES")
-                reader = await given.connect(Door.RO, node, options="target=replica")
+                reader = await given.connect(PortKind.RO, node, options="target=replica")
                 assert reader.server in (B, C)
                 assert node is A or reader.server == node
                 reader.token = writer.token
@@ -174,7 +174,7 @@ def test_while_there_is_no_primary_a_client_is_held_and_then_told_why(tmp_path: 
             with pytest.raises(
                 db.Unavailable, match=r"no database for 0\.3 s: there is no primary"
             ):
-                await given.connect(Door.RW, A, options="connect_timeout_s=3.5")
+                await given.connect(PortKind.RW, A, options="connect_timeout_s=3.5")
             assert given.named("router-refused")
 
     run(story())
@@ -182,10 +182,10 @@ def test_while_there_is_no_primary_a_client_is_held_and_then_told_why(tmp_path: 
 
 def test_past_its_limit_a_router_says_so(tmp_path: Path) -> None:
     async def story() -> None:
-        async with front(tmp_path, limits=DoorLimits(connections_max=1)) as given:
-            kept = await given.connect(Door.RW, A)
+        async with front(tmp_path, limits=ListenerLimits(connections_max=1)) as given:
+            kept = await given.connect(PortKind.RW, A)
             with pytest.raises(db.Unavailable, match="1 connections are open at this router"):
-                await given.connect(Door.RW, A, options="connect_timeout_s=3")
+                await given.connect(PortKind.RW, A, options="connect_timeout_s=3")
             assert await count(kept) == 0
             await kept.close()
 
@@ -195,7 +195,7 @@ def test_past_its_limit_a_router_says_so(tmp_path: Path) -> None:
 def test_the_server_sees_who_the_client_is(tmp_path: Path) -> None:
     async def story() -> None:
         async with front(tmp_path) as given:
-            door = given.routers[C].addresses[Door.RW]
+            door = given.routers[C].addresses[PortKind.RW]
             reader, writer = await asyncio.open_connection(door.host, door.port)
             decoder = FrameDecoder()
             found: list[bytes] = []
@@ -218,14 +218,14 @@ def test_a_counter_ends_at_the_number_of_calls_across_a_failover(tmp_path: Path)
 
     async def story() -> None:
         async with front(tmp_path) as given:
-            setup = await given.connect(Door.RW, options=PATIENCE)
+            setup = await given.connect(PortKind.RW, options=PATIENCE)
             await setup.execute("INSERT INTO t VALUES (1000)")
             await setup.execute("CREATE TABLE c (n INTEGER)")
             await setup.execute("INSERT INTO c VALUES (0)")
             fallen = asyncio.Event()
 
             async def call() -> None:
-                connection = await given.connect(Door.RW, options=PATIENCE)
+                connection = await given.connect(PortKind.RW, options=PATIENCE)
                 for number in range(calls):
                     if number == calls // 3:
                         fallen.set()
@@ -255,7 +255,7 @@ def test_a_counter_ends_at_the_number_of_calls_across_a_failover(tmp_path: Path)
 def test_an_answer_after_the_deadline_passes_no_router(tmp_path: Path) -> None:
     async def story() -> None:
         async with front(tmp_path) as given:
-            near, far = await given.connect(Door.RW, A), await given.connect(Door.RW, B)
+            near, far = await given.connect(PortKind.RW, A), await given.connect(PortKind.RW, B)
             guardian = given.trio[A].engine.guardian
             assert guardian is not None
             await guardian.close(Epoch(1), keep_deadline=True)
@@ -274,14 +274,14 @@ def test_a_switchover_holds_new_clients_and_old_ones_write_on_behind_it(
 
     async def story() -> None:
         async with front(tmp_path, hold_s=60.0) as given:
-            old = await given.connect(Door.RW)
+            old = await given.connect(PortKind.RW)
             await old.execute("INSERT INTO t VALUES (1)")
             request = SwitchoverRequest(request_id="1", target=B, is_begun=True)
             await given.put(SWITCHOVER_KEY, encoded(request))
             while not given.routers[A].view.is_switching:
                 await asyncio.sleep(0.005)
             async with asyncio.TaskGroup() as tasks:
-                held = tasks.create_task(given.connect(Door.RW, options=PATIENCE))
+                held = tasks.create_task(given.connect(PortKind.RW, options=PATIENCE))
                 while not any("switchover" in str(each) for each in given.named("router-held")):
                     await asyncio.sleep(0.005)
                 end = await given.trio[A].engine.close_doors()
@@ -305,7 +305,7 @@ def test_a_replica_behind_the_bound_gets_no_readers(tmp_path: Path) -> None:
         async with front(tmp_path) as given:
             await given.report(A, B, C)
             behind = await given.trio[C].engine.observe()
-            writer = await given.connect(Door.RW)
+            writer = await given.connect(PortKind.RW)
             for _ in range(12):
                 await writer.execute("INSERT INTO t DEFAULT VALUES")
             await given.trio.caught_up(A, B)
@@ -317,7 +317,7 @@ def test_a_replica_behind_the_bound_gets_no_readers(tmp_path: Path) -> None:
             async with asyncio.timeout(60):
                 while given.routers[C].view.nodes[B].status.applied <= behind.applied:
                     await asyncio.sleep(0.005)
-            reader = await given.connect(Door.RO, C, options="target=replica")
+            reader = await given.connect(PortKind.RO, C, options="target=replica")
             assert reader.server == B
             await reader.close()
             await writer.close()

@@ -6,8 +6,8 @@ import pytest
 from tests.integration.routing.conftest import WITHIN_S, Told, World
 
 from primacy.model import NodeId
-from primacy.routing import telling as telling_module
-from primacy.routing.telling import heard, telling
+from primacy.routing import status_socket as telling_module
+from primacy.routing.status_socket import heard, telling
 from primacy.runtime.unixsockets import listener
 
 pytestmark = pytest.mark.integration

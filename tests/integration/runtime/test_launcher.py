@@ -16,8 +16,8 @@ import pytest
 
 import primacy
 from primacy.errors import Conflict, Unavailable
-from primacy.runtime.launching import Launch, connected, launch
 from primacy.runtime.processes import children, process_start_time, watch
+from primacy.runtime.spawn import Launch, connected, launch
 
 pytestmark = pytest.mark.integration
 

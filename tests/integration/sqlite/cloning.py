@@ -13,13 +13,13 @@ from tests.unit.engines.sqlite.storage.primary import SETTINGS, Primary
 
 from primacy.clock import SystemClock
 from primacy.engines.api import Progress
-from primacy.engines.sqlite.clone import CloneDoor
+from primacy.engines.sqlite.clone import CloneServer
+from primacy.engines.sqlite.clone_download import fetch
 from primacy.engines.sqlite.control import Copied, Sum, Sums
 from primacy.engines.sqlite.directory import Directory
-from primacy.engines.sqlite.fetching import fetch
 from primacy.engines.sqlite.settings import SqliteSettings, Timing
-from primacy.engines.sqlite.storage.copying import copy_database
-from primacy.engines.sqlite.storage.sums import table_sums
+from primacy.engines.sqlite.storage.checksums import table_sums
+from primacy.engines.sqlite.storage.file_copy import copy_database
 from primacy.errors import Unavailable
 from primacy.model import Address, NodeId
 from primacy.replication.log.record import Point
@@ -140,7 +140,7 @@ class Site:
         return sorted(each.name for each in self.donor.layout.copies.glob("*"))
 
     async def open_door(self) -> None:
-        door = CloneDoor(self.donor, self.server, clock=SystemClock(), events=self.events.append)
+        door = CloneServer(self.donor, self.server, clock=SystemClock(), events=self.events.append)
         await self._door.enter_async_context(door.open())
 
     async def close_door(self) -> None:

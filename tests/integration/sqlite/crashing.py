@@ -31,7 +31,7 @@ from primacy.driver import Connection
 from primacy.engines.sqlite.storage import position
 from primacy.engines.sqlite.storage.applier import Applier
 from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
-from primacy.replication.log import inspecting
+from primacy.replication.log import inspection
 from primacy.replication.log.record import ORIGIN_POINT, Point
 
 PARKED_S = 60.0
@@ -305,9 +305,9 @@ class Crashes:
 
     def _lose_log(self) -> None:
         """Behind what was durable: what the database ever had, as no COMMIT comes before that."""
-        before = inspecting.verify(self._log).records
+        before = inspection.verify(self._log).records
         lose_log_tail(self._log, self._durable.index, self._chance)
-        lost = before - inspecting.verify(self._log).records
+        lost = before - inspection.verify(self._log).records
         self.counts["logs damaged"] += 1
         self.counts["records lost"] += lost
 
@@ -320,7 +320,7 @@ class Crashes:
         """With a file that the log was replayed into record by record, and with the clients."""
         records = [
             (each.header, each.payload)
-            for each in inspecting.records(self._log, after=self._oracle.position.index)
+            for each in inspection.records(self._log, after=self._oracle.position.index)
         ]
         self._oracle.apply(records)
         self.counts["records replayed"] += len(records)
@@ -334,9 +334,9 @@ class Crashes:
         """Once more, with a file that all records were replayed into at once."""
         path = self._folder / "whole.sqlite"
         with closing(Applier(path, self._settings)) as applier:
-            applier.apply([(each.header, each.payload) for each in inspecting.records(self._log)])
+            applier.apply([(each.header, each.payload) for each in inspection.records(self._log)])
         assert contents_of(self._database) == contents_of(path)
-        assert inspecting.verify(self._log).damage is None
+        assert inspection.verify(self._log).damage is None
 
     def _reader(self) -> apsw.Connection:
         return apsw.Connection(str(self._database), flags=apsw.SQLITE_OPEN_READONLY)

@@ -22,11 +22,11 @@ from primacy.driver import Connection
 from primacy.errors import Rejected
 from primacy.local.disks import SmallDisk, why_no_disk
 from primacy.model import Address, Epoch, NodeId
-from primacy.replication.log import inspecting
+from primacy.replication.log import inspection
 from primacy.replication.log.record import VERSION
+from primacy.replication.pull.follower import ReceiverState
 from primacy.replication.pull.messages import Refusal
 from primacy.replication.pull.receiver import Following
-from primacy.replication.pull.receiving import ReceiverState
 
 pytestmark = pytest.mark.integration
 
@@ -83,7 +83,7 @@ def test_malformed_sql_is_refused_and_its_transaction_and_others_go_on(server: S
             with pytest.raises(db.Error):
                 other.execute(sql).fetchall()
             other.rollback()
-        end = inspecting.verify(Path(server.spec["directory"]) / "log").end
+        end = inspection.verify(Path(server.spec["directory"]) / "log").end
         mine.begin()
         mine.execute("INSERT INTO t VALUES ('kept')")
         for sql in MALFORMED:
@@ -91,7 +91,7 @@ def test_malformed_sql_is_refused_and_its_transaction_and_others_go_on(server: S
                 mine.execute(sql).fetchall()
             assert isinstance(refused.value, primacy.errors.Rejected), (sql, refused.value)
             assert len(str(refused.value)) < 2_000
-        assert inspecting.verify(Path(server.spec["directory"]) / "log").end == end
+        assert inspection.verify(Path(server.spec["directory"]) / "log").end == end
         mine.commit()
         assert rows(mine) == rows(other) == ["kept"]
 
@@ -225,7 +225,7 @@ def test_a_file_that_somebody_writes_to_behind_a_primary_ends_it_and_nothing_is_
                 server.connect(isolation_level=None).execute("DELETE FROM t")
         assert server.wait() == 1
         assert "somebody else wrote to" in server.events.splitlines()[-1]
-        records = list(inspecting.records(tmp_path / "data" / "log"))
+        records = list(inspection.records(tmp_path / "data" / "log"))
         assert len(records) == 3  # The epoch, the table, and the row that was answered.
         server.start()
 
@@ -320,6 +320,6 @@ def test_a_disk_that_fills_stops_writes_loses_nothing_and_with_space_it_goes_on(
             if reserve_bytes:
                 assert found == [-1, *acknowledged]
                 assert "sql-disk-full" in server.events
-            assert inspecting.verify(tmp_path / "data" / "log").damage is None
+            assert inspection.verify(tmp_path / "data" / "log").damage is None
     finally:
         disk.close(is_kept=False)

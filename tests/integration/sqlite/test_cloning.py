@@ -14,13 +14,13 @@ from tests.unit.engines.sqlite.storage.pair import contents_of
 from tests.unit.engines.sqlite.storage.primary import SETTINGS
 
 from primacy.engines.api import ServerState
-from primacy.engines.cloning import asking
-from primacy.engines.sqlite import copies, fetching
+from primacy.engines.clone_transport import asking
+from primacy.engines.sqlite import clone_download, copies
 from primacy.engines.sqlite.clone import ends_of
+from primacy.engines.sqlite.clone_download import Declined, ask_sums
 from primacy.engines.sqlite.clone_messages import Request
-from primacy.engines.sqlite.fetching import Declined, ask_sums
 from primacy.engines.sqlite.storage.applier import Applier
-from primacy.engines.sqlite.storage.sums import table_sums
+from primacy.engines.sqlite.storage.checksums import table_sums
 from primacy.errors import Rejected, Unavailable
 from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import Point, decode
@@ -126,16 +126,16 @@ def test_a_clone_that_is_cancelled_writes_nothing_more_and_is_gone_on_with(
     """Its file is closed by then: another one may have its number."""
     entered, go_on = threading.Event(), threading.Event()
     written: list[bool] = []
-    real = fetching.Download.write
+    real = clone_download.Download.write
 
-    def write(download: fetching.Download, piece: bytes) -> None:
+    def write(download: clone_download.Download, piece: bytes) -> None:
         entered.set()
         assert go_on.wait(10)
         written.append(cancelled.is_set())
         real(download, piece)
 
     cancelled = threading.Event()
-    monkeypatch.setattr(fetching.Download, "write", write)
+    monkeypatch.setattr(clone_download.Download, "write", write)
 
     async def work() -> None:
         async with site(tmp_path) as at:
@@ -185,7 +185,7 @@ import asyncio, os, signal, sys
 from pathlib import Path
 from tests.integration.sqlite.cloning import A, B, C, directory_of, settings_of
 from primacy.clock import SystemClock
-from primacy.engines.sqlite.fetching import fetch
+from primacy.engines.sqlite.clone_download import fetch
 from primacy.model import Address
 from primacy.telemetry import ignore
 
@@ -357,7 +357,7 @@ def test_a_receiver_without_space_says_so_at_once(
         async with site(tmp_path) as at:
             fill(at, MB)
             with monkeypatch.context() as patched:
-                patched.setattr("primacy.engines.sqlite.fetching.RESERVE_BYTES", 1 << 60)
+                patched.setattr("primacy.engines.sqlite.clone_download.RESERVE_BYTES", 1 << 60)
                 with pytest.raises(DiskFull, match="the old data are kept"):
                     await at.fetch()
             await at.fetch()

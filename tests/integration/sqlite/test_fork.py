@@ -19,17 +19,17 @@ import primacy.driver as db
 from primacy.clock import SystemClock
 from primacy.engines.api import Branch
 from primacy.engines.sqlite.diverged import save_diverged
-from primacy.engines.sqlite.rewinding import rewind
 from primacy.engines.sqlite.server.process import SqliteServer
 from primacy.engines.sqlite.server.replica import Replica
 from primacy.engines.sqlite.server.spec import PullSpec, Spec
 from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.engines.sqlite.storage import position
+from primacy.engines.sqlite.undo import rewind
 from primacy.model import Address, Epoch, NodeId
-from primacy.replication.log import inspecting
+from primacy.replication.log import inspection
 from primacy.replication.log.record import VERSION, Point, decode
+from primacy.replication.pull.follower import ReceiverState
 from primacy.replication.pull.receiver import Following
-from primacy.replication.pull.receiving import ReceiverState
 from primacy.telemetry import ignore
 
 pytestmark = pytest.mark.integration
@@ -81,7 +81,7 @@ class Cluster:
             durable = self.committed()
             if self.end_of(name).index > durable.index:
                 chance = random.Random(durable.index)
-                while inspecting.verify(self.data / "log").records > durable.index:
+                while inspection.verify(self.data / "log").records > durable.index:
                     lose_log_tail(self.data / "log", durable.index, chance)
                 return durable
             self.primary.spec["epoch"] += 1

@@ -14,11 +14,11 @@ from tests.unit.engines.sqlite.storage.pair import contents_of
 
 import primacy.driver as db
 from primacy.engines.api import Diverged, Progress, ServerState
-from primacy.engines.notes import NOTE_NAME
+from primacy.engines.node_state import NOTE_NAME
 from primacy.engines.sqlite import engine as sqlite_engine
 from primacy.errors import Conflict
 from primacy.model import ORIGIN, Epoch, NodeId
-from primacy.replication.log import inspecting
+from primacy.replication.log import inspection
 
 pytestmark = pytest.mark.integration
 
@@ -94,7 +94,7 @@ async def are_equal(trio: Trio) -> None:
         await trio[node].engine.kill()
     first, *others = [contents_of(trio[node].settings.layout.data / "db.sqlite") for node in NODES]
     assert all(each == first for each in others)
-    ends = {inspecting.opened(trio[node].settings.layout.data / "log").end for node in NODES}
+    ends = {inspection.opened(trio[node].settings.layout.data / "log").end for node in NODES}
     assert len(ends) == 1
 
 

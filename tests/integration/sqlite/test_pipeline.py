@@ -12,13 +12,13 @@ import apsw
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.engines.sqlite.server.committing import Committer, Outside, State
+from primacy.engines.sqlite.server.committer import Committer, Outside, State
 from primacy.engines.sqlite.server.jobs import Answer, Job, Own
 from primacy.engines.sqlite.server.pipeline import Pipeline
 from primacy.engines.sqlite.server.recovery import Replay
 from primacy.engines.sqlite.server.spec import Limits
+from primacy.engines.sqlite.storage.authorizer import Authorizer
 from primacy.engines.sqlite.storage.connection import StorageSettings, open_reader
-from primacy.engines.sqlite.storage.rules import Rules
 from primacy.engines.sqlite.storage.writer import Writer
 from primacy.errors import Conflict, PrimacyError
 from primacy.model import Epoch, NodeId
@@ -87,7 +87,7 @@ class Stage:
         return answer
 
     def rows(self, sql: str) -> list[object]:
-        reader = open_reader(self.path, SETTINGS, rules=Rules())
+        reader = open_reader(self.path, SETTINGS, rules=Authorizer())
         try:
             return list(reader.execute(sql))
         finally:

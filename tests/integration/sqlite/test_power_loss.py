@@ -15,7 +15,7 @@ from tests.unit.engines.sqlite.storage.pair import contents_of
 
 import primacy
 from primacy.engines.sqlite.control import Receiving, Rest, Rewind
-from primacy.replication.log import inspecting
+from primacy.replication.log import inspection
 
 pytestmark = pytest.mark.integration
 
@@ -56,9 +56,9 @@ class Powerless:
         database, log = database_of(victim), victim.folder / "data" / "log"
         durable = committed_in(database).index
         if durable and self._chance.random() < 0.7:
-            before = inspecting.verify(log).records
+            before = inspection.verify(log).records
             lose_log_tail(log, durable, self._chance)
-            self.lost_records += before - inspecting.verify(log).records
+            self.lost_records += before - inspection.verify(log).records
         if self._chance.random() < 0.7:
             lose_wal_tail(database, self._chance)
 

@@ -15,8 +15,8 @@ from primacy.errors import Conflict
 from primacy.local.disks import SmallDisk, why_no_disk
 from primacy.replication.log.record import Point
 from primacy.replication.pull.acks import Requirement
+from primacy.replication.pull.follower import ReceiverState
 from primacy.replication.pull.messages import Refusal
-from primacy.replication.pull.receiving import ReceiverState
 
 pytestmark = pytest.mark.integration
 

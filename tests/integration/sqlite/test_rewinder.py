@@ -17,9 +17,9 @@ from primacy.engines.api import Branch, Diverged
 from primacy.engines.sqlite.control import Receiving, RoleNow, Shown, Sums, Upstream
 from primacy.engines.sqlite.diverged import save_diverged
 from primacy.engines.sqlite.rewinder import Rewinder
-from primacy.engines.sqlite.rewinding import rewind
 from primacy.engines.sqlite.storage.applier import Applier
 from primacy.engines.sqlite.storage.failures import RowDiffers
+from primacy.engines.sqlite.undo import rewind
 from primacy.errors import Conflict
 from primacy.model import Epoch, NodeId
 from primacy.replication.log.log import Log, LogLimits
@@ -231,7 +231,7 @@ def test_trouble_on_the_way_is_told(tmp_path: Path) -> None:
 def test_what_cannot_be_taken_back_changes_nothing(
     lost: str, why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("primacy.engines.sqlite.storage.sums.SUMMED_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr("primacy.engines.sqlite.storage.checksums.SUMMED_BYTES_MAX", 1 << 20)
     with pytest.raises(Conflict, match=why):
         told(tmp_path, lost)
     connection = apsw.Connection(str(tmp_path / "b" / "data" / "db.sqlite"))

@@ -27,11 +27,12 @@ from primacy.errors import Conflict, PrimacyError, Rejected
 from primacy.model import Address, Epoch, Incarnation, Member, NodeId
 from primacy.replication.log.log import Log
 from primacy.replication.log.record import VERSION, Header, Point
-from primacy.replication.pull import door, receiving
+from primacy.replication.pull import follower
+from primacy.replication.pull import server as door
 from primacy.replication.pull.acks import Requirement
+from primacy.replication.pull.follower import ReceiverState
 from primacy.replication.pull.limits import PullLimits
 from primacy.replication.pull.receiver import Following
-from primacy.replication.pull.receiving import ReceiverState
 from primacy.telemetry import Event, ignore
 
 pytestmark = pytest.mark.integration
@@ -104,7 +105,7 @@ async def trio(folder: Path) -> AsyncIterator[Trio]:
     secret.write_bytes(SECRET + b"\n")
     async with AsyncExitStack() as stack:
         patched = stack.enter_context(pytest.MonkeyPatch.context())
-        for module in (door, receiving):
+        for module in (door, follower):
             patched.setattr(module, "PullLimits", partial(PullLimits, silence_s=WAIT_S))
         servers: dict[str, SqliteServer] = {}
         for name in NAMES:

@@ -17,9 +17,9 @@ from starlette.types import ASGIApp
 from tests.ports import free_ports
 
 from primacy.clock import SystemClock
-from primacy.cluster.control.requests import Desk
+from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.control.roster import Roster
-from primacy.cluster.showing import Window
+from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config import ENGINES
 from primacy.coordination.memory import MemoryStore
 from primacy.model import Address, NodeId
@@ -31,9 +31,9 @@ from primacy.runtime.processes import ProcessName
 from primacy.telemetry import Event
 from primacy.web.access import Access
 from primacy.web.app import Api
+from primacy.web.collector import FactCollector, Node
 from primacy.web.facts import ProcessFacts
-from primacy.web.looking import Look, Node
-from primacy.web.serving import ApiServer
+from primacy.web.server import ApiServer
 
 A, B, W = NodeId("a"), NodeId("b"), NodeId("w")
 CONFIGURED = DurabilityPolicy(
@@ -70,7 +70,7 @@ class Served:
 
     door: Address
     page: Path
-    window: Window
+    window: SnapshotSlot
     store: MemoryStore
     events: list[Event] = field(default_factory=list)
     opened: threading.Event = field(default_factory=threading.Event)
@@ -132,7 +132,7 @@ def serving(
     served = Served(
         door=door or Address("127.0.0.1", free_ports(1)[0]),
         page=folder / "page",
-        window=Window(),
+        window=SnapshotSlot(),
         store=MemoryStore(clock),
     )
     node = Node(
@@ -147,7 +147,7 @@ def serving(
 
     @asynccontextmanager
     async def build() -> AsyncIterator[ASGIApp]:
-        look = Look(
+        look = FactCollector(
             node,
             window=served.window,
             count=ProcessFacts,
@@ -155,7 +155,7 @@ def serving(
             clock=clock,
         )
         yield Api(
-            desk=Desk(served.store, ROSTER, clock),
+            desk=ControlContext(served.store, ROSTER, clock),
             singles=dict.fromkeys(ROSTER.members, served.store),
             look=look,
             capabilities=CAPABILITIES,

@@ -23,10 +23,10 @@ from primacy.clock import SystemClock
 from primacy.coordination.api import StoreStatus
 from primacy.coordination.memory import MemoryStore
 from primacy.replication.records import FAILOVER_KEY, PAUSE_KEY, SWITCHOVER_KEY, SwitchoverRequest
+from primacy.web.connection_limits import CONNECTIONS_MAX
 from primacy.web.exchange import BODY_BYTES_MAX
 from primacy.web.health import PATHS
-from primacy.web.pace import REQUESTS_PER_S_MAX
-from primacy.web.punctual import CONNECTIONS_MAX
+from primacy.web.rate_limit import REQUESTS_PER_S_MAX
 
 NO_BODY = ("HEAD", "OPTIONS")
 

@@ -14,9 +14,9 @@ from tests.integration.web.test_remote import by_http, by_store, ticking
 
 from primacy.cli.access import ClusterAccess, RestartOptions
 from primacy.cluster.control.diverged import READABLE_NAME
-from primacy.cluster.control.durability import Wish
+from primacy.cluster.control.durability import PolicyChange
 from primacy.cluster.control.requests import tell_nobody
-from primacy.cluster.control.rolling import Progress
+from primacy.cluster.control.rolling_restart import Progress
 from primacy.cluster.transactions import diverged_txn
 from primacy.errors import Conflict, NotFound, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Epoch, NodeId
@@ -62,7 +62,9 @@ def test_a_policy_is_set_shown_and_reset_by_either_way(served: Served) -> None:
             assert told(way.policy()).source == "configuration"
             done = told(
                 way.set_policy(
-                    Wish(on_timeout="degrade", timeout_s=2.5), within_s=WITHIN_S, tell=tell_nobody
+                    PolicyChange(on_timeout="degrade", timeout_s=2.5),
+                    within_s=WITHIN_S,
+                    tell=tell_nobody,
                 )
             )
             assert (done.on_timeout, done.timeout_s, done.is_in_force) == ("degrade", 2.5, True)
@@ -76,7 +78,7 @@ def test_a_policy_that_is_not_in_force_in_time_stays_recorded(served: Served) ->
     """Nobody is primary here."""
     for way in (by_http(served), by_store(served)):
         with pytest.raises(OutcomeUnknown, match="recorded, and not in force within 3 s"):
-            told(way.set_policy(Wish(acks=0), within_s=3.0, tell=tell_nobody))
+            told(way.set_policy(PolicyChange(acks=0), within_s=3.0, tell=tell_nobody))
         assert told(way.policy()).acks == 0
 
 
@@ -135,7 +137,7 @@ def test_a_rolling_restart_says_what_it_did(served: Served, *, is_http: bool) ->
         wish = RestartOptions(node=None, databases=True, agents=False, timeout_s=WITHIN_S)
         with pytest.raises(Conflict, match="while a server restarts, 0 other"):
             told(way.restart(wish, Progress(), tell_nobody))
-        told(way.set_policy(Wish(acks=0), within_s=WITHIN_S, tell=tell_nobody))
+        told(way.set_policy(PolicyChange(acks=0), within_s=WITHIN_S, tell=tell_nobody))
         done = told(way.restart(wish, Progress(), tell_nobody))
     assert [(each.node, each.parts) for each in done.restarted] == [
         ("b", ["restart-database"]),

@@ -23,7 +23,7 @@ from primacy.cli.access import ClusterAccess, HttpAccess, StoreAccess
 from primacy.cli.main import exit_code_of
 from primacy.cli.remote import ApiClient
 from primacy.clock import SystemClock
-from primacy.cluster.control.requests import Desk, tell_nobody
+from primacy.cluster.control.requests import ControlContext, tell_nobody
 from primacy.coordination.api import Put, Txn
 from primacy.errors import (
     Conflict,
@@ -51,7 +51,7 @@ def by_http(served: Served, token: str | None = None) -> ClusterAccess:
 
 def by_store(served: Served) -> ClusterAccess:
     singles = dict.fromkeys(ROSTER.members, served.store)
-    return StoreAccess(Desk(served.store, ROSTER, SystemClock()), singles, CAPABILITIES)
+    return StoreAccess(ControlContext(served.store, ROSTER, SystemClock()), singles, CAPABILITIES)
 
 
 async def _remembers(served: Served) -> None:

@@ -11,7 +11,7 @@ from primacy.cluster.control.answers import (
     decision_answer,
     epoch_answer,
 )
-from primacy.cluster.control.past import newest_decisions
+from primacy.cluster.control.history import newest_decisions
 from primacy.model import Epoch, NodeId
 from primacy.replication.records import Decision, HistoryRecord
 

@@ -1,6 +1,6 @@
 """Actions that fail are tried again, later each time, and say why they failed."""
 
-from primacy.cluster.failing import NOT_FAILING, RETRY_AFTER_MAX_S, RETRY_AFTER_S
+from primacy.cluster.backoff import NOT_FAILING, RETRY_AFTER_MAX_S, RETRY_AFTER_S
 
 
 def test_each_failure_doubles_the_wait_up_to_its_limit() -> None:

@@ -7,7 +7,7 @@ from typing import cast
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.cluster.holding import Holding
+from primacy.cluster.primary_lease import PrimaryLease
 from primacy.coordination.memory import MemoryStore
 from primacy.engines.api import Engine
 from primacy.model import Epoch, NodeId
@@ -64,7 +64,7 @@ class Held:
         self.clock = LeapingClock()
         self.guard = Guard()
         self.events: list[Event] = []
-        self.holding = Holding(
+        self.holding = PrimaryLease(
             node=NodeId("a"),
             store=MemoryStore(self.clock),
             engine=cast(Engine, Server(self.guard)),  # A cast: it has what is asked of it here.

@@ -7,7 +7,7 @@ from tests.unit.cluster.situations import POLICY, A, B, C, record, replica, stat
 from primacy.cluster import actions as do
 from primacy.cluster.planner.plan import plan
 from primacy.cluster.view import PageView, StoreView, View
-from primacy.cluster.viewing import Sight
+from primacy.cluster.view_builder import ViewBuilder
 
 
 def alarmed(*clients: str) -> StoreView:
@@ -34,7 +34,7 @@ def test_a_node_among_them_is_the_primarys_own_matter() -> None:
 
 
 def test_once_the_alarm_is_over_it_is_forgotten_so_that_the_next_one_counts() -> None:
-    sight = Sight(B, 0.0)
+    sight = ViewBuilder(B, 0.0)
     sight.shut_out = {"app", "root"}
 
     def seen(*clients: str) -> frozenset[str]:

@@ -20,8 +20,8 @@ from tests.unit.cluster.situations import (
 )
 
 from primacy.cluster import actions as do
+from primacy.cluster.failure_detector import CERTAIN_PHI
 from primacy.cluster.planner.plan import plan
-from primacy.cluster.suspicion import CERTAIN_PHI
 from primacy.cluster.view import LeaseView, View
 from primacy.model import Epoch
 from primacy.replication.records import Pause

@@ -24,7 +24,7 @@ from primacy.cluster import actions as do
 from primacy.cluster.planner.plan import plan
 from primacy.cluster.policy import Policy
 from primacy.cluster.view import PageView, Transition, View
-from primacy.cluster.viewing import Sight
+from primacy.cluster.view_builder import ViewBuilder
 from primacy.engines.api import Observation, Sending, ServerState
 from primacy.model import Member, NodeId, Revision
 from primacy.replication.records import DurabilityRecord
@@ -322,7 +322,7 @@ def test_doors_open_under_a_degraded_record_without_waiting_for_anybody() -> Non
 
 
 def test_a_surplus_of_acknowledging_clients_is_timed_from_its_first_look() -> None:
-    sight = Sight(A, 0.0)
+    sight = ViewBuilder(A, 0.0)
     engine = Observation(
         state=ServerState.RUNNING,
         incarnation=INC[A],

@@ -6,7 +6,7 @@ import pytest
 from tests.unit.cluster.situations import A, B, C, primary, seen
 
 from primacy.clock import SystemClock
-from primacy.cluster.publishing import Acting, Publisher, status_of
+from primacy.cluster.publisher import Acting, Publisher, status_of
 from primacy.coordination.memory import MemoryStore
 from primacy.engines.api import Sending
 from primacy.replication.records import DECISIONS_PREFIX, Decision, decoded

@@ -4,7 +4,7 @@ import pytest
 from tests.unit.cluster.situations import ACCEPTED, E1, E2, A, B, durability, store
 
 from primacy.clock import SystemClock
-from primacy.cluster.steps import Steps
+from primacy.cluster.step_timer import StepTimer
 from primacy.cluster.view import StoreView
 from primacy.model import NodeId
 from primacy.replication.records import DurabilityRecord, HistoryRecord, SwitchoverRequest
@@ -16,7 +16,7 @@ ALONE = DurabilityRecord(
 
 
 def told(known: StoreView, node: NodeId) -> HistoryRecord:
-    steps = Steps(SystemClock())
+    steps = StepTimer(SystemClock())
     steps.adopt(known, node, E2)
     record = steps.history(E2, node)
     assert record is not None

@@ -5,23 +5,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from primacy.cluster.policy import Policy
-from primacy.cluster.suspicion import (
+from primacy.cluster.failure_detector import (
     ABSENCE_S,
     CERTAIN_PHI,
     PHI_MAX,
     STORE_PAUSE_MAX_S,
-    Suspicions,
+    FailureDetector,
     phi_of,
 )
+from primacy.cluster.policy import Policy
 from primacy.model import NodeId
 
 A, B = NodeId("a"), NodeId("b")
 
 
-def heard(every_s: list[float], own_every_s: float = 0.25) -> tuple[Suspicions, float]:
+def heard(every_s: list[float], own_every_s: float = 0.25) -> tuple[FailureDetector, float]:
     """B is heard with these silences between; this node's own status comes all the time."""
-    found, now_s = Suspicions(0.0), 0.0
+    found, now_s = FailureDetector(0.0), 0.0
     found.hear(B, now_s)
     for silence_s in every_s:
         now_s = quiet(found, now_s, silence_s, own_every_s)
@@ -29,7 +29,7 @@ def heard(every_s: list[float], own_every_s: float = 0.25) -> tuple[Suspicions, 
     return found, now_s
 
 
-def quiet(found: Suspicions, now_s: float, for_s: float, own_every_s: float = 0.25) -> float:
+def quiet(found: FailureDetector, now_s: float, for_s: float, own_every_s: float = 0.25) -> float:
     """B says nothing for so long, and the store works."""
     end_s = now_s + for_s
     while now_s + own_every_s < end_s:

@@ -19,7 +19,7 @@ from tests.unit.coordination.conftest import Log
 from primacy.cluster.actions import BeginHandover, Claim, Swap
 from primacy.cluster.transactions import begin_handover_txn, claim_txn, settle_txn, swap_txn
 from primacy.cluster.view import StoreView
-from primacy.cluster.viewing import Records
+from primacy.cluster.view_builder import Records
 from primacy.coordination.api import Delete, LeaseId, Put, Range, Txn, holds_value
 from primacy.coordination.embedded.commands import Committed, Grant, Granted, Revoke
 from primacy.model import Revision

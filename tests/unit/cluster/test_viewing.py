@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from primacy.cluster.viewing import Records
+from primacy.cluster.view_builder import Records
 from primacy.coordination.api import KeyValue
 from primacy.model import Epoch, NodeId, Revision
 from primacy.replication.records import (

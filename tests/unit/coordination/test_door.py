@@ -5,7 +5,7 @@ from typing import Any  # The door's surroundings, as far as a watch meets them.
 
 from primacy.coordination.api import Put, Txn
 from primacy.coordination.embedded.commands import Commit, OpenSession, SessionId, Write
-from primacy.coordination.embedded.door import CONNECTIONS_MAX, Connection, Door
+from primacy.coordination.embedded.listener import CONNECTIONS_MAX, Connection, StoreListener
 from primacy.coordination.embedded.protocol import (
     CancelWatch,
     Request,
@@ -21,7 +21,7 @@ from primacy.telemetry import ignore
 class Told(Connection):
     """It keeps what it was to send."""
 
-    def __init__(self, door: Door) -> None:
+    def __init__(self, door: StoreListener) -> None:
         super().__init__(door)
         self.revisions: list[int] = []
 
@@ -37,7 +37,7 @@ def test_a_watch_that_begins_on_a_full_connection_misses_nothing(log: Any) -> No
         log.apply(Write(session, n, n, Commit(Txn(then=(Put("k", b"v"),)))))
     member: Any = SimpleNamespace(kv=log.kv)
     nothing: Any = None
-    door = Door(member, nothing, nothing, post=nothing, events=ignore)
+    door = StoreListener(member, nothing, nothing, post=nothing, events=ignore)
     connection = Told(door)
     assert door.admit(connection)
     connection.pause_writing()
@@ -58,7 +58,7 @@ def test_a_full_door_lets_a_newcomer_in_for_whoever_was_idle_for_longest(log: An
     member: Any = SimpleNamespace(kv=log.kv)
     nothing: Any = None
     events: list[str] = []
-    door = Door(
+    door = StoreListener(
         member,
         nothing,
         nothing,

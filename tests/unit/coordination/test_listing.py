@@ -4,8 +4,8 @@ import asyncio
 
 from primacy.clock import SystemClock
 from primacy.coordination.api import RANGE_ITEMS_MAX, TXN_PARTS_MAX, Put, Txn
-from primacy.coordination.listing import read_all
 from primacy.coordination.memory import MemoryStore
+from primacy.coordination.pagination import read_all
 
 
 def test_all_keys_are_read_however_many_there_are() -> None:

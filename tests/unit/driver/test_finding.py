@@ -1,12 +1,12 @@
 """Which host is tried next, and what is said when none was found."""
 
-from primacy.driver.finding import SILENCE, Finder
+from primacy.driver.discovery import SILENCE, HostSelector
 from primacy.model import Address
 
 
 def test_what_a_host_said_is_told_rather_than_its_silence_afterwards() -> None:
     router = Address("a", 3307)
-    finder = Finder((router,))
+    finder = HostSelector((router,))
     finder.failed(router, SILENCE)
     assert finder.why() == f"a:3307: {SILENCE}"
     finder.failed(router, "no database for 10.0 s")

@@ -4,21 +4,21 @@ from pathlib import Path
 
 import pytest
 
-from primacy.engines.notes import NoteFile, Notes
-from primacy.engines.promises import Promises
+from primacy.engines.node_state import NodeState, NodeStateFile
+from primacy.engines.seals import Seals
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, NodeId, Position
 
 A, B = NodeId("a"), NodeId("b")
 
 
-def promises(folder: Path) -> Promises:
-    return Promises(NoteFile(folder))
+def promises(folder: Path) -> Seals:
+    return Seals(NodeStateFile(folder))
 
 
-def on_disk(folder: Path) -> Notes:
+def on_disk(folder: Path) -> NodeState:
     """As the next agent reads them."""
-    return NoteFile(folder).notes
+    return NodeStateFile(folder).notes
 
 
 def test_a_seal_is_noted_and_refuses_every_older_primary(tmp_path: Path) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from primacy.engines.watching import HEALTH_CHANCES, Watching
+from primacy.engines.liveness import HEALTH_CHANCES, LivenessTracker
 from primacy.errors import Unavailable
 
 
@@ -39,19 +39,19 @@ class Server:
             raise Unavailable("no answer", hint="Try again.")
 
 
-def answers(watching: Watching, server: Server) -> bool:
+def answers(watching: LivenessTracker, server: Server) -> bool:
     return asyncio.run(watching.answers(server.health))
 
 
 def test_a_server_gets_more_than_one_chance_and_no_more_than_that() -> None:
-    watching = Watching(ManualClock(), health_s=1.0)
+    watching = LivenessTracker(ManualClock(), health_s=1.0)
     assert answers(watching, Server(HEALTH_CHANCES - 1))
     assert not answers(watching, Server(HEALTH_CHANCES))
 
 
 def test_one_that_was_asked_in_vain_all_the_while_is_not_asked_again() -> None:
     clock = ManualClock()
-    watching = Watching(clock, health_s=1.0)
+    watching = LivenessTracker(clock, health_s=1.0)
     watching.missed()
     clock.s += 1.0
     watching.missed()
@@ -64,7 +64,7 @@ def test_one_that_was_asked_in_vain_all_the_while_is_not_asked_again() -> None:
 
 def test_an_agent_that_was_away_asks_before_it_takes_its_server_for_hung() -> None:
     clock = ManualClock()
-    watching = Watching(clock, health_s=1.0)
+    watching = LivenessTracker(clock, health_s=1.0)
     clock.s += 60.0
     server = Server(0)
     assert answers(watching, server)
@@ -73,7 +73,7 @@ def test_an_agent_that_was_away_asks_before_it_takes_its_server_for_hung() -> No
 
 def test_a_heartbeat_is_as_old_as_its_number() -> None:
     clock = ManualClock()
-    watching = Watching(clock, health_s=1.0)
+    watching = LivenessTracker(clock, health_s=1.0)
     assert watching.heartbeat_age_s(7) == 0.0
     clock.s += 3.0
     assert watching.heartbeat_age_s(7) == 3.0

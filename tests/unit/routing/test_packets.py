@@ -11,9 +11,9 @@ from primacy.errors import Rejected
 from primacy.model import Epoch
 from primacy.routing.mysql import MESSAGE_BYTES_MAX, error_packet
 from primacy.routing.proxyprotocol import Ends, Forwarded, decode, encode
+from primacy.routing.refusals import Refusal
 from primacy.routing.route import Intent
 from primacy.routing.sqlprotocol import failure_frame
-from primacy.routing.words import Refusal
 from primacy.sqlwire.protocol import ANSWER_BYTES_MAX, Branch, Failure, from_server
 from primacy.wire import FrameDecoder
 

@@ -5,7 +5,7 @@ from typing import Any  # Any field of a value, by its name.
 
 import msgspec
 
-from primacy.cluster.showing import Shown
+from primacy.cluster.snapshot import AgentSnapshot
 from primacy.cluster.view import StoreView, View
 from primacy.coordination.api import StoreStatus
 from primacy.engines.api import Observation, Replication, Sending, ServerState
@@ -77,9 +77,9 @@ def store_view(**changes: Any) -> StoreView:  # Any: as above.
 
 def shown(
     node: NodeId = B, *, engine: Observation | None = None, store: StoreView | None = None
-) -> Shown:
+) -> AgentSnapshot:
     view = View(node=node, store=store or store_view(), engine=engine or observation())
-    return Shown(view=view, history=HISTORY, doing="", at_s=100.0)
+    return AgentSnapshot(view=view, history=HISTORY, doing="", at_s=100.0)
 
 
 def replica(**changes: Any) -> Facts:  # Any: as above.

@@ -7,17 +7,17 @@ from pathlib import Path
 import msgspec
 
 from primacy.clock import SystemClock
-from primacy.cluster.control.requests import Desk
+from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.control.roster import Roster
-from primacy.cluster.showing import Window
+from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config import ENGINES
 from primacy.coordination.memory import MemoryStore
 from primacy.model import NodeId
 from primacy.telemetry import ignore
 from primacy.web.access import Access
 from primacy.web.app import Api
+from primacy.web.collector import FactCollector, Node
 from primacy.web.facts import ProcessFacts
-from primacy.web.looking import Look, Node
 from primacy.web.openapi import document
 
 COMMITTED = Path(__file__).parents[3] / "docs/openapi.json"
@@ -32,7 +32,7 @@ def test_golden_the_committed_document_is_the_one_that_is_served() -> None:
 
 def test_it_names_every_route_with_its_methods_and_no_other() -> None:
     clock, store, node = SystemClock(), MemoryStore(SystemClock()), NodeId("a")
-    look = Look(
+    look = FactCollector(
         Node(
             cluster="shop",
             name=node,
@@ -42,13 +42,13 @@ def test_it_names_every_route_with_its_methods_and_no_other() -> None:
             page=None,
             router=Path("no router"),
         ),
-        window=Window(),
+        window=SnapshotSlot(),
         count=ProcessFacts,
         member=store,
         clock=clock,
     )
     api = Api(
-        desk=Desk(store, Roster(cluster="shop", members=(node,), data_nodes=()), clock),
+        desk=ControlContext(store, Roster(cluster="shop", members=(node,), data_nodes=()), clock),
         singles={node: store},
         look=look,
         capabilities=ENGINES["mariadb"],

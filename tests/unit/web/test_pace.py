@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.web.pace import Pace
+from primacy.web.rate_limit import RateLimiter
 
 
 class Still(SystemClock):
@@ -21,7 +21,7 @@ class Still(SystemClock):
         self.at_s += delay_s
 
 
-def turns(pace: Pace, count: int) -> None:
+def turns(pace: RateLimiter, count: int) -> None:
     async def take() -> None:
         for _ in range(count):
             await pace.turn()
@@ -31,7 +31,7 @@ def turns(pace: Pace, count: int) -> None:
 
 def test_a_burst_waits_for_nothing_and_the_rest_for_its_turn() -> None:
     clock = Still()
-    pace = Pace(clock, per_s=100.0, burst=20.0)
+    pace = RateLimiter(clock, per_s=100.0, burst=20.0)
     clock.at_s += 60.0  # A quiet minute allows one burst, no more.
     began_s = clock.at_s
     turns(pace, 21)
@@ -42,7 +42,7 @@ def test_a_burst_waits_for_nothing_and_the_rest_for_its_turn() -> None:
 
 def test_a_quiet_moment_gives_back_what_it_lasted() -> None:
     clock = Still()
-    pace = Pace(clock, per_s=100.0, burst=20.0)
+    pace = RateLimiter(clock, per_s=100.0, burst=20.0)
     turns(pace, 50)
     clock.at_s += 0.1
     began_s = clock.at_s

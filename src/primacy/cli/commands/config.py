@@ -23,10 +23,10 @@ from primacy.cli.options import (
     run_to_end,
 )
 from primacy.clock import Clock, SystemClock
-from primacy.cluster.control import rolling, tasks
+from primacy.cluster.control import rolling_restart, tasks
 from primacy.cluster.control.answers import as_json
-from primacy.cluster.control.requests import Desk, Tell, tell_nobody
-from primacy.cluster.control.rolling import Progress
+from primacy.cluster.control.requests import ControlContext, Tell, tell_nobody
+from primacy.cluster.control.rolling_restart import Progress
 from primacy.config import Config, ConfigRejected, Problem, path_of, warnings
 from primacy.config.changes import (
     changes,
@@ -285,12 +285,14 @@ def _may_need_servers(config: Config, path: Path, running: Set[str]) -> bool:
 
 
 def _parts(needs_servers: bool) -> Parts:  # noqa: FBT001 - its one question.
-    return rolling.parts_of(databases=needs_servers, agents=True)
+    return rolling_restart.parts_of(databases=needs_servers, agents=True)
 
 
 async def _restart(
     config: Config, parts: Parts, progress: Progress, timeout_s: float, tell: Tell
 ) -> None:
     async with store_of(config) as store, singles_of(config) as singles:
-        desk = Desk(store, roster(config), SystemClock(), singles)
-        await rolling.restart(desk, parts=parts, progress=progress, timeout_s=timeout_s, tell=tell)
+        desk = ControlContext(store, roster(config), SystemClock(), singles)
+        await rolling_restart.restart(
+            desk, parts=parts, progress=progress, timeout_s=timeout_s, tell=tell
+        )

@@ -19,7 +19,7 @@ from primacy.cluster.control.answers import (
     DivergedTextAnswer,
     as_json,
 )
-from primacy.cluster.control.wording import Json, when
+from primacy.cluster.control.display import Json, when
 
 app = typer.Typer(help="Transactions that lost their place in the history, and were saved.")
 

@@ -17,7 +17,7 @@ from primacy.cli.options import (
     run_to_end,
 )
 from primacy.cluster.control.answers import PolicyAnswer, as_json
-from primacy.cluster.control.durability import WITHIN_S, Wish, policy_line
+from primacy.cluster.control.durability import WITHIN_S, PolicyChange, policy_line
 from primacy.cluster.control.requests import Tell, tell_nobody
 from primacy.cluster.policy import AcksWord
 from primacy.errors import Rejected
@@ -85,14 +85,14 @@ def set_command(  # noqa: PLR0913 - one parameter per option is typer's way.
     What is not given stays as it is. From then on the file's values are passed over, on every node,
     until `primacy durability reset`.
     """
-    wish = Wish(
+    wish = PolicyChange(
         acks=None if acks is None else acks_wished(acks),
         ack_on=ack_on,
         on_timeout=on_timeout,
         timeout_s=timeout_s,
         degrade_failover=degrade_failover,
     )
-    if wish == Wish():
+    if wish == PolicyChange():
         raise Rejected("nothing to set", hint="Name at least one of --acks, --on-timeout, ...")
     tell = _tell(is_json=is_json)
 

@@ -20,7 +20,7 @@ from primacy.cluster.control.answers import (
     HistoryAnswer,
     as_json,
 )
-from primacy.cluster.control.wording import steps, when
+from primacy.cluster.control.display import steps, when
 
 WAIT = "Wait"
 """The brain's name for: nothing to do but look again."""

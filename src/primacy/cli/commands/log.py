@@ -14,11 +14,11 @@ import typer
 from primacy.cli.format import Json, console, say, say_json, table
 from primacy.cli.options import JsonOption
 from primacy.engines.sqlite.storage.images import DATA
-from primacy.engines.sqlite.storage.readable import sql_of
+from primacy.engines.sqlite.storage.sql_text import sql_of
 from primacy.errors import Corrupt, Rejected
 from primacy.replication.gtid import GtidSet
-from primacy.replication.log import inspecting
-from primacy.replication.log.inspecting import FileReport, Found, Report, commit_time
+from primacy.replication.log import inspection
+from primacy.replication.log.inspection import FileReport, Found, Report, commit_time
 
 app = typer.Typer(help="A node's log: is it sound, what does it hold, where is a transaction.")
 
@@ -32,7 +32,7 @@ DirectoryArgument = Annotated[
 @app.command(name="verify")
 def verify_command(*, directory: DirectoryArgument, is_json: JsonOption = False) -> None:
     """Read every byte: checksums, the chain, the files' order. Exits 2 if one is wrong."""
-    report = inspecting.verify(inspecting.log_directory(directory))
+    report = inspection.verify(inspection.log_directory(directory))
     if is_json:
         say_json(report_json(report))
     else:
@@ -58,7 +58,7 @@ def dump_command(  # noqa: PLR0913  # The options of one command.
     is_json: JsonOption = False,
 ) -> None:
     """Every record, in order. With --json one object on each line."""
-    found = inspecting.records(inspecting.log_directory(directory), after=after, file=file)
+    found = inspection.records(inspection.log_directory(directory), after=after, file=file)
     for each in islice(found, limit):
         lines = list(sql_of(each.payload)) if sql and each.header.kind in DATA else []
         if is_json:
@@ -87,16 +87,16 @@ def find_command(
     is_json: JsonOption = False,
 ) -> None:
     """One record, by GTID, index, time, or file and offset: all its names and where it stands."""
-    where = inspecting.log_directory(directory)
+    where = inspection.log_directory(directory)
     match gtid, index, time, place:
         case str(), None, None, None:
-            found = inspecting.find_gtid(where, GtidSet.parse(gtid))
+            found = inspection.find_gtid(where, GtidSet.parse(gtid))
         case None, int(), None, None:
-            found = inspecting.find_index(where, index)
+            found = inspection.find_index(where, index)
         case None, None, str(), None:
-            found = inspecting.find_time(where, _microseconds(time))
+            found = inspection.find_time(where, _microseconds(time))
         case None, None, None, str():
-            found = inspecting.find_place(where, *_place(place))
+            found = inspection.find_place(where, *_place(place))
         case _:
             raise Rejected(
                 "say what to find in exactly one way",

@@ -25,15 +25,15 @@ from primacy.cli.format import say, say_json
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.clock import SystemClock
 from primacy.cluster.control.answers import Answer, as_json
-from primacy.cluster.control.past import (
+from primacy.cluster.control.display import when
+from primacy.cluster.control.history import (
     decisions_answer,
     history_answer,
     read_decisions,
     read_history,
 )
-from primacy.cluster.control.picture import answer_of
-from primacy.cluster.control.reading import READ_WITHIN_S, read_picture
-from primacy.cluster.control.wording import when
+from primacy.cluster.control.status import answer_of
+from primacy.cluster.control.status_reader import READ_WITHIN_S, read_picture
 from primacy.config import Config, path_of
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.programs import said_by

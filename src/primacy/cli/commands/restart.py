@@ -17,7 +17,7 @@ from primacy.cli.options import (
 from primacy.cluster.control import tasks
 from primacy.cluster.control.answers import RestartAnswer, as_json
 from primacy.cluster.control.requests import tell_nobody
-from primacy.cluster.control.rolling import Progress
+from primacy.cluster.control.rolling_restart import Progress
 from primacy.errors import PrimacyError, Rejected
 
 

@@ -19,8 +19,8 @@ from primacy.cli.options import (
 )
 from primacy.clock import SystemClock
 from primacy.cluster.control.answers import ClusterAnswer, HopAnswer, NodeAnswer, as_json
+from primacy.cluster.control.display import seconds, when
 from primacy.cluster.control.durability import policy_line
-from primacy.cluster.control.wording import seconds, when
 from primacy.model import Role
 
 WATCH_EVERY_S = 1.0

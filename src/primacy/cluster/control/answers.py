@@ -7,7 +7,7 @@ from typing import Annotated
 
 import msgspec
 
-from primacy.cluster.control.wording import Json
+from primacy.cluster.control.display import Json
 from primacy.replication.records import Decision, HistoryRecord, RequestOutcome
 
 

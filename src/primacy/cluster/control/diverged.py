@@ -14,7 +14,7 @@ from primacy.cluster.control.answers import (
     DivergedListAnswer,
     DivergedTextAnswer,
 )
-from primacy.cluster.control.requests import Desk
+from primacy.cluster.control.requests import ControlContext
 from primacy.coordination.api import KeyValue, Put, Store, Txn, unchanged
 from primacy.errors import Conflict, NotFound, Rejected, Unavailable
 from primacy.replication.records import DIVERGED_PREFIX, DivergedRecord, decoded, encoded
@@ -44,7 +44,7 @@ async def find_diverged(store: Store, ident: str) -> DivergedAnswer:
     raise NotFound(f"nothing diverged is known as {ident!r}", hint=f"There are: {names}.")
 
 
-async def dismiss(desk: Desk, ident: str | None) -> DivergedListAnswer:
+async def dismiss(desk: ControlContext, ident: str | None) -> DivergedListAnswer:
     """Somebody has seen to it (None: to all of them): `status` is silent about it from now on."""
     if ident is not None:
         await find_diverged(desk.store, ident)

@@ -16,8 +16,8 @@ from typing import Literal, get_args
 import msgspec
 
 from primacy.cluster.control.answers import PolicyAnswer
-from primacy.cluster.control.requests import Desk, Tell, tell_nobody
-from primacy.cluster.control.wording import when
+from primacy.cluster.control.display import when
+from primacy.cluster.control.requests import ControlContext, Tell, tell_nobody
 from primacy.cluster.policy import AcksWord, acks_of
 from primacy.coordination.api import Delete, Put, Store, Txn, unchanged
 from primacy.engines.api import Capabilities
@@ -50,7 +50,7 @@ TIMEOUT_MAX_S = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wish:
+class PolicyChange:
     """What should be different; None: as it is."""
 
     acks: int | AcksWord | None = None
@@ -61,7 +61,7 @@ class Wish:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
+class EffectivePolicy:
     """What the store holds of it at one moment."""
 
     policy: DurabilityPolicy | None = None
@@ -71,20 +71,20 @@ class Standing:
     primary_status: NodeStatus | None = None
 
 
-async def show(desk: Desk) -> PolicyAnswer:
+async def show(desk: ControlContext) -> PolicyAnswer:
     return policy_answer(await read_standing(desk.store), _configured(desk))
 
 
 async def set_policy(
-    desk: Desk,
-    wish: Wish,
+    desk: ControlContext,
+    wish: PolicyChange,
     capabilities: Capabilities,
     *,
     within_s: float = WITHIN_S,
     tell: Tell = tell_nobody,
 ) -> PolicyAnswer:
     """Record the wish, and wait until the cluster acts by it."""
-    if wish == Wish():
+    if wish == PolicyChange():
         raise Rejected(
             "nothing to set", hint="Name acks, ack_on, on_timeout, timeout_s or degrade_failover."
         )
@@ -99,7 +99,7 @@ async def set_policy(
 
 
 async def reset_policy(
-    desk: Desk, *, within_s: float = WITHIN_S, tell: Tell = tell_nobody
+    desk: ControlContext, *, within_s: float = WITHIN_S, tell: Tell = tell_nobody
 ) -> PolicyAnswer:
     """The configuration's values again. Wait until the cluster acts by them."""
     standing = await read_standing(desk.store)
@@ -108,7 +108,7 @@ async def reset_policy(
     return await wait_until_in_force(desk, within_s=within_s, tell=tell)
 
 
-async def wait_until_in_force(desk: Desk, *, within_s: float, tell: Tell) -> PolicyAnswer:
+async def wait_until_in_force(desk: ControlContext, *, within_s: float, tell: Tell) -> PolicyAnswer:
     said: list[str] = []
     try:
         async with asyncio.timeout(within_s):
@@ -125,7 +125,7 @@ async def wait_until_in_force(desk: Desk, *, within_s: float, tell: Tell) -> Pol
         ) from None
 
 
-async def _seen_in_force(desk: Desk, said: list[str], tell: Tell) -> PolicyAnswer:
+async def _seen_in_force(desk: ControlContext, said: list[str], tell: Tell) -> PolicyAnswer:
     """`said` and `tell` hear what it waits for, when that changes."""
     revision = (await desk.store.range(POLICY_KEY)).revision
     answer = await show(desk)
@@ -152,7 +152,9 @@ def _say(answer: PolicyAnswer, said: list[str], tell: Tell) -> None:
 # ---- pure
 
 
-def resolved(wish: Wish, capabilities: Capabilities, data_nodes: tuple[NodeId, ...]) -> Wish:
+def resolved(
+    wish: PolicyChange, capabilities: Capabilities, data_nodes: tuple[NodeId, ...]
+) -> PolicyChange:
     """A word for `acks` as the number that it means for these nodes. `Rejected` where the engine
     does not keep the word."""
     if wish.acks is None or isinstance(wish.acks, int):
@@ -163,7 +165,7 @@ def resolved(wish: Wish, capabilities: Capabilities, data_nodes: tuple[NodeId, .
     return replace(wish, acks=acks_of(wish.acks, data_node_count=len(data_nodes)))
 
 
-def merged(base: DurabilityPolicy, wish: Wish, *, wall_s: float) -> DurabilityPolicy:
+def merged(base: DurabilityPolicy, wish: PolicyChange, *, wall_s: float) -> DurabilityPolicy:
     """`base` with the wish; what is wished is checked by `policy_problems`."""
     changes = {name: value for name in SETTINGS if (value := getattr(wish, name)) is not None}
     return msgspec.structs.replace(base, request_id=secrets.token_hex(8), wall_s=wall_s, **changes)
@@ -189,7 +191,7 @@ def policy_problems(
     return said
 
 
-def policy_answer(standing: Standing, configured: DurabilityPolicy) -> PolicyAnswer:
+def policy_answer(standing: EffectivePolicy, configured: DurabilityPolicy) -> PolicyAnswer:
     policy = standing.policy or configured
     policy = msgspec.structs.replace(policy, ack_on=policy.ack_on or configured.ack_on)
     waits_for = missing(standing, policy)
@@ -207,7 +209,7 @@ def policy_answer(standing: Standing, configured: DurabilityPolicy) -> PolicyAns
     )
 
 
-def missing(standing: Standing, policy: DurabilityPolicy) -> str:
+def missing(standing: EffectivePolicy, policy: DurabilityPolicy) -> str:
     """What keeps the policy from being in force; empty: it is."""
     primary, durability = standing.primary, standing.durability
     if primary is None:
@@ -256,14 +258,14 @@ def _differences(record: DurabilityPolicy | None, configured: DurabilityPolicy) 
 # ---- the store
 
 
-async def read_standing(store: Store) -> Standing:
+async def read_standing(store: Store) -> EffectivePolicy:
     """Each key as it is when it is read."""
     policy = (await store.range(POLICY_KEY)).items
     primary = (await store.range(PRIMARY_KEY)).items
     durability = (await store.range(DURABILITY_KEY)).items
     record = decoded(PrimaryRecord, primary[0].value) if primary else None
     status = (await store.range(f"{NODES_PREFIX}{record.node}")).items if record else ()
-    return Standing(
+    return EffectivePolicy(
         policy=decoded(DurabilityPolicy, policy[0].value) if policy else None,
         policy_mod=policy[0].mod if policy else Revision(0),
         primary=record,
@@ -272,7 +274,7 @@ async def read_standing(store: Store) -> Standing:
     )
 
 
-async def _write(store: Store, standing: Standing, op: Put | Delete) -> None:
+async def _write(store: Store, standing: EffectivePolicy, op: Put | Delete) -> None:
     written = await store.txn(
         Txn(compares=(unchanged(POLICY_KEY, standing.policy_mod),), then=(op,))
     )
@@ -282,7 +284,7 @@ async def _write(store: Store, standing: Standing, op: Put | Delete) -> None:
         )
 
 
-def _configured(desk: Desk) -> DurabilityPolicy:
+def _configured(desk: ControlContext) -> DurabilityPolicy:
     configured = desk.roster.durability
     if configured is None:
         raise Rejected("the configured durability is not known here", hint="Name the file.")

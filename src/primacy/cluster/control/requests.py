@@ -75,7 +75,7 @@ RESUMED = "the pause has ended"
 
 
 @dataclass(frozen=True, slots=True)
-class Desk:
+class ControlContext:
     """Where requests are handed in."""
 
     store: Store
@@ -90,7 +90,7 @@ def tell_nobody(_line: str) -> None:
 
 
 async def switchover(
-    desk: Desk, *, to: str | None, timeout_s: float, tell: Tell = tell_nobody
+    desk: ControlContext, *, to: str | None, timeout_s: float, tell: Tell = tell_nobody
 ) -> RequestOutcome:
     """Move the primary to `to`, or to the best replica. Returns once that is done."""
     request = SwitchoverRequest(
@@ -102,7 +102,7 @@ async def switchover(
 
 
 async def failover(
-    desk: Desk,
+    desk: ControlContext,
     *,
     nodes: Sequence[str],
     is_loss_accepted: bool,
@@ -140,14 +140,14 @@ async def _recorded(store: Store) -> dict[str, NodeId]:
     return {each.node: each.node for each in (record.primary, *record.members)}
 
 
-async def pause(desk: Desk, *, reason: str) -> str:
+async def pause(desk: ControlContext, *, reason: str) -> str:
     """No elections and no rejoins until `resume`; fencing goes on. Returns what to say of it."""
     record = Pause(reason=reason, wall_s=desk.clock.wall_s())
     await desk.store.txn(Txn(then=(Put(PAUSE_KEY, encoded(record)),)))
     return PAUSED
 
 
-async def resume(desk: Desk) -> str:
+async def resume(desk: ControlContext) -> str:
     """End a pause; one that is not there is ended already. Returns what to say of it."""
     await desk.store.txn(Txn(then=(Delete(PAUSE_KEY),)))
     return RESUMED

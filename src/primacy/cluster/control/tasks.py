@@ -7,7 +7,7 @@ Errors as in `requests`. A task that the node has not ended in time is withdrawn
 import secrets
 from typing import Literal
 
-from primacy.cluster.control.requests import Desk, Tell, ask, tell_nobody
+from primacy.cluster.control.requests import ControlContext, Tell, ask, tell_nobody
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.replication.records import (
@@ -33,7 +33,7 @@ RESTART_WITHIN_S = 120.0
 
 
 async def reinit(
-    desk: Desk,
+    desk: ControlContext,
     node: str,
     *,
     is_data_given_up: bool,
@@ -59,7 +59,7 @@ async def reinit(
 
 
 async def perform(
-    desk: Desk, node: NodeId, kind: Kind, *, timeout_s: float, tell: Tell = tell_nobody
+    desk: ControlContext, node: NodeId, kind: Kind, *, timeout_s: float, tell: Tell = tell_nobody
 ) -> RequestOutcome:
     """Ask the node, naming the life that is to end, and wait for its answer."""
     of = await _life(desk, node, kind)
@@ -69,7 +69,7 @@ async def perform(
     return await ask(desk.store, node_key(TASKS_PREFIX, node), task, timeout_s, tell)
 
 
-async def _life(desk: Desk, node: NodeId, kind: Kind) -> str:
+async def _life(desk: ControlContext, node: NodeId, kind: Kind) -> str:
     """The one that is to end. `Conflict` where there is none now."""
     if node in desk.roster.witnesses:
         return await _witness_life(desk, node)
@@ -87,14 +87,14 @@ async def _life(desk: Desk, node: NodeId, kind: Kind) -> str:
     return of
 
 
-async def _witness_life(desk: Desk, node: NodeId) -> str:
+async def _witness_life(desk: ControlContext, node: NodeId) -> str:
     found = (await desk.store.range(node_key(CONFIG_SEEN_PREFIX, node))).items
     if not found:
         raise Unavailable(f"{node} has not reported yet", hint="Is `primacy run` at work there?")
     return decoded(ConfigSeen, found[0].value).agent
 
 
-def data_node(desk: Desk, name: str) -> NodeId:
+def data_node(desk: ControlContext, name: str) -> NodeId:
     """`Rejected` for a name without a database."""
     node = desk.roster.node(name)
     if node in desk.roster.witnesses:
@@ -102,12 +102,12 @@ def data_node(desk: Desk, name: str) -> NodeId:
     return node
 
 
-async def primary_of(desk: Desk) -> NodeId | None:
+async def primary_of(desk: ControlContext) -> NodeId | None:
     found = (await desk.store.range(PRIMARY_KEY)).items
     return decoded(PrimaryRecord, found[0].value).node if found else None
 
 
-async def status_of(desk: Desk, node: NodeId) -> NodeStatus:
+async def status_of(desk: ControlContext, node: NodeId) -> NodeStatus:
     """`Unavailable` where the node's agent has never reported."""
     found = (await desk.store.range(node_key(NODES_PREFIX, node))).items
     if not found:

@@ -25,6 +25,7 @@ from primacy.coordination.api import (
     TxnResult,
     WatchBatch,
 )
+from primacy.coordination.embedded.client_pool import InTurn, WatchConnections
 from primacy.coordination.embedded.commands import (
     Answer,
     Body,
@@ -47,7 +48,6 @@ from primacy.coordination.embedded.connection import BEHIND, Connection, connect
 from primacy.coordination.embedded.failures import raised_by
 from primacy.coordination.embedded.protocol import WatchKeys
 from primacy.coordination.embedded.requests import Read, ReadStatus, RenewLease, RequestBody
-from primacy.coordination.embedded.sharing import InTurn, WatchConnections
 from primacy.coordination.guarantees import ALL, Guarantee
 from primacy.errors import (
     InvariantBroken,

@@ -65,8 +65,8 @@ from primacy.coordination.embedded.keyspace import (
     weight_of,
 )
 from primacy.coordination.embedded.leases import LEASES_MAX, LeaseRecord, LeaseTable
-from primacy.coordination.embedded.pieces import Restorer, pieces_of
 from primacy.coordination.embedded.sessions import Sessions
+from primacy.coordination.embedded.snapshot_chunks import Restorer, pieces_of
 from primacy.errors import InvariantBroken
 from primacy.model import LogIndex, Revision, Term
 

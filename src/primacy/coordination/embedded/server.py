@@ -29,10 +29,9 @@ from primacy.consensus.machine import (
 from primacy.consensus.raft.messages import Message
 from primacy.consensus.raft.node import Raft, Restored, Timing
 from primacy.coordination.embedded.commands import LEASE_TTL_MIN_S
-from primacy.coordination.embedded.door import Door
 from primacy.coordination.embedded.kv import Kv
+from primacy.coordination.embedded.listener import StoreListener
 from primacy.coordination.embedded.member import MemberLimits, StoreMember
-from primacy.coordination.embedded.pieces import Restorer
 from primacy.coordination.embedded.requests import (
     Changes,
     ClientRequest,
@@ -41,6 +40,7 @@ from primacy.coordination.embedded.requests import (
     Reply,
     SnapshotDue,
 )
+from primacy.coordination.embedded.snapshot_chunks import Restorer
 from primacy.model import Address, NodeId
 from primacy.net.tcp import TcpTransport
 from primacy.runtime.member.host import HostCounts, MachineHost
@@ -94,7 +94,7 @@ class StoreServer:
         self._events = events
         self._member: StoreMember | None = None
         self._host: MachineHost[Message, ClientRequest, MemberEffect] | None = None
-        self._door: Door | None = None
+        self._door: StoreListener | None = None
         self._snapshots: SnapshotStore | None = None
         self._installs: asyncio.Queue[SnapshotMeta] = asyncio.Queue()
         self.is_open = asyncio.Event()
@@ -154,7 +154,9 @@ class StoreServer:
                 on_effect=self._on_effect,
                 sink=self._events,
             )
-            door = Door(member, settings.door, self._clock, post=host.post, events=self._events)
+            door = StoreListener(
+                member, settings.door, self._clock, post=host.post, events=self._events
+            )
             self._member, self._host, self._door = member, host, door
             async with door, transport, asyncio.TaskGroup() as tasks:
                 tasks.create_task(host.run(), name="store-host")
@@ -233,7 +235,7 @@ class StoreServer:
                 )
 
     @property
-    def _opened_door(self) -> Door:
+    def _opened_door(self) -> StoreListener:
         if self._door is None:
             raise TypeError("the member spoke before its door was made")
         return self._door

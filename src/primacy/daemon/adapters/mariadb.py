@@ -20,7 +20,7 @@ from primacy.engines.mariadb.settings import PROXY_NETWORKS, MariaDbSettings, Pr
 from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.routing.mysql import error_packet
-from primacy.routing.words import Refusal
+from primacy.routing.refusals import Refusal
 
 SYSTEM_PROGRAMS = "/usr/local/sbin:/usr/sbin:/sbin"
 """Where servers are installed, and where a user's PATH often does not look."""

@@ -20,8 +20,8 @@ from primacy.engines.sqlite.storage.connection import Logging
 from primacy.engines.sqlite.users import users_in
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.routing.refusals import Refusal
 from primacy.routing.sqlprotocol import failure_frame
-from primacy.routing.words import Refusal
 
 LIBRARY_MIN = (3, 50)
 """Of SQLite: the oldest release that the storage core is tested with."""

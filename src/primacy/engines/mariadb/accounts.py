@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from primacy.engines.mariadb.tables import DEFINITIONS, FIRST_ROWS
-from primacy.engines.notes import replace_durably
+from primacy.engines.node_state import replace_durably
 from primacy.model import NodeId
 
 OWN_PREFIX = "primacy_"

@@ -14,11 +14,11 @@ import msgspec
 
 from primacy.engines import clone_wire as wire
 from primacy.engines.api import Progress, ProgressSink
-from primacy.engines.cloning import (
+from primacy.engines.clone_transport import (
     Ends,
     admitted,
     asking,
-    clone_door,
+    clone_listener,
     end_stream,
     give_piece,
     header,
@@ -29,7 +29,7 @@ from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.gtid import parse_list
 from primacy.engines.mariadb.programs import running
 from primacy.engines.mariadb.replica import Receiver
-from primacy.engines.mariadb.rewinding import checksums_at_once
+from primacy.engines.mariadb.rewind_checks import checksums_at_once
 from primacy.engines.mariadb.server import LocalServer, maintenance_session
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
@@ -60,7 +60,7 @@ class Checksums(msgspec.Struct, frozen=True, kw_only=True):
     values: dict[str, int]
 
 
-class CloneDoor:
+class CloneServer:
     """The donor's side: gives a backup of the running server to whoever knows the secret."""
 
     def __init__(
@@ -80,7 +80,7 @@ class CloneDoor:
         """The door is open inside. `Rejected` where its port is taken."""
         node = self._settings.node
         address = self._settings.clone_doors[node]
-        return clone_door(address, self._give, node=node, events=self._events)
+        return clone_listener(address, self._give, node=node, events=self._events)
 
     async def _give(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         ends = _ends(self._settings)

@@ -21,7 +21,7 @@ from primacy.engines.mariadb.accounts import (
 )
 from primacy.engines.mariadb.config_file import server_config
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.notes import replace_durably
+from primacy.engines.node_state import replace_durably
 from primacy.errors import Rejected, Unavailable
 from primacy.model import ORIGIN, Epoch, Position
 from primacy.runtime.files import PRIVATE, replace_file

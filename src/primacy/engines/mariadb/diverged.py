@@ -18,6 +18,7 @@ from pathlib import Path
 
 from primacy.engines.api import Branch, Diverged
 from primacy.engines.histories import parting
+from primacy.engines.mariadb.binlog_parser import Change
 from primacy.engines.mariadb.errant import Author, errant
 from primacy.engines.mariadb.gtid import Gtid, before
 from primacy.engines.mariadb.logs import (
@@ -28,10 +29,9 @@ from primacy.engines.mariadb.logs import (
     save_logs,
 )
 from primacy.engines.mariadb.observe import EpochRow
-from primacy.engines.mariadb.rewinding import obstacle
-from primacy.engines.mariadb.scanning import Change
+from primacy.engines.mariadb.rewind_checks import obstacle
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.notes import replace_durably
+from primacy.engines.node_state import replace_durably
 from primacy.model import ORIGIN, Epoch, Position
 from primacy.runtime.files import sync_directory
 from primacy.runtime.threads import to_its_end

@@ -19,25 +19,25 @@ from primacy.engines.api import (
     ServerState,
 )
 from primacy.engines.capabilities import MARIADB
-from primacy.engines.looking import look
-from primacy.engines.mariadb.clogged import CloggedReceiver
-from primacy.engines.mariadb.clone import CloneDoor, fetch
+from primacy.engines.liveness import LivenessTracker
+from primacy.engines.mariadb.clone import CloneServer, fetch
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.diverged import Remembered, branch_of, log_end, save_diverged
-from primacy.engines.mariadb.following import Follower
+from primacy.engines.mariadb.event_scheduler import Scheduler
+from primacy.engines.mariadb.follower import Follower
 from primacy.engines.mariadb.gtid import sequence_of
 from primacy.engines.mariadb.lifecycle import Lifecycle
 from primacy.engines.mariadb.observe import EpochRow, Known, Status, observation
 from primacy.engines.mariadb.replica import Receiver
 from primacy.engines.mariadb.rewinder import Rewinder
-from primacy.engines.mariadb.scheduling import Scheduler
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.source import Source
-from primacy.engines.notes import NoteFile
+from primacy.engines.mariadb.stalled_receiver import StalledReceiver
+from primacy.engines.node_state import NodeStateFile
+from primacy.engines.probe import look
 from primacy.engines.process import ServerProcess
-from primacy.engines.promises import Promises, of_a_silent_server
-from primacy.engines.watching import Watching
+from primacy.engines.seals import Seals, of_a_silent_server
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import Epoch, NodeId, Position
 from primacy.replication.pull.acks import AckOn
@@ -54,8 +54,8 @@ class MariaDbEngine:
         self._settings = settings
         self._events = events
         self._directory = Directory(settings)
-        notes = NoteFile(settings.layout.notes)
-        self._promises = Promises(notes)
+        notes = NodeStateFile(settings.layout.notes)
+        self._promises = Seals(notes)
         self._server = LocalServer(settings, clock, self._noted_row)
         self._process = ServerProcess(
             settings.layout.guard,
@@ -65,7 +65,7 @@ class MariaDbEngine:
             unix_user=self._directory.unix_user,
         )
         self._receiver = Receiver(settings, self._server, self._process, events)
-        self._clogged = CloggedReceiver(settings.node, self._process, clock, events)
+        self._clogged = StalledReceiver(settings.node, self._process, clock, events)
         self._follower = Follower(settings, self._server, self._receiver)
         self._scheduler = Scheduler(settings)
         self._source = Source(settings, self._server, self._scheduler)
@@ -77,13 +77,13 @@ class MariaDbEngine:
             server=self._server,
             clock=clock,
         )
-        self._door = CloneDoor(settings, self._server, self._receiver, events)
+        self._door = CloneServer(settings, self._server, self._receiver, events)
         self._rewinder = Rewinder(settings, self._server, self._receiver, self._follower)
         self._needs_salvage = False
         self._lacks_tables = False
         self._salvage_failure: str | None = None
         """What the last salvage of this server's life broke on."""
-        self._watching = Watching(clock, health_s=settings.timing.health_s)
+        self._watching = LivenessTracker(clock, health_s=settings.timing.health_s)
 
     @property
     def guardian(self) -> Guardian | None:

@@ -16,7 +16,7 @@ from primacy.engines.mariadb.gtid import sequence_of
 from primacy.engines.mariadb.observe import read_own
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.notes import NoteFile
+from primacy.engines.node_state import NodeStateFile
 from primacy.engines.process import ServerProcess
 from primacy.errors import Conflict, OutcomeUnknown, Unavailable
 from primacy.model import Epoch, Position
@@ -31,7 +31,7 @@ class Lifecycle:
         settings: MariaDbSettings,
         *,
         directory: Directory,
-        notes: NoteFile,
+        notes: NodeStateFile,
         process: ServerProcess,
         server: LocalServer,
         clock: Clock,

@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO
 
+from primacy.engines.mariadb.binlog_parser import Change, Scan
+from primacy.engines.mariadb.binlog_text import BinlogText
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid, parse
 from primacy.engines.mariadb.observe import EpochRow
 from primacy.engines.mariadb.orphans import Orphans
 from primacy.engines.mariadb.programs import Program, running
-from primacy.engines.mariadb.readable import Readable
-from primacy.engines.mariadb.scanning import Change, Scan
 
 CHUNK_BYTES = 64 * 1024
 """Read at once: a millisecond of work for the event loop."""
@@ -102,7 +102,7 @@ async def save_logs(
 
 
 async def _read(argv: list[str], raw: BinaryIO | None, plain: BinaryIO | None) -> Reading:
-    scan, told = Scan(), Readable()
+    scan, told = Scan(), BinlogText()
     async with running(argv, has_output=True) as source:
         async for line in _lines(source):
             scan.feed(line)

@@ -25,7 +25,7 @@ from primacy.engines.mariadb.errors import (
     code_of,
 )
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid, parse_list, sequence_of
-from primacy.engines.notes import Notes
+from primacy.engines.node_state import NodeState
 from primacy.model import Epoch, Incarnation, NodeId, Position
 
 _HEALTH = "UPDATE primacy.health SET n = n + 1 WHERE id = 1"
@@ -105,7 +105,7 @@ class Status:
     is_read_only: bool
     epochs: tuple[EpochRow, ...]
     lacks_tables: bool
-    """Somebody has dropped the database `primacy`, or a table of it: `restoring.py`."""
+    """Somebody has dropped the database `primacy`, or a table of it: `table_repair.py`."""
     heartbeat: int
     upstream: Upstream | None
     receivers: Mapping[NodeId, int]
@@ -269,7 +269,7 @@ def read_upstream(connection: Connection) -> Upstream | None:
 class Known:
     """What the engine knows and the server does not say."""
 
-    notes: Notes
+    notes: NodeState
     incarnation: Incarnation | None
     needs_salvage: bool
     upstream: NodeId | None

@@ -23,7 +23,7 @@ from primacy.engines.mariadb.logs import Reading, read_logs, relay_logs, replay
 from primacy.engines.mariadb.observe import Status, Upstream, read_upstream
 from primacy.engines.mariadb.server import LocalServer, maintenance_session
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.notes import replace_durably
+from primacy.engines.node_state import replace_durably
 from primacy.engines.process import ServerProcess
 from primacy.errors import Conflict, OutcomeUnknown, Unavailable
 from primacy.model import Address

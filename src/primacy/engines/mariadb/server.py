@@ -17,8 +17,8 @@ from primacy.clock import Clock
 from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, login
 from primacy.engines.mariadb.connection import Ask, Connection, Session, T, Target, rows
 from primacy.engines.mariadb.observe import EpochRow, Status, check_health, read_status
-from primacy.engines.mariadb.restoring import restore_tables
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.table_repair import restore_tables
 from primacy.model import Epoch
 
 HEALTH_WRITE_EVERY_S = 0.3

@@ -3,7 +3,7 @@
 STATE_DIR/data/            the server's data directory, with our mark `primacy.json` in it
 STATE_DIR/run/             the unix socket and the pid file
 STATE_DIR/secrets/         passwords, 0600
-STATE_DIR/notes/           what must survive a crash of the agent (notes.py)
+STATE_DIR/notes/           what must survive a crash of the agent (node_state.py)
 STATE_DIR/old-data/        what a clone set aside
 STATE_DIR/diverged/        transactions that lost their place in the history
 STATE_DIR/server.cnf, start.sql, server.log

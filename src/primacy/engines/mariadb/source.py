@@ -7,12 +7,12 @@ from collections.abc import Collection
 
 from primacy.engines.mariadb.accounts import OWN_PREFIX, replication_account
 from primacy.engines.mariadb.connection import Connection, integer, rows, value
+from primacy.engines.mariadb.event_scheduler import Scheduler
 from primacy.engines.mariadb.gtid import sequence_of
 from primacy.engines.mariadb.observe import EpochRow, Status, read_epochs, unless_missing
-from primacy.engines.mariadb.restoring import restore_history, restore_tables
-from primacy.engines.mariadb.scheduling import Scheduler
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.table_repair import restore_history, restore_tables
 from primacy.errors import Conflict, InvariantBroken, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Epoch, NodeId
 

@@ -1,4 +1,4 @@
-"""The database `primacy` in each server. Text only: `restoring.py` brings it back.
+"""The database `primacy` in each server. Text only: `table_repair.py` brings it back.
 
 Safe to repeat, for a server that has a part of it.
 """

@@ -16,7 +16,7 @@ from typing import Protocol
 
 from primacy.clock import Clock
 from primacy.engines import clone_wire as wire
-from primacy.engines.cloning import Ends, admitted, clone_door, give_piece, header
+from primacy.engines.clone_transport import Ends, admitted, clone_listener, give_piece, header
 from primacy.engines.sqlite.clone_messages import Offer, Received, Request, Status, Trailer
 from primacy.engines.sqlite.control import Copied, Sums
 from primacy.engines.sqlite.copies import Copies, Held, Maker
@@ -38,7 +38,7 @@ class Donor(Maker, Protocol):
     async def table_sums(self, tables: Sequence[str], at: int = 0) -> Sums: ...
 
 
-class CloneDoor:
+class CloneServer:
     """Gives copies, and checksums of tables, to whoever knows the cluster's secret."""
 
     def __init__(
@@ -57,7 +57,7 @@ class CloneDoor:
         """The door is open inside. `Rejected` where its port is taken."""
         node = self._settings.node
         address = self._settings.clone_doors[node]
-        async with clone_door(address, self._give, node=node, events=self._events):
+        async with clone_listener(address, self._give, node=node, events=self._events):
             sweeping = asyncio.get_running_loop().create_task(self._copies.keep_sweeping())
             try:
                 yield

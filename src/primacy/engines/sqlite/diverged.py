@@ -16,11 +16,11 @@ from collections.abc import Sequence
 from primacy.engines.api import Branch, Diverged
 from primacy.engines.histories import parting
 from primacy.engines.sqlite.directory import LOG_NAME
-from primacy.engines.sqlite.saving import beginning
 from primacy.engines.sqlite.settings import SqliteSettings
+from primacy.engines.sqlite.tail_export import beginning
 from primacy.errors import Conflict, Corrupt, NotFound
-from primacy.replication.log.inspecting import opened_until_damage
-from primacy.replication.log.reading import Readable
+from primacy.replication.log.inspection import opened_until_damage
+from primacy.replication.log.reader import LogReader
 from primacy.runtime.threads import to_its_end
 
 READ_BYTES = 4 << 20
@@ -46,7 +46,7 @@ def _save_diverged(settings: SqliteSettings, branches: Sequence[Branch]) -> Dive
 
 
 def _save(
-    settings: SqliteSettings, branch: Branch, log: Readable, damage: Corrupt | None
+    settings: SqliteSettings, branch: Branch, log: LogReader, damage: Corrupt | None
 ) -> Diverged:
     """What was purged of it is not there to be saved; no cut and no rewind goes back so far."""
     after, last = max(branch.first_sequence - 1, log.first.index), log.end.index

@@ -25,21 +25,22 @@ from primacy.engines.api import (
 )
 from primacy.engines.capabilities import SQLITE
 from primacy.engines.directory import FULL_BYTES
-from primacy.engines.looking import look
-from primacy.engines.notes import NoteFile
+from primacy.engines.liveness import LivenessTracker
+from primacy.engines.node_state import NodeStateFile
+from primacy.engines.probe import look
 from primacy.engines.process import ServerProcess
-from primacy.engines.promises import Promises, of_a_silent_server
+from primacy.engines.seals import Seals, of_a_silent_server
 from primacy.engines.sqlite import control
 from primacy.engines.sqlite.client import ControlClient
-from primacy.engines.sqlite.clone import CloneDoor
+from primacy.engines.sqlite.clone import CloneServer
+from primacy.engines.sqlite.clone_download import fetch
 from primacy.engines.sqlite.control import Receiving, RoleNow, Shown
 from primacy.engines.sqlite.directory import Directory
 from primacy.engines.sqlite.diverged import save_diverged
-from primacy.engines.sqlite.fetching import fetch
 from primacy.engines.sqlite.files import cut_unapplied, log_end, on_disk
 from primacy.engines.sqlite.lifecycle import Lifecycle
 from primacy.engines.sqlite.local import LocalServer
-from primacy.engines.sqlite.observing import (
+from primacy.engines.sqlite.observation import (
     Known,
     applied_as_far_as_known,
     observation,
@@ -48,7 +49,6 @@ from primacy.engines.sqlite.observing import (
 )
 from primacy.engines.sqlite.rewinder import Rewinder
 from primacy.engines.sqlite.settings import SqliteSettings
-from primacy.engines.watching import Watching
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import ORIGIN, Epoch, Incarnation, NodeId
 from primacy.replication.pull.acks import AckOn
@@ -77,7 +77,7 @@ class SqliteEngine:
             node=settings.node,
             database=settings.database,
         )
-        self._promises = Promises(NoteFile(settings.layout.notes))
+        self._promises = Seals(NodeStateFile(settings.layout.notes))
         self._client = ControlClient(settings.layout.control)
         self._process = ServerProcess(
             settings.layout.guard,
@@ -95,8 +95,8 @@ class SqliteEngine:
         )
         self._server = LocalServer(settings, self._client, self._incarnation)
         self._rewinder = Rewinder(settings, self._server, clock)
-        self._door = CloneDoor(settings, self._server, clock=clock, events=events)
-        self._watching = Watching(clock, health_s=settings.timing.health_s)
+        self._door = CloneServer(settings, self._server, clock=clock, events=events)
+        self._watching = LivenessTracker(clock, health_s=settings.timing.health_s)
         self._found: Diverged | None = None
         """What `save_diverged` found in the data of the server that is down."""
         self._closed_at: int | None = None

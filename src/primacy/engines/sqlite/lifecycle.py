@@ -12,9 +12,9 @@ import msgspec
 import primacy
 from primacy.clock import Clock
 from primacy.engines.api import ServerState
-from primacy.engines.notes import replace_durably
+from primacy.engines.node_state import replace_durably
 from primacy.engines.process import OUTPUT_NAME, ServerProcess
-from primacy.engines.promises import Promises
+from primacy.engines.seals import Seals
 from primacy.engines.sqlite.client import ControlClient
 from primacy.engines.sqlite.directory import Directory
 from primacy.engines.sqlite.server.spec import PullSpec, Spec
@@ -39,7 +39,7 @@ class Lifecycle:
         settings: SqliteSettings,
         *,
         directory: Directory,
-        promises: Promises,
+        promises: Seals,
         process: ServerProcess,
         client: ControlClient,
         clock: Clock,

@@ -18,14 +18,14 @@ from typing import Protocol
 
 from primacy.clock import Clock
 from primacy.engines.api import Diverged
+from primacy.engines.sqlite.clone_download import ask_sums
 from primacy.engines.sqlite.control import Receiving, Shown, Sums
 from primacy.engines.sqlite.directory import LOG_NAME
-from primacy.engines.sqlite.fetching import ask_sums
 from primacy.engines.sqlite.settings import SqliteSettings
-from primacy.engines.sqlite.tally import Tally
+from primacy.engines.sqlite.tail_summary import TailSummary
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, NodeId, Position
-from primacy.replication.log.inspecting import opened
+from primacy.replication.log.inspection import opened
 from primacy.replication.log.record import decode
 
 COMPARE_S = 120.0
@@ -38,7 +38,7 @@ READ_BYTES = 4 << 20
 LOST = (Receiving.DIVERGED, Receiving.PURGED)
 
 
-class Hands(Protocol):
+class RewindActions(Protocol):
     """The server of this node."""
 
     async def rest(self) -> int: ...
@@ -67,7 +67,7 @@ class Rewind:
 class Rewinder:
     """Of one node whose server runs, leads nothing, and has a tail that is saved."""
 
-    def __init__(self, settings: SqliteSettings, hands: Hands, clock: Clock) -> None:
+    def __init__(self, settings: SqliteSettings, hands: RewindActions, clock: Clock) -> None:
         self._settings = settings
         self._hands = hands
         self._clock = clock
@@ -142,7 +142,7 @@ class Rewinder:
                 f"{log.first.position} to {log.end.position}",
                 hint="Clone the node.",
             )
-        tally = Tally()
+        tally = TailSummary()
         while after < log.end.index:
             for header, payload in decode(log.read(after, bytes_max=READ_BYTES)):
                 tally.add(header, payload)

@@ -21,18 +21,17 @@ from types import TracebackType
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, NodeId
 from primacy.replication.gtid import GtidSet
+from primacy.replication.log.cache import Chunk
 from primacy.replication.log.holds import Holds
-from primacy.replication.log.newest import Chunk
-from primacy.replication.log.offsets import Segment, frames
-from primacy.replication.log.opening import (
+from primacy.replication.log.loader import (
     Opened,
     needing_space,
     new_segment,
     open_directory,
     remove_file,
 )
-from primacy.replication.log.reading import Purged, Readable
-from primacy.replication.log.received import judged
+from primacy.replication.log.offsets import Segment, frames
+from primacy.replication.log.reader import LogReader, Purged
 from primacy.replication.log.record import (
     ORIGIN_POINT,
     Entry,
@@ -44,6 +43,7 @@ from primacy.replication.log.record import (
 from primacy.replication.log.segments import create_file, file_numbers
 from primacy.replication.log.spans import Span, spans_of
 from primacy.replication.log.tail import Tail
+from primacy.replication.log.validation import judged
 from primacy.runtime.files import DiskFull, is_full, lock_directory, sync_directory
 from primacy.telemetry import Event, Sink, Value
 
@@ -86,7 +86,7 @@ class _AtDisk:
             raise self._poison(error) from error
 
 
-class Log(Readable):
+class Log(LogReader):
     """Open one with `open`, or `begin` for a node that starts from a copy."""
 
     def __init__(

@@ -23,7 +23,7 @@ from primacy.errors import InvariantBroken
 from primacy.model import Epoch, Incarnation, NodeId
 from primacy.net.proofs import is_proof
 from primacy.replication.log.record import Point
-from primacy.replication.pull.comparing import Search
+from primacy.replication.pull.divergence import Search
 from primacy.replication.pull.limits import PullLimits
 from primacy.replication.pull.messages import (
     PROTOCOL,

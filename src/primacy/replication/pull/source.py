@@ -71,7 +71,7 @@ class Identity:
 
 
 @dataclass(frozen=True, slots=True)
-class Reign:
+class SourceEpoch:
     """What is served: the history of one epoch, and the way on which it came here."""
 
     epoch: Epoch
@@ -188,7 +188,7 @@ class SourceSession:
     def __init__(
         self,
         identity: Identity,
-        reign: Reign | None,
+        reign: SourceEpoch | None,
         *,
         nonce: str,
         excluded: AbstractSet[NodeId],

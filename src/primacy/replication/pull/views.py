@@ -41,7 +41,7 @@ def view_of(session: SourceSession, hello: Hello, peer: str, lag: Lag) -> Receiv
 
 
 @dataclass
-class DoorCounts:
+class ServerCounts:
     """What an operator can see of a door; all since the start."""
 
     sent_bytes: int = 0

@@ -15,7 +15,7 @@ from primacy.cluster.control.diverged import (
     list_diverged,
     read_text,
 )
-from primacy.cluster.control.requests import Desk
+from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.transactions import diverged_txn
 from primacy.errors import Rejected, Unavailable
 from primacy.model import Epoch, NodeId
@@ -28,7 +28,7 @@ def record(ident: str, wall_s: float = 1.0, path: str = "/x/transactions.sql") -
     return DivergedRecord(ident=ident, node=A, epoch=Epoch(2), count=3, path=path, wall_s=wall_s)
 
 
-async def saved(*records: DivergedRecord) -> Desk:
+async def saved(*records: DivergedRecord) -> ControlContext:
     at = desk()
     for each in records:
         await at.store.txn(diverged_txn(each))

@@ -10,8 +10,8 @@ from tests.unit.cluster.control.forgetful import Forgetful
 from primacy.clock import SystemClock
 from primacy.cluster.control.answers import PolicyAnswer
 from primacy.cluster.control.durability import (
-    Standing,
-    Wish,
+    EffectivePolicy,
+    PolicyChange,
     merged,
     missing,
     policy_problems,
@@ -20,7 +20,7 @@ from primacy.cluster.control.durability import (
     set_policy,
     show,
 )
-from primacy.cluster.control.requests import Desk
+from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.control.roster import Roster
 from primacy.cluster.policy import AcksWord, Policy
 from primacy.config import ENGINES
@@ -56,12 +56,12 @@ LOSSY = DurabilityRecord(epoch=E1, primary=Member(A, LIFE), acks=0, members=(), 
 LEADING = PrimaryRecord(node=A, incarnation=LIFE, epoch=E1)
 
 
-def desk() -> Desk:
+def desk() -> ControlContext:
     clock = SystemClock()
-    return Desk(MemoryStore(clock), ROSTER, clock)
+    return ControlContext(MemoryStore(clock), ROSTER, clock)
 
 
-async def act(at: Desk, stands: DurabilityRecord, policy_revision: int) -> None:
+async def act(at: ControlContext, stands: DurabilityRecord, policy_revision: int) -> None:
     """The primary: what its brain goes by, and what it has recorded."""
     status = NodeStatus(node=A, incarnation=LIFE, policy_revision=policy_revision)
     await at.store.txn(
@@ -75,7 +75,9 @@ async def act(at: Desk, stands: DurabilityRecord, policy_revision: int) -> None:
     )
 
 
-async def set_and_brought_about(at: Desk, wish: Wish, stands: DurabilityRecord) -> PolicyAnswer:
+async def set_and_brought_about(
+    at: ControlContext, wish: PolicyChange, stands: DurabilityRecord
+) -> PolicyAnswer:
     """`set` while the primary takes the record up and brings it about."""
     await act(at, SAFE, 0)
     async with asyncio.timeout(10), asyncio.TaskGroup() as tasks:
@@ -101,7 +103,7 @@ def test_without_a_record_the_files_values_are_in_force() -> None:
 def test_a_policy_that_is_set_is_waited_for_until_the_record_keeps_it() -> None:
     async def story() -> None:
         at = desk()
-        answer = await set_and_brought_about(at, Wish(acks=0), LOSSY)
+        answer = await set_and_brought_about(at, PolicyChange(acks=0), LOSSY)
         assert (answer.acks, answer.source, answer.is_in_force) == (0, "operator", True)
         assert answer.differs_from_configuration == ["acks: 0, the file says 1"]
         held = decoded(DurabilityPolicy, (await at.store.range(POLICY_KEY)).items[0].value)
@@ -113,8 +115,8 @@ def test_a_policy_that_is_set_is_waited_for_until_the_record_keeps_it() -> None:
 def test_it_is_waited_for_though_a_member_forgot_the_changes_before() -> None:
     async def story() -> PolicyAnswer:
         clock = SystemClock()
-        at = Desk(Forgetful(clock), ROSTER, clock)
-        return await set_and_brought_about(at, Wish(acks=0), LOSSY)
+        at = ControlContext(Forgetful(clock), ROSTER, clock)
+        return await set_and_brought_about(at, PolicyChange(acks=0), LOSSY)
 
     assert asyncio.run(story()).is_in_force
 
@@ -122,11 +124,11 @@ def test_it_is_waited_for_though_a_member_forgot_the_changes_before() -> None:
 def test_a_second_wish_adds_to_the_first_and_a_reset_ends_both() -> None:
     async def story() -> None:
         at = desk()
-        await set_and_brought_about(at, Wish(on_timeout="degrade"), SAFE)
+        await set_and_brought_about(at, PolicyChange(on_timeout="degrade"), SAFE)
         held = (await at.store.range(POLICY_KEY)).items[0]
         await act(at, SAFE, held.mod)
         with pytest.raises(OutcomeUnknown, match="has not taken it up"):
-            await set_policy(at, Wish(timeout_s=2.0), MARIADB, within_s=0.05)
+            await set_policy(at, PolicyChange(timeout_s=2.0), MARIADB, within_s=0.05)
         record = decoded(DurabilityPolicy, (await at.store.range(POLICY_KEY)).items[0].value)
         assert (record.on_timeout, record.timeout_s) == ("degrade", 2.0)
         with pytest.raises(OutcomeUnknown):
@@ -139,17 +141,19 @@ def test_a_second_wish_adds_to_the_first_and_a_reset_ends_both() -> None:
 
 
 REFUSED = {
-    "nothing at all": (Wish(), "nothing to set"),
-    "what MariaDB does not keep": (Wish(acks=2), "mariadb keeps 0 or 1.*sqlite"),
-    "a word that is none": (Wish(on_timeout="pray"), "block or degrade"),
-    "another": (Wish(degrade_failover="maybe"), "refuse or lossy"),
-    "no patience": (Wish(timeout_s=0.0), "more than 0"),
-    "all of it at once": (Wish(acks=9, timeout_s=-1.0), "keeps 0 or 1.*timeout_s"),
+    "nothing at all": (PolicyChange(), "nothing to set"),
+    "what MariaDB does not keep": (PolicyChange(acks=2), "mariadb keeps 0 or 1.*sqlite"),
+    "a word that is none": (PolicyChange(on_timeout="pray"), "block or degrade"),
+    "another": (PolicyChange(degrade_failover="maybe"), "refuse or lossy"),
+    "no patience": (PolicyChange(timeout_s=0.0), "more than 0"),
+    "all of it at once": (PolicyChange(acks=9, timeout_s=-1.0), "keeps 0 or 1.*timeout_s"),
 }
 
 
 @pytest.mark.parametrize(("wish", "why"), REFUSED.values(), ids=REFUSED)
-def test_what_cannot_be_kept_is_refused_and_nothing_is_written(wish: Wish, why: str) -> None:
+def test_what_cannot_be_kept_is_refused_and_nothing_is_written(
+    wish: PolicyChange, why: str
+) -> None:
     async def story() -> None:
         at = desk()
         await act(at, SAFE, 0)
@@ -165,7 +169,9 @@ def test_one_data_node_has_no_replica_to_ask_for() -> None:
         clock = SystemClock()
         alone = replace(ROSTER, data_nodes=(A,), durability=CONFIGURED)
         with pytest.raises(Rejected, match="one data node has no replica"):
-            await set_policy(Desk(MemoryStore(clock), alone, clock), Wish(acks=1), MARIADB)
+            await set_policy(
+                ControlContext(MemoryStore(clock), alone, clock), PolicyChange(acks=1), MARIADB
+            )
 
     asyncio.run(story())
 
@@ -173,14 +179,14 @@ def test_one_data_node_has_no_replica_to_ask_for() -> None:
 ACTING = NodeStatus(node=A, policy_revision=7)
 DEGRADED = DurabilityRecord(epoch=E1, primary=Member(A, LIFE), acks=0, members=(), is_degraded=True)
 STANDINGS = {
-    "no primary": (Standing(), "no primary"),
-    "not opened": (Standing(primary=LEADING), "not opened"),
+    "no primary": (EffectivePolicy(), "no primary"),
+    "not opened": (EffectivePolicy(primary=LEADING), "not opened"),
     "not taken up": (
-        Standing(primary=LEADING, durability=SAFE, policy_mod=Revision(7)),
+        EffectivePolicy(primary=LEADING, durability=SAFE, policy_mod=Revision(7)),
         "not taken it up",
     ),
     "degraded": (
-        Standing(
+        EffectivePolicy(
             primary=LEADING,
             durability=DEGRADED,
             policy_mod=Revision(7),
@@ -189,14 +195,16 @@ STANDINGS = {
         "1 replica.s. must acknowledge",
     ),
     "in force": (
-        Standing(primary=LEADING, durability=SAFE, policy_mod=Revision(7), primary_status=ACTING),
+        EffectivePolicy(
+            primary=LEADING, durability=SAFE, policy_mod=Revision(7), primary_status=ACTING
+        ),
         "^$",
     ),
 }
 
 
 @pytest.mark.parametrize(("standing", "why"), STANDINGS.values(), ids=STANDINGS)
-def test_what_keeps_a_policy_from_being_in_force(standing: Standing, why: str) -> None:
+def test_what_keeps_a_policy_from_being_in_force(standing: EffectivePolicy, why: str) -> None:
     with pytest.raises(AssertionError, match=why):
         raise AssertionError(missing(standing, CONFIGURED))
 
@@ -226,16 +234,16 @@ WORDS: dict[str, tuple[int | AcksWord, int]] = {
 
 @pytest.mark.parametrize(("wished", "number"), WORDS.values(), ids=WORDS)
 def test_a_word_means_a_number_of_these_nodes(wished: int | AcksWord, number: int) -> None:
-    assert resolved(Wish(acks=wished), ENGINES["sqlite"], (A, B, C)).acks == number
+    assert resolved(PolicyChange(acks=wished), ENGINES["sqlite"], (A, B, C)).acks == number
 
 
 def test_an_engine_that_keeps_one_acknowledgement_keeps_no_word_for_it() -> None:
     with pytest.raises(Rejected, match="acks = quorum: mariadb keeps 0 or 1; for any number"):
-        resolved(Wish(acks="quorum"), MARIADB, (A, B, C))
+        resolved(PolicyChange(acks="quorum"), MARIADB, (A, B, C))
 
 
 def test_two_acknowledgements_are_set_where_the_engine_keeps_them() -> None:
-    record = merged(CONFIGURED, Wish(acks=2), wall_s=1.0)
+    record = merged(CONFIGURED, PolicyChange(acks=2), wall_s=1.0)
     assert policy_problems(record, ENGINES["sqlite"], (A, B, C)) == []
     assert policy_problems(record, ENGINES["sqlite"], (A, B)) == [
         "acks = 2: 2 data nodes have 1 replica"
@@ -243,17 +251,20 @@ def test_two_acknowledgements_are_set_where_the_engine_keeps_them() -> None:
 
 
 def test_what_an_acknowledgement_means_is_waited_for_and_checked() -> None:
-    once_applied = Wish(ack_on="applied")
+    once_applied = PolicyChange(ack_on="applied")
     record = merged(CONFIGURED, once_applied, wall_s=1.0)
     assert policy_problems(record, ENGINES["sqlite"], (A, B, C)) == []
     assert "mariadb keeps received" in policy_problems(record, MARIADB, (A, B, C))[0]
     status = NodeStatus(node=A, incarnation=LIFE)
-    standing = Standing(policy=record, primary=LEADING, durability=SAFE, primary_status=status)
+    standing = EffectivePolicy(
+        policy=record, primary=LEADING, durability=SAFE, primary_status=status
+    )
     assert missing(standing, record) == "a still counts what is received"
     applied = replace(standing, primary_status=msgspec.structs.replace(status, ack_on="applied"))
     assert missing(applied, record) == ""
     policy = Policy(data_nodes=(A, B, C), ack_on="applied")
     assert policy.under(CONFIGURED).ack_on == "applied", "a record from before says nothing of it"
     assert (
-        policy.under(merged(CONFIGURED, Wish(ack_on="received"), wall_s=1.0)).ack_on == "received"
+        policy.under(merged(CONFIGURED, PolicyChange(ack_on="received"), wall_s=1.0)).ack_on
+        == "received"
     )

@@ -8,8 +8,8 @@ import pytest
 
 from primacy.cli.commands.status import COLUMNS, headline, rows
 from primacy.cluster.control.answers import as_json
-from primacy.cluster.control.picture import (
-    Picture,
+from primacy.cluster.control.status import (
+    ClusterStatus,
     answer_of,
     behind,
     health,
@@ -77,8 +77,8 @@ def store(node: NodeId) -> StoreStatus:
     )
 
 
-def well(**changes: Any) -> Picture:  # Any: as above.
-    picture = Picture(
+def well(**changes: Any) -> ClusterStatus:  # Any: as above.
+    picture = ClusterStatus(
         cluster="shop",
         members=(A, B, C),
         read_at_s=NOW_S,
@@ -231,7 +231,7 @@ def test_a_picture_is_read_from_the_keys_of_the_store() -> None:
     found = well()
     assert found.primary is not None
     assert found.durability is not None
-    base = Picture(cluster="shop", members=(A, B, C), read_at_s=NOW_S)
+    base = ClusterStatus(cluster="shop", members=(A, B, C), read_at_s=NOW_S)
     picture = picture_of(
         base,
         [
@@ -250,7 +250,7 @@ def test_a_picture_is_read_from_the_keys_of_the_store() -> None:
 
 def test_a_record_of_another_version_is_refused_with_its_key() -> None:
     with pytest.raises(Rejected, match="cluster/primary holds no PrimaryRecord"):
-        picture_of(Picture(cluster="shop", members=(A,)), [item(PRIMARY_KEY, b"\xc1")])
+        picture_of(ClusterStatus(cluster="shop", members=(A,)), [item(PRIMARY_KEY, b"\xc1")])
 
 
 def test_a_node_that_others_hear_is_not_silent_whatever_the_clocks_say() -> None:

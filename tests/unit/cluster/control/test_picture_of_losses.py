@@ -14,7 +14,7 @@ from tests.unit.cluster.control.test_picture import (
 )
 
 from primacy.cli.commands.status import headline
-from primacy.cluster.control.picture import answer_of, picture_of, problems
+from primacy.cluster.control.status import answer_of, picture_of, problems
 from primacy.model import Epoch, Member, Revision
 from primacy.replication.records import (
     DIVERGED_PREFIX,

@@ -9,7 +9,14 @@ from tests.unit.cluster.control.forgetful import Forgetful
 
 from primacy.clock import SystemClock
 from primacy.cluster.actions import Swap
-from primacy.cluster.control.requests import OUTLIVES_S, Desk, failover, pause, resume, switchover
+from primacy.cluster.control.requests import (
+    OUTLIVES_S,
+    ControlContext,
+    failover,
+    pause,
+    resume,
+    switchover,
+)
 from primacy.cluster.control.roster import Roster
 from primacy.cluster.transactions import swap_txn
 from primacy.cluster.view import StoreView
@@ -48,12 +55,12 @@ LONG_S, AT_ONCE_S = 30.0, 0.01
 T = TypeVar("T")
 
 
-def desk() -> Desk:
+def desk() -> ControlContext:
     clock = SystemClock()
-    return Desk(MemoryStore(clock), ROSTER, clock)
+    return ControlContext(MemoryStore(clock), ROSTER, clock)
 
 
-async def value_of(at: Desk, key: str) -> bytes:
+async def value_of(at: ControlContext, key: str) -> bytes:
     """Waits until somebody has written it."""
     found = await at.store.range(key)
     if found.items:
@@ -67,8 +74,10 @@ async def value_of(at: Desk, key: str) -> bytes:
 
 
 def told(
-    ask: Callable[[Desk], Coroutine[Any, Any, T]],  # Any: what asyncio says of a coroutine.
-    answer: Callable[[Desk], Awaitable[None]],
+    ask: Callable[
+        [ControlContext], Coroutine[Any, Any, T]
+    ],  # Any: what asyncio says of a coroutine.
+    answer: Callable[[ControlContext], Awaitable[None]],
 ) -> T:
     """`ask` while `answer` plays the cluster."""
 
@@ -82,13 +91,13 @@ def told(
     return asyncio.run(both())
 
 
-async def end(at: Desk, key: str, outcome: RequestOutcome) -> None:
+async def end(at: ControlContext, key: str, outcome: RequestOutcome) -> None:
     told_under = f"{OUTCOMES_PREFIX}{outcome.request_id}"
     await at.store.txn(Txn(then=(Delete(key), Put(told_under, encoded(outcome)))))
 
 
 def test_a_switchover_returns_how_it_ended() -> None:
-    async def play(at: Desk) -> None:
+    async def play(at: ControlContext) -> None:
         request = decoded(SwitchoverRequest, await value_of(at, SWITCHOVER_KEY))
         assert request.target == B
         done = RequestOutcome(request_id=request.request_id, is_done=True, detail="b leads")
@@ -101,7 +110,7 @@ def test_a_switchover_returns_how_it_ended() -> None:
 def test_a_switchover_is_seen_to_its_end_though_a_member_forgot_its_beginning() -> None:
     async def scenario() -> RequestOutcome:
         clock = SystemClock()
-        at = Desk(Forgetful(clock), ROSTER, clock)
+        at = ControlContext(Forgetful(clock), ROSTER, clock)
         async with asyncio.timeout(LONG_S), asyncio.TaskGroup() as tasks:
             asked = tasks.create_task(switchover(at, to="b", timeout_s=LONG_S))
             request = decoded(SwitchoverRequest, await value_of(at, SWITCHOVER_KEY))
@@ -113,7 +122,7 @@ def test_a_switchover_is_seen_to_its_end_though_a_member_forgot_its_beginning() 
 
 
 def test_what_the_brain_refuses_is_a_conflict_with_its_reason() -> None:
-    async def play(at: Desk) -> None:
+    async def play(at: ControlContext) -> None:
         request = decoded(SwitchoverRequest, await value_of(at, SWITCHOVER_KEY))
         no = RequestOutcome(request_id=request.request_id, is_done=False, detail="b lags")
         await end(at, SWITCHOVER_KEY, no)
@@ -169,7 +178,7 @@ def test_a_request_whose_waiter_died_ends_by_itself_and_not_before_its_time() ->
 
     async def story() -> None:
         clock = Leaping()
-        at = Desk(Unheard(clock), ROSTER, clock)
+        at = ControlContext(Unheard(clock), ROSTER, clock)
         asked = failover(at, nodes=["a"], is_loss_accepted=True, timeout_s=LONG_S)
         asking = asyncio.get_running_loop().create_task(asked)
         await value_of(at, FAILOVER_KEY)
@@ -206,7 +215,9 @@ def test_one_request_of_a_kind_at_a_time() -> None:
     asyncio.run(story())
 
 
-WRONG: dict[str, tuple[Callable[[Desk], Coroutine[Any, Any, object]], str]] = {  # Any: as above.
+WRONG: dict[
+    str, tuple[Callable[[ControlContext], Coroutine[Any, Any, object]], str]
+] = {  # Any: as above.
     "an unknown target": (lambda at: switchover(at, to="z", timeout_s=1), "nodes are a, b, c"),
     "a witness": (lambda at: switchover(at, to="w", timeout_s=1), "w is a witness"),
     "one never to be promoted": (lambda at: switchover(at, to="c", timeout_s=1), "never_promote"),
@@ -227,7 +238,7 @@ WRONG: dict[str, tuple[Callable[[Desk], Coroutine[Any, Any, object]], str]] = { 
 
 @pytest.mark.parametrize(("ask", "why"), WRONG.values(), ids=WRONG)
 def test_nothing_is_written_for(
-    ask: Callable[[Desk], Coroutine[Any, Any, object]],  # Any: as above.
+    ask: Callable[[ControlContext], Coroutine[Any, Any, object]],  # Any: as above.
     why: str,
 ) -> None:
     async def story() -> None:
@@ -241,7 +252,7 @@ def test_nothing_is_written_for(
 
 
 def test_a_failover_hears_of_the_record_that_accepts_its_loss() -> None:
-    async def play(at: Desk) -> None:
+    async def play(at: ControlContext) -> None:
         request = decoded(FailoverRequest, await value_of(at, FAILOVER_KEY))
         record = DurabilityRecord(
             epoch=Epoch(4), primary=Member(B, Incarnation("life")), acks=0, members=()

@@ -12,11 +12,11 @@ import pytest
 from tests.unit.cluster.control.forgetful import Forgetful
 
 from primacy.clock import SystemClock
-from primacy.cluster.control.requests import Desk
-from primacy.cluster.control.rolling import Progress, following, restart
+from primacy.cluster.control.health import health_problems, who_belongs
+from primacy.cluster.control.requests import ControlContext
+from primacy.cluster.control.rolling_restart import Progress, following, restart
 from primacy.cluster.control.roster import Roster
 from primacy.cluster.control.tasks import Kind, perform, reinit
-from primacy.cluster.control.wellness import ailments, who_belongs
 from primacy.coordination.api import Delete, Op, Put, StoreStatus, Txn
 from primacy.coordination.memory import MemoryStore
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
@@ -56,7 +56,7 @@ class Played:
     def __init__(self) -> None:
         clock = SystemClock()
         self.store = MemoryStore(clock)
-        self.desk = Desk(self.store, ROSTER, clock)
+        self.desk = ControlContext(self.store, ROSTER, clock)
         self.primary, self.epoch = A, Epoch(1)
         self.starts = dict.fromkeys(DATA, 1)
         self.lives = dict.fromkeys((*DATA, W), 1)
@@ -264,7 +264,7 @@ async def _ailments(cluster: Played) -> list[str]:
     await cluster.publish()
     async with following(cluster.desk) as watch:
         view = watch.view()
-    return ailments(view, DATA, who_belongs(view))
+    return health_problems(view, DATA, who_belongs(view))
 
 
 class Away(MemoryStore):
@@ -332,7 +332,9 @@ def test_nothing_to_restart_and_nobody_to_take_over_are_wrong_input() -> None:
     cluster = Played()
     with pytest.raises(Rejected, match="nothing to restart"):
         told(cluster, restart(cluster.desk, parts=[], progress=Progress()))
-    alone = Desk(cluster.store, Roster(cluster="x", members=(A,), data_nodes=(A,)), SystemClock())
+    alone = ControlContext(
+        cluster.store, Roster(cluster="x", members=(A,), data_nodes=(A,)), SystemClock()
+    )
     with pytest.raises(Rejected, match="nobody to take over"):
         told(cluster, restart(alone, parts=["restart-agent"], progress=Progress()))
 
@@ -341,7 +343,7 @@ def test_two_data_nodes_are_no_reason_to_wait_until_somebody_gives_up() -> None:
     """While the only replica's server restarts, every write would wait for it."""
     cluster = Played()
     roster = Roster(cluster="shop", members=(A, B, W), data_nodes=(A, B))
-    two = Desk(cluster.store, roster, SystemClock())
+    two = ControlContext(cluster.store, roster, SystemClock())
     for only in (None, B):
         ask = restart(two, parts=["restart-database"], progress=Progress(), only=only)
         with pytest.raises(Conflict, match="acknowledge, and writes wait for 1") as caught:
@@ -395,7 +397,7 @@ def test_a_copy_names_the_life_that_is_given_up() -> None:
 def test_who_follows_goes_on_where_a_restarted_member_has_forgotten_what_was() -> None:
     async def scenario() -> None:
         clock = SystemClock()
-        desk = Desk(Forgetful(clock), ROSTER, clock)
+        desk = ControlContext(Forgetful(clock), ROSTER, clock)
         async with following(desk) as found:
             await desk.store.txn(Txn(then=(Put(PAUSE_KEY, encoded(Pause(reason="new disks"))),)))
             await found.caught_up(LONG_S)

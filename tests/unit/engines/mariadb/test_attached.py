@@ -3,9 +3,9 @@
 import pytest
 
 from primacy.engines.mariadb.errant import Author
-from primacy.engines.mariadb.following import Attached, History
+from primacy.engines.mariadb.follower import Attached, History
 from primacy.engines.mariadb.observe import EpochRow, Known, Status, Upstream, observation
-from primacy.engines.notes import Notes
+from primacy.engines.node_state import NodeState
 from primacy.model import Epoch, Incarnation, NodeId, Position
 
 A = NodeId("a")
@@ -46,7 +46,7 @@ def seen_with(io_running: str, *, io_error_code: int = 0) -> NodeId | None:
         acknowledges_next=True,
     )
     known = Known(
-        notes=Notes(),
+        notes=NodeState(),
         incarnation=Incarnation("1"),
         needs_salvage=False,
         upstream=A,

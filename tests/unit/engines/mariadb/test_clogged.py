@@ -7,8 +7,8 @@ import pytest
 from tests.unit.engines.mariadb.test_observe import status
 
 from primacy.clock import SystemClock
-from primacy.engines.mariadb.clogged import HANDLING, PATIENCE_S, CloggedReceiver
 from primacy.engines.mariadb.observe import Status
+from primacy.engines.mariadb.stalled_receiver import HANDLING, PATIENCE_S, StalledReceiver
 from primacy.model import Address, NodeId
 from primacy.telemetry import Event
 
@@ -46,7 +46,7 @@ def handling(read_to: str, *, state: str = HANDLING, acknowledges: bool = True) 
 
 def looked_at(connections: Connections, *looks: Status, every_s: float) -> list[Event]:
     clock, events = SetClock(), list[Event]()
-    receiver = CloggedReceiver(NodeId("c"), connections, clock, events.append)
+    receiver = StalledReceiver(NodeId("c"), connections, clock, events.append)
 
     async def look() -> None:
         for each in looks:

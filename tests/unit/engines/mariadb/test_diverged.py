@@ -6,12 +6,12 @@ import pytest
 
 from primacy.engines.api import Branch
 from primacy.engines.histories import parting
+from primacy.engines.mariadb.binlog_parser import Change, Scan
+from primacy.engines.mariadb.binlog_text import BinlogText
 from primacy.engines.mariadb.gtid import Gtid, before
 from primacy.engines.mariadb.logs import Reading
 from primacy.engines.mariadb.observe import EpochRow
-from primacy.engines.mariadb.readable import Readable
-from primacy.engines.mariadb.rewinding import ROWS_MAX, TRANSACTIONS_MAX, obstacle, parts_of
-from primacy.engines.mariadb.scanning import Change, Scan
+from primacy.engines.mariadb.rewind_checks import ROWS_MAX, TRANSACTIONS_MAX, obstacle, parts_of
 from primacy.errors import Corrupt
 from primacy.model import Epoch, NodeId
 
@@ -193,7 +193,7 @@ def test_the_place_before_a_sequence_and_the_parts_of_a_name() -> None:
 
 
 def test_it_reads_as_statements_and_rows() -> None:
-    told = Readable()
+    told = BinlogText()
     text = b"".join(
         line
         for each in [

@@ -7,7 +7,7 @@ import pytest
 from primacy.engines.mariadb.errant import Author
 from primacy.engines.mariadb.gtid import parse_list
 from primacy.engines.mariadb.observe import EpochRow, Known, Status, Upstream, observation
-from primacy.engines.notes import Notes
+from primacy.engines.node_state import NodeState
 from primacy.model import Epoch, Incarnation, NodeId, Position
 
 
@@ -51,7 +51,7 @@ def status(io_running: str, *, in_effect: bool, switch: bool) -> Status:
 
 
 KNOWN = Known(
-    notes=Notes(),
+    notes=NodeState(),
     incarnation=Incarnation("c1"),
     needs_salvage=False,
     upstream=NodeId("a"),
@@ -159,7 +159,7 @@ def test_what_a_replica_wrote_by_itself_counts_for_nothing(
 
 
 def test_a_node_that_leads_has_its_epoch_row_in_its_log_before_it_is_in_its_tables() -> None:
-    leading = replace(KNOWN, notes=Notes(led_epoch=Epoch(4)), upstream=None)
+    leading = replace(KNOWN, notes=NodeState(led_epoch=Epoch(4)), upstream=None)
     told = replace(
         status("No", in_effect=False, switch=False),
         logged_text=f"0-{C2}-61",

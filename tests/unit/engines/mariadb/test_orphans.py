@@ -1,7 +1,7 @@
 """Relay logs that were cut in the middle of a transaction: what a client may be given of them."""
 
+from primacy.engines.mariadb.binlog_parser import Scan
 from primacy.engines.mariadb.orphans import Orphans
-from primacy.engines.mariadb.scanning import Scan
 
 HEAD = """\
 DELIMITER /*!*/;

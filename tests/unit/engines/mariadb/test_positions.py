@@ -2,7 +2,7 @@
 
 import pytest
 
-from primacy.engines.mariadb.following import History, parting
+from primacy.engines.mariadb.follower import History, parting
 from primacy.engines.mariadb.gtid import Gtid, last_of, parse, parse_list, sequence_of
 from primacy.engines.mariadb.observe import EpochRow
 from primacy.errors import Corrupt

@@ -8,13 +8,13 @@ from tests.unit.engines.sqlite.storage.pair import contents_of
 from tests.unit.engines.sqlite.storage.primary import Primary
 
 from primacy.engines.api import Branch, Diverged
-from primacy.engines.sqlite import tally
+from primacy.engines.sqlite import tail_summary
 from primacy.engines.sqlite.diverged import save_diverged
 from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.engines.sqlite.storage.applier import Applier
 from primacy.engines.sqlite.storage.connection import StorageSettings
 from primacy.model import Address, Epoch, NodeId
-from primacy.replication.log import inspecting
+from primacy.replication.log import inspection
 from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import Entry, Kind, decode, epoch_entry
 from primacy.telemetry import ignore
@@ -98,11 +98,11 @@ def test_the_tail_is_saved_as_sql_and_as_records_and_counted(old: Old) -> None:
     assert 'INSERT INTO "t"("n", "b") VALUES(2, \'it\'\'s lost\');' in text
     assert "-- was b 'shared'" in text
     assert text.count("-- MARKER: primacy's own") == 2
-    records = list(inspecting.records(Path(found.path).parent / "records"))
+    records = list(inspection.records(Path(found.path).parent / "records"))
     assert [str(each.gtid) for each in records] == [
         f"a@1:{old.common + each}" for each in range(1, 5)
     ]
-    assert inspecting.verify(Path(found.path).parent / "records").damage is None
+    assert inspection.verify(Path(found.path).parent / "records").damage is None
     assert Path(found.path).parent.stat().st_mode & 0o777 == 0o700
 
 
@@ -171,7 +171,7 @@ def test_what_is_saved_can_be_applied_to_a_copy_that_has_what_is_shared(
     primary.close()
     old.writes("INSERT INTO t VALUES (2, 'lost')", "DELETE FROM t WHERE n = 1", markers=1)
     applier = Applier(scratch, StorageSettings())
-    log = inspecting.opened(folder_of(old.saved()) / "records")
+    log = inspection.opened(folder_of(old.saved()) / "records")
     applier.apply(list(decode(log.read(old.common, bytes_max=1 << 20))))
     applier.close()
     assert contents_of(scratch) == contents_of(old.data / "db.sqlite")
@@ -199,7 +199,7 @@ def test_too_much_is_not_taken_back(old: Old, monkeypatch: pytest.MonkeyPatch) -
         ("TABLES_MAX", 0, "1 tables, at most 0 are compared afterwards"),
     ):
         with monkeypatch.context() as patched:
-            patched.setattr(tally, name, limit)
+            patched.setattr(tail_summary, name, limit)
             assert old.saved().obstacle == why
     assert old.saved().is_reversible
 
@@ -243,7 +243,7 @@ def test_what_stands_before_damage_is_saved_and_the_rest_is_uncertain(
     text = Path(found.path).read_text()
     assert "'before'" in text
     assert "-- It could not be read any further:" in text
-    assert inspecting.verify(folder_of(found) / "records").records == 1
+    assert inspection.verify(folder_of(found) / "records").records == 1
 
 
 def test_a_log_that_cannot_be_opened_is_uncertain(old: Old) -> None:

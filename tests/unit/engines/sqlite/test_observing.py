@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from primacy.engines.api import Observation
-from primacy.engines.notes import Notes
+from primacy.engines.node_state import NodeState
 from primacy.engines.sqlite.control import (
     Attached,
     Doors,
@@ -14,13 +14,13 @@ from primacy.engines.sqlite.control import (
     Upstream,
     Writes,
 )
-from primacy.engines.sqlite.observing import Known, observation, stuck, unfit
+from primacy.engines.sqlite.observation import Known, observation, stuck, unfit
 from primacy.model import ORIGIN, Epoch, Incarnation, NodeId, Position
 from primacy.replication.log.record import Point
 
 A, B = NodeId("a"), NodeId("b")
 KNOWN = Known(
-    notes=Notes(sealed_epoch=Epoch(3), following_epoch=Epoch(3), starts=4),
+    notes=NodeState(sealed_epoch=Epoch(3), following_epoch=Epoch(3), starts=4),
     incarnation=Incarnation("1"),
     heartbeat_age_s=0.5,
     has_old_data=False,
@@ -103,8 +103,8 @@ def test_damage_of_the_log_that_a_replica_met_is_told() -> None:
 
 def test_a_copy_that_does_not_fit_is_remembered_until_it_has_applied_all_that_it_holds() -> None:
     broken = msgspec.structs.replace(BASE, trouble="row 7 is missing", must_clone=True)
-    assert unfit(broken, Notes()) == "row 7 is missing"
-    noted = Notes(unfit="row 7 is missing")
+    assert unfit(broken, NodeState()) == "row 7 is missing"
+    noted = NodeState(unfit="row 7 is missing")
     resting = msgspec.structs.replace(BASE, role=RoleNow.RESTING)  # It has forgotten it.
     assert unfit(resting, noted) == "row 7 is missing"
     known = Known(notes=noted, incarnation=None, heartbeat_age_s=0.0, has_old_data=False)
@@ -115,7 +115,7 @@ def test_a_copy_that_does_not_fit_is_remembered_until_it_has_applied_all_that_it
 
 def test_data_that_could_not_be_led_with_hold_nobody_knows_what() -> None:
     resting = msgspec.structs.replace(BASE, role=RoleNow.RESTING, applied=BASE.durable)
-    noted = Notes(unfit="the database file is damaged")
+    noted = NodeState(unfit="the database file is damaged")
     assert unfit(resting, noted) == noted.unfit
     known = Known(notes=noted, incarnation=None, heartbeat_age_s=0.0, has_old_data=False)
     seen = observation(resting, known)

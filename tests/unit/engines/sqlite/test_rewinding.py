@@ -8,10 +8,10 @@ import pytest
 from tests.unit.engines.sqlite.storage.pair import contents_of
 from tests.unit.engines.sqlite.storage.primary import SETTINGS, Primary
 
-from primacy.engines.sqlite import rewinding
-from primacy.engines.sqlite.rewinding import rewind
+from primacy.engines.sqlite import undo
 from primacy.engines.sqlite.storage.applier import Applier
 from primacy.engines.sqlite.storage.failures import MissingRow, NotInvertible, RowDiffers
+from primacy.engines.sqlite.undo import rewind
 from primacy.errors import Conflict
 from primacy.replication.log.log import Log
 from primacy.replication.log.record import Point
@@ -128,7 +128,7 @@ def test_neither_what_was_purged_nor_too_much_is_taken_back(
 ) -> None:
     common = primary.writer.position
     diverge(primary)
-    monkeypatch.setattr(rewinding, "REWOUND_BYTES_MAX", 100)
+    monkeypatch.setattr(undo, "REWOUND_BYTES_MAX", 100)
     with pytest.raises(Conflict, match="0 MiB of the log would be taken back"):
         take_back(primary, common)
     primary.log.rotate()

@@ -24,9 +24,9 @@ from primacy.errors import Conflict, Corrupt, Rejected, Unavailable
 from primacy.model import Epoch
 from primacy.replication.gtid import Gtid, GtidSet
 from primacy.replication.log import holds
+from primacy.replication.log.cache import TailCache
 from primacy.replication.log.log import Log, LogLimits
-from primacy.replication.log.newest import Newest
-from primacy.replication.log.reading import Purged
+from primacy.replication.log.reader import Purged
 from primacy.replication.log.record import ORIGIN_POINT, Entry, Kind, Point, decode
 from primacy.runtime.files import DiskFull
 from primacy.telemetry import Event, ignore
@@ -389,8 +389,8 @@ def test_a_purge_between_a_look_at_the_log_and_its_file_is_told_as_one(
         def purging(*_args: object, **_options: object) -> None:
             log.purge(keep_bytes=0, before_index=log.first.index + 20)
 
-        monkeypatch.setattr(Newest, "header", purging)
-        monkeypatch.setattr(Newest, "read", purging)
+        monkeypatch.setattr(TailCache, "header", purging)
+        monkeypatch.setattr(TailCache, "read", purging)
         assert log.point(log.first.index + 1) is None
         assert log.place_of(log.first.index + 1) is None
         with pytest.raises(Purged):

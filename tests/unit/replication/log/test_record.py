@@ -7,7 +7,6 @@ from tests.unit.replication.log.given import A, B, rows, start
 
 from primacy.errors import Conflict, Corrupt, InvariantBroken, Rejected
 from primacy.model import Epoch, NodeId, Position
-from primacy.replication.log.received import judged
 from primacy.replication.log.record import (
     HEADER_BYTES,
     ORIGIN_POINT,
@@ -24,6 +23,7 @@ from primacy.replication.log.record import (
     source_id,
 )
 from primacy.replication.log.spans import Span
+from primacy.replication.log.validation import judged
 
 ONE = Epoch(1)
 LONG = NodeId("a-name-of-more-than-sixteen")

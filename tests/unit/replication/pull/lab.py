@@ -28,7 +28,7 @@ from primacy.replication.pull.messages import (
     Welcome,
 )
 from primacy.replication.pull.receiver import Ended, Ending, Following, ReceiverSession
-from primacy.replication.pull.source import Identity, Reign, SourceSession
+from primacy.replication.pull.source import Identity, SourceEpoch, SourceSession
 from primacy.replication.topology import Hop
 
 A, B, P = NodeId("a"), NodeId("b"), NodeId("p")
@@ -86,7 +86,7 @@ class Lab:
         self.now_s = 0.0
         self.logs = {A: MemoryLog(), B: MemoryLog()}
         self.identity = Identity(cluster="shop", node=A, secret=SECRET, log_version=1)
-        self.reign: Reign | None = Reign(Epoch(1), (Hop(A),))
+        self.reign: SourceEpoch | None = SourceEpoch(Epoch(1), (Hop(A),))
         self.following = Following(
             cluster="shop",
             secret=SECRET,
@@ -116,7 +116,7 @@ class Lab:
         self.logs = {A: MemoryLog.of(said["source"]), B: MemoryLog.of(said["receiver"])}
         self.logs[A].first_index = int(said.get("purged", "0"))
         epoch = Epoch(int(said.get("epoch", "1")))
-        self.reign = Reign(epoch, (Hop(A),))
+        self.reign = SourceEpoch(epoch, (Hop(A),))
         self.follow(Epoch(int(said.get("follows", str(epoch)))))
         yield from ()
 

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from primacy import telemetry
 from primacy.model import NodeId
-from primacy.replication.pull.kept import Kept
+from primacy.replication.pull.retention import Retention
 from primacy.telemetry import Event
 
 B, C = NodeId("b"), NodeId("c")
@@ -22,8 +22,10 @@ class NoLog:
         raise AssertionError(name)
 
 
-def kept() -> Kept:
-    return Kept(NoLog(), ThreadPoolExecutor(1), kept_s=10.0, now_s=0.0, events=telemetry.ignore)
+def kept() -> Retention:
+    return Retention(
+        NoLog(), ThreadPoolExecutor(1), kept_s=10.0, now_s=0.0, events=telemetry.ignore
+    )
 
 
 def test_who_stays_away_is_let_go_after_a_while() -> None:
@@ -79,7 +81,7 @@ class Jumping:
 def test_who_was_served_before_a_restart_and_stays_away_is_let_go_without_any_receiver() -> None:
     """Else a node that is gone for good would keep the log of its source for ever."""
     log, clock, events = HeldLog(), Jumping(), list[Event]()
-    known = Kept(log, ThreadPoolExecutor(1), kept_s=10.0, now_s=0.0, events=events.append)
+    known = Retention(log, ThreadPoolExecutor(1), kept_s=10.0, now_s=0.0, events=events.append)
     with contextlib.suppress(asyncio.CancelledError):
         asyncio.run(known.release_overdue(lambda: {C}, clock))
     assert log.holds == {"receiver c": 7, "backup": 3}

@@ -8,7 +8,8 @@ from tests.unit.replication.pull.lab import MemoryLog
 from primacy.errors import Corrupt
 from primacy.model import Epoch, Incarnation, NodeId
 from primacy.replication.log.record import ORIGIN_POINT, Point
-from primacy.replication.pull.comparing import Search
+from primacy.replication.pull.divergence import Search
+from primacy.replication.pull.frame_cache import FrameCache
 from primacy.replication.pull.lag import LEVEL, Growth, Lag
 from primacy.replication.pull.messages import (
     Challenge,
@@ -19,7 +20,6 @@ from primacy.replication.pull.messages import (
     receiver_proof,
     source_proof,
 )
-from primacy.replication.pull.recent import Recent
 from primacy.wire import FrameDecoder
 
 HELLO = Hello(
@@ -75,7 +75,7 @@ def test_a_log_that_moves_while_it_is_compared_is_noticed() -> None:
 
 
 def test_recent_pieces_are_bounded_and_the_oldest_go_first() -> None:
-    recent = Recent(250)
+    recent = FrameCache(250)
     for after in range(5):
         recent.add(b"x" * 100, after=after, end=after + 1)
     assert recent.after(2) is None

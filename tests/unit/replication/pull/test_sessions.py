@@ -25,7 +25,7 @@ from primacy.replication.pull.receiver import (
     TurnedAway,
     WasPurged,
 )
-from primacy.replication.pull.source import Reign, SourceState
+from primacy.replication.pull.source import SourceEpoch, SourceState
 from primacy.replication.topology import Hop
 
 SCRIPTS = sorted((Path(__file__).parent / "testdata" / "pull").glob("*.txt"))
@@ -85,11 +85,11 @@ def is_of_an_older_epoch(lab: Lab) -> None:
 
 
 def is_of_a_later_epoch(lab: Lab) -> None:
-    lab.reign = Reign(Epoch(2), (Hop(A),))
+    lab.reign = SourceEpoch(Epoch(2), (Hop(A),))
 
 
 def pulls_from_the_receiver(lab: Lab) -> None:
-    lab.reign = Reign(Epoch(1), (Hop(P), Hop(B), Hop(A)))
+    lab.reign = SourceEpoch(Epoch(1), (Hop(P), Hop(B), Hop(A)))
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ def streaming() -> Lab:
 
 def test_a_path_that_comes_to_lead_through_the_receiver_ends_the_session() -> None:
     lab = streaming()
-    lab.reign = Reign(Epoch(1), (Hop(P), Hop(B), Hop(A)))
+    lab.reign = SourceEpoch(Epoch(1), (Hop(P), Hop(B), Hop(A)))
     run(lab, "wait 1", "tick", "settle")
     assert isinstance(lab.ending, TurnedAway)
     assert lab.ending.refusal is Refusal.CYCLE
@@ -210,7 +210,7 @@ def two_logs(draw: st.DrawFn) -> tuple[MemoryLog, MemoryLog, int]:
 def test_every_pair_of_logs_gets_its_verdict(logs: tuple[MemoryLog, MemoryLog, int]) -> None:
     source, receiver, common = logs
     lab = Lab()
-    lab.reign = Reign(Epoch(2), (Hop(A),))
+    lab.reign = SourceEpoch(Epoch(2), (Hop(A),))
     lab.follow(Epoch(2))
     lab.logs = {A: source, B: receiver}
     own_end, source_end = receiver.end, source.end

@@ -25,14 +25,14 @@ from collections.abc import Sequence
 
 import apsw
 
-from primacy.engines.sqlite.server.committing import Committer, InDoubt, State, too_late
+from primacy.engines.sqlite.server.committer import Committer, InDoubt, State, too_late
+from primacy.engines.sqlite.server.execution import done_of, run_alone
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
-from primacy.engines.sqlite.server.holding import expired, hold
+from primacy.engines.sqlite.server.idempotency import IdempotencyTable, StoredAnswer
+from primacy.engines.sqlite.server.interactive import expired, hold
 from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job, Own
-from primacy.engines.sqlite.server.kept import Kept, KeptAnswer
-from primacy.engines.sqlite.server.running import done_of, run_alone
 from primacy.engines.sqlite.storage.failures import RECLONE, GroupLost, is_damage
-from primacy.engines.sqlite.storage.recording import Change
+from primacy.engines.sqlite.storage.recorder import Change
 from primacy.errors import Conflict, PrimacyError
 from primacy.replication.log.record import Kind
 from primacy.runtime.files import DiskFull
@@ -45,7 +45,7 @@ GROUP_BYTES_MAX = 8 << 20
 """Of the log, and the transaction that goes beyond it: a sync of more could take so long that the
 disk is taken for one that hangs."""
 
-_Executed = tuple[Job, KeptAnswer | Failure, Change | None]
+_Executed = tuple[Job, StoredAnswer | Failure, Change | None]
 
 
 class Pipeline:
@@ -56,7 +56,9 @@ class Pipeline:
         self.state = State.TAKING
         self.inbox = Inbox(committer.limits.waiting_max)
         self._writer = committer.writer
-        self._kept = Kept(keep_s=committer.limits.requests_keep_s, clock=committer.clock)
+        self._kept = IdempotencyTable(
+            keep_s=committer.limits.requests_keep_s, clock=committer.clock
+        )
         self._thread = threading.Thread(target=self._run, name="writer", daemon=True)
 
     # ---- from the event loop ---------------------------------------------------------------

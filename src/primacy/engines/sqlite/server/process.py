@@ -8,16 +8,16 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from primacy.clock import Clock
-from primacy.engines.sqlite.server.controlling import ControlDoor
-from primacy.engines.sqlite.server.door import Door
-from primacy.engines.sqlite.server.obeying import Obeying
+from primacy.engines.sqlite.server.control_handler import ControlHandler
+from primacy.engines.sqlite.server.control_listener import ControlListener
+from primacy.engines.sqlite.server.listener import SqlListener
 from primacy.engines.sqlite.server.readers import Readers
 from primacy.engines.sqlite.server.recovery import check_same_history, purge
 from primacy.engines.sqlite.server.roles import Roles
-from primacy.engines.sqlite.server.session import Around
-from primacy.engines.sqlite.server.showing import Showing
+from primacy.engines.sqlite.server.session import SessionContext
 from primacy.engines.sqlite.server.spec import PullSpec, Spec
 from primacy.engines.sqlite.server.state import ServerState
+from primacy.engines.sqlite.server.status import StatusReporter
 from primacy.engines.sqlite.storage.failures import opening
 from primacy.engines.sqlite.storage.writer import Writer
 from primacy.engines.sqlite.users import users_in
@@ -27,7 +27,7 @@ from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import VERSION as LOG_VERSION
 from primacy.replication.log.record import Point
 from primacy.replication.pull.acks import Requirement
-from primacy.replication.pull.door import PullDoor
+from primacy.replication.pull.server import PullServer
 from primacy.replication.pull.source import Identity
 from primacy.runtime.page import PageReader
 from primacy.sqlwire.protocol import Branch
@@ -58,7 +58,7 @@ class SqliteServer:
         self._log: Log | None = None
         self._state: ServerState | None = None
         self._roles: Roles | None = None
-        self._door: Door | None = None
+        self._door: SqlListener | None = None
 
     async def __aenter__(self) -> "SqliteServer":
         try:
@@ -125,32 +125,32 @@ class SqliteServer:
         keep.callback(readers.close)
         for work in (self._watch_statements(readers), self._purge(state, log)):
             keep.callback(self._tasks.create_task(work).cancel)
-        around = Around(
+        around = SessionContext(
             state=state,
             readers=readers,
             limits=spec.limits,
             clock=self._clock,
             spawn=self._tasks.create_task,
         )
-        self._door = Door(
+        self._door = SqlListener(
             spec, self._users(), around, nonce=secrets.token_bytes, events=self._events
         )
         await keep.enter_async_context(self._door)
 
     def _control_door(
         self, spec: Spec, roles: Roles, state: ServerState, secret: bytes | None
-    ) -> ControlDoor:
+    ) -> ControlListener:
         """Opened last: who is answered by it finds everything else there."""
-        showing = Showing(spec, roles, state, clock=self._clock)
-        obeying = Obeying(spec, roles, showing, secret=secret)
+        showing = StatusReporter(spec, roles, state, clock=self._clock)
+        obeying = ControlHandler(spec, roles, showing, secret=secret)
         path = Path(spec.control_path)
-        return ControlDoor(path, obeying, on_broken=self._on_broken, events=self._events)
+        return ControlListener(path, obeying, on_broken=self._on_broken, events=self._events)
 
-    def _pull_door(self, pull: PullSpec, secret: bytes, log: Log, roles: Roles) -> PullDoor:
+    def _pull_door(self, pull: PullSpec, secret: bytes, log: Log, roles: Roles) -> PullServer:
         identity = Identity(
             cluster=self.spec.cluster, node=self._node, secret=secret, log_version=LOG_VERSION
         )
-        return PullDoor(
+        return PullServer(
             identity,
             log,
             listen=Address(pull.host, pull.port),

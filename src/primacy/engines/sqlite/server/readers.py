@@ -15,9 +15,9 @@ from typing import TypeVar
 
 import apsw
 
+from primacy.engines.sqlite.storage.authorizer import Authorizer
 from primacy.engines.sqlite.storage.connection import StorageSettings, open_reader
-from primacy.engines.sqlite.storage.rules import Rules
-from primacy.engines.sqlite.storage.running import weight_of
+from primacy.engines.sqlite.storage.runner import weight_of
 from primacy.errors import Rejected, Unavailable
 from primacy.sqlwire.keywords import is_blank
 from primacy.sqlwire.protocol import PAGE_BYTES, PAGE_ROWS_MAX, Parameters, Row, Run
@@ -45,7 +45,7 @@ class Reader:
 
     def __init__(self, path: Path, settings: StorageSettings, *, name: str) -> None:
         self._threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix=name)
-        self._rules = Rules()
+        self._rules = Authorizer()
         opening = self._threads.submit(open_reader, path, settings, rules=self._rules)
         self._connection = opening.result()
         self._cursor: apsw.Cursor | None = None

@@ -12,11 +12,11 @@ from pathlib import Path
 from primacy.engines.sqlite.storage.applier import Applier
 from primacy.engines.sqlite.storage.connection import StorageSettings
 from primacy.engines.sqlite.storage.failures import opening
-from primacy.engines.sqlite.storage.syncing import sync_commits
+from primacy.engines.sqlite.storage.wal_sync import sync_commits
 from primacy.errors import Rejected
 from primacy.replication.log.log import Log
 from primacy.replication.log.record import Header, Kind, Point, decode
-from primacy.replication.pull.kept import let_go_of_receivers
+from primacy.replication.pull.retention import let_go_of_receivers
 from primacy.runtime.files import free_bytes
 
 READ_BYTES = 1 << 20

@@ -31,8 +31,8 @@ from primacy.errors import Conflict, PrimacyError, Unavailable
 from primacy.model import Address, Epoch
 from primacy.replication.log.log import Log
 from primacy.replication.log.record import ORIGIN_POINT, Point, decode
+from primacy.replication.pull.follower import Receiver, ReceiverState
 from primacy.replication.pull.receiver import Following
-from primacy.replication.pull.receiving import Receiver, ReceiverState
 from primacy.telemetry import Event, Sink
 
 GROUP_BYTES = 256 << 10

@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from primacy.clock import Clock
-from primacy.engines.sqlite import rewinding
+from primacy.engines.sqlite import undo
 from primacy.engines.sqlite.control import Doors, RoleNow, Writes
-from primacy.engines.sqlite.server.leading import Leading
+from primacy.engines.sqlite.server.log_sender import LogSender
 from primacy.engines.sqlite.server.pipeline import Pipeline
+from primacy.engines.sqlite.server.primary import EndClients, PrimaryRole
 from primacy.engines.sqlite.server.recovery import Replay
-from primacy.engines.sqlite.server.reigning import EndClients, Reigning
 from primacy.engines.sqlite.server.replica import Replica
 from primacy.engines.sqlite.server.spec import Spec
 from primacy.engines.sqlite.server.state import Permits, ServerState
@@ -35,11 +35,11 @@ from primacy.model import Address, Epoch, Member, NodeId
 from primacy.replication.log.log import Log
 from primacy.replication.log.record import Point
 from primacy.replication.pull.acks import Requirement
-from primacy.replication.pull.door import PullDoor
+from primacy.replication.pull.follower import Receiver
 from primacy.replication.pull.messages import Report
 from primacy.replication.pull.receiver import Following
-from primacy.replication.pull.receiving import Receiver
-from primacy.replication.pull.source import Reign
+from primacy.replication.pull.server import PullServer
+from primacy.replication.pull.source import SourceEpoch
 from primacy.telemetry import Event, Sink
 
 T = TypeVar("T")
@@ -61,11 +61,11 @@ class Roles:
         clock: Clock,
         events: Sink,
     ) -> None:
-        self.reigning: Reigning | None = None
+        self.reigning: PrimaryRole | None = None
         self.replica: Replica | None = None
         """Stays while the node rests, until somebody else needs the database: what it is in the
         middle of applying keeps nobody from asking how far the log goes, nor from receiving."""
-        self.pull_door: PullDoor | None = None
+        self.pull_door: PullServer | None = None
         """Where replicas attach. None: this node serves its log to nobody."""
         self.unfit = ""
         """Why this copy is of no use: it does not fit its log. Until it was cut or rewound."""
@@ -113,7 +113,7 @@ class Roles:
         return self.reigning.pipeline if self.reigning is not None else None
 
     @property
-    def leading(self) -> Leading | None:
+    def leading(self) -> LogSender | None:
         return self.reigning.leading if self.reigning is not None else None
 
     # ---- a primary --------------------------------------------------------------------------
@@ -146,7 +146,7 @@ class Roles:
         with self._noting_what_does_not_fit(), opening(path):
             writer = Writer(path, settings, clock=self._clock, seeds=seeds)
         self._known_epoch = epoch
-        self.reigning = Reigning(
+        self.reigning = PrimaryRole(
             self._spec,
             self.log,
             self._state,
@@ -161,7 +161,7 @@ class Roles:
         )
         return await self.reigning.opened()
 
-    def lead(self) -> Reigning:
+    def lead(self) -> PrimaryRole:
         """The reign, for whatever is asked of it. `Conflict` where there is none."""
         self._check(RoleNow.REIGNING)
         if self.reigning is None:  # Unreachable: it is what the check says.
@@ -345,7 +345,7 @@ class Roles:
         before = self._state.applied
         try:
             end = await asyncio.to_thread(
-                rewinding.rewind, self.log, settings, database_path=path, to=to
+                undo.rewind, self.log, settings, database_path=path, to=to
             )
         except Rejected as error:  # No inverse, or rows that are not as the log left them.
             raise Conflict(
@@ -429,7 +429,7 @@ class Roles:
     async def _new_replica(self) -> Replica:
         door = self.pull_door
 
-        def on_reign(reign: Reign) -> None:
+        def on_reign(reign: SourceEpoch) -> None:
             replica.confirm(reign.epoch)
             if door is not None:
                 door.serve(reign)

@@ -18,12 +18,12 @@ from typing import Any, Protocol, assert_never
 import apsw
 
 from primacy.clock import Clock
+from primacy.engines.sqlite.server.execution import pages_of
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
 from primacy.engines.sqlite.server.jobs import Answer, Job, Left
 from primacy.engines.sqlite.server.pipeline import Pipeline
 from primacy.engines.sqlite.server.readers import Page, Reader, Readers
 from primacy.engines.sqlite.server.requests import check_controls, check_whole, framed, may_read
-from primacy.engines.sqlite.server.running import pages_of
 from primacy.engines.sqlite.server.spec import Limits
 from primacy.engines.sqlite.server.state import ServerState
 from primacy.errors import PrimacyError, Rejected, Unavailable
@@ -61,7 +61,7 @@ class Client(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Around:
+class SessionContext:
     """What all sessions of a server share."""
 
     state: ServerState
@@ -83,7 +83,7 @@ class _In(Enum):
 class Session:
     """Owned by the event loop."""
 
-    def __init__(self, client: Client, around: Around) -> None:
+    def __init__(self, client: Client, around: SessionContext) -> None:
         self._client = client
         self._around = around
         self._pending: deque[Request] = deque()
@@ -302,10 +302,12 @@ class Session:
 
     # ---- readers ---------------------------------------------------------------------------
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:  # Any: as in `Around.spawn`.
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:  # Any: as in `SessionContext.spawn`.
         self._task = self._around.spawn(self._carry(work))
 
-    async def _carry(self, work: Coroutine[Any, Any, None]) -> None:  # Any: as in `Around.spawn`.
+    async def _carry(
+        self, work: Coroutine[Any, Any, None]
+    ) -> None:  # Any: as in `SessionContext.spawn`.
         try:
             await work
         except ERRORS as error:

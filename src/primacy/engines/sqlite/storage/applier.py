@@ -16,13 +16,14 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from primacy.engines.sqlite.storage import counters, others, position
+from primacy.engines.sqlite.storage import counters, external_writes, position
 from primacy.engines.sqlite.storage.connection import (
     VALUE_BYTES_MAX,
     StorageSettings,
     check_constraints,
     open_applier,
 )
+from primacy.engines.sqlite.storage.determinism import FrozenTime, SeededRandom
 from primacy.engines.sqlite.storage.failures import (
     RECLONE,
     ApplyFailed,
@@ -33,7 +34,6 @@ from primacy.engines.sqlite.storage.failures import (
     SchemaMismatch,
     StatementDiffers,
 )
-from primacy.engines.sqlite.storage.frozen import FrozenTime, SeededChance
 from primacy.engines.sqlite.storage.images import (
     DATA,
     Counters,
@@ -47,7 +47,7 @@ from primacy.engines.sqlite.storage.images import (
     decode_table,
 )
 from primacy.engines.sqlite.storage.inverse import inverse_of
-from primacy.engines.sqlite.storage.recording import Recording
+from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.tables import Binding, TableSql
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.replication.log.record import Header, Kind, Point
@@ -70,7 +70,7 @@ class Applier:
 
     def __init__(self, path: Path, settings: StorageSettings) -> None:
         self._time = FrozenTime()
-        self._chance = SeededChance(blob_bytes_max=VALUE_BYTES_MAX)
+        self._chance = SeededRandom(blob_bytes_max=VALUE_BYTES_MAX)
         self._settings = settings
         self._directory = path.parent
         self._is_spoilt = False
@@ -80,7 +80,7 @@ class Applier:
         position.prepare(self._connection)
         self._cursor = self._connection.cursor()
         self.position: Point = position.read(self._connection)
-        self._recording = Recording(self._connection, images=settings.images)
+        self._recording = ChangeRecorder(self._connection, images=settings.images)
         self._tables: dict[str, TableSql] = {}
         self._known: dict[bytes, tuple[int, TableSql]] = {}
         self._mapped: tuple[msgspec.Raw, ...] = ()
@@ -207,7 +207,7 @@ class Applier:
         if not self._recording.sees_others() and not self._is_spoilt:
             return
         self._is_spoilt = True
-        others.check(self._connection, self.position)
+        external_writes.check(self._connection, self.position)
         self._is_spoilt = False
 
     def _apply_record(self, steps: list[Step]) -> None:

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import apsw
 
+from primacy.engines.sqlite.storage.authorizer import Authorizer
 from primacy.engines.sqlite.storage.images import Images
-from primacy.engines.sqlite.storage.rules import Rules
 
 
 class Logging(Enum):
@@ -60,7 +60,7 @@ STATEMENTS_CACHED = 512
 
 
 def open_writer(
-    path: Path, settings: StorageSettings, *, rules: Rules, vfs: str
+    path: Path, settings: StorageSettings, *, rules: Authorizer, vfs: str
 ) -> apsw.Connection:
     connection = _open(path, settings, vfs=vfs)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
@@ -87,7 +87,7 @@ def check_constraints(connection: apsw.Connection, *, are_checked: bool) -> None
     connection.pragma("ignore_check_constraints", not are_checked)
 
 
-def open_reader(path: Path, settings: StorageSettings, *, rules: Rules) -> apsw.Connection:
+def open_reader(path: Path, settings: StorageSettings, *, rules: Authorizer) -> apsw.Connection:
     """For queries of clients; the same guards, and nothing can be written."""
     connection = _open(path, settings, vfs=None)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)

@@ -3,11 +3,11 @@
 import apsw
 
 from primacy.engines.sqlite.storage import counters
-from primacy.engines.sqlite.storage.recording import Recording
+from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.errors import Rejected
 
 
-def vacuum(connection: apsw.Connection, recording: Recording) -> None:
+def vacuum(connection: apsw.Connection, recording: ChangeRecorder) -> None:
     """`Rejected` where a table's rowids are SQLite's to choose: VACUUM may choose them anew, and
     the log names rows by them."""
     tables = recording.schema.tables.values()

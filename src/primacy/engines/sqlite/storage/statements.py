@@ -18,8 +18,8 @@ from itertools import pairwise
 
 import apsw
 
+from primacy.engines.sqlite.storage.authorizer import PRAGMAS_WRITTEN, Action
 from primacy.engines.sqlite.storage.images import Params
-from primacy.engines.sqlite.storage.rules import PRAGMAS_WRITTEN, Action
 from primacy.engines.sqlite.storage.schema import OWN, SEQUENCE, Schema
 from primacy.errors import Rejected
 

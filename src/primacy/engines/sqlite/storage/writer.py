@@ -19,14 +19,14 @@ from typing import Self
 import apsw
 
 from primacy.clock import Clock
-from primacy.engines.sqlite.storage import maintenance, others, position
+from primacy.engines.sqlite.storage import external_writes, maintenance, position
+from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
 from primacy.engines.sqlite.storage.connection import VALUE_BYTES_MAX, StorageSettings, open_writer
+from primacy.engines.sqlite.storage.determinism import Determinism
 from primacy.engines.sqlite.storage.failures import ChangedByOthers, GroupLost, KeysViolated
-from primacy.engines.sqlite.storage.frozen import Stillness
 from primacy.engines.sqlite.storage.images import Params
-from primacy.engines.sqlite.storage.recording import Change, Mark, Recording
-from primacy.engines.sqlite.storage.rules import Caller, Rules
-from primacy.engines.sqlite.storage.running import ROWS_MAX, Result, Runner
+from primacy.engines.sqlite.storage.recorder import Change, ChangeRecorder, Mark
+from primacy.engines.sqlite.storage.runner import ROWS_MAX, Result, Runner
 from primacy.engines.sqlite.storage.statements import Form, Plan
 from primacy.errors import NotFound, Rejected, Unavailable
 from primacy.replication.log.record import Point
@@ -71,19 +71,19 @@ class Writer:
     def __init__(
         self, path: Path, settings: StorageSettings, *, clock: Clock, seeds: random.Random
     ) -> None:
-        self._stillness = Stillness(
+        self._stillness = Determinism(
             now_ms=lambda: int(clock.wall_s() * 1000),
             seeds=seeds,
             blob_bytes_max=VALUE_BYTES_MAX,
         )
-        self._rules = Rules()
+        self._rules = Authorizer()
         self._connection = open_writer(
             path, settings, rules=self._rules, vfs=self._stillness.time.name
         )
         self._stillness.chance.register(self._connection)
         with self._rules.as_caller(Caller.OWN):
             position.prepare(self._connection)
-            self._recording = Recording(self._connection, images=settings.images)
+            self._recording = ChangeRecorder(self._connection, images=settings.images)
             self.position: Point = position.read(self._connection)
         self._runner = Runner(
             self._connection,
@@ -130,7 +130,7 @@ class Writer:
 
     def _check_alone(self) -> None:
         try:
-            others.check(self._connection, self.position)
+            external_writes.check(self._connection, self.position)
         except ChangedByOthers:
             self._execute("ROLLBACK")
             self._is_broken = True

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.engines.sqlite.server.kept import FORGET_EVERY_S, Kept
-from primacy.engines.sqlite.server.running import run_alone
+from primacy.engines.sqlite.server.execution import run_alone
+from primacy.engines.sqlite.server.idempotency import FORGET_EVERY_S, IdempotencyTable
 from primacy.engines.sqlite.storage.connection import StorageSettings
 from primacy.engines.sqlite.storage.writer import Writer
 from primacy.errors import OutcomeUnknown
@@ -40,7 +40,7 @@ class Stage:
     def __init__(self, writer: Writer, clock: SetClock) -> None:
         self._writer = writer
         self._clock = clock
-        self._kept = Kept(keep_s=KEEP_S, clock=clock)
+        self._kept = IdempotencyTable(keep_s=KEEP_S, clock=clock)
         writer.begin()
         with writer.transaction():
             self._kept.prepare(writer)

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from primacy.clock import SystemClock
+from primacy.engines.sqlite.server.control_handler import address_in
+from primacy.engines.sqlite.server.execution import pages_of
 from primacy.engines.sqlite.server.failures import failure_of
 from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job, Left, Own
-from primacy.engines.sqlite.server.obeying import address_in
-from primacy.engines.sqlite.server.running import pages_of
 from primacy.engines.sqlite.server.spec import Spec, read_spec
 from primacy.engines.sqlite.server.state import ServerState
 from primacy.errors import Conflict, Corrupt, OutcomeUnknown, Rejected, Unavailable

@@ -9,10 +9,10 @@ import apsw
 import pytest
 from tests.unit.engines.sqlite.storage.primary import SETTINGS, Primary
 
-from primacy.engines.sqlite.rewinding import rewind
 from primacy.engines.sqlite.server import recovery
 from primacy.engines.sqlite.server.recovery import Replay, check_same_history, purge
 from primacy.engines.sqlite.storage.applier import Applier
+from primacy.engines.sqlite.undo import rewind
 from primacy.errors import Rejected
 
 

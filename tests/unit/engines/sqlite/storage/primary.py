@@ -6,7 +6,7 @@ from pathlib import Path
 
 from primacy.clock import SystemClock
 from primacy.engines.sqlite.storage.connection import StorageSettings
-from primacy.engines.sqlite.storage.copying import Copy, copy_database
+from primacy.engines.sqlite.storage.file_copy import Copy, copy_database
 from primacy.engines.sqlite.storage.writer import Writer
 from primacy.model import Epoch, NodeId
 from primacy.replication.log.log import Log, LogLimits

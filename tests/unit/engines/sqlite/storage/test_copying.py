@@ -8,10 +8,10 @@ import pytest
 from tests.unit.engines.sqlite.storage.pair import contents_of
 from tests.unit.engines.sqlite.storage.primary import SETTINGS, Primary
 
-from primacy.engines.sqlite.storage import copying
+from primacy.engines.sqlite.storage import file_copy
 from primacy.engines.sqlite.storage.applier import Applier
-from primacy.engines.sqlite.storage.copying import discard
-from primacy.engines.sqlite.storage.sums import MISSING_ROWS, TableSum, TableSums, table_sums
+from primacy.engines.sqlite.storage.checksums import MISSING_ROWS, TableSum, TableSums, table_sums
+from primacy.engines.sqlite.storage.file_copy import discard
 from primacy.errors import Conflict, Unavailable
 from primacy.replication.gtid import GtidSet
 from primacy.replication.log.log import Log, LogLimits
@@ -110,7 +110,7 @@ def test_a_copy_whose_file_is_taken_away_is_none(primary: Primary, tmp_path: Pat
 def test_a_disk_without_space_for_it_is_left_alone(
     primary: Primary, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copying, "RESERVE_BYTES", 1 << 60)
+    monkeypatch.setattr(file_copy, "RESERVE_BYTES", 1 << 60)
     with pytest.raises(DiskFull, match="MiB are free"):
         primary.copy(tmp_path / "one")
     assert not list(tmp_path.glob("one*"))
@@ -174,7 +174,7 @@ def test_sums_see_every_row_rowid_type_and_counter(primary: Primary, tmp_path: P
 def test_tables_that_are_too_large_are_not_read(
     primary: Primary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("primacy.engines.sqlite.storage.sums.SUMMED_BYTES_MAX", 10_000)
+    monkeypatch.setattr("primacy.engines.sqlite.storage.checksums.SUMMED_BYTES_MAX", 10_000)
     primary.run("INSERT INTO t VALUES (1, ?)", bytes(9_000))
     sums(primary)
     primary.run("INSERT INTO t VALUES (2, ?)", bytes(9_000))

@@ -12,7 +12,7 @@ from tests.unit.engines.sqlite.storage.random_sql import START, RandomClients
 from primacy.engines.sqlite.storage.connection import StorageSettings
 from primacy.engines.sqlite.storage.failures import MissingRow, NotInvertible
 from primacy.engines.sqlite.storage.images import Images
-from primacy.engines.sqlite.storage.readable import literal, sql_of
+from primacy.engines.sqlite.storage.sql_text import literal, sql_of
 from primacy.errors import Conflict
 from primacy.replication.log.record import Kind
 

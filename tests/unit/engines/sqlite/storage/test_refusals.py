@@ -9,8 +9,8 @@ import pytest
 from tests.unit.engines.sqlite.storage.pair import Pair, contents_of
 
 from primacy.clock import SystemClock
+from primacy.engines.sqlite.storage.authorizer import Authorizer
 from primacy.engines.sqlite.storage.connection import StorageSettings, open_reader
-from primacy.engines.sqlite.storage.rules import Rules
 from primacy.engines.sqlite.storage.writer import Writer
 from primacy.errors import Rejected
 
@@ -226,7 +226,7 @@ def test_calls_in_a_wrong_order_are_refused(pair: Pair) -> None:
 
 
 def test_a_reader_reads_and_does_nothing_else(filled: Pair) -> None:
-    reader = open_reader(filled.paths[0], StorageSettings(), rules=Rules())
+    reader = open_reader(filled.paths[0], StorageSettings(), rules=Authorizer())
     assert list(reader.execute("SELECT b FROM t")) == [(1,)]
     with pytest.raises(apsw.ReadOnlyError):
         reader.execute("DELETE FROM t")

@@ -1,0 +1,300 @@
+"""A restart of the whole cluster, one node at a time: functions over a `Store`.
+
+    witnesses, then replicas, by name --each: well, restarted, well again--> switchover
+              --> the former primary
+
+Promises  Never two at a time, and none before every data node is well: the one that was restarted
+          before is back in the sync set. It stops at the first that does not heal.
+Does not  Restart a server that writes would have to wait for, or a primary.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+
+from primacy.cluster.control import requests, tasks
+from primacy.cluster.control.answers import RestartAnswer, RestartedAnswer
+from primacy.cluster.control.health import health_problems, who_belongs
+from primacy.cluster.control.requests import ControlContext, Tell, tell_nobody
+from primacy.cluster.control.status_reader import read_statuses
+from primacy.cluster.view import StoreView
+from primacy.cluster.view_builder import Records
+from primacy.coordination.api import Store
+from primacy.coordination.pagination import read_all
+from primacy.errors import Compacted, Conflict, PrimacyError, Rejected, Unavailable
+from primacy.model import NodeId, Revision
+from primacy.replication.records import PREFIX, PRIMARY_KEY
+
+PARTS: tuple[tasks.Kind, ...] = ("restart-agent", "restart-database")
+"""In this order: a new agent writes the server's new settings before the server reads them."""
+
+ALL_WELL = "all are well"
+"""How it ends, in words."""
+
+LOOK_AGAIN_S = 1.0
+"""A node that falls silent changes nothing in the store: look again even so."""
+
+
+VOTES_AGAIN_S = 0.2
+"""Between two looks at the store's members."""
+
+
+@dataclass(frozen=True, slots=True)
+class Restarted:
+    node: NodeId
+    parts: tuple[tasks.Kind, ...]
+    took_s: float
+
+
+@dataclass(slots=True)
+class Progress:
+    """What was done before it ended, well or not."""
+
+    done: list[Restarted] = field(default_factory=list)
+    switched_to: NodeId | None = None
+
+    def answer(self, *, is_done: bool, detail: str) -> RestartAnswer:
+        return RestartAnswer(
+            restarted=[
+                RestartedAnswer(node=each.node, parts=list(each.parts), took_s=each.took_s)
+                for each in self.done
+            ],
+            switched_to=self.switched_to,
+            is_done=is_done,
+            detail=detail,
+        )
+
+
+def parts_of(*, databases: bool, agents: bool) -> tuple[tasks.Kind, ...]:
+    wanted = {"restart-agent": agents, "restart-database": databases}
+    return tuple(part for part in PARTS if wanted.get(part))
+
+
+async def restart(
+    desk: ControlContext,
+    *,
+    parts: Sequence[tasks.Kind],
+    progress: Progress,
+    only: NodeId | None = None,
+    timeout_s: float = tasks.RESTART_WITHIN_S,
+    tell: Tell = tell_nobody,
+) -> None:
+    """Replicas first, the primary last by a switchover; or `only` one of them. `progress` says how
+    far it came, also when an error ends it: `Conflict` where it may not begin, else the error of
+    the step that failed."""
+    wanted = tuple(part for part in PARTS if part in parts)
+    if not wanted:
+        raise Rejected("nothing to restart", hint="Name databases, agents, or both.")
+    if len(desk.roster.data_nodes) < 2:
+        raise Rejected("one data node has nobody to take over", hint="Restart it by its unit.")
+    failure: BaseException | None = None
+    try:
+        async with following(desk) as watch:
+            belong = who_belongs(watch.view()) - desk.roster.cascaded
+            roll = _Roll(desk, watch, wanted, belong, progress, timeout_s, tell)
+            await roll.all() if only is None else await roll.one(only)
+    except* PrimacyError as group:
+        failure = group.exceptions[0]
+    if failure is not None:
+        raise failure
+
+
+@dataclass(frozen=True, slots=True)
+class _Roll:
+    desk: ControlContext
+    watch: "Following"
+    parts: tuple[tasks.Kind, ...]
+    belong: frozenset[NodeId]
+    progress: Progress
+    timeout_s: float
+    tell: Tell
+
+    async def all(self) -> None:
+        """Whoever leads comes last, also where that has changed since the beginning."""
+        self.begin()
+        if "restart-agent" in self.parts:
+            for witness in sorted(self.desk.roster.witnesses):
+                await self.witness(witness)
+        left = list(self.desk.roster.data_nodes)
+        while left:
+            primary = self.watch.view().primary
+            node = next((each for each in left if primary is None or each != primary.node), None)
+            if node is None:
+                node = left[0]
+                await self.switch_away_from(node)
+            await self.node(node)
+            left.remove(node)
+
+    async def one(self, node: NodeId) -> None:
+        if self.begin() == node:
+            raise Conflict(
+                f"{node} is the primary: a restart would be an outage",
+                hint="Run `primacy switchover` first, or `primacy restart --rolling`.",
+            )
+        if node not in self.desk.roster.witnesses:
+            await self.node(node)
+        elif "restart-agent" in self.parts:
+            await self.witness(node)
+        else:
+            raise Rejected(f"{node} is a witness: it has no server", hint="Say --agents.")
+
+    def begin(self) -> NodeId:
+        """The primary. `Conflict` where somebody is not well."""
+        view = self.watch.view()
+        ill = health_problems(view, self.desk.roster.data_nodes, self.belong)
+        if ill or view.primary is None:
+            raise Conflict(f"not begun: {'; '.join(ill)}", hint="Heal it first: `primacy status`.")
+        left = len(self.desk.roster.data_nodes) - 2
+        acks = 0 if view.durability is None else view.durability.acks
+        if "restart-database" in self.parts and acks > left:
+            raise Conflict(
+                f"not begun: while a server restarts, {left} other(s) can acknowledge, and writes"
+                f" wait for {acks}",
+                hint=f"`primacy durability set --acks {left}` for as long as the restart takes.",
+            )
+        return view.primary.node
+
+    async def witness(self, node: NodeId) -> None:
+        """It votes: the store must have its majority without it for a moment."""
+        began_s = self.desk.clock.now_s()
+        await self.store_goes_on_without(node)
+        self.tell(f"{node}: restart-agent")
+        await tasks.perform(self.desk, node, "restart-agent", timeout_s=self.timeout_s)
+        await self.all_well()
+        took_s = round(self.desk.clock.now_s() - began_s, 3)
+        self.progress.done.append(Restarted(node, ("restart-agent",), took_s))
+
+    async def node(self, node: NodeId) -> None:
+        began_s = self.desk.clock.now_s()
+        for part in self.parts:
+            if part == "restart-agent":
+                await self.store_goes_on_without(node)
+            self.tell(f"{node}: {part}")
+            await tasks.perform(self.desk, node, part, timeout_s=self.timeout_s, tell=tell_nobody)
+            await self.all_well()
+        took_s = round(self.desk.clock.now_s() - began_s, 3)
+        self.progress.done.append(Restarted(node, self.parts, took_s))
+        self.tell(f"{node}: well again after {took_s:.1f} s")
+
+    async def store_goes_on_without(self, node: NodeId) -> None:
+        """An agent that has just begun is no voter at once, and a witness may be down. Without a
+        majority the primary would lose its lease."""
+        singles, clock = self.desk.singles, self.desk.clock
+        deadline_s = clock.now_s() + self.timeout_s
+        while away := await _missed_without(node, singles):
+            if clock.now_s() >= deadline_s:
+                raise Unavailable(
+                    f"without {node} the store would have no majority: not there: {away}",
+                    hint="Nothing more was restarted. See `primacy status`.",
+                )
+            await clock.sleep(VOTES_AGAIN_S)
+
+    async def switch_away_from(self, primary: NodeId) -> None:
+        """To the best replica; then the others must have followed it."""
+        self.tell(f"{primary} is the primary: switching over")
+        await requests.switchover(self.desk, to=None, timeout_s=self.timeout_s, tell=tell_nobody)
+        new = await tasks.primary_of(self.desk)
+        self.progress.switched_to = new
+        self.tell(f"{new} is primary now")
+        await self.all_well()
+
+    async def all_well(self) -> None:
+        """By what the store holds now: an answer may be here before the watch is as far."""
+        await self.watch.caught_up(self.timeout_s)
+        await self.watch.until(
+            lambda view: "; ".join(health_problems(view, self.desk.roster.data_nodes, self.belong)),
+            self.timeout_s,
+        )
+
+
+async def _missed_without(node: NodeId, singles: Mapping[NodeId, Store]) -> str:
+    """The other members that know no leader now, where those that do are no majority."""
+    if len(singles) < 3:
+        return ""  # Each of two is needed, and there is no better moment.
+    stores = await read_statuses(singles)
+    others = [each for each in singles if each != node]
+    away = [each for each in others if each not in stores or stores[each].leader is None]
+    return "" if len(others) - len(away) > len(singles) // 2 else ", ".join(away)
+
+
+# ---- following the store
+
+
+class Following:
+    """The cluster's records, kept up to date while somebody waits for something."""
+
+    def __init__(self, desk: ControlContext) -> None:
+        self._desk = desk
+        self._records = Records(NodeId(""), desk.clock.now_s())
+        self._changed = asyncio.Event()
+        self._error: PrimacyError | None = None
+
+    def view(self) -> StoreView:
+        clock = self._desk.clock
+        return self._records.view(clock.now_s(), clock.wall_s())
+
+    async def load(self) -> Revision:
+        found = await read_all(self._desk.store, PREFIX)
+        self._records.load(found.items, found.revision, self._desk.clock.now_s())
+        return Revision(found.revision + 1)
+
+    async def run(self, revision: Revision) -> None:
+        """Until cancelled; an error of the watch is raised by whoever waits."""
+        try:
+            while True:
+                try:
+                    await self._follow(revision)
+                except Compacted:  # By a member that has just begun, as they do here one by one.
+                    revision = await self.load()
+                    self._changed.set()
+        except PrimacyError as error:
+            self._error = error
+            self._changed.set()
+
+    async def _follow(self, revision: Revision) -> None:
+        async with self._desk.store.watch(
+            PREFIX, is_prefix=True, from_revision=revision
+        ) as batches:
+            async for batch in batches:
+                now_s = self._desk.clock.now_s()
+                self._records.apply(batch.changes, batch.revision, now_s)
+                self._changed.set()
+
+    async def caught_up(self, within_s: float) -> None:
+        """Until the records are as new as the store is at this moment."""
+        now = (await self._desk.store.range(PRIMARY_KEY)).revision
+        await self.until(
+            lambda _: "" if self._records.revision >= now else "the watch is late", within_s
+        )
+
+    async def until(self, missing: Callable[[StoreView], str], within_s: float) -> None:
+        """Until nothing is missing. `Unavailable` with what still is, past the time."""
+        deadline_s = self._desk.clock.now_s() + within_s
+        while said := missing(self.view()):
+            if self._error is not None:
+                raise self._error
+            left_s = deadline_s - self._desk.clock.now_s()
+            if left_s <= 0:
+                raise Unavailable(
+                    f"not well within {within_s:.0f} s: {said}",
+                    hint="Nothing more was restarted. See `primacy status` and `primacy why`.",
+                )
+            self._changed.clear()
+            try:
+                async with asyncio.timeout(min(left_s, LOOK_AGAIN_S)):
+                    await self._changed.wait()
+            except TimeoutError:
+                continue
+
+
+@asynccontextmanager
+async def following(desk: ControlContext) -> AsyncIterator[Following]:
+    found = Following(desk)
+    revision = await found.load()
+    async with asyncio.TaskGroup() as group:
+        watching = group.create_task(found.run(revision), name="rolling-watch")
+        try:
+            yield found
+        finally:
+            watching.cancel()

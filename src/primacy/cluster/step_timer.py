@@ -1,0 +1,90 @@
+"""Where the time of one failover goes: seconds per step, on the winner's clock."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from primacy.clock import Clock
+from primacy.cluster.view import StoreView
+from primacy.model import Epoch, NodeId
+from primacy.replication.records import HistoryRecord
+
+
+class StepTimer:
+    """A stopwatch with laps. `begin` ends the lap before; a step met twice adds up."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._laps: dict[str, float] = {}
+        self._lap: tuple[str, float] | None = None
+        self.kind = ""
+        self.reason = ""
+        self.accepted_loss: tuple[NodeId, ...] = ()
+        self.may_lose = ""
+        self.actions_s: dict[str, float] = {}
+        """Of each kind of action: the seconds that its last performance took."""
+
+    def restart(self, detection_s: float) -> None:
+        """A primary record has gone; how long ago this node last saw its holder alive."""
+        self._laps = {"detection": detection_s}
+        self._lap = None
+
+    def adopt(self, store: StoreView, node: NodeId, epoch: Epoch) -> None:
+        """A former agent of this node made the claim, and its account went with it: what the store
+        still shows of it."""
+        self.kind = _kind_of(store, node, epoch)
+        self.reason = "told after a restart of the agent, which did not see the claim"
+        before, accepted = store.durability, store.failover
+        if before is None or before.epoch == epoch:
+            return  # The doors were open: what was accepted, or could be lost, is not known.
+        self.accepted_loss = () if accepted is None else accepted.accept_loss
+        is_safe = before.acks > 0 or before.primary.node == node or bool(self.accepted_loss)
+        self.may_lose = "" if is_safe else f"epoch {before.epoch} had acks = 0"
+
+    def begin(self, step: str) -> None:
+        now_s = self._clock.now_s()
+        self._end_lap(now_s)
+        self._lap = (step, now_s)
+
+    @contextmanager
+    def measure(self, action: str) -> Iterator[None]:
+        began_s = self._clock.now_s()
+        try:
+            yield
+        finally:
+            self.actions_s[action] = self._clock.now_s() - began_s
+
+    def history(self, epoch: Epoch, node: NodeId) -> HistoryRecord | None:
+        """The finished account, once; None where this process did not make the claim."""
+        self._end_lap(self._clock.now_s())
+        if not self.kind:
+            return None
+        record = HistoryRecord(
+            epoch=epoch,
+            node=node,
+            kind=self.kind,
+            reason=self.reason,
+            steps_s={step: round(taken_s, 4) for step, taken_s in self._laps.items()},
+            wall_s=self._clock.wall_s(),
+            accepted_loss=self.accepted_loss,
+            may_have_lost=self.may_lose,
+        )
+        self.kind, self.reason, self.accepted_loss, self.may_lose = "", "", (), ""
+        self._laps = {}
+        return record
+
+    def _end_lap(self, now_s: float) -> None:
+        if self._lap is not None:
+            step, began_s = self._lap
+            self._laps[step] = self._laps.get(step, 0.0) + now_s - began_s
+            self._lap = None
+
+
+def _kind_of(store: StoreView, node: NodeId, epoch: Epoch) -> str:
+    """Of the claim by which `node` came to lead `epoch`, as far as the records tell."""
+    request = store.switchover
+    if request is not None and request.is_begun and request.target == node:
+        return "switchover"
+    earlier = [known for known in store.branches if known < epoch]
+    if not earlier:
+        return "bootstrap"
+    return "restart" if store.branches[max(earlier)].node == node else "failover"

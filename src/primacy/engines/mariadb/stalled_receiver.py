@@ -1,0 +1,65 @@
+"""A receiver that cannot get rid of its acknowledgements is woken.
+
+Behind a cut network the kernel takes some more of them, and then none. The server's thread waits a
+minute for room (`net_write_timeout`; the shorter `slave_net_timeout` is for reading), and all the
+while says that it runs and acknowledges. The primary believed that, and blocked for as long.
+
+Does not  Touch a receiver that waits for its own disk: with a new connection it would never
+          acknowledge what it was about to.
+"""
+
+import asyncio
+from typing import Protocol
+
+from primacy.clock import Clock
+from primacy.engines.mariadb.observe import Status
+from primacy.model import Address, NodeId
+from primacy.telemetry import Event, Sink, Value
+
+PATIENCE_S = 2.0
+"""As long as the receiver waits for the next word of a silent primary (`slave_net_timeout`)."""
+HANDLING = "Queueing master event to the relay log"
+"""It has read an event, and has not come to the next: it writes, syncs or acknowledges."""
+
+
+class Connections(Protocol):
+    """Those of the server, as `ServerProcess` has them."""
+
+    def cut_outgoing(self, to: Address, *, only_undelivered: bool) -> int: ...
+
+
+class StalledReceiver:
+    """Of the local server, from look to look."""
+
+    def __init__(self, node: NodeId, connections: Connections, clock: Clock, events: Sink) -> None:
+        self._node = node
+        self._connections = connections
+        self._clock = clock
+        self._events = events
+        self._handling = ""
+        """The place in the primary's log at which it was last seen to handle an event."""
+        self._since_s = 0.0
+
+    async def wake(self, status: Status) -> None:
+        """Its server then connects again, and says so."""
+        upstream, now_s = status.upstream, self._clock.now_s()
+        if upstream is None or upstream.io_state != HANDLING or not status.acknowledges:
+            self._handling = ""
+        elif upstream.read_to != self._handling:
+            self._handling, self._since_s = upstream.read_to, now_s
+        elif now_s - self._since_s >= PATIENCE_S:
+            self._since_s = now_s
+            await self._cut(Address(upstream.host, upstream.port))
+
+    async def _cut(self, upstream: Address) -> None:
+        names: dict[str, Value] = {"node": self._node, "upstream": str(upstream)}
+        try:
+            count = await asyncio.to_thread(
+                self._connections.cut_outgoing, upstream, only_undelivered=True
+            )
+        except OSError as error:
+            reason = error.strerror or str(error)
+            self._events(Event("receiver-not-cut", {**names, "reason": reason}))
+            return
+        if count:
+            self._events(Event("receiver-cut", names))

@@ -1,0 +1,165 @@
+"""Answers that are kept for idempotency keys: in a table of the database, written in the
+transaction that they answer, and so on every node that has the transaction.
+
+    _primacy_requests   key, fingerprint of the request, answer
+                        and under the empty key: every key that sorts before this text is forgotten
+
+Promises  A request with a key takes effect at most once. A key that may have been forgotten is
+          `OutcomeUnknown`, whatever any clock says: only the table counts.
+Assumes   The writer's thread, inside a group. Keys begin with the time of their creation.
+"""
+
+from hashlib import blake2b
+
+import msgspec
+
+from primacy.clock import Clock
+from primacy.engines.sqlite.storage.writer import Writer
+from primacy.errors import Conflict, OutcomeUnknown, Rejected
+from primacy.sqlwire.protocol import Row, Run
+from primacy.sqlwire.tokens import created_ms_of, first_key_at, next_key
+
+ANSWER_BYTES_MAX = 64 << 10
+"""Of one kept answer. Whoever asks with a key should ask for little."""
+
+AHEAD_MAX_MS = 300_000
+"""How far a client's clock may be ahead. A key from further ahead would be kept for too long."""
+
+FORGET_EVERY_S = 60.0
+FORGET_ROWS_MAX = 4_000
+FORGET_BYTES_MAX = 4 << 20
+"""At a time: one transaction, whose record has every answer that goes. Of more than that the rest
+is due at once: several times what one group of commits can bring."""
+
+_CREATE = (
+    "CREATE TABLE IF NOT EXISTS _primacy_requests("
+    "key TEXT PRIMARY KEY, fingerprint BLOB NOT NULL, answer BLOB NOT NULL) WITHOUT ROWID"
+)
+_EXISTS = "SELECT 1 FROM sqlite_schema WHERE name = '_primacy_requests'"
+_FIND = "SELECT fingerprint, answer FROM _primacy_requests WHERE key = ?"
+_KEEP = "INSERT INTO _primacy_requests VALUES (?, ?, ?)"
+_SET_HORIZON = (
+    "INSERT INTO _primacy_requests VALUES ('', x'', ?) "
+    "ON CONFLICT (key) DO UPDATE SET answer = excluded.answer"
+)
+_OLD = (
+    "SELECT key, length(answer) FROM _primacy_requests "
+    "WHERE key > '' AND key < ? ORDER BY key LIMIT ?"
+)
+_FORGET = "DELETE FROM _primacy_requests WHERE key > '' AND key < ?"
+
+
+class StoredAnswer(msgspec.Struct, frozen=True, array_like=True):
+    """What is answered again. Fields are added with defaults only."""
+
+    columns: list[str] | None
+    rows: list[Row]
+    rows_affected: int
+    last_rowid: int
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(StoredAnswer).decode
+
+
+class IdempotencyTable:
+    """Owned by the writer's thread."""
+
+    def __init__(self, *, keep_s: float, clock: Clock) -> None:
+        self._keep_s = keep_s
+        self._clock = clock
+        self._is_there = False
+        self._forget_at_s = 0.0
+
+    @property
+    def is_missing(self) -> bool:
+        """Whether `prepare` must run first, as a transaction of its own."""
+        return not self._is_there
+
+    def prepare(self, writer: Writer) -> None:
+        if not writer.execute_own(_EXISTS, ()).rows:
+            writer.execute_own(_CREATE, ())
+
+    def is_prepared(self) -> None:
+        """The transaction of `prepare` is committed."""
+        self._is_there = True
+
+    def answer_to(self, writer: Writer, run: Run) -> StoredAnswer | None:
+        """The answer of an earlier attempt. None: this is the first; execute it, then `keep`."""
+        found = writer.execute_own(_FIND, (run.key,)).rows
+        if found:
+            return _same(run, found[0])
+        horizon = writer.execute_own(_FIND, ("",)).rows
+        if horizon and run.key < _text(horizon[0][1]):
+            raise OutcomeUnknown(
+                f"the key {run.key!r} is older than the answers that are kept",
+                hint="It was used in vain, or its answer is forgotten: read what it would have "
+                "changed, then use a new key.",
+            )
+        ahead_ms = created_ms_of(run.key) - self._now_ms()
+        if ahead_ms > AHEAD_MAX_MS:
+            raise Rejected(
+                f"the key {run.key!r} was created {ahead_ms / 1000:.0f} s in the future",
+                hint="Set the clocks of client and server right.",
+            )
+        return None
+
+    def keep(self, writer: Writer, run: Run, answer: StoredAnswer) -> None:
+        raw = _encode(answer)
+        if len(raw) > ANSWER_BYTES_MAX:
+            raise Rejected(
+                f"the answer to a request with a key has {len(raw)} bytes, "
+                f"the limit is {ANSWER_BYTES_MAX}",
+                hint="Return less from it.",
+            )
+        writer.execute_own(_KEEP, (run.key, _fingerprint(run), raw))
+
+    @property
+    def is_due(self) -> bool:
+        """Whether it is time to `forget`, as a transaction of its own."""
+        return self._clock.now_s() >= self._forget_at_s
+
+    def forget(self, writer: Writer) -> None:
+        """What is too old. The horizon moves to the newest of that and no further: a clock that was
+        ahead for a while has answers forgotten early, and leaves no key behind that looks old."""
+        too_old = first_key_at(max(0, self._now_ms() - int(self._keep_s * 1000)))
+        old = writer.execute_own(_OLD, (too_old, FORGET_ROWS_MAX)).rows
+        count = _fitting(old)
+        is_all = count == len(old) < FORGET_ROWS_MAX
+        self._forget_at_s = self._clock.now_s() + (FORGET_EVERY_S if is_all else 0.0)
+        if not count:
+            return
+        horizon = next_key(_text(old[count - 1][0]))
+        writer.execute_own(_SET_HORIZON, (horizon.encode(),))
+        writer.execute_own(_FORGET, (horizon,))
+
+    def _now_ms(self) -> int:
+        return int(self._clock.wall_s() * 1000)
+
+
+def _fitting(old: list[Row]) -> int:
+    """How many of them, each a key and the length of its answer, go into one transaction."""
+    size_bytes = 0
+    for count, (_, length) in enumerate(old):
+        size_bytes += int(length or 0)
+        if size_bytes > FORGET_BYTES_MAX:
+            return count
+    return len(old)
+
+
+def _same(run: Run, row: Row) -> StoredAnswer:
+    fingerprint, raw = row
+    if fingerprint != _fingerprint(run):
+        raise Conflict(
+            f"the key {run.key!r} was used for another request",
+            hint="Make a new key for each request, and keep it for that one.",
+        )
+    return _decode(raw if isinstance(raw, bytes) else b"")
+
+
+def _fingerprint(run: Run) -> bytes:
+    return blake2b(_encode(run.statements), digest_size=16).digest()
+
+
+def _text(value: object) -> str:
+    return value.decode() if isinstance(value, bytes) else str(value)

@@ -1,0 +1,205 @@
+"""What the open transaction has changed so far, and the marks that savepoints go back to."""
+
+from collections.abc import Sequence
+
+import apsw
+import msgspec
+
+from primacy.engines.sqlite.storage import counters, images
+from primacy.engines.sqlite.storage.capture import Capture
+from primacy.engines.sqlite.storage.images import Ddl, Images, Statement
+from primacy.engines.sqlite.storage.schema import Schema, load
+from primacy.errors import Rejected
+from primacy.replication.log.record import HEADER_BYTES, RECORD_BYTES_MAX, Kind
+
+ROWID_MAX = (1 << 63) - 1
+AUTOMERGE_ROWID = 2
+"""Where FTS4 keeps that setting, in its table `_stat`."""
+PAYLOAD_BYTES_MAX = RECORD_BYTES_MAX - HEADER_BYTES
+_ROWS = Kind.ROWS
+
+
+class Change(msgspec.Struct, frozen=True, gc=False):
+    """What one transaction wrote, ready for the log."""
+
+    kind: Kind
+    payload: bytes
+    schema_hash: int
+
+
+class Mark(msgspec.Struct, frozen=True):
+    """A place in the open transaction."""
+
+    events_count: int
+    schema_loads: int
+    counters: counters.State | None
+
+
+class ChangeRecorder:
+    """Of one connection: its schema, its capture, and the counters as the log knows them."""
+
+    def __init__(self, connection: apsw.Connection, *, images: Images) -> None:
+        self._connection = connection
+        self.capture = Capture(connection, images=images)
+        self.events = self.capture.events
+        self._schema_loads = 0
+        self._numbers_used = 0
+        self._raws: dict[int, msgspec.Raw] = {}
+        self._names: dict[int, str] = {}
+        self._counters: counters.State | None = None
+        self._data_version: object = None
+        """As the pragma says it: it counts what others commit, and costs a statement."""
+        self._schema_version: object = None
+        self._own_version: int | None = None
+        """As the pager says it, after the last own commit: it counts those as well."""
+        self.schema: Schema
+        self.load_schema()
+
+    def load_schema(self) -> None:
+        """After every change of it. Tables get new numbers: rows taken down before keep theirs."""
+        # Statistics in memory follow renamed tables and outlive an undone ANALYZE; nodes that
+        # read them again after each change of the schema make the same plans.
+        self._connection.execute("ANALYZE sqlite_schema")
+        self._schema_version = self._connection.pragma("schema_version")
+        self.schema = load(self._connection, first_number=self._numbers_used)
+        self._schema_loads += 1
+        self._numbers_used += len(self.schema.tables)
+        for table in self.schema.tables.values():
+            self._raws[table.number] = table.raw
+            self._names[table.number] = table.name
+        self.capture.start(self.schema.tables)
+
+    def merges_unseen(self, since: int) -> bool:
+        """Whether a virtual table does by itself what no log could carry: FTS4 with `automerge`
+        writes at the COMMIT of the group, and FTS3 creates a table for it, or for `merge`."""
+        return self._connection.pragma("schema_version") != self._schema_version or any(
+            type(row) is tuple and row[0] == images.INSERT and self._sets_automerge(row)
+            for row in self.events[since:]
+        )
+
+    def _sets_automerge(self, row: images.RowTuple) -> bool:
+        if row[2] != AUTOMERGE_ROWID or row[3] == (AUTOMERGE_ROWID, 0):
+            return False
+        name = self._names[row[1]].lower()  # type: ignore[index]  # A number.
+        return name.endswith("_stat") and name.removesuffix("_stat") in self.schema.virtual
+
+    def begin_group(self) -> None:
+        self.capture.cut(0)
+        if self._schema_loads > 1:
+            self._forget_old_tables()
+        if self._counters is None and self.schema.has_counters:
+            self._counters = counters.read(self._connection)
+
+    def _forget_old_tables(self) -> None:
+        kept = {table.number for table in self.schema.tables.values()}
+        self._raws = {number: raw for number, raw in self._raws.items() if number in kept}
+        self._names = {number: name for number, name in self._names.items() if number in kept}
+        self._schema_loads = 1
+
+    def mark(self) -> Mark:
+        return Mark(len(self.events), self._schema_loads, self._counters)
+
+    def back_to(self, mark: Mark) -> bool:
+        """SQLite has undone what came since. Whether the schema is another now."""
+        self.capture.cut(mark.events_count)
+        self._counters = mark.counters
+        if self._schema_loads == mark.schema_loads:
+            return False
+        self.load_schema()
+        return True
+
+    def forget_all(self) -> None:
+        """SQLite has undone the whole group."""
+        self.capture.cut(0)
+        self.load_schema()
+        self._counters = None
+
+    def note_counters(self) -> None:
+        """Takes down which counters the last statement has moved."""
+        before = self._counters or {}
+        self._counters = counters.read(self._connection)
+        if len({name for name, _ in self._counters.values()}) < len(self._counters):
+            raise Rejected(
+                "a table would have two counters of AUTOINCREMENT",
+                hint="Delete its row of sqlite_sequence first, or set `seq`.",
+            )
+        if (step := counters.moved(before, self._counters)) is not None:
+            self.events.append(step)
+
+    def see_counters(self) -> None:
+        """They are what the replicas' own DDL makes of them as well."""
+        self._counters = counters.read(self._connection) if self.schema.has_counters else None
+
+    def has_drawn_rowids(self, since: int) -> bool:
+        """Whether SQLite may have chosen some by a chance of its own: it does so in a table whose
+        last rowid is taken."""
+        rows = [row for row in self.events[since:] if type(row) is tuple]
+        names = {self._names[row[1]] for row in rows if _adds(row) and row[2] != ROWID_MAX}  # type: ignore[index]  # A number.
+        for table in map(self.schema.tables.__getitem__, names):
+            if table.is_keyed or table.has_counter:
+                continue
+            if any(row[1:3] == (table.number, ROWID_MAX) for row in rows):
+                return True
+            name, rowid = images.quoted(table.name), images.quoted(table.rowid_name)
+            last = f"SELECT 1 FROM {name} WHERE {rowid} = {ROWID_MAX}"
+            if self._connection.execute(last).fetchall():
+                return True
+        return False
+
+    def digest(self, since: int) -> int:
+        """Of the rows behind `since`. Those that the hook cannot see count as they are now."""
+        rows = [row for row in self.events[since:] if type(row) is tuple]
+        if self.capture.opaque_count:
+            rows = [self._shown(row) if row[0] == images.OPAQUE else row for row in rows]
+        return images.digest(rows, self._names)
+
+    def _shown(self, row: images.RowTuple) -> images.RowTuple:
+        table = self.schema.tables[self._names[row[1]]]  # type: ignore[index]  # A number.
+        if table.is_keyed:
+            return row  # It has no rowid to be asked by.
+        name, rowid = images.quoted(table.name), images.quoted(table.rowid_name)
+        found = self._connection.execute(f"SELECT * FROM {name} WHERE {rowid} = ?", (row[3],))
+        return (*row, found.fetchall())
+
+    def sees_others(self) -> bool:
+        """Whether another connection has written to the file since the last time; not at first."""
+        if self._connection.data_version() == self._own_version:
+            return False
+        before, self._data_version = self._data_version, self._connection.pragma("data_version")
+        return before not in (None, self._data_version)
+
+    def is_committed(self) -> None:
+        """A transaction of this connection: whatever changes from now on is somebody else's."""
+        self._own_version = self._connection.data_version()
+
+    def take(self) -> Change | None:
+        """All of the transaction, which then is over. `Rejected` where no record could hold it."""
+        events = self.events
+        if not events:
+            return None
+        first, kind = events[0], _ROWS
+        if len(events) == 1 and type(first) is tuple:  # The most frequent transaction of all.
+            number: int = first[1]  # type: ignore[assignment]  # A table's.
+            payload = images.encode(((0, (self._raws[number],), events),))
+        else:
+            payload = images.encode_events(events, self._raws)
+            kind = _kind_of(events)
+        if len(payload) > PAYLOAD_BYTES_MAX:
+            raise Rejected(
+                f"a transaction of {len(payload)} bytes in the log exceeds the limit of "
+                f"{PAYLOAD_BYTES_MAX}",
+                hint="Write less in one transaction.",
+            )
+        events.clear()
+        return Change(kind, payload, self.schema.hash)
+
+
+def _adds(row: images.RowTuple) -> bool:
+    return row[0] == images.INSERT or (row[0] == images.OPAQUE and row[4] == apsw.SQLITE_INSERT)
+
+
+def _kind_of(events: Sequence[object]) -> Kind:
+    kinds = {type(event) for event in events}
+    if Ddl in kinds:
+        return Kind.DDL
+    return Kind.STATEMENT if Statement in kinds else Kind.ROWS

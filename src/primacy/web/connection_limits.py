@@ -1,0 +1,99 @@
+"""uvicorn's HTTP/1.1 protocol, which closes connections that are too many or too slow.
+
+Promises: a load balancer's check is heard, however many others keep connections without a request.
+
+uvicorn bounds how long a connection may be idle between two requests, and not how slowly a request
+may arrive or an answer may be read: a few clients that send a byte a minute, or read nothing, would
+otherwise take all connections. It also
+answers those that are too many with 503, each of which costs as much as a request; here one is
+closed at once.
+"""
+
+import asyncio
+
+import h11
+from uvicorn.protocols.http.h11_impl import H11Protocol
+
+CONNECTIONS_MAX = 64
+"""At once. Past it the one that has waited longest for a next request makes room. Where all are
+being answered the newcomer is turned away unheard."""
+
+HEAD_WITHIN_S = 5.0
+"""From the connection's beginning, or from the first byte of a later request."""
+
+
+READ_WITHIN_S = 5.0
+"""For a client to take what stands ready for it, once the kernel's buffers are full."""
+
+
+class LimitedProtocol(H11Protocol):
+    _late: asyncio.TimerHandle | None = None
+    _stuck: asyncio.TimerHandle | None = None
+    quiet_since_s = 0.0
+
+    @property
+    def is_quiet(self) -> bool:
+        """Nothing is on its way to this client. What still comes of the body of a request that has
+        been answered is read by nobody, and may come for ever."""
+        is_answering = self.conn.our_state in (h11.SEND_RESPONSE, h11.SEND_BODY)
+        return not is_answering and self._stuck is None and not self.transport.is_closing()
+
+    def connection_made(  # type: ignore[override]  # uvicorn narrows the transport, as it may.
+        self, transport: asyncio.Transport
+    ) -> None:
+        super().connection_made(transport)
+        self.quiet_since_s = self.loop.time()
+        if len(self.connections) > CONNECTIONS_MAX and not self._make_room():
+            transport.close()
+            return
+        # Whatever the kernel does not take at once starts the clock: also for a connection that is
+        # being closed, which would else stand for as long as its client likes.
+        transport.set_write_buffer_limits(high=0)
+        self._arm()
+
+    def _make_room(self) -> bool:
+        others = (each for each in self.connections if isinstance(each, LimitedProtocol))
+        quiet = [each for each in others if each is not self and each.is_quiet]
+        if quiet:
+            min(quiet, key=lambda each: each.quiet_since_s).transport.close()
+        return bool(quiet)
+
+    def on_response_complete(self) -> None:
+        self.quiet_since_s = self.loop.time()
+        super().on_response_complete()
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        if self.conn.their_state is not h11.IDLE:
+            self._disarm()
+        elif self._late is None:
+            self._arm()
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._stuck = self.loop.call_later(READ_WITHIN_S, self.transport.abort)
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        if self._stuck is not None:
+            self._stuck.cancel()
+            self._stuck = None
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._disarm()
+        if self._stuck is not None:
+            self._stuck.cancel()
+        super().connection_lost(exc)
+
+    def _arm(self) -> None:
+        self._late = self.loop.call_later(HEAD_WITHIN_S, self._close)
+
+    def _disarm(self) -> None:
+        if self._late is not None:
+            self._late.cancel()
+            self._late = None
+
+    def _close(self) -> None:
+        self._late = None
+        if not self.transport.is_closing() and self.conn.their_state is h11.IDLE:
+            self.transport.close()
