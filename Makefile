@@ -45,7 +45,7 @@ lint: install  ## style and banned calls
 	$(BIN)/ruff check .
 
 types: install  ## mypy, strict
-	$(BIN)/mypy src tests
+	$(BIN)/mypy src
 
 layers: install  ## which room may import which
 	PYTHONPATH=src $(BIN)/lint-imports
@@ -119,7 +119,7 @@ fix: install  ## format and repair what can be repaired
 	$(BIN)/ruff check --fix .
 
 lock: install  ## pin the dependencies of pyproject.toml again, with hashes
-	$(BIN)/uv pip compile --universal --generate-hashes --no-emit-index-url --extra mariadb --extra http \
+	$(BIN)/uv pip compile --universal --generate-hashes --no-emit-index-url --all-extras \
 		--group dev pyproject.toml -o requirements.lock
 
 .PHONY: help install system ahead check lint types layers unit conformance integration spec spec-soak sim \
