@@ -48,10 +48,10 @@ WITHOUT = """
 import sys
 for name in {blocked!r}:
     sys.modules[name] = None
-from primacy.daemon.adapter import KITS
+from primacy.daemon.adapter import ADAPTERS
 from primacy.cli.main import application
 import primacy.daemon.agent, primacy.engines.{engine}.engine
-KITS[{engine!r}]()
+ADAPTERS[{engine!r}]()
 application("run"), application("router"), application("report"), application("service")
 print(*[each for each in sys.modules if each.startswith("primacy.engines.")])
 """

@@ -1,1 +1,1 @@
-"""What the commands do differently for each engine: one module for each, behind `daemon/adapter.py`."""
+"""One `EngineAdapter` for each database engine."""

@@ -1,14 +1,7 @@
-"""What may go wrong, and when it is repaired. Each fault is a deed and its undoing.
+"""Chooses the faults of a simulated run, injects them and later repairs them.
 
-    outages    processes and hosts die, stop, do not start again
-    cuts       links carry nothing, one way or both, for all or for some
-    damage     disks are slow, full, failing, wiped, rotten
-    elections  of the store: who may lead is slow, behind, or not heard until it matters no more
-    ambushes   several in a row, each at the worst moment
-
-Half of the faults strike whoever matters most at the moment: the primary, or the store's leader.
-What a fault draws and when it acts again goes through `FaultContext`, so that its draws are on record as
-its own (`sim/core/choices.py`).
+Half of the faults hit the current primary or the store's leader. Every random choice goes through
+`FaultContext`, which records it so that the run can be replayed and shrunk.
 """
 
 import random

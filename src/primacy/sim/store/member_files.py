@@ -1,8 +1,7 @@
-"""What one store member keeps on its disk, and how recovery reads it: by the rules of `runtime`.
+"""The simulated files of one store member, recovered by the same rules as `runtime/member/`.
 
-Promises  A torn tail is cut; any other damage is refused, with its place, and nothing is changed
-          (`runtime/member/wal.py`). A damaged snapshot is passed over where an older one is whole and the
-          log reaches back to it (`runtime/member/storage.py`). Another disk is another life.
+Recovery truncates a torn write at the end of the log and refuses any other damage. It skips a
+damaged snapshot if an older one is intact and the log reaches back to it.
 """
 
 import random
