@@ -13,6 +13,7 @@ Does not  Write snapshots. `SnapshotDue` asks for one; `Install` hands one over,
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from primacy.consensus.interface import Consensus
 from primacy.consensus.machine import (
     Accepted,
     Appended,
@@ -31,7 +32,6 @@ from primacy.consensus.machine import (
 )
 from primacy.consensus.raft.core import Restored, State
 from primacy.consensus.raft.messages import Message
-from primacy.consensus.raft.node import Raft
 from primacy.coordination.api import LeaseId, StoreStatus
 from primacy.coordination.embedded.commands import (
     Answer,
@@ -106,7 +106,7 @@ class StoreMember:
     def __init__(
         self,
         node: NodeId,
-        raft: Raft,
+        raft: Consensus,
         kv: Kv,
         *,
         restored: Restored,
@@ -150,7 +150,7 @@ class StoreMember:
     # ---- what a host may ask --------------------------------------------------------------
 
     @property
-    def raft(self) -> Raft:
+    def raft(self) -> Consensus:
         """To look at; only `step` drives it."""
         return self._raft
 

@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 
 from primacy.clock import Clock
+from primacy.consensus.interface import Algorithm
 from primacy.consensus.machine import (
     Excluded,
     Install,
@@ -64,6 +65,7 @@ class StoreSettings:
     """Where clients connect."""
     directory: Path
     timing: Timing
+    consensus: Algorithm = "raft"
     limits: MemberLimits = field(default_factory=MemberLimits)
     ttl_min_s: float = LEASE_TTL_MIN_S
     """The same on all members; lower than the default only in tests."""
@@ -128,6 +130,7 @@ class StoreServer:
             settings.directory,
             cluster=settings.cluster,
             node=settings.node,
+            algorithm=settings.consensus,
             sink=self._events,
         )
         with storage:

@@ -44,6 +44,7 @@ class Identity(msgspec.Struct, frozen=True):
     cluster: str
     node: NodeId
     incarnation: str
+    algorithm: str = "raft"
 
 
 class MemberStorage:
@@ -66,6 +67,7 @@ class MemberStorage:
         *,
         cluster: str,
         node: NodeId,
+        algorithm: str = "raft",
         trailing_entries: int = TRAILING_ENTRIES,
         sink: Sink = telemetry.ignore,
     ) -> "MemberStorage":
@@ -76,7 +78,7 @@ class MemberStorage:
             with contextlib.ExitStack() as undo:
                 lock = lock_directory(directory)
                 undo.callback(os.close, lock)
-                opened = _open(directory, cluster, node, sink)
+                opened = _open(directory, cluster, node, algorithm, sink)
                 undo.callback(opened.wal.close)
                 restored = _restored(opened, sink)
                 undo.pop_all()
@@ -149,12 +151,17 @@ class _Opened:
     snapshots: SnapshotStore
 
 
-def _open(directory: Path, cluster: str, node: NodeId, sink: Sink) -> _Opened:
+def _open(directory: Path, cluster: str, node: NodeId, algorithm: str, sink: Sink) -> _Opened:
     had_identity = _check_identity(directory, cluster, node)
+    if had_identity and (stored := _read_identity(directory).algorithm) != algorithm:
+        raise Rejected(
+            f"{directory} holds a {stored} log, but this node is configured for {algorithm}",
+            hint=f'Set consensus = "{stored}" in [cluster]. A cluster cannot change its algorithm.',
+        )
     wal = Wal.open(directory, sink=sink)
     try:
         if not had_identity:
-            _write_identity(directory, cluster, node, wal.image)
+            _write_identity(directory, cluster, node, algorithm, wal.image)
         return _Opened(_read_identity(directory), wal, SnapshotStore(directory))
     except BaseException:
         wal.close()
@@ -212,7 +219,9 @@ def _read_identity(directory: Path) -> Identity:
     return identity
 
 
-def _write_identity(directory: Path, cluster: str, node: NodeId, image: Image) -> None:
+def _write_identity(
+    directory: Path, cluster: str, node: NodeId, algorithm: str, image: Image
+) -> None:
     """The last file of a new directory: once it stands, all of it does."""
     if image != Image() or any(directory.glob("snapshot-*.snap")):
         raise Corrupt(
@@ -220,7 +229,7 @@ def _write_identity(directory: Path, cluster: str, node: NodeId, image: Image) -
             hint="Nothing was changed. Restore the file, or remove the directory and let this "
             "member join with a new disk.",
         )
-    identity = Identity(_VERSION, cluster, node, secrets.token_hex(16))
+    identity = Identity(_VERSION, cluster, node, secrets.token_hex(16), algorithm)
     replace_file(directory / _IDENTITY, [msgspec.json.encode(identity)])
 
 

@@ -134,6 +134,7 @@ class MemberHost:
             self.node, self._voters, parts.timing, restored, chance, now_s, limits=parts.limits
         )
         raft.witness = self._witness
+        self._term_at = raft.log.term_at
         self._witness.on_boot(raft)
         self.member = parts.member(
             self.node, raft, kv, restored=restored, now_s=now_s, limits=parts.member_limits
@@ -248,7 +249,7 @@ class MemberHost:
         meta, frozen = member.freeze()
         pieces = tuple(frozen)
         if isinstance(member.kv, SeenKv):  # One that a peer has sent is another.
-            self._compare(member.kv, meta, pieces, term=member.raft.log.term_at(meta.index))
+            self._compare(member.kv, meta, pieces, term=self._term_at(meta.index))
         self._world.trace.sometimes("store snapshot saved")
         self._world.after(SNAPSHOT_WRITE_S, self.process, self._snapshot_saved, meta, pieces)
 
