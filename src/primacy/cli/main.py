@@ -45,6 +45,7 @@ COMMANDS = {
     "restart": "restart",
     "report": "report",
     "config": "config",
+    "jobs": "jobs",
     "kv": "kv",
     "log": "log",
     "lock": "lock",

@@ -21,6 +21,8 @@ from primacy.coordination.embedded.server import StoreServer
 from primacy.daemon.agent_wiring import agent_of, hooks_of, store_server
 from primacy.daemon.components import Components, store_client
 from primacy.daemon.config_sync import ConfigSync
+from primacy.daemon.feature_sync import sync_feature_level
+from primacy.daemon.job_resumer import resume_jobs
 from primacy.daemon.lifecycle import ProcessLifecycle, event_sink, pid_file, until_signal
 from primacy.daemon.preflight import serves_http
 from primacy.daemon.router_supervisor import RouterSupervisor
@@ -28,6 +30,7 @@ from primacy.daemon.witness import WitnessTasks
 from primacy.model import NodeId
 from primacy.runtime import loops
 from primacy.runtime.descriptors import allow_open_files
+from primacy.runtime.features import FeatureGate
 from primacy.runtime.files import DiskFull, make_open_folder
 from primacy.telemetry import Counted, Event
 
@@ -54,6 +57,7 @@ def run_node(
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     allow_open_files(AGENT_FILES)
     run_dir = config.state_dir(node) / "run"
+    FeatureGate(config.state_dir(node)).check_supported()
     make_open_folder(run_dir)
     with pid_file(run_dir / "agent.pid"):
         loops.run(until_signal(lambda: _node(parts, life), life))
@@ -76,6 +80,8 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
             parts.path, parts.node, life.name, store=store, clock=parts.clock, events=parts.events
         )
         tasks.create_task(files.run(), name="config-keeper")
+        tasks.create_task(sync_feature_level(parts, store, life.name), name="feature-level")
+        tasks.create_task(resume_jobs(parts, store), name="jobs")
         keeper = RouterSupervisor(parts)
         tasks.create_task(keeper.run(), name="router-keeper")
         if parts.node in parts.config.data_nodes:

@@ -21,6 +21,7 @@ from primacy.engines.sqlite.server.spec import PullSpec, Spec
 from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch
+from primacy.runtime.features import declare_process
 from primacy.runtime.threads import to_its_end
 
 WORDS_BYTES_MAX = 4096
@@ -123,6 +124,7 @@ class Lifecycle:
     def _write_pid(self) -> None:
         guarded = self._process.guarded
         if guarded is not None:
+            declare_process(self._settings.layout.pid_file, guarded.database.name.pid)
             text = f"{guarded.database.name.pid}\n"
             self._settings.layout.pid_file.write_text(text, encoding="ascii")
 

@@ -1,0 +1,57 @@
+"""Announces the feature level that this node supports, and records the cluster's on its disk."""
+
+import asyncio
+from pathlib import Path
+
+from primacy.cluster import features
+from primacy.coordination.api import Store
+from primacy.daemon.components import Components
+from primacy.daemon.lifecycle import noted
+from primacy.engines.layout import Layout
+from primacy.errors import PrimacyError
+from primacy.runtime.features import NEWEST_LEVEL, FeatureGate, declared_level
+from primacy.telemetry import Event
+
+RETRY_AFTER_S = 0.1
+CHECK_EVERY_S = 1.0
+
+SQLITE_SERVER = "primacy.engines.sqlite.server"
+
+
+async def sync_feature_level(parts: Components, store: Store, agent: str) -> None:
+    """Run until the cluster has reached this release's level. `agent` names this process.
+
+    Raises `Rejected` if the cluster is at a level that this release does not support.
+    """
+    state_dir = parts.config.state_dir(parts.node)
+    gate = FeatureGate(state_dir)
+    is_blank = parts.node in parts.config.data_nodes and not Layout(state_dir).data.exists()
+    announced = None
+    while True:
+        try:
+            if is_blank:
+                await features.start_at_newest(store)
+                is_blank = False
+            support = features.Support(supported_level(state_dir), agent)
+            if support != announced:
+                await features.announce(store, parts.node, support)
+                announced = support
+            level = await features.raise_level(store, parts.config.members)
+            await asyncio.to_thread(gate.record, level)
+        except (PrimacyError, OSError):
+            await parts.clock.sleep(RETRY_AFTER_S)  # Other tasks report the store and the disk.
+            continue
+        gate.check_supported()
+        if level == support.level == NEWEST_LEVEL:
+            parts.events(Event("feature-level", {"level": level}))
+            return
+        await parts.clock.sleep(CHECK_EVERY_S)
+
+
+def supported_level(state_dir: Path) -> int:
+    """A SQLite server outlives an upgrade of its agent, and holds the level until it restarts."""
+    pid_file = Layout(state_dir).run / "db.pid"
+    server = noted(pid_file, lambda arguments: SQLITE_SERVER in arguments)
+    if server is None:
+        return NEWEST_LEVEL
+    return min(NEWEST_LEVEL, declared_level(pid_file, server.pid))

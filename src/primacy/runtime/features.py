@@ -1,0 +1,95 @@
+"""Feature levels: which stored and wire formats a node may use.
+
+The cluster's feature level is the highest level that every node supports. It only rises. Code
+that writes or sends a format which an earlier release cannot read must first check the level.
+
+Each agent copies the level from the store into a file in its state directory, so that processes
+without a store client, such as the SQLite server, can check it with `FeatureGate`.
+`primacy.cluster.features` has the store side.
+"""
+
+import os
+from enum import IntEnum
+from pathlib import Path
+
+from primacy.errors import Rejected
+from primacy.runtime.files import new_file, replace_file
+
+FIRST_LEVEL = 1
+"""The level of release 0.1.0, which does not announce one."""
+
+NEWEST_LEVEL = 2
+"""The highest level that this release supports."""
+
+LEVEL_FILE = "feature-level"
+
+
+class Level(IntEnum):
+    """The formats that one release introduces share a level."""
+
+    V1 = 1
+    V2 = 2
+
+
+def level_too_low(what: str, needed: int, level: int) -> Rejected:
+    """The error for an operation that has to wait until an upgrade is complete."""
+    return Rejected(
+        f"{what} needs feature level {needed}, but the cluster is at level {level}",
+        hint="Upgrade every node, then run `primacy restart --rolling --agents --databases`.",
+    )
+
+
+class FeatureGate:
+    """The cluster's feature level as last recorded in one node's state directory."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._path = state_dir / LEVEL_FILE
+        self._level = FIRST_LEVEL
+
+    @property
+    def level(self) -> int:
+        """Reads the file until it shows the newest level, and costs nothing from then on."""
+        if self._level < NEWEST_LEVEL:
+            try:
+                self._level = max(self._level, int(self._path.read_bytes()))
+            except (OSError, ValueError):
+                return self._level
+        return self._level
+
+    def allows(self, needed: Level) -> bool:
+        return self.level >= needed
+
+    def require(self, needed: Level, what: str) -> None:
+        """Raise `Rejected`, naming `what`, unless the cluster has reached `needed`."""
+        if not self.allows(needed):
+            raise level_too_low(what, needed, self._level)
+
+    def record(self, level: int) -> None:
+        """Durably note that the cluster has reached `level`. Blocks; raises `OSError`."""
+        if level > self.level:
+            replace_file(self._path, [b"%d\n" % level], mode=0o644)
+            self._level = level
+
+    def check_supported(self) -> None:
+        """Raise `Rejected` if the cluster uses formats that this release does not know."""
+        if self.level > NEWEST_LEVEL:
+            raise Rejected(
+                f"the cluster is at feature level {self._level} ({self._path}), but this release"
+                f" supports only levels up to {NEWEST_LEVEL}",
+                hint="Install the release that the other nodes run.",
+            )
+
+
+def declare_process(pid_file: Path, pid: int) -> None:
+    """Note beside its pid file that a process which can outlive the agent runs this release."""
+    with os.fdopen(new_file(pid_file.with_suffix(".level"), mode=0o644), "w") as file:
+        file.write(f"{pid} {NEWEST_LEVEL}\n")
+
+
+def declared_level(pid_file: Path, pid: int) -> int:
+    """The level that `declare_process` noted for this process."""
+    try:
+        declared_pid, level = map(int, pid_file.with_suffix(".level").read_bytes().split())
+    except (OSError, ValueError):
+        return FIRST_LEVEL
+    return level if declared_pid == pid else FIRST_LEVEL
