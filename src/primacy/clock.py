@@ -1,4 +1,4 @@
-"""Time, passed in. The one module that may read the system clock."""
+"""The clock interface. Other modules take a `Clock`, so that tests can use virtual time."""
 
 import asyncio
 import time

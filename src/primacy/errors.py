@@ -1,13 +1,11 @@
-"""Every error that primacy raises on purpose.
+"""The exceptions that primacy raises. The class tells the caller whether a retry is safe.
 
-A caller asks three questions, and each has a branch:
+    Unavailable      Nothing was applied. The request can be retried.
+    OutcomeUnknown   The request may have been applied. Check before retrying.
+    Conflict         The state changed. Read it again before deciding what to do.
+    Rejected         The input is wrong. Retrying cannot help.
 
-    may I send this again?        Unavailable     nothing was applied: retry
-                                  OutcomeUnknown  it may have been applied: read first
-    did I lose the right to ask?  Conflict        give up, or look again and decide anew
-    must a person act?            Rejected        fix the input; retrying cannot help
-
-`InvariantBroken` is not in this tree: it is a bug in primacy, and the process stops.
+`InvariantBroken` is outside this hierarchy: it signals a bug in primacy and stops the process.
 """
 
 

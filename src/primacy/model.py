@@ -1,4 +1,4 @@
-"""The words that every room shares. Values only: no behaviour, no I/O."""
+"""Value types shared by all packages: node names, epochs, addresses and log positions."""
 
 from dataclasses import dataclass
 from enum import Enum

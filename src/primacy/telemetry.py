@@ -1,8 +1,7 @@
-"""Events as values: what happened, with fields. Where they go is passed in.
+"""Structured events and the sinks that receive them.
 
-An event is one line, the same in tests and in production:
-`lease-renewed node=b epoch=41 left_s=2.2`. Names are stable and stand in the glossary;
-nothing parses the text of a message.
+An event is logged as one line, such as `lease-renewed node=b epoch=41 left_s=2.2`. Event names are
+stable and documented; message texts are not.
 """
 
 from collections.abc import Callable

@@ -50,4 +50,4 @@ def test_its_successor_says_how_the_epoch_came_about() -> None:
     opened = [line for line in run.lines if "doors-open" in line and "reason=" in line]
     assert len(opened) == 2
     assert [each.kind for each in past] == ["bootstrap", "failover"]
-    assert "restart of the agent" in past[1].reason
+    assert "agent restart" in past[1].reason

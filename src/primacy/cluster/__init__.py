@@ -1,1 +1,1 @@
-"""The agent beside each database: one pure brain, and thin hands."""
+"""The agent that manages a node's database: a pure planner and an executor for its actions."""

@@ -1,8 +1,8 @@
-"""What a brain may ask its hands to do: a closed set. Each action says why.
+"""Actions that the planner can return. Each includes its reason.
 
-One action is performed at a time, then the node looks and plans again, so every action is a step
-from any state that the last one may have left behind, a crash in its middle included. The hands
-(`perform`, or the simulator) add no decision of their own.
+The agent performs one action and then plans again, so an action must be safe in any state that the
+previous one could leave, including after a crash. Class names appear in stored decisions and in
+metrics, and must not change.
 """
 
 from dataclasses import dataclass

@@ -1,13 +1,11 @@
-"""The loop beside each database: look, plan, perform. Thin on purpose.
+"""The agent's main loop: observe the store and the database, plan one action, and execute it.
 
-    watch  --+                       +--> engine, guard
-    observe -+--> View --> plan() ---+
-    lease  --+     (pure)            +--> store: one transaction
+    store watch --+                     +--> engine, guard
+    database -----+--> View --> plan() -+
+    lease --------+                     +--> one store transaction
 
-One action is performed at a time. While it runs, its premise (the epoch, who holds the primary
-record, whether this node's lease stands) is watched: when that falls, the action is cancelled and
-the node plans anew. Everything wakes the loop by an event; nothing that waits polls, except the
-observation of the database itself, which has no way to tell.
+A running action is cancelled when the epoch, the primary record or this node's lease changes. The
+loop wakes on events; only the database is polled.
 """
 
 import asyncio

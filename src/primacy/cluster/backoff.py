@@ -1,4 +1,4 @@
-"""Actions that fail: each kind waits longer from one failure to the next, and says why. Pure."""
+"""Increasing retry delays for each kind of failed action, with the last error. No I/O."""
 
 from dataclasses import dataclass
 
@@ -26,7 +26,10 @@ class ActionBackoff:
     def told(self, action: str, reason: str) -> str:
         """For whoever asks why nothing happens: `reason` is why the action is wanted."""
         why = self.why[:WHY_CHARACTERS_MAX].rstrip(".")
-        return f"{action} failed {self.count} time(s), the last with: {why}. It is wanted: {reason}"
+        return (
+            f"{action} failed {self.count} time(s); last error: {why}. It is needed because: "
+            f"{reason}"
+        )
 
 
 NOT_FAILING = ActionBackoff()

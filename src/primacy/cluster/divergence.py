@@ -1,7 +1,7 @@
-"""What one node alone had: saved by the engine, told in the store, taken back or given up.
+"""Saves, reports and rewinds transactions that exist on this node but not on the primary.
 
-A record stands in the store until an operator dismisses it, whatever becomes of the node: its
-files are on its host, and nobody else remembers.
+The saved files exist only on this host, so the record that points to them stays in the store until
+an operator dismisses it.
 """
 
 from dataclasses import replace

@@ -1,7 +1,7 @@
-"""The hands: carry out one action against engine, guard and store. No decision is taken here.
+"""Executes one planned action against the engine, the guard and the store.
 
-Every action may be cancelled (the premise of the plan fell) and may fail with an error of the tree;
-the agent then looks and plans again. Nothing is retried here.
+The executor makes no decisions and never retries. If an action fails or is cancelled, the agent
+plans again.
 """
 
 from collections.abc import Awaitable, Callable
@@ -123,7 +123,8 @@ class Executor:
                 where = f" ({error.filename})" if error.filename else ""
                 raise Unavailable(
                     f"{name}: the system refused: {error.strerror or error}{where}",
-                    hint="Look at the disk: space, permissions, errors. It is tried again.",
+                    hint="Check the disk for free space, permissions and errors. The action "
+                    "will be retried.",
                 ) from error
 
     # ---- the server's life
@@ -213,7 +214,8 @@ class Executor:
             self._holding.claimed_epoch = Epoch(0)
             await self._holding.release()
             raise Conflict(
-                f"the claim of epoch {action.epoch} was overtaken", hint="The node plans again."
+                f"the cluster state changed before epoch {action.epoch} could be claimed",
+                hint="The node plans again.",
             )
         await self._seen(result.revision)
         self.steps.kind, self.steps.reason = action.kind, action.reason
@@ -352,7 +354,8 @@ class Executor:
     async def _restart_agent(self, _: do.RestartAgent, view: View) -> None:
         if self._restart is None:
             raise Conflict(
-                "this agent is not a process of its own", hint="End whoever runs it, and start it."
+                "this agent is embedded in another process and cannot restart itself",
+                hint="Restart the process that runs it.",
             )
         self._restart()
 
@@ -360,7 +363,8 @@ class Executor:
         result = await self._store.txn(txn)
         if not result.is_success:
             raise Conflict(
-                f"the store moved before this {what} was recorded", hint="The node plans again."
+                f"the cluster state changed before this {what} was recorded",
+                hint="The node plans again.",
             )
         await self._seen(result.revision)
 

@@ -1,16 +1,12 @@
-"""How likely is it that a peer has gone? One number for each, from when it was heard. Pure.
+"""A phi accrual failure detector over the status updates that nodes publish. No I/O.
 
-Source    Hayashibara, Defago, Yared, Katayama, "The phi accrual failure detector", SRDS 2004,
-          section IV: phi = -log10(P(a silence lasts longer than this one)), the silences taken to
-          be normally distributed, mean and spread estimated from a window of arrivals.
-What is   Published statuses, as the store's watch brings them: a node that is well speaks at
-heard     least every `STATUS_EVERY_S`. While the store itself is silent (an election, or this
-          node is cut off) nobody's silence grows by more than `STORE_PAUSE_MAX_S`.
-Promises  phi grows with a silence, and stays low for a peer that has always been slow.
-Does not  Decide anything. It may influence only how long the brain waits: when a silent member
-          leaves the sync set, for whom the recorded primary or an equally advanced node waits, and
-          whether a replica takes a lease before the primary's has ended. Who may be promoted, what
-          counts as acknowledged and when a database is killed never rest on it.
+phi is -log10 of the probability that a healthy node stays silent this long, assuming normally
+distributed intervals (Hayashibara, Defago, Yared and Katayama, "The phi accrual failure detector",
+SRDS 2004, section IV). While the store itself is unreachable, a node's silence grows by at most
+`STORE_PAUSE_MAX_S`.
+
+The result affects only how long the planner waits. Promotion, acknowledgement and fencing never
+depend on it.
 """
 
 import math

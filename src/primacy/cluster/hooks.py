@@ -1,12 +1,8 @@
-"""The operator's command on a change of role: told, never asked.
+"""Runs the operator's `role_changed` command when this node's role changes.
 
-    brain --tell(role)--> queue --one at a time--> child process, at most `timeout_s`
-
-Promises  `tell` returns at once. The command runs in a session of its own, with the role in its
-          environment; past its time the whole session's group is killed. Its end is an event, its
-          output too.
-Does not  Hold up anything: no plan, lease or guard waits for it, and its exit code changes nothing.
-          A command that hangs delays only the next one; where they pile up the oldest is dropped.
+Commands run one at a time, each in its own session, which is killed after `timeout_s`. Their output
+and exit code are logged, but a failover never waits for them. If notifications pile up, the oldest
+is dropped.
 """
 
 import asyncio

@@ -1,7 +1,8 @@
-"""What is known of one node as a receiver: who acknowledges, who cannot, who might. Pure.
+"""Determines which replicas acknowledge writes, which cannot, and which might. No I/O.
 
-An acknowledgement counts wherever it comes from, so two questions decide a change of the sync set:
-who is surely cut off, and who is surely silent. A node that is neither may acknowledge.
+The primary's server counts an acknowledgement from any replica. When the sync set changes, a node
+is therefore assumed to acknowledge unless it is known to be disconnected or to have stopped
+acknowledging.
 """
 
 from collections.abc import Collection

@@ -1,4 +1,4 @@
-"""The deadline page as the agent sees it: closed where there is none, or its guard is dead."""
+"""Reads the deadline page for the agent. A missing page or a dead guard counts as closed."""
 
 from pathlib import Path
 

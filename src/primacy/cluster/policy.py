@@ -1,4 +1,4 @@
-"""What the operator wants: one frozen value, the same on every node."""
+"""The failover and durability settings that the planner uses, identical on every node."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,12 +1,10 @@
-"""The lease of a primary, tied to its guard: what the store confirms, the guard is told.
+"""Renews the primary's lease and passes each confirmed deadline to the guard.
 
-    store --confirms a renewal--> keeper --deadline--> guard --kills when it passes
-                                    ^                    |
-                                    +--- stops renewing --+ no answer to a deadline for ttl/2
+The guard's deadline never exceeds the lease's. Renewal stops if the guard does not confirm a
+deadline within half the TTL; time during which this process was stalled does not count.
 
-Promises  The guard's deadline never lies beyond the lease's. After `release` nothing is renewed. A
-          guard that was told nothing for a while, since this process stood still, is not late.
-Assumes   The one who releases has closed the page and seen the database gone, or read-only.
+Before calling `release`, close the deadline page and make sure that the database has exited or is
+read-only.
 """
 
 import asyncio

@@ -1,8 +1,7 @@
-"""Tells the others what this node sees, and records what its brain decided.
+"""Publishes this node's status and the planner's decisions to the store.
 
-A status is published when it changes (at once where somebody waits for it, else a few times a
-second) and at least every second, so that silence means something. Decisions are keys of their own
-in a ring per node: they survive the compaction of the log and do not grow without end.
+The status is written when it changes and at least once a second, so that other nodes can detect a
+failure. Decisions are kept in a fixed-size ring of keys per node.
 """
 
 import asyncio

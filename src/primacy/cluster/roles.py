@@ -1,4 +1,4 @@
-"""Which role this node's database has now, for whoever acts on a change of it. Pure."""
+"""Derives the current role of this node's database, for the role-change hook. No I/O."""
 
 from dataclasses import dataclass
 from typing import Literal

@@ -1,4 +1,4 @@
-"""What an agent knew at one moment, handed to readers in other threads as one frozen value."""
+"""An immutable snapshot of the agent's state, for readers in other threads."""
 
 from dataclasses import dataclass
 

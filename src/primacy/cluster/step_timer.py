@@ -1,4 +1,4 @@
-"""Where the time of one failover goes: seconds per step, on the winner's clock."""
+"""Measures the duration of each step of a failover on the new primary's clock."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -32,7 +32,7 @@ class StepTimer:
         """A former agent of this node made the claim, and its account went with it: what the store
         still shows of it."""
         self.kind = _kind_of(store, node, epoch)
-        self.reason = "told after a restart of the agent, which did not see the claim"
+        self.reason = "recorded after an agent restart; the step times are unknown"
         before, accepted = store.durability, store.failover
         if before is None or before.epoch == epoch:
             return  # The doors were open: what was accepted, or could be lost, is not known.

@@ -1,20 +1,18 @@
-"""The transactions that make the promotion rule true: what each compares, and what it writes. Pure.
+"""Builds the store transactions that enforce the promotion rule. No I/O.
 
-A plan may be late; a transaction may not be wrong. Whatever a decision rested on is compared here,
-so that it takes effect only in the state of the store in which it was right.
+A plan may rest on outdated state, so each transaction compares everything that the decision used:
 
-what                 compares
-seal                 `epoch` as it was read, and no primary record
-claim                `epoch` as it was read, no primary record, no pause, D, every seal that was
-                     counted, the durability policy that may have allowed a loss, and the
-                     acceptance that did
-claim by hand-over   `epoch`, the offer, D, and the primary record of the one who offers
-branch, swap, ...    the primary record of the one who writes; a swap also D
-settle               as a swap: whoever adopts a primary makes the swaps of its former agent void
+    seal          the epoch, and that there is no primary record
+    claim         the same, and the pause flag, the durability record, every seal counted,
+                  and the policy or operator request that allowed a loss
+    handover      the epoch, the offer, the durability record and the old primary record
+    branch        the writer's own primary record
+    swap, settle  the writer's own primary record and the durability record
 
-A loss that an operator accepted is about one D. It stands until the first D of a later epoch is
-recorded, so that a winner that dies before it opens does not use it up, and it ends there, so that
-it can never excuse another loss.
+An agent that adopts a running primary uses `settle` to invalidate its predecessor's pending swaps.
+
+An accepted loss applies to one durability record and ends when a later epoch records its own. An
+elected node that crashes before then does not use it up, and it never covers a second loss.
 """
 
 import msgspec

@@ -1,13 +1,11 @@
-"""From whom a replica gets the log: the primary, or, in a cascade, another replica. Pure.
+"""Chooses the node that a replica replicates from: the primary or another replica. No I/O.
 
-Promises  Whoever acknowledges gets it from the primary itself. A node of the cascade stays out of
-          the sync set while enough others can acknowledge, and is called up while they cannot: then
-          it turns to the primary, and may be let in like any other.
-Assumes   Decisions are taken by each node for itself, from views of different moments. What passes
-          between them is refused by the pull protocol (a circle, another epoch) and tried again.
+Members of the sync set always replicate from the primary. A cascading replica stays out of the sync
+set unless too few other nodes can acknowledge. Nodes decide independently, so the replication
+protocol refuses temporary cycles and the replica retries.
 
-    upstreams = {d: c}      a --> b        c gone:  a --> b       b, c gone:  a
-                            a --> c --> d           a --> d                   a --> d, acknowledging
+    upstreams = {d: c}    a --> b          c down:  a --> b    b and c down:
+                          a --> c --> d             a --> d    a --> d, acknowledging
 """
 
 from collections.abc import Mapping

@@ -1,7 +1,6 @@
-"""What this node knows right now: one frozen value, and the only thing that the brain sees.
+"""The planner's only input: an immutable view of the store, the database, the guard and the lease.
 
-The agent builds it from the watched store, the observed engine, the guard and its own memory of
-this process. Ages are seconds on this node's monotonic clock, never differences of wall clocks.
+Ages are measured on this node's monotonic clock, never as differences between wall clocks.
 """
 
 from collections.abc import Mapping

@@ -1,8 +1,4 @@
-"""Builds the view: folds the store's records, the engine's observations and the passing of time.
-
-Pure: the caller says what arrived and when. The agent feeds it from a watch, the simulator from
-its model; both get the same `View`.
-"""
+"""Builds the planner's `View` from store changes, engine observations and elapsed time. No I/O."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import TypeVar

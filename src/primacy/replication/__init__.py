@@ -1,1 +1,1 @@
-"""What is true of any log shipping."""
+"""Engine-independent replication: the promotion rule, cluster records, the log and its protocol."""

@@ -1,10 +1,9 @@
-"""The promotion rule: whose acknowledgement counts, and who may be promoted. Pure.
+"""The promotion rule: which acknowledgements count and which node may be promoted. No I/O.
 
-Promises  Under D = (k acknowledgements of the members S, n of them), any n - k + 1 sealed members
-          include one that holds every acknowledged write; the most advanced of them holds all.
-Assumes   What a member acknowledged, it holds durably; a seal is durable before it is published;
-          the transaction that claims an epoch compares every revision that this decision used.
-Source    docs/protocols/failover.md: rules 5 and 6, and the argument.
+If every write needs k acknowledgements from a sync set of n nodes, the most advanced of any n - k +
+1 sealed members has every acknowledged write. This requires that acknowledgements and seals are
+durable, and that the claim compares every revision used here. See rules 5 and 6 in
+docs/protocols/failover.md.
 """
 
 from collections.abc import Collection, Mapping
@@ -80,7 +79,12 @@ def judge_sealed(
         each.node for each in record.members
     }
     if everyone_is_given_up and not counted:
-        return judge_lossy(own, seals, priority=priority, why="every member is given up")
+        return judge_lossy(
+            own,
+            seals,
+            priority=priority,
+            why="the loss of every member of the sync set was accepted",
+        )
     if own not in counted:
         return Verdict(
             is_allowed=False,
@@ -181,7 +185,8 @@ def may_return(
         return Verdict(is_allowed=False, reason=f"the record names {record.primary} as primary")
     if is_cut:
         return Verdict(
-            is_allowed=False, reason=f"{node}'s log was cut since it was primary: its right is gone"
+            is_allowed=False,
+            reason=f"{node}'s log was truncated: it may lack acknowledged writes",
         )
     return Verdict(
         is_allowed=True, reason=f"{node} was the recorded primary and holds all that it wrote"

@@ -58,7 +58,9 @@ def node_and_epoch(source: str) -> tuple[NodeId, Epoch]:
     """The other way round. `Rejected` for a source of another database."""
     node, at, epoch = source.partition("@")
     if not at or not _SOURCE.fullmatch(source):
-        raise Rejected(f"{source!r} is not node@epoch", hint="Name it such as b@3.")
+        raise Rejected(
+            f"{source!r} is not node@epoch", hint="Use the form node@epoch, such as b@3."
+        )
     return NodeId(node), Epoch(int(epoch))
 
 
@@ -155,7 +157,7 @@ def parse_mariadb(text: str) -> tuple[DomainPosition, ...]:
             rule = f"domain and server are below 2^32, a sequence is 1 to {NUMBER_MAX}"
             raise _malformed(text, column, item, rule)
         if domain in positions:
-            raise _malformed(text, column, item, f"domain {domain} stands there twice")
+            raise _malformed(text, column, item, f"domain {domain} appears twice")
         positions[domain] = DomainPosition(domain, server_id, sequence)
     return tuple(sorted(positions.values()))
 
@@ -223,7 +225,7 @@ def _read(text: str) -> dict[str, list[Interval]]:
             rule = "expected a source: node@epoch, a UUID, or a domain's number"
             raise _malformed(text, column, item, rule)
         if not colon:
-            raise _malformed(text, column, item, "expected a colon and intervals behind the source")
+            raise _malformed(text, column, item, "expected a colon and intervals after the source")
         name = str(int(match.group())) if match["domain"] else match.group().lower()
         intervals = found.setdefault(name, [])
         at = column + len(source) + 1
@@ -265,6 +267,8 @@ def _items(text: str) -> Iterator[tuple[int, str]]:
 def _malformed(text: str, column: int, item: str, rule: str) -> Rejected:
     shown = item if len(item) <= 60 else f"{item[:57]}..."
     where = (
-        f"column {column} of {len(text)}" if item.strip() else f"column {column}, where nothing is"
+        f"column {column} of {len(text)}"
+        if item.strip()
+        else f"column {column}, the end of the text"
     )
     return Rejected(f"malformed GTIDs at {where}: {shown!r}", hint=f"There, {rule}.")

@@ -1,14 +1,8 @@
-"""Who pulls from whom: a star, or trees below the primary. Pure.
+"""Computes the replication topology: a star, or a tree rooted at the primary. No I/O.
 
-Promises  Every replica has one upstream; every way up ends at the primary, so there is no cycle;
-          members of the sync set pull from the primary itself; nobody is sent to a node that does
-          not serve.
-Assumes   Decisions are carried out one node at a time and in any order: `is_cycle` refuses what
-          would close a circle on the way from one plan to the next.
-Does not  Decide anything that safety rests on: only members acknowledge, and they are direct.
-
-Where a preferred upstream does not serve, its children go to its own upstream, and so on up to the
-primary; when it serves again they return.
+Members of the sync set attach directly to the primary, so safety does not depend on the tree. When
+an upstream is down, its replicas move to the next node towards the primary and return when it
+recovers. Nodes reattach in any order; `is_cycle` refuses a step that would form a cycle.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -84,11 +78,11 @@ def plan(
 
     def obstacle(candidate: NodeId) -> str | None:
         if candidate not in known:
-            return f"{candidate} is no replica of this cluster"
+            return f"{candidate} is not a replica of this cluster"
         if candidate not in chosen:
-            return f"the preferences lead in a circle through {candidate}"
+            return f"the configured upstreams form a cycle through {candidate}"
         if not known[candidate].serves:
-            return f"{candidate} does not serve"
+            return f"{candidate} is not serving its log"
         if children.get(candidate, 0) >= policy.children_max:
             return f"{candidate} serves {policy.children_max} already"
         return None
@@ -127,7 +121,7 @@ def is_cycle(node: NodeId, path: Sequence[NodeId]) -> bool:
 
 def _wanted(primary: NodeId, replica: Replica, policy: TopologyPolicy) -> tuple[NodeId, str]:
     if policy.shape is Shape.STAR:
-        return primary, "a star: everybody pulls from the primary"
+        return primary, "all replicas replicate directly from the primary"
     if replica.is_member:
         return primary, "a member of the sync set pulls from the primary itself"
     preferred = policy.preferred.get(replica.node, primary)

@@ -78,14 +78,14 @@ def test_a_degradation_is_recorded_first_ends_by_itself_and_binds_the_next_prima
         go_on(live, *replicas)
         await live.until(
             lambda: all(
-                f"only {primary} surely holds" in live.scene.view().nodes[node].doing
+                f"only {primary} is certain to have" in live.scene.view().nodes[node].doing
                 for node in replicas
             ),
             "both replicas say why they do not take over",
         )
         said = live.command("status").stdout
         assert f"{primary} had recorded that no replica acknowledges" in said
-        assert f"only {primary} surely holds every write" in live.command("why").stdout
+        assert f"only {primary} is certain to have every write" in live.command("why").stdout
         live.cluster.start(primary)
         await live.healed()
         assert live.primary == primary

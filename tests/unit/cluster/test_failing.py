@@ -17,8 +17,8 @@ def test_each_failure_doubles_the_wait_up_to_its_limit() -> None:
 def test_what_is_shown_names_the_cause_beside_the_wish() -> None:
     failing = NOT_FAILING.again("users, line 2: no verifier. Fix it.", now_s=0.0)
     assert failing.told("Start", "the server is down") == (
-        "Start failed 1 time(s), the last with: users, line 2: no verifier. Fix it."
-        " It is wanted: the server is down"
+        "Start failed 1 time(s); last error: users, line 2: no verifier. Fix it."
+        " It is needed because: the server is down"
     )
 
 

@@ -46,7 +46,7 @@ def test_children_of_a_dead_upstream_go_to_their_grandparent_and_return() -> Non
     dead = [Replica(node=each.node, serves=each.node != C) for each in chain]
     assert upstreams(*dead, policy=policy) == {"b": "p", "c": "b", "d": "b", "e": "d"}
     decision = plan(P, dead, policy)[D]
-    assert decision.reason == "c does not serve"
+    assert decision.reason == "c is not serving its log"
     both_dead = [Replica(node=each.node, serves=each.node not in (B, C)) for each in chain]
     assert upstreams(*both_dead, policy=policy)["d"] == "p"
 
@@ -61,7 +61,7 @@ def test_preferences_in_a_circle_end_at_the_primary() -> None:
 def test_a_preference_for_an_unknown_node_or_oneself_is_passed_over() -> None:
     chosen = plan(P, [Replica(node=B), Replica(node=C)], cascade(b="x", c="c"))
     assert {node: each.upstream for node, each in chosen.items()} == {B: P, C: P}
-    assert chosen[B].reason == "x is no replica of this cluster"
+    assert chosen[B].reason == "x is not a replica of this cluster"
 
 
 def test_a_full_upstream_sends_the_next_one_up() -> None:

@@ -1,15 +1,13 @@
-"""The brain: from what is known to the next step, with its reason. Pure.
+"""The planner's entry point: returns the next action for this node, with its reason.
 
-Promises  One step at a time towards one writable primary, from any state that a crash may leave.
-          No step is unsafe by itself: what must not be raced is compared in a transaction of the
-          store (`transactions`) or refused by the engine, never merely looked at here.
-Assumes   The view is one revision of the store, read or watched linearizably.
-Source    docs/protocols/failover.md, the rules. The rooms of the decision:
+From any state, repeated steps lead to one writable primary. The view may be outdated, so safety
+conditions are checked again by a store transaction or by the engine. The rules are in
+docs/protocols/failover.md.
 
-    no primary record ---------------> plan_vacant    bootstrap, seal, return, claim
-    the record names this node ------> plan_opening   epoch row, own D, doors
-                     and D is its own: plan_primary   sync set, switchover, loss of the database
-    the record names another --------> plan_replica   clone, rejoin, follow, take the lead over
+    no primary record          plan_vacant    bootstrap, seal, claim an epoch
+    this node was elected      plan_opening   write the epoch row, record the sync set
+    this node is the primary   plan_primary   enable writes, maintain the sync set, switch over
+    another node is primary    plan_replica   clone, rejoin, follow, take over
 """
 
 from primacy.cluster.actions import GiveUp, Plan, act, wait
@@ -34,9 +32,11 @@ def _next(view: View, policy: Policy) -> Plan:
     if (ending := _end_without_data(view)) is not None:
         return ending
     if view.engine.state is ServerState.FOREIGN:
-        return wait(f"a data directory that primacy did not make: {view.engine.detail}")
+        return wait(f"the data directory was not created by primacy: {view.engine.detail}")
     if not view.is_store_current:
-        return wait("the store has not confirmed anything for one lease: no majority, or cut off")
+        return wait(
+            "the store has not responded for a full lease: it has no majority or is unreachable"
+        )
     record = view.store.primary
     if record is None:
         return _without_record(view, policy)
@@ -44,7 +44,8 @@ def _next(view: View, policy: Policy) -> Plan:
         return plan_replica(view, policy)
     if record.incarnation != view.incarnation:
         return wait(
-            f"the record names an earlier life of {view.node}: its lease must end first",
+            f"the primary record names an earlier instance of {view.node}: its lease must "
+            "end first",
             look_again_s=policy.lease_ttl_s,
         )
     durability = view.store.durability
@@ -62,7 +63,7 @@ def _end_without_data(view: View) -> Plan | None:
     is_gone = view.engine.state in (ServerState.ABSENT, ServerState.FOREIGN)
     if not is_gone and view.incarnation in (None, record.incarnation):
         return None
-    return act(GiveUp(epoch=record.epoch, reason="the data that it led with is gone"))
+    return act(GiveUp(epoch=record.epoch, reason="the data that this node had as primary is gone"))
 
 
 def _without_record(view: View, policy: Policy) -> Plan:
@@ -79,8 +80,8 @@ def _without_record(view: View, policy: Policy) -> Plan:
         return act(
             GiveUp(
                 epoch=view.page.epoch,
-                reason=f"the page is {view.page.state} for epoch {view.page.epoch},"
-                " and no primary record stands",
+                reason=f"the deadline page is {view.page.state} for epoch {view.page.epoch}, but "
+                "there is no primary record",
             )
         )
     return plan_vacant(view, policy)

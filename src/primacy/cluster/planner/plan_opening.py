@@ -1,9 +1,8 @@
-"""The record names this node and D is not its own yet: from the claim to the open doors (rule 3).
+"""Plans the promotion of a node that has claimed an epoch (rule 3 of the failover protocol).
 
-    start -> arm -> salvage, drain -> epoch row -> acknowledgements on -> a replica has the row
-          -> record the own D -> (plan_primary) open
-
-Until the own D is recorded the old D decides who may be promoted, and nothing is acknowledged.
+The node starts its server, arms the guard, applies its relay log, writes the epoch row, waits for
+replicas to receive it, and stores its own durability record. Until then it acknowledges nothing,
+and the previous record decides which node may be promoted.
 """
 
 import math
@@ -51,17 +50,18 @@ def plan_opening(view: View, policy: Policy) -> Plan:
     if lacking is not None:
         return lacking
     if view.engine.is_disk_full:
-        return act(GiveUp(epoch=record.epoch, reason=f"{DISK_FULL}: it cannot open an epoch"))
+        return act(GiveUp(epoch=record.epoch, reason=f"{DISK_FULL}: it cannot become primary"))
     if view.engine.needs_salvage and view.is_salvage_hopeless:
-        reason = "what its relay log holds cannot be applied: it cannot open"
+        reason = "its relay log cannot be applied: it cannot become primary"
         return act(GiveUp(epoch=record.epoch, reason=reason))
     if view.engine.needs_salvage:
-        return act(Salvage(reason="received data that only the relay log holds comes first"))
+        return act(Salvage(reason="transactions in the relay log must be applied first"))
     if view.is_applier_broken and view.error_for_s >= BROKEN_AFTER_S:
         return act(
             GiveUp(
                 epoch=record.epoch,
-                reason=f"its applier stopped: {view.engine.replication.error}; it cannot open",
+                reason=f"its applier stopped: {view.engine.replication.error}; it cannot become "
+                "primary",
             )
         )
     if view.engine.applied < view.engine.received:
@@ -76,7 +76,7 @@ def plan_opening(view: View, policy: Policy) -> Plan:
             BeginEpoch(
                 epoch=record.epoch,
                 acks=policy.acks,
-                reason="the first write of an epoch is its row",
+                reason="a new primary first writes its epoch row",
             )
         )
     if view.engine.sending.acks != policy.acks:
@@ -84,7 +84,7 @@ def plan_opening(view: View, policy: Policy) -> Plan:
             SetAcks(
                 acks=policy.acks,
                 may_release=True,
-                reason=f"the policy asks for acks = {policy.acks}, and the doors are closed",
+                reason=f"the policy asks for acks = {policy.acks}, and writes are still disabled",
             )
         )
     row = Position(record.epoch, branch.first_sequence)
@@ -121,19 +121,21 @@ def make_able(view: View, policy: Policy, epoch: Epoch) -> Plan | None:
             )
         case ServerState.RUNNING:
             if view.page.closed_epoch >= epoch:
-                return act(GiveUp(epoch=epoch, reason=f"the page of epoch {epoch} is closed"))
+                return act(
+                    GiveUp(epoch=epoch, reason=f"the deadline page of epoch {epoch} is closed")
+                )
             if view.page.epoch != epoch or view.page.state == "closed":
                 return act(Arm(epoch=epoch, reason="the guard needs the lease's deadline"))
             return None
         case ServerState.FOREIGN:
-            return wait("a data directory that primacy did not make")
+            return wait("the data directory was not created by primacy")
 
 
 def _why_not_to_start(view: View, policy: Policy, epoch: Epoch) -> str:
     """Why the lead is given up instead; empty: it is not. While this node holds the record nobody
     else can lead."""
     if view.page.closed_epoch >= epoch or view.page.epoch == epoch:
-        return "the database exited, and an epoch opens only once"
+        return "the database exited; a new election is required"
     before = view.store.durability
     # Without a record no epoch of this store was opened, and the same node may go first each time.
     won_count = view.store.epoch_version if before is None else epoch - before.epoch
@@ -145,13 +147,13 @@ def _why_not_to_start(view: View, policy: Policy, epoch: Epoch) -> str:
     able = others_at_work(view, policy, before) if can_others and before is not None else []
     if able and view.blocked_for_s >= policy.hung_kill_after_s * unopened_count:
         return (
-            f"its server has not started for {view.blocked_for_s:.0f} s,"
-            f" and {', '.join(able)} can go on"
+            f"its server is down after {view.blocked_for_s:.0f} s, and "
+            f"{', '.join(able)} can take over"
         )
     failed_starts = view.failures.get(Start.__name__, 0)
     if not can_others or failed_starts < STARTS_PER_CLAIM * unopened_count:
         return ""
-    return f"its server could not start {failed_starts} times: whoever can may lead"
+    return f"its server could not start {failed_starts} times: another node may take over"
 
 
 def _without_lease(view: View, policy: Policy, epoch: Epoch) -> Plan:
@@ -162,13 +164,13 @@ def _without_lease(view: View, policy: Policy, epoch: Epoch) -> Plan:
             Adopt(
                 lease=view.store.primary_lease,
                 epoch=epoch,
-                reason=f"the agent restarted under a primary whose page is {view.page.state}",
+                reason=f"the agent found a running primary whose deadline page is {view.page.state}",
             )
         )
     if view.engine.state is ServerState.RUNNING and not view.engine.is_read_only:
-        return act(Kill(reason="it accepts writes and no page stands for it"))
+        return act(Kill(reason="the database accepts writes without a valid deadline page"))
     return wait(
-        "the agent restarted without a page to adopt: the old lease must end first",
+        "the agent has no deadline page for this epoch: the old lease must end first",
         look_again_s=policy.lease_ttl_s,
     )
 
@@ -178,7 +180,9 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
     holders = [node for node in ack_nodes(view, policy) if _has(view, node, row)]
     for node in sorted(view.engine.sending.excluded):
         if is_known_silent(view, policy, node, row.epoch):
-            return act(Admit(node=node, reason=f"{node} follows epoch {row.epoch}, silently"))
+            return act(
+                Admit(node=node, reason=f"{node} follows epoch {row.epoch} without acknowledging")
+            )
     is_patience_over = policy.on_timeout == "degrade" and view.blocked_for_s >= policy.timeout_s
     if len(holders) >= policy.acks or is_patience_over:
         loud = may_acknowledge(view, policy, row.epoch, set(holders))
@@ -186,8 +190,8 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
             return act(
                 Exclude(
                     node=loud,
-                    reason=f"{loud} is not in the new record, and may still acknowledge by an old"
-                    " one: it comes back in once it has read the new",
+                    reason=f"{loud} is not in the new sync set but may still acknowledge writes: "
+                    "it is disconnected until it has read the new durability record",
                 )
             )
     if len(holders) >= policy.acks:
@@ -214,12 +218,14 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
             Swap(
                 record=degraded,
                 base_mod=view.store.durability_mod,
-                reason=f"no replica took the epoch row within {policy.timeout_s:.1f} s: degrade",
+                reason=f"no replica received the epoch row within {policy.timeout_s:.1f} s: "
+                "degrade to asynchronous replication",
             )
         )
     return wait(
-        f"the epoch row {row} needs {policy.acks} more holder(s), has {len(holders)}: waiting for"
-        f" {', '.join(node for node in policy.data_nodes if node != view.node)}",
+        f"the epoch row {row} must reach {policy.acks} replica(s) and has reached "
+        f"{len(holders)}: waiting for "
+        f"{', '.join(node for node in policy.data_nodes if node != view.node)}",
         look_again_s=policy.timeout_s if policy.on_timeout == "degrade" else None,
     )
 

@@ -1,7 +1,7 @@
-"""This node is primary and its own D stands: open doors, the right sync set, a planned hand-over.
+"""Plans for an established primary: enabling writes, maintaining the sync set and switching over.
 
-A swap of D that was sent comes before everything else: until the store shows which record stands,
-both bind. A swap of an earlier agent of this node was made void when the primary was adopted.
+A pending change of the durability record is settled first, because both the old and the new record
+apply until the store shows which one is in effect.
 """
 
 from primacy.cluster.actions import (
@@ -52,7 +52,9 @@ def plan_primary(view: View, policy: Policy) -> Plan:
     if view.transition is not None and view.transition.is_sent:
         return resend(view.transition)
     if view.engine.sending.acks < record.acks:
-        return act(SetAcks(acks=record.acks, reason=f"the record says {shown(record)}"))
+        return act(
+            SetAcks(acks=record.acks, reason=f"the durability record requires {shown(record)}")
+        )
     if view.store.handover is not None:
         return _during_handover(view, policy)
     void = _void_request(view, record)
@@ -70,7 +72,7 @@ def _open(view: View, record: DurabilityRecord) -> Plan:
             SetAcks(
                 acks=record.acks,
                 may_release=True,
-                reason=f"the doors open under {shown(record)}",
+                reason=f"enabling writes, acknowledged by {shown(record)}",
             )
         )
     return act(Open(epoch=record.epoch, reason=f"own durability record: {shown(record)}"))
@@ -97,7 +99,7 @@ def _void_request(view: View, record: DurabilityRecord) -> Plan | None:
         return None
     switchover, failover = view.store.switchover, view.store.failover
     if switchover is not None and view.engine.is_read_only:
-        why = "the offer could not be recorded: the doors open again"
+        why = "the handover could not be recorded: enabling writes again"
         return _end_switchover(view, switchover, why)  # One that is still on its way is void now.
     if failover is not None and not view.engine.is_read_only:
         return act(
@@ -106,8 +108,8 @@ def _void_request(view: View, record: DurabilityRecord) -> Plan | None:
                 mod=view.store.failover_mod,
                 request_id=failover.request_id,
                 is_done=False,
-                reason=f"{view.node} is primary of epoch {record.epoch}: nothing need be given up."
-                " `primacy switchover` moves the lead",
+                reason=f"{view.node} is primary of epoch {record.epoch}: there is no loss to "
+                "accept. Use `primacy switchover` to change the primary",
             )
         )
     return None
@@ -119,7 +121,7 @@ def _void_request(view: View, record: DurabilityRecord) -> Plan | None:
 def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
     request = view.store.switchover
     if request is None:
-        return wait("no switchover is asked for")
+        return wait("no switchover was requested")
     target = request.target or _best_target(view, policy, record)
     problem = _problem_with(view, policy, record, target)
     if target is None or problem:
@@ -127,14 +129,14 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
     if request.is_begun:
         if view.failures.get(OfferHandover.__name__, 0) >= OFFERS_MAX:
             refusal = view.why_failed.get(OfferHandover.__name__, "")
-            why = f"{view.node} could not hand over, and goes on: {refusal}"
+            why = f"{view.node} could not hand over and remains primary: {refusal}"
             return _end_switchover(view, request, why)
         return act(
             OfferHandover(
                 request_id=request.request_id,
                 target=target,
                 epoch=record.epoch,
-                reason=f"switchover to {target}, as asked for",
+                reason=f"switchover to {target}, as requested",
             )
         )
     behind = view.engine.received.sequence - view.store.nodes[target].applied.sequence
@@ -142,15 +144,15 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
         if view.store.switchover_for_s < policy.handover_patience_s:
             return wait(f"{target} is {behind} transactions behind: it catches up first", 0.05)
         why = (
-            f"{target} is still {behind} transactions behind after"
-            f" {policy.handover_patience_s:.0f} s: the doors were not closed for it"
+            f"{target} is still {behind} transactions behind after "
+            f"{policy.handover_patience_s:.0f} s: writes were not interrupted"
         )
         return _end_switchover(view, request, why)
     return act(
         BeginHandover(
             mod=view.store.switchover_mod,
             target=target,
-            reason=f"{target} can take over: the doors close next",
+            reason=f"{target} can take over: disabling writes next",
         )
     )
 
@@ -186,8 +188,8 @@ def _return_to_preferred(
         AskSwitchover(
             request_id=f"return-{view.store.revision}",
             target=target,
-            reason=f"{target} is of the preferred site, and the cluster has been calm for"
-            f" {policy.return_calm_s:.0f} s",
+            reason=f"{target} is in the preferred site, and the cluster has been stable for "
+            f"{policy.return_calm_s:.0f} s",
         )
     )
 
@@ -206,7 +208,7 @@ def _problem_with(
 ) -> str:
     """Why the lead cannot be handed to `target`; empty where it can."""
     if target is None:
-        return "no replica is fit to take over: see `primacy status`"
+        return "no replica is ready to take over: see `primacy status`"
     if target == view.node:
         return f"{target} is the primary already"
     if target not in policy.data_nodes:
@@ -215,13 +217,13 @@ def _problem_with(
         return f"{target} is configured as never promote"
     if target in policy.upstreams and target not in ack_nodes(view, policy):
         return (
-            f"{target} gets the log from another replica, and others have more: to make it primary,"
-            f" remove nodes.{target}.upstream first"
+            f"{target} is a cascading replica: to make it primary, remove "
+            f"nodes.{target}.upstream first"
         )
     status: NodeStatus | None = view.store.nodes.get(target)
     if status is None or not view.is_fit_receiver(target, record.epoch):
         state = "silent" if status is None else status.error or status.state
-        return f"{target} does not follow this primary in good health: {state}"
+        return f"{target} is not a healthy replica of this primary: {state}"
     if record.acks > 0 and not record.names(target, status.incarnation):
         return f"{target} is not in the sync set {shown(record)} yet: wait until it is"
     return ""
@@ -242,4 +244,4 @@ def _during_handover(view: View, policy: Policy) -> Plan:
                 reason=f"{offer.target} did not take over within {policy.handover_timeout_s:.1f} s",
             )
         )
-    return wait(f"doors closed: {offer.target} takes over", look_again_s=left_s)
+    return wait(f"writes are disabled: {offer.target} takes over", look_again_s=left_s)

@@ -1,18 +1,11 @@
-r"""The way back of a node whose data the new history may not continue: save, cut, rewind or clone.
+"""Plans how a node whose log may have diverged becomes a replica again.
 
-    server down --> SaveDiverged --> nothing: start, keep all -----------------------> follow
-                                 \-> something: start, cut what was not committed --> follow
-                                          still no prefix: Rewind, where it has a reverse
-                                                           Clone, where not
+Diverged transactions are always saved and reported first. Uncommitted ones are then truncated and
+committed ones are rewound; if that is not possible, the node is cloned. A replica with errant
+transactions is treated the same way once it has left the sync set.
 
-    somebody wrote on a replica --> Kill --> SaveDiverged --> Start --> once the sync set does
-                                             without it: Rewind or Clone --> follow
-
-What is cut, rewound or replaced by a copy was saved, counted and reported before.
-
-A copy comes from a replica that the policy can spare: the sync set has more members than must
-acknowledge, and that one leaves it first, since a copy costs it much of its disk. Else it comes
-from the primary, throttled.
+The donor of a clone is a replica if the sync set can spare one; it leaves the set first, because
+copying loads its disk. Otherwise the primary is the donor, at a limited rate.
 """
 
 from primacy.cluster.actions import (
@@ -42,7 +35,7 @@ HOPELESS_STARTS = 10
 """A server that could not start so often in a row, over half a minute of growing pauses, is given
 up: its data is set aside and cloned anew, unless the durability record counts on it."""
 
-TORN = "a rewind of its data did not come to its end"
+TORN = "a rewind of its data was interrupted"
 
 
 def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
@@ -60,22 +53,28 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
             SaveDiverged(
                 epoch=record.epoch,
                 branches=tuple(branches[epoch] for epoch in sorted(branches)),
-                reason=f"before the server starts: what does epoch {record.epoch} not have?",
+                reason=f"checking for transactions that epoch {record.epoch} does not have "
+                "before starting the server",
             )
         )
     if is_to_be_copied(view):
-        return plan_clone(view, policy, record, "a new copy was asked for")
+        return plan_clone(view, policy, record, "a new copy was requested")
     failed_starts = view.failures.get(Start.__name__, 0)
     if failed_starts >= HOPELESS_STARTS and is_spare(view, record):
         return plan_clone(view, policy, record, f"its server could not start {failed_starts} times")
     if found.count == 0 and found.is_certain:
-        return act(Start(as_primary=True, reason="its log is a part of the new history: no cut"))
+        return act(
+            Start(
+                as_primary=True,
+                reason="its log has not diverged from the primary's: nothing to truncate",
+            )
+        )
     if found.is_errant:
         return act(
             Start(
                 as_primary=True,
-                reason=f"{found.count} transaction(s) of its own are saved; they are committed, so"
-                " that no start cuts them",
+                reason=f"{found.count} diverged transaction(s) are saved; they are committed, so "
+                "a restart cannot remove them",
             )
         )
     durability = view.store.durability
@@ -85,15 +84,15 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     left_s = CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s - view.state_for_s
     if is_named and not is_settled(view, record) and left_s > 0:
         return wait(
-            f"{found.count} transaction(s) would be cut, and the durability record does not stand"
-            f" for epoch {record.epoch} yet: the server stays down for {left_s:.1f} s more",
+            f"{found.count} transaction(s) would be truncated, but epoch {record.epoch} "
+            f"has no durability record yet: the server stays down for {left_s:.1f} s more",
             look_again_s=left_s,
         )
     return act(
         Start(
             as_primary=False,
-            reason=f"{found.count} transaction(s) that the new history has not are saved; what"
-            " was not committed of them is cut",
+            reason=f"{found.count} diverged transaction(s) are saved; the uncommitted ones will "
+            "be truncated",
         )
     )
 
@@ -126,8 +125,8 @@ def plan_diverged(view: View, policy: Policy, record: PrimaryRecord, error: str 
             found=found,
             primary=record.node,
             epoch=record.epoch,
-            reason=f"{found.count} transaction(s) are saved and have a reverse: taken back, not"
-            " copied over",
+            reason=f"{found.count} diverged transaction(s) are saved and will be undone without "
+            "a new copy",
         )
     )
 
@@ -143,7 +142,7 @@ def plan_errant(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     if view.store.pause is not None:
         return wait(f"paused: no rejoins. {error}")
     if view.lease is not None and view.lease.epoch == 0:
-        return act(DropLease(reason=f"it takes over nothing: {error}"))
+        return act(DropLease(reason=f"it cannot take over: {error}"))
     if found is None or not found.is_errant:
         return act(Kill(reason=f"{error}: its logs are read first"))
     if is_spare(view, record):
@@ -151,11 +150,11 @@ def plan_errant(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     left_s = CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s - view.error_for_s
     if left_s > 0:
         return wait(
-            f"{found.count} transaction(s) of its own are saved; they are taken back when the sync"
-            f" set does without this node, at the latest in {left_s:.1f} s",
+            f"{found.count} diverged transaction(s) are saved; they will be undone once "
+            f"this node has left the sync set, at the latest in {left_s:.1f} s",
             look_again_s=left_s,
         )
-    return plan_clone(view, policy, record, f"{error}, and the sync set cannot do without it")
+    return plan_clone(view, policy, record, f"{error}, and the sync set still needs this node")
 
 
 # ---- a copy, and from whom
@@ -168,13 +167,18 @@ def plan_clone(view: View, policy: Policy, record: PrimaryRecord, why: str) -> P
         return wait(f"{why}: it will be cloned once {record.node} has begun epoch {record.epoch}")
     durability = view.store.durability
     if durability is None or durability.epoch != record.epoch:
-        return act(Clone(donor=record.node, reason=f"{why}; the sync set does not stand yet"))
+        return act(Clone(donor=record.node, reason=f"{why}; the sync set is not recorded yet"))
     spare = _spare(view, policy, record, durability)
     if spare is None:
-        return act(Clone(donor=record.node, reason=f"{why}; no replica can be spared"))
+        return act(
+            Clone(
+                donor=record.node,
+                reason=f"{why}; copying from the primary, as no replica can be spared",
+            )
+        )
     if durability.names(spare, view.store.nodes[spare].incarnation):
-        return wait(f"{why}: {spare} leaves the sync set to give a copy", donor=spare)
-    return act(Clone(donor=spare, reason=f"{why}; {spare} can be spared"))
+        return wait(f"{why}: {spare} leaves the sync set to serve as the donor", donor=spare)
+    return act(Clone(donor=spare, reason=f"{why}; copying from the replica {spare}"))
 
 
 def _spare(

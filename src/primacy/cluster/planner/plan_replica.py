@@ -1,8 +1,8 @@
-"""The record names another node: clone from it, rejoin it, follow it; or take the lead over.
+"""Plans for a node while another is primary: clone, rejoin, follow or accept a handover.
 
-Before an old primary's server is started, its logs are read as files and what the new history has
-not is saved and counted. While the durability record still names it as primary, a server that
-would have to be cut stays down: it may be the only one that holds everything.
+A former primary's log is checked for diverged transactions before its server starts. While the
+durability record still names it as primary, its log is not truncated, because it may hold the only
+copy of acknowledged writes.
 """
 
 from primacy.cluster.actions import (
@@ -79,7 +79,7 @@ def _next(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
                 return plan_errant(view, policy, record)
             return _run_as_replica(view, policy, record)
         case ServerState.FOREIGN:
-            return wait("a data directory that primacy did not make")
+            return wait("the data directory was not created by primacy")
 
 
 def _end_old_epoch(view: View, record: PrimaryRecord) -> Plan | None:
@@ -90,7 +90,11 @@ def _end_old_epoch(view: View, record: PrimaryRecord) -> Plan | None:
     is_running = view.engine.state in (ServerState.RUNNING, ServerState.HUNG)
     if old == 0:
         accepts = is_running and not view.engine.is_read_only
-        return act(Kill(reason=f"it accepts writes, and {record.node} leads")) if accepts else None
+        return (
+            act(Kill(reason=f"it accepts writes although {record.node} is the primary"))
+            if accepts
+            else None
+        )
     is_quiet = (
         view.engine.state is ServerState.RUNNING
         and view.engine.is_read_only
@@ -98,9 +102,13 @@ def _end_old_epoch(view: View, record: PrimaryRecord) -> Plan | None:
     )
     if is_quiet:
         return act(
-            Demote(epoch=old, reason=f"{record.node} leads epoch {record.epoch}, doors are closed")
+            Demote(
+                epoch=old,
+                reason=f"{record.node} is the primary of epoch {record.epoch}, and writes are "
+                "disabled here",
+            )
         )
-    return act(GiveUp(epoch=old, reason=f"{record.node} leads epoch {record.epoch}"))
+    return act(GiveUp(epoch=old, reason=f"{record.node} is the primary of epoch {record.epoch}"))
 
 
 def _unless_paused(view: View, step: Plan) -> Plan:
@@ -113,8 +121,8 @@ def _unless_paused(view: View, step: Plan) -> Plan:
 
 def _salvage(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     if view.is_salvage_hopeless and is_spare(view, record):
-        return plan_clone(view, policy, record, "what its relay log holds cannot be applied")
-    return act(Salvage(reason="received data that only the relay log holds comes first"))
+        return plan_clone(view, policy, record, "its relay log cannot be applied")
+    return act(Salvage(reason="transactions in the relay log must be applied first"))
 
 
 def _is_repair_due(view: View, policy: Policy, record: PrimaryRecord) -> bool:
@@ -148,7 +156,7 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
             return act(Kill(reason=f"diverged: {replication.error}; its logs are read first"))
         return plan_diverged(view, policy, record, replication.error)
     if is_to_be_copied(view):
-        return plan_clone(view, policy, record, "a new copy was asked for")
+        return plan_clone(view, policy, record, "a new copy was requested")
     wanted = _should_acknowledge(view, record)
     is_mistaken = replication.acknowledges != wanted and (
         replication.acknowledges or replication.is_receiving
@@ -156,7 +164,7 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     if not is_attached or is_mistaken:
         verb = "acknowledging" if wanted else "not acknowledging"
         is_cascaded = source.upstream != record.node
-        way = f", by way of {source.upstream}" if is_cascaded else ""
+        way = f", through {source.upstream}" if is_cascaded else ""
         why = f" ({source.reason})" if policy.upstreams else ""
         return act(
             Follow(
@@ -164,13 +172,13 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
                 epoch=record.epoch,
                 acknowledge=wanted,
                 upstream=source.upstream if is_cascaded else None,
-                reason=f"{record.node} leads epoch {record.epoch}; {verb}{way}{why}",
+                reason=f"{record.node} is the primary of epoch {record.epoch}; {verb}{way}{why}",
             )
         )
     if replication.error:
         return wait(f"replication shows: {replication.error}", ERROR_CONFIRMED_AFTER_S)
     if view.engine.has_old_data and replication.is_receiving and replication.is_applying:
-        return act(ForgetOldData(reason="a healthy replica again: the old data may go"))
+        return act(ForgetOldData(reason="the replica is healthy again: removing its old data"))
     return _at_rest(view, policy, record)
 
 
@@ -181,12 +189,12 @@ def _at_rest(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
         return act(
             CutStrangers(
                 accounts=strangers,
-                reason=f"they acknowledged to {record.node} unrecorded: shut out here too, before"
-                " this node may lead",
+                reason=f"these clients acknowledged writes to {record.node} from outside the "
+                "sync set: blocking them here too, in case this node becomes primary",
             )
         )
     upstream = view.engine.replication.upstream
-    way = f" by way of {upstream}" if upstream != record.node else ""
+    way = f" through {upstream}" if upstream != record.node else ""
     return wait(f"follows {record.node} in epoch {record.epoch}{way}")
 
 
@@ -217,10 +225,11 @@ def _take_over(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None
     request = view.store.switchover
     if offer is not None and offer.target == view.node and offer.epoch == record.epoch:
         if view.lease is None:
-            return act(HoldLease(reason="the lead is offered to this node"))
+            return act(HoldLease(reason="the primary offered to hand over to this node"))
         if view.engine.received < Position(offer.epoch, offer.last_sequence):
             return wait(
-                f"takes over at sequence {offer.last_sequence}, is at {view.engine.received}",
+                f"takes over at sequence {offer.last_sequence}; received up to "
+                f"{view.engine.received}",
                 look_again_s=0.02,
             )
         return act(
@@ -238,11 +247,11 @@ def _take_over(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None
     if _may_soon_claim(view, policy, record):
         if view.lease is None:
             return act(
-                HoldLease(reason=f"{record.node} is not heard any more: this node may lead next")
+                HoldLease(reason=f"{record.node} has stopped reporting: preparing for an election")
             )
         return None
     if view.lease is not None and view.lease.epoch == 0:
-        return act(DropLease(reason="what it was taken for is over"))
+        return act(DropLease(reason="the lease is no longer needed"))
     return None
 
 

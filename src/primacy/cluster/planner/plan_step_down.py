@@ -1,5 +1,4 @@
-"""A primary that holds its lease and has a server, and gives the lead up all the same: its clients
-would wait for ever, and others can go on."""
+"""Decides when a running primary steps down because it is stuck and another node could serve."""
 
 from collections.abc import Collection
 
@@ -45,8 +44,8 @@ def _stuck(view: View, policy: Policy, record: DurabilityRecord) -> str:
     if record.acks == 0 or len(holders) < record.acks:
         return ""
     return (
-        f"commits have waited for {view.blocked_for_s:.1f} s although {', '.join(holders)} hold(s)"
-        " everything: the acknowledgement was lost and will not come"
+        f"commits have waited for {view.blocked_for_s:.1f} s although "
+        f"{', '.join(holders)} received everything: the acknowledgement was lost"
     )
 
 
@@ -55,7 +54,7 @@ def _full(view: View, record: DurabilityRecord) -> str:
     able = [each.node for each in record.members if acknowledges(view, record, each)]
     if not view.engine.is_disk_full or not _can_seal(able, record):
         return ""
-    return f"{DISK_FULL}: {', '.join(able)} can go on"
+    return f"{DISK_FULL}: {', '.join(able)} can take over"
 
 
 def _out_of_reach(view: View, policy: Policy, record: DurabilityRecord) -> str:
@@ -98,8 +97,8 @@ def _bars_copies(view: View, policy: Policy, record: DurabilityRecord) -> str:
     if not asking:
         return ""
     return (
-        f"commits have waited for {view.blocked_for_s:.1f} s, and {', '.join(sorted(asking))} can"
-        " acknowledge none without a copy of these data, which waits for those commits"
+        f"commits have waited for {view.blocked_for_s:.1f} s: {', '.join(sorted(asking))} "
+        "cannot acknowledge them without a new copy, and the copy waits for those commits"
     )
 
 

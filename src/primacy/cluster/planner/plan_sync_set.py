@@ -1,13 +1,12 @@
-"""The sync set of a primary with open doors: who comes in, who goes out, and how many are needed.
+"""Plans changes to the sync set and to the number of required acknowledgements.
 
-Every change of D is one transition (rule 2): cut off who goes out; write a marker; when the marker
-is held under D', swap D for D'. Until the swap is seen, acknowledgements satisfy both, because a
-member that comes in does not acknowledge before it reads its own name in the record.
+Each change follows rule 2 of the failover protocol: disconnect the members that leave, write a
+marker, and replace the durability record once the new set has the marker. A joining member
+acknowledges only after it has read its name in the record.
 
-From k = 0 the way back has two transitions. First the members come in, while nothing waits for
-them: each begins to acknowledge on a connection of its own time. Then k is raised. In one step the
-commits of the moment would wait for replicas that had received them before they acknowledged, and
-such a commit is never acknowledged.
+Returning from asynchronous replication takes two changes: members join first, and then the required
+count is raised. In a single change, a commit that a replica had received before it began to
+acknowledge would wait forever.
 """
 
 from dataclasses import dataclass
@@ -69,11 +68,20 @@ def steer(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
         return _toward(view, policy, record, goal)
     if view.engine.sending.acks > record.acks:
         return act(
-            SetAcks(acks=record.acks, may_release=True, reason=f"the record says {shown(record)}")
+            SetAcks(
+                acks=record.acks,
+                may_release=True,
+                reason=f"the durability record requires {shown(record)}",
+            )
         )
     for node in sorted(view.engine.sending.excluded):
         if _may_be_admitted(view, record, node):
-            return act(Admit(node=node, reason=f"{node} knows that it is out: it may catch up"))
+            return act(
+                Admit(
+                    node=node,
+                    reason=f"{node} has stopped acknowledging and may reconnect to catch up",
+                )
+            )
     return wait(_steady(view, record))
 
 
@@ -88,11 +96,17 @@ def _toward(view: View, policy: Policy, record: DurabilityRecord, goal: Goal) ->
         loud = may_acknowledge(view, policy, record.epoch, named)
         if loud is not None:
             return act(
-                Exclude(node=loud, reason=f"{loud} might acknowledge unrecorded: {goal.reason}")
+                Exclude(
+                    node=loud,
+                    reason=f"{loud} might acknowledge from outside the sync set: {goal.reason}",
+                )
             )
     if goal.record.acks > view.engine.sending.acks:
         return act(
-            SetAcks(acks=goal.record.acks, reason=f"before the record asks for it: {goal.reason}")
+            SetAcks(
+                acks=goal.record.acks,
+                reason=f"before the durability record requires it: {goal.reason}",
+            )
         )
     return act(Mark(record=goal.record, base_mod=view.store.durability_mod, reason=goal.reason))
 
@@ -110,7 +124,7 @@ def carry_on(view: View, policy: Policy, record: DurabilityRecord, transition: T
         return resend(transition)  # Sent once, it may still be applied: nothing else may begin.
     goal = _goal(view, policy, record)
     if goal is None or goal.record != transition.record:
-        return act(Abandon(reason="the reason for this change of the sync set has gone"))
+        return act(Abandon(reason="this change of the sync set is no longer needed"))
     marker = Position(record.epoch, transition.marker_sequence)
     holders = [each.node for each in transition.record.members if _holds(view, each, marker)]
     if len(holders) >= transition.record.acks:
@@ -286,11 +300,16 @@ def _unexpected(view: View, policy: Policy, record: DurabilityRecord) -> Plan | 
     for node in outside:
         status = view.store.nodes.get(node)
         if status is not None and status.acknowledges:
-            return _cut(node, "it says itself that it acknowledges, and no record names it")
+            return _cut(
+                node, "it reports that it acknowledges writes, but it is not in the sync set"
+            )
     count = _surplus(view)
     if not count:
         return None
-    why = f"{sending.acknowledging_count} clients acknowledge, {count} of them unrecorded"
+    why = (
+        f"{sending.acknowledging_count} clients acknowledge writes, {count} of them from "
+        "outside the sync set"
+    )
     loud = [node for node in outside if not is_known_silent(view, policy, node, record.epoch)]
     if loud:
         return _cut(loud[0], why)

@@ -1,7 +1,7 @@
-"""What an operator asks of one node: a new copy of its data, a restart of its server or its agent.
+"""Plans an operator's request to one node: reinitialise it, or restart its server or agent.
 
-Each task names the very life that is to end (`of`), so that it is done once: whoever is another
-life already only says that it is well. What it would take from the sync set is waited for.
+A task names the instance to replace (`of`), so it takes effect only once. It waits while the sync
+set cannot spare the node.
 """
 
 from primacy.cluster.actions import EndTask, Plan, RestartAgent, StopDatabase, act, wait
@@ -22,8 +22,8 @@ def plan_task(view: View) -> Plan | None:
     match task.kind:
         case "restart-agent":
             if task.of == view.agent:
-                return act(RestartAgent(reason=f"asked for ({task.request_id})"))
-            return _ended(view, task, is_done=True, reason="the agent has started again")
+                return act(RestartAgent(reason=f"requested by an operator ({task.request_id})"))
+            return _ended(view, task, is_done=True, reason="the agent has restarted")
         case "restart-database":
             return _restart_database(view, record, task)
         case "reinit":
@@ -51,11 +51,13 @@ def _restart_database(view: View, record: PrimaryRecord, task: NodeTask) -> Plan
     if view.engine.state is not ServerState.RUNNING:
         return None
     if task.of != str(view.engine.starts):
-        return _ended(view, task, is_done=True, reason="the server has started again and follows")
+        return _ended(
+            view, task, is_done=True, reason="the server has restarted and is replicating"
+        )
     lacking = _would_block(view)
     if lacking:
         return wait(lacking, LOOK_AGAIN_S)
-    return act(StopDatabase(reason=f"a restart was asked for ({task.request_id})"))
+    return act(StopDatabase(reason=f"a restart was requested ({task.request_id})"))
 
 
 def _reinit(view: View, record: PrimaryRecord, task: NodeTask) -> Plan | None:
@@ -63,7 +65,7 @@ def _reinit(view: View, record: PrimaryRecord, task: NodeTask) -> Plan | None:
         return _ended(view, task, is_done=False, reason=f"{view.node} is the primary: {SWITCH}")
     if task.of == view.incarnation:  # The primary takes it out; then it is copied (plan_replica).
         lacking = _would_block(view)
-        return wait(f"a new copy was asked for, and {lacking}", LOOK_AGAIN_S) if lacking else None
+        return wait(f"a new copy was requested, but {lacking}", LOOK_AGAIN_S) if lacking else None
     if view.engine.has_old_data:
         return None
     return _ended(

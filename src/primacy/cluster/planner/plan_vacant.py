@@ -1,9 +1,9 @@
-"""There is no primary record: who may write one?
+"""Plans an election while there is no primary record (rules 4 to 6 of the failover protocol).
 
-D unknown, all nodes blank          one initialises and claims the first epoch
-D unknown, data somewhere           every data node seals; the most advanced claims
-this node is D.primary, not cut     it waits for the others to go first, then returns: 5(a)
-any other node with data            it seals for epoch + 1, publishes, and 5(b) or 6 decides
+- If all nodes are empty, one initialises a database and claims the first epoch.
+- If data exists but no durability record does, all nodes seal and the most advanced one claims.
+- The previous primary may return if its log is intact, after letting the others go first.
+- Any other node seals, publishes its position, and claims if the promotion rule allows it.
 """
 
 import math
@@ -53,7 +53,9 @@ def _bootstrap(view: View, policy: Policy) -> Plan:
     statuses = {node: view.store.nodes.get(node) for node in policy.data_nodes}
     silent = sorted(node for node, status in statuses.items() if status is None)
     if silent:
-        return wait(f"bootstrap: every data node must have spoken; silent: {', '.join(silent)}")
+        return wait(
+            f"bootstrap: a first start needs all data nodes; waiting for {', '.join(silent)}"
+        )
     known = {node: status for node, status in statuses.items() if status is not None}
     if all(_is_blank(status) for status in known.values()):
         return _first_claim(view, policy)
@@ -129,13 +131,18 @@ def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
         if view.engine.state is ServerState.ABSENT:
             return wait("no data here yet, and no primary to clone from")
         return act(
-            Seal(epoch=epoch, reason=f"no primary record: seal for epoch {epoch} and say how far")
+            Seal(
+                epoch=epoch,
+                reason=f"no primary record: sealing for epoch {epoch} and publishing the position",
+            )
         )
     if view.node in policy.never_promote:
         return wait(f"sealed for epoch {epoch}; the configuration says: never promote")
     news = _news(view, own)
     if news:
-        return act(Seal(epoch=epoch, reason=f"{news} is not as it was said"))
+        return act(
+            Seal(epoch=epoch, reason=f"publishing the seal again because {news} has changed")
+        )
     if own.is_broken:
         return _broken(view, epoch)
     accepted = view.store.failover.accept_loss if view.store.failover else ()
@@ -176,19 +183,20 @@ def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
 def _broken(view: View, epoch: Epoch) -> Plan:
     """It has said how far it goes, and cannot lead while it cannot apply that."""
     if view.engine.needs_salvage:
-        return act(Salvage(reason="what its relay log holds could not be applied: once more"))
+        return act(Salvage(reason="its relay log could not be applied: retrying"))
     return wait(
-        f"sealed for epoch {epoch}: its applier stopped at {view.engine.applied} of"
-        f" {view.engine.received}: {view.engine.replication.error}. It cannot lead so"
+        f"sealed for epoch {epoch}: its applier stopped at {view.engine.applied} of "
+        f"{view.engine.received}: {view.engine.replication.error}. It cannot become "
+        "primary"
     )
 
 
 def _news(view: View, own: SealNote) -> str:
     """What the note says of this node that has changed since."""
     if own.is_broken != view.is_applier_broken:
-        return "whether its applier can go on"
+        return "the state of its applier"
     if own.is_errant != view.engine.is_errant:
-        return "whether somebody wrote on it"
+        return "its record of errant transactions"
     return ""
 
 
@@ -207,8 +215,8 @@ def _advice(view: View, policy: Policy, verdict: Verdict) -> str:
     if gone is None or not is_silent(view, policy, gone):
         return ""
     return (
-        f". {gone} is not heard: bring it back, or accept the loss with"
-        f" `primacy failover --accept-loss {gone}`"
+        f". {gone} is not responding: bring it back, or accept the loss with `primacy "
+        f"failover --accept-loss {gone}`"
     )
 
 
@@ -246,9 +254,9 @@ def _judge_by_seals(
         return judge_lossy(own, able, priority=policy.weights)
     return Verdict(
         is_allowed=False,
-        reason=f"epoch {record.epoch} was degraded to no acknowledgements: only"
-        f" {record.primary.node} surely holds every write. Bring it back, or accept the loss with"
-        f" `primacy failover --accept-loss {record.primary.node}`",
+        reason=f"epoch {record.epoch} was degraded to no acknowledgements: only "
+        f"{record.primary.node} is certain to have every write. Bring it back, or accept "
+        f"the loss with `primacy failover --accept-loss {record.primary.node}`",
     )
 
 
@@ -287,7 +295,7 @@ def _nodes_to_be_sealed(view: View, policy: Policy) -> tuple[NodeId, ...]:
 def _claim(view: View, policy: Policy, claim: Claim) -> Plan:
     """The last gates before a claim: space to lead, and the back-off against flapping."""
     if view.engine.is_disk_full:
-        return wait(f"{DISK_FULL}: it claims nothing")
+        return wait(f"{DISK_FULL}: it cannot be elected")
     pause_s = back_off_s(
         view.store.recent_failover_count, free_count=policy.failovers_before_back_off
     )

@@ -1,1 +1,1 @@
-"""The log of a node: binary log of a primary, relay log of a replica; one format."""
+"""The SQLite engine's replication log. Primaries and replicas use the same format."""

@@ -1,7 +1,6 @@
-"""The newest bytes of the log in memory: what replicas ask for is seldom older.
+"""Caches the most recent log records in memory, since replicas usually request those.
 
-Promises  What it returns are bytes that stand in the log, whole records, in order.
-Assumes   One thread adds and cuts; any number read.
+One thread appends and truncates; any thread may read.
 """
 
 import threading

@@ -1,8 +1,8 @@
-"""Who still needs what of the log: a purge removes nothing that is held.
+"""Named retention holds that prevent log records from being purged.
 
-Promises  A hold survives a restart, perhaps at an older index, which keeps more. `holds.json` is
-          written when a name comes, goes back or goes, and with a purge that goes by a newer
-          index; what could not be written is written by the next call.
+`holds.json` is rewritten when a hold is added, removed or moved backwards, and before a purge.
+After a restart a hold may be at an older index, which only retains more. A failed write is repeated
+by the next call.
 """
 
 from pathlib import Path

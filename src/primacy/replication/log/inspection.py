@@ -1,8 +1,6 @@
-"""A log's directory looked at from outside: verified, listed, searched. Changes not one byte.
+"""Verifies, lists and searches a log directory without modifying or locking it.
 
-Promises  `verify` reads everything and says of each file what it holds and where it is damaged.
-Does not  Take the directory's lock: of a node that runs, the last file's end may be half written,
-          which then looks like a tail that the next start would cut.
+On a running node, the last record may be partly written and is then reported as a torn tail.
 """
 
 from collections.abc import Iterator

@@ -1,7 +1,6 @@
-"""Opening a log's directory: the heads of all files, and the last one record by record.
+"""Opens a log directory: reads every segment header and verifies the last segment.
 
-Promises  Nothing is changed where something is damaged; a leftover of a file that was being made
-          is removed.
+Removes segments whose creation was interrupted. A damaged log is left unchanged.
 """
 
 from collections.abc import Iterator

@@ -1,13 +1,11 @@
-"""A node's log: what a primary appends, what a replica receives, what both serve. One format.
+"""An append-only, hash-chained log in segment files. See `docs/formats/log.md`.
 
-Format    `docs/formats/log.md`.
-Promises  Records are dense and chained; all up to `durable` is on disk. What is appended can be
-          read at once. After a failed write or sync the log is poisoned: every later change is
-          `Unavailable`, since nobody knows what the disk holds until it is opened again.
-          From the moment a cut begins no read returns anything of the tail that it removes.
-Assumes   One thread appends, cuts and purges; `sync` and reads may run in others. One process has
-          the directory: a lock in it sees to that.
-Does not  Know which records are acknowledged or applied, or what a payload means.
+Records can be read as soon as they are appended, and are on disk up to `durable`. After a failed
+write or sync, every change raises `Unavailable` until the log is reopened. Once a truncation
+begins, reads no longer return the removed records.
+
+One thread appends, truncates and purges; other threads may read and call `sync`. A file lock keeps
+other processes out.
 """
 
 import os

@@ -1,8 +1,7 @@
-"""Where a record stands: from its index to file and offset, and back.
+"""A sparse index between log indexes and positions in segment files.
 
-Promises  A lookup reads at most `EVERY_BYTES`, or what was written between two syncs, more than
-          what it looks for.
-Does not  Check checksums, but for `sound_part`.
+A lookup scans at most `EVERY_BYTES` or one sync's worth of records. Only `sound_part` verifies
+checksums.
 """
 
 import os

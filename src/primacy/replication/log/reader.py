@@ -1,9 +1,7 @@
-"""The reading half of a log: what it holds, by index, from any thread.
+"""Reads complete log records by index, from any thread.
 
-Promises  Whole records, never past `end`; the newest of them without a file. What was being read
-          while the log was cut is not returned.
-Assumes   The writing half changes the state under `_state`, and replaces lists, never edits them;
-          and before it touches a file that readers may have open.
+A read that overlaps a truncation is discarded. For this to work, the writer must update shared
+state under `_state` before it changes a file, and must replace lists instead of modifying them.
 """
 
 import errno

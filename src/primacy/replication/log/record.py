@@ -1,9 +1,7 @@
-"""One record of the log: bytes to values and back, and the chain through all of them. Pure.
+"""Encodes and decodes log records. See `docs/formats/log.md`. No I/O.
 
-Format    `docs/formats/log.md`.
-Promises  What was encoded is decoded, or `Corrupt` is raised. Two logs with one point hold the same
-          records up to it: the chain is a hash of them all.
-Does not  Know what a payload means, or what a file is: a record's bytes are the same everywhere.
+Each record includes a hash of all earlier ones, so two logs that share a `Point` are identical up
+to it. Decoding damaged bytes raises `Corrupt`.
 """
 
 import struct

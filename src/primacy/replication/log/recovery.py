@@ -1,8 +1,7 @@
-"""What a log's file holds, checked byte by byte; and what a crash may have left at its end.
+"""Verifies a log segment and distinguishes a torn write from corruption.
 
-Promises  A tail that a crash left unfinished is cut and reported. Damage before a place that is
-          known to have been durable is `Corrupt`, with file and offset, and nothing is changed.
-Does not  Cut anything but the end of the last file: a file that has a successor was durable.
+A torn write at the end of the last segment is truncated and reported. Damage to data that was
+already durable raises `Corrupt` with the file and offset, and changes nothing.
 """
 
 import os

@@ -1,8 +1,6 @@
-"""The files of a log: their names, their heads, and the marks between records.
+"""Names, headers and sync marks of log segment files. See `docs/formats/log.md`.
 
-Format    `docs/formats/log.md`.
-Promises  A file that can be seen has its whole head: it is written beside, synced and renamed.
-Assumes   One process writes to the directory.
+A segment is created under a temporary name and renamed, so its header is always complete.
 """
 
 import os

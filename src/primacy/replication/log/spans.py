@@ -1,7 +1,4 @@
-"""Which primary wrote which part of a log. Pure.
-
-A log is one sequence over all epochs; each epoch has one primary, so a few spans name all of it.
-"""
+"""Maps ranges of log indexes to the epoch and the primary that wrote them. No I/O."""
 
 from bisect import bisect_right
 from collections.abc import Sequence

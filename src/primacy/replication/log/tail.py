@@ -1,9 +1,8 @@
-"""The file at the end of a log: the only one that is written to.
+"""Appends to the active log segment.
 
-Promises  After a write for which there was no space the file is as before: `DiskFull`. What was
-          written is durable when `sync` has returned, and the next write says so by a mark.
-Assumes   One thread writes; `sync` may run in another one.
-Does not  Decide what any other failure means: the `OSError` reaches its owner, which stops.
+A write that finds the disk full leaves the file unchanged and raises `DiskFull`; any other
+`OSError` reaches the caller. The first write after a sync adds a mark that records the durable
+position. One thread writes, and another may call `sync`.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""What a peer sent, judged before a byte of it is written. Pure."""
+"""Validates records received from a peer before they are written to the log. No I/O."""
 
 from collections.abc import Sequence
 

@@ -76,7 +76,7 @@ def test_a_copy_that_waits_for_commits_that_wait_for_it_ends_the_lead(
 ) -> None:
     step = plan(copying(c=c), POLICY)
     assert isinstance(step.action, do.GiveUp)
-    assert "without a copy of these data" in step.reason
+    assert "without a new copy" in step.reason
 
 
 def test_a_copy_does_not_end_the_lead_where_another_replica_acknowledges_or_soon_may() -> None:

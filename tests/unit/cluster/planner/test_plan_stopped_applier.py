@@ -39,7 +39,7 @@ def test_its_seal_says_so_and_it_does_not_claim() -> None:
     seals = {**BOTH_SEALED, "seals": {B: broken_seal(), C: seal(C)}}
     step = plan(replace(vacant(B, **seals), engine=BROKEN), POLICY)
     assert step.action is None
-    assert "cannot lead" in step.reason
+    assert "cannot become primary" in step.reason
 
 
 def test_a_relay_log_that_could_not_be_applied_is_tried_again() -> None:

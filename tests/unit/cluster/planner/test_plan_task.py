@@ -262,7 +262,7 @@ def test_a_copy_that_has_to_wait_says_for_what() -> None:
     known = asked("reinit", durability=durability(E1, A, B), nodes={A: status(A), B: status(B)})
     step = plan(replica(store=known), two)
     assert step.action is None
-    assert "a new copy was asked for, and without b writes would be blocked" in step.reason
+    assert "a new copy was requested, but without b writes would be blocked" in step.reason
 
 
 def test_only_the_life_that_was_named_is_given_up() -> None:
