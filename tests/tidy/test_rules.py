@@ -28,7 +28,7 @@ NOT_SAID = {
     "work left for later": r"\b(TODO|FIXME|XXX)\b",
 }
 
-ROOM_NAMES_NOT_ALLOWED = {"utils", "helpers", "common"}
+MODULE_NAMES_NOT_ALLOWED = {"utils", "helpers", "common"}
 
 
 def said(path: Path) -> str:
@@ -78,11 +78,11 @@ def test_every_module_says_what_it_is_for() -> None:
     assert not silent, lines(silent)
 
 
-def test_no_room_is_a_drawer_for_odds_and_ends() -> None:
+def test_no_module_has_a_catch_all_name() -> None:
     found = [
         said(path)
         for path in SOURCES
-        if ROOM_NAMES_NOT_ALLOWED & {path.stem, *path.relative_to(ROOT).parts}
+        if MODULE_NAMES_NOT_ALLOWED & {path.stem, *path.relative_to(ROOT).parts}
     ]
     assert not found, lines(found)
 
@@ -137,9 +137,9 @@ def test_every_error_is_raised_somewhere_and_tested() -> None:
     assert (unraised, untested) == ([], [])
 
 
-def test_every_event_is_in_the_glossary() -> None:
-    """Names of events are stable: whoever is on call looks them up."""
-    glossary = (ROOT / "docs/glossary.md").read_text()
+def test_every_event_is_documented() -> None:
+    """Event names are an interface that operators search and alert on."""
+    reference = (ROOT / "docs/reference/events.md").read_text()
     pattern = re.compile(r'(?:Event|_tell|_emit|_event)\(\s*"([a-z]+(?:-[a-z]+)*)"')
     names = {
         name
@@ -148,12 +148,12 @@ def test_every_event_is_in_the_glossary() -> None:
         for name in pattern.findall(path.read_text())
     }
     assert names
-    missing = sorted(name for name in names if f"`{name}`" not in glossary)
+    missing = sorted(name for name in names if f"`{name}`" not in reference)
     assert not missing, lines(missing)
 
 
 @pytest.mark.parametrize("pattern", NOT_SAID.values(), ids=NOT_SAID)
-def test_nobody_says(pattern: str) -> None:
+def test_banned_phrases_do_not_appear(pattern: str) -> None:
     found = [
         f"{said(path)}: {match.group()}"
         for path in [*SOURCES, *TESTS, *BENCHMARKS, *DOCUMENTS]

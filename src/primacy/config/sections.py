@@ -1,4 +1,7 @@
-"""The file's sections, each a frozen value with its defaults; and what follows from them."""
+"""The sections of the configuration file, as immutable values with their defaults.
+
+The docstrings of the fields become the configuration reference.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -33,96 +36,134 @@ class Section(BaseModel):
 
 
 class Cluster(Section):
+    """Settings of the cluster as a whole."""
+
     name: Annotated[str, Field(pattern=r"^[a-z][a-z0-9-]{0,30}$")]
+    """The cluster's name: up to 31 lower-case letters, digits and hyphens, starting with a
+    letter."""
     engine: str
+    """The database engine. `primacy init` writes `sqlite` by default."""
     profile: Literal["default", "fast"] = "default"
+    """Timing profile. It sets the primary's lease: 3 s for `default`, 1 s for `fast`."""
     lease_ttl_s: Annotated[float, Field(ge=LEASE_TTL_FLOOR_S, le=LEASE_TTL_MAX_S)] | None = None
-    """Overrides the profile's."""
+    """Lease duration, overriding the profile. A dead host is replaced after about this long."""
     state_dir: str = ""
-    """Of every node: its own directory below this. Default /var/lib/primacy/<cluster name>."""
+    """Parent of the nodes' data directories. The default is `/var/lib/primacy/NAME`."""
     failovers_before_back_off: Annotated[int, Field(ge=1, le=10_000)] = 3
-    """Automatic failovers within five minutes that wait for nothing; each further one waits 5 s,
-    doubling to 60 s."""
+    """Automatic failovers allowed within five minutes before further ones are delayed. The delay
+    starts at 5 s and doubles up to 60 s."""
     preferred_site: Annotated[str, Field(pattern=SITE)] = ""
-    """Whose nodes go first among equally advanced ones."""
+    """Among equally advanced replicas, promote one in this site, regardless of priority."""
     return_to_preferred: bool = False
-    """Move the primary back there by a switchover, once the cluster has been calm for a minute."""
+    """Switch over to the preferred site once the cluster has been stable for a minute."""
     insecure: bool = False
-    """Allow doors beyond loopback although there is no TLS yet."""
+    """Allow listening on non-loopback addresses without TLS."""
     secret_file: str = "primacy.secret"
+    """File with the secret that the nodes share: 32 bytes in hex, readable only by its owner."""
 
 
 class Durability(Section):
+    """When a write is acknowledged to the client."""
+
     acks: Annotated[int, Field(ge=0)] | AcksWord = 1
+    """Replicas that must have a write before it is acknowledged: a number, `quorum` (half of the
+    data nodes, rounded down) or `all`."""
     ack_on: AckOn = "received"
+    """Whether a replica acknowledges once a write is on its disk, or once readers can see it."""
     on_timeout: Literal["block", "degrade"] = "block"
+    """Without enough replicas, `block` waits and `degrade` switches to asynchronous replication."""
     timeout_s: Seconds = 10.0
+    """Seconds to wait for replicas before degrading."""
     degrade_failover: Literal["refuse", "lossy"] = "refuse"
+    """After degrading, `refuse` lets only the same primary return; `lossy` allows a failover and
+    reports the lost transactions."""
     wait_s: Annotated[float, Field(ge=0, le=3600)] = 3.0
-    """With acks = 0: how long a lost primary may take to return before a loss is risked."""
+    """With `acks = 0`, seconds to wait for a failed primary before promoting a replica."""
 
 
 class Router(Section):
+    """The router that serves each node's read-write and read-only ports."""
+
     hold_s: Annotated[float, Field(ge=0, le=3600)] = 10.0
+    """Seconds that a new connection waits while there is no primary; 0 refuses it at once."""
     max_connections: Annotated[int, Field(ge=1, le=100_000)] = 1000
+    """Connections per router. Each uses two file descriptors (see `ulimit -Hn`)."""
     lag_max_transactions: Annotated[int, Field(ge=0)] = 1000
+    """A replica further behind gets no new read-only connections. Open ones continue until it has
+    not replicated for a minute."""
     lag_max_s: Seconds = 5.0
+    """The same limit in seconds, measured by the primary's heartbeat."""
     ro_to_primary: bool = True
-    """Send `ro` connections to the primary where no replica is within the lag bound."""
+    """Send read-only connections to the primary when no replica is within the lag limits."""
 
 
 class MariaDb(Section):
+    """Settings of the MariaDB engine."""
+
     server: str = "mariadbd"
+    """Name or path of the server program."""
     install_db: str = "mariadb-install-db"
+    """Name or path of the program that initialises a data directory."""
     backup: str = "mariadb-backup"
+    """Name or path of the program that copies a running server."""
     binlog: str = "mariadb-binlog"
+    """Name or path of the program that reads binary logs."""
     client: str = "mariadb"
+    """Name or path of the command-line client."""
     user: str = "mysql"
-    """Who the server runs as when primacy runs as root. Otherwise it runs as primacy does."""
+    """Operating-system user of the server when primacy runs as root."""
     clone_mb_s: Annotated[int, Field(ge=0, le=100_000)] = 200
-    """Of its data files a primary reads at most that much for a copy; 0: as fast as it can."""
+    """Rate limit in MB/s when a replica is cloned from the primary; 0 means no limit."""
     innodb_buffer_pool_mb: Annotated[int, Field(ge=16)] = 128
+    """Size of the InnoDB buffer pool."""
     settings: dict[str, str | int | bool] = {}
-    """Further server variables."""
+    """Additional server variables. Those on which safety depends are refused."""
 
 
 class Sqlite(Section):
+    """Settings of the SQLite engine."""
+
     database: Annotated[str, Field(pattern=r"^[a-z][a-z0-9_-]{0,62}$")] = "db"
-    """Its name, as in a client's URL."""
+    """The database name in client URLs."""
     logging: Literal["row", "statement", "mixed"] = "row"
-    """What a statement leaves in the log."""
+    """Log changed rows, statements, or (`mixed`) the shorter of the two when both are safe."""
     users_file: str = ""
-    """Who may connect. Empty: everybody who reaches a door."""
+    """File of SQL users, readable only by its owner. Without it, clients need no password."""
     connections_max: Annotated[int, Field(ge=1, le=100_000)] = 1000
+    """Client connections per node."""
     readers: Annotated[int, Field(ge=1, le=64)] = 8
-    """Queries, cursors and read-only transactions at a time."""
+    """Queries that run at the same time on one node; further ones wait."""
     transaction_idle_s: Seconds = 5.0
+    """A write transaction that is idle for this long is rolled back."""
     transaction_total_s: Seconds = 30.0
-    """Of a transaction that holds the writer; past it, it is rolled back."""
+    """A write transaction that is open for this long is rolled back."""
     statement_s: Seconds = 30.0
-    """One request at the writer."""
+    """Time limit of one write request. Other writers wait while it runs."""
     read_idle_s: Seconds = 30.0
+    """A cursor or read-only transaction that is idle for this long is closed."""
     read_total_s: Seconds = 300.0
-    """Of a cursor or a read-only transaction."""
+    """A cursor or read-only transaction that is open for this long is closed."""
     idempotency_keep_s: Annotated[float, Field(ge=60, le=31_536_000)] = 86_400.0
-    """How long an answer is kept for its key."""
+    """How long the result of a request with an idempotency key is remembered."""
     log_keep_mb: Annotated[int, Field(ge=64)] = 1024
+    """Replication log to retain. More is kept while a replica needs it, unless free space falls
+    below this amount."""
     reserve_mb: Annotated[int, Field(ge=16)] = 64
-    """With less free space than this, writes are refused."""
+    """Writes are refused when less disk space than this is free."""
     clone_mb_s: Annotated[int, Field(ge=0, le=100_000)] = 200
-    """A primary reads at most that much of its data for a copy; 0: as fast as it can."""
+    """Rate limit in MB/s when a replica is cloned from the primary; 0 means no limit."""
 
 
 class Api(Section):
     """The HTTP API of each agent."""
 
     enabled: bool = True
-    """Where the file does not say it: if the packages are installed."""
+    """Whether the agent serves HTTP."""
     listen: Annotated[str, Field(max_length=253, pattern=r"^[^\s/]*$")] = ""
-    """The address to listen at, such as 127.0.0.1 or 0.0.0.0. Default: the node's host."""
+    """Address to listen on, such as `127.0.0.1` or `0.0.0.0`. The default is the node's host."""
     token_file: str = ""
-    """Who asks for a change must know what stands in it. Default: none is needed on loopback, and
-    beyond it no change can be asked for."""
+    """File containing the bearer token (16 to 512 characters, mode 0600) required for requests that
+    modify the cluster. Without it, they are accepted only on a loopback address."""
 
     @property
     def is_asked_for(self) -> bool:
@@ -131,33 +172,49 @@ class Api(Section):
 
 
 class Hooks(Section):
+    """Commands that the agent runs when something changes."""
+
     role_changed: Annotated[list[Annotated[str, Field(min_length=1)]], Field(max_length=32)] = []
-    """Program and arguments, run by the agent when its database's role has changed. No shell."""
+    """Program and arguments to run, without a shell, when this node's role changes."""
     timeout_s: Annotated[float, Field(ge=0.1, le=600)] = 10.0
+    """Seconds after which the command and its process group are killed."""
 
 
 class Node(Section):
+    """One node. Its name consists of lower-case letters, digits and hyphens."""
+
     host: Annotated[str, Field(min_length=1, max_length=253, pattern=r"^[^\s/]+$")]
+    """Address or host name at which the other nodes reach this one."""
     database: bool = True
-    """False: a witness; it votes and holds no data."""
+    """Set to false for a witness, which votes but stores no data."""
     site: Annotated[str, Field(pattern=SITE)] = ""
-    """Where the host stands: a building, a zone."""
+    """The node's location, such as a building or an availability zone."""
     priority: Annotated[int, Field(ge=-1000, le=1000)] = 0
+    """Among equally advanced replicas, the one with the highest priority is promoted."""
     never_promote: bool = False
+    """Never make this node primary. It acknowledges writes only when too few others can."""
     upstream: Annotated[str, Field(max_length=32)] = ""
-    """The replica from which this one gets the log. Empty: from the primary."""
+    """For a cascading replica, the node to replicate from instead of the primary."""
     peer_port: Port = 7101
+    """Port for consensus traffic between nodes."""
     store_port: Port = 7102
+    """Port for clients of the embedded store."""
     clone_port: Port = 7103
+    """Port from which new replicas copy the database."""
     api_port: Port = 7104
+    """Port of the HTTP API."""
     pull_port: Port = 7105
-    """Where replicas fetch the log, with an engine that has one of primacy's own."""
+    """Port from which replicas receive the log (SQLite only)."""
     database_port: Port = 3306
+    """Port of the database server itself."""
     rw_port: Port = 3307
+    """Read-write port: the router forwards its connections to the primary."""
     ro_port: Port = 3308
+    """Read-only port: the router forwards its connections to a replica."""
     peer_router_port: Port = 3309
+    """Port for connections forwarded by the routers of other nodes."""
     state_dir: str = ""
-    """This node's own directory. Default: its name, below the cluster's `state_dir`."""
+    """This node's data directory. The default is its name under `cluster.state_dir`."""
 
     @property
     def peer(self) -> Address:
@@ -193,7 +250,7 @@ class Node(Section):
 
 
 class Config(Section):
-    """The whole cluster, as its operator wants it. Paths are absolute."""
+    """The validated configuration of a cluster."""
 
     cluster: Cluster
     durability: Durability = Durability()
@@ -204,7 +261,7 @@ class Config(Section):
     hooks: Hooks = Hooks()
     nodes: Annotated[dict[str, Node], Field(min_length=1, max_length=NODES_MAX)]
     directory: Path = Field(default=Path(), exclude=True)
-    """Where the file stands: its relative paths begin here. Not a key of the file."""
+    """The directory of the configuration file, for relative paths. It is not a key."""
 
     @property
     def lease_ttl_s(self) -> float:
@@ -254,7 +311,7 @@ class Config(Section):
         return found
 
     def ports(self, name: str) -> dict[str, int]:
-        """Key -> port, of the doors that this node opens."""
+        """Key -> port, of the ports on which this node listens."""
         node = self.node(name)
         keys = door_keys(self.cluster.engine, has_database=node.database)
         return {key: getattr(node, key) for key in keys}
@@ -269,7 +326,7 @@ class Config(Section):
 
     @property
     def users_path(self) -> Path | None:
-        """Who may connect to the databases; None: everybody who reaches a door."""
+        """The file of SQL users, or None if clients need no password."""
         return self.directory / self.sqlite.users_file if self.sqlite.users_file else None
 
     def api_door(self, name: str) -> Address:

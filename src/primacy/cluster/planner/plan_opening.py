@@ -147,7 +147,7 @@ def _why_not_to_start(view: View, policy: Policy, epoch: Epoch) -> str:
     able = others_at_work(view, policy, before) if can_others and before is not None else []
     if able and view.blocked_for_s >= policy.hung_kill_after_s * unopened_count:
         return (
-            f"its server is down after {view.blocked_for_s:.0f} s, and "
+            f"its server has been down for {view.blocked_for_s:.0f} s, and "
             f"{', '.join(able)} can take over"
         )
     failed_starts = view.failures.get(Start.__name__, 0)
@@ -164,13 +164,13 @@ def _without_lease(view: View, policy: Policy, epoch: Epoch) -> Plan:
             Adopt(
                 lease=view.store.primary_lease,
                 epoch=epoch,
-                reason=f"the agent found a running primary whose deadline page is {view.page.state}",
+                reason=f"the running primary's deadline page is {view.page.state}",
             )
         )
     if view.engine.state is ServerState.RUNNING and not view.engine.is_read_only:
         return act(Kill(reason="the database accepts writes without a valid deadline page"))
     return wait(
-        "the agent has no deadline page for this epoch: the old lease must end first",
+        "this epoch has no deadline page: the old lease must end first",
         look_again_s=policy.lease_ttl_s,
     )
 

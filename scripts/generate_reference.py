@@ -1,0 +1,147 @@
+"""Writes the command, configuration and Python references in docs/reference from the code.
+
+With `--check`, writes nothing and exits with status 1 if a page is out of date.
+"""
+
+import ast
+import importlib
+import inspect
+import itertools
+import json
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, get_args, get_origin
+
+import typer
+from pydantic import BaseModel
+
+from primacy.cli.main import application
+from primacy.config import Config
+
+REFERENCE = Path(__file__).parents[1] / "docs/reference"
+NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
+PUBLIC_MODULES = ["primacy", "primacy.driver", "primacy.errors"]
+
+
+def row(*cells: str) -> str:
+    return "| " + " | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in cells) + " |"
+
+
+def command_lines(command: Any, path: str) -> Iterator[str]:
+    yield f"\n{'###' if path.count(' ') > 1 else '##'} {path}\n"
+    yield inspect.cleandoc(command.help or "").replace("\b", "")
+    parameters = [each for each in command.params if not getattr(each, "hidden", False)]
+    if parameters:
+        yield "\n| Parameter | Default | Description |\n| --- | --- | --- |"
+    for parameter in parameters:
+        names = [name if name.startswith("-") else name.upper() for name in parameter.opts]
+        default = f"`{parameter.default}`" if parameter.default else ""
+        text = parameter.help or ""
+        yield row(f"`{', '.join(names)}`", "required" if parameter.required else default, text)
+    for name, child in getattr(command, "commands", {}).items():
+        if not child.hidden:
+            yield from command_lines(child, f"{path} {name}")
+
+
+def field_docstrings(model: type[BaseModel]) -> dict[str, str]:
+    """Return the string that follows each field in the source of the model and its bases."""
+    found = {}
+    for base in reversed(model.__mro__[: model.__mro__.index(BaseModel)]):
+        for pair in itertools.pairwise(ast.parse(inspect.getsource(base)).body[0].body):
+            match pair:
+                case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(ast.Constant(text)):
+                    found[name] = text
+    return found
+
+
+def allowed_values(schema: dict[str, Any]) -> str:
+    if "anyOf" in schema:
+        options = [each for each in schema["anyOf"] if each.get("type") != "null"]
+        return ", ".join(map(allowed_values, options))
+    if "enum" in schema:
+        return ", ".join(f"`{each}`" for each in schema["enum"])
+    if "maximum" in schema:
+        lowest = f"{schema['minimum']} to" if "minimum" in schema else "up to"
+        return f"{lowest} {schema['maximum']}"
+    if "minimum" in schema:
+        return f"{schema['minimum']} or more"
+    return schema.get("type", "object").replace("object", "table")
+
+
+def section_lines(parent: type[BaseModel], prefix: str = "") -> Iterator[str]:
+    for name, section in parent.model_fields.items():
+        for model in (section.annotation, *get_args(section.annotation)):
+            if not isinstance(model, type(BaseModel)):
+                continue
+            title = prefix + name + (".NAME" if get_origin(section.annotation) is dict else "")
+            yield f"\n## `[{title}]`\n\n{inspect.getdoc(model)}\n"
+            yield "| Key | Values | Default | Description |\n| --- | --- | --- | --- |"
+            texts, schema = field_docstrings(model), model.model_json_schema()
+            for key, field in schema["properties"].items():
+                if key not in texts:
+                    sys.exit(f"The configuration key {title}.{key} has no docstring.")
+                value = field.get("default")
+                default = "" if value in (None, "", [], {}) else f"`{json.dumps(value)}`"
+                if key in schema.get("required", ()):
+                    default = "required"
+                yield row(f"`{key}`", allowed_values(field), default, texts[key])
+            yield from section_lines(model, f"{title}.")
+
+
+def signature(name: str, function: Any) -> str:
+    """Return the signature as it is written in the source, without `self`."""
+    source = "if True:\n " + inspect.getsource(function).replace("\n", "\n ")
+    node = ast.parse(source).body[0].body[0]
+    arguments = re.sub(r"^self(, )?", "", ast.unparse(node.args))
+    prefix = "await " if inspect.iscoroutinefunction(function) else ""
+    return f"{prefix}{name}({arguments}) -> {ast.unparse(node.returns)}"
+
+
+def object_lines(name: str, value: Any) -> Iterator[str]:
+    yield f"\n### {name}\n"
+    if inspect.isfunction(value):
+        yield f"```python\n{signature(name, value)}\n```\n"
+    yield inspect.cleandoc(value.__doc__ or "") + "\n"
+    if not inspect.isclass(value) or issubclass(value, Exception):
+        return
+    for attribute, member in inspect.getmembers(value):
+        if attribute.startswith("_"):
+            continue
+        text = " ".join((inspect.getdoc(member) or "").split())
+        if inspect.isfunction(member):
+            yield f"- `{signature(attribute, member)}` {text}".rstrip()
+        elif isinstance(member, property):
+            yield f"- `{attribute}` {text}".rstrip()
+
+
+def python_lines() -> Iterator[str]:
+    seen = []
+    for module in map(importlib.import_module, PUBLIC_MODULES):
+        yield f"\n## `{module.__name__}`\n\n{inspect.getdoc(module)}"
+        for name in getattr(module, "__all__", sorted(vars(module))):
+            value = getattr(module, name)
+            is_own = getattr(value, "__module__", "").startswith(module.__name__)
+            if is_own and callable(value) and not name.startswith("_") and value not in seen:
+                seen.append(value)
+                yield from object_lines(name, value)
+
+
+def main() -> None:
+    pages = {
+        "commands": ("Commands", command_lines(typer.main.get_command(application()), "primacy")),
+        "configuration": ("Configuration keys", section_lines(Config)),
+        "python": ("Python API", python_lines()),
+    }
+    for name, (title, lines) in pages.items():
+        path = REFERENCE / f"{name}.md"
+        text = re.sub(r"\n{3,}", "\n\n", "\n".join([f"# {title}\n", NOTICE, *lines])).strip() + "\n"
+        if "--check" not in sys.argv:
+            path.write_text(text)
+        elif path.read_text() != text:
+            sys.exit(f"{path} is out of date. Run `make docs`.")
+
+
+if __name__ == "__main__":
+    main()
