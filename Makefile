@@ -114,6 +114,11 @@ golden: install  ## accept what the machines now do; then read the diff
 	REWRITE=1 $(PYTEST) -q tests/unit -k "script or golden"
 	git diff --stat -- '*/testdata/*' docs/openapi.json
 
+.PHONY: docs
+docs: install  ## regenerate the references and build the manual into site/
+	$(BIN)/python scripts/generate_reference.py
+	$(BIN)/mkdocs build --strict
+
 fix: install  ## format and repair what can be repaired
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .

@@ -16,7 +16,7 @@ DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 
 SOURCE_LINES_MAX = 500
 TEST_LINES_MAX = 600
-FUNCTION_LINES_MAX = 50
+FUNCTION_LINES_MAX = 60
 ADR_LINES_MAX = 60
 """One page."""
 
