@@ -8,6 +8,7 @@ Does not  Look at this host: ports, programs and data directories are the prefli
           No other room reads the environment: here it is `PRIMACY_CONFIG`, the file's path.
 """
 
+from primacy.config.base import Section
 from primacy.config.engines import (
     DEFAULT_ENGINE,
     ENGINE_KEYS,
@@ -44,7 +45,6 @@ from primacy.config.sections import (
     MariaDb,
     Node,
     Router,
-    Section,
     Sqlite,
 )
 

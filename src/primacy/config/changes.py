@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+from primacy.config.engines import ENGINE_KEYS
 from primacy.config.problems import Problem
 from primacy.config.rules import is_one_of
 from primacy.config.sections import Config
@@ -25,18 +26,14 @@ TAKEN_OVER = re.compile(
     r"""cluster\.(profile|lease_ttl_s|failovers_before_back_off|preferred_site|return_to_preferred)
     | durability\.\w+
     | router\.\w+
-    | mariadb\.(?!(server|install_db|backup|binlog|client|user)$)\w+
-    | mariadb\.settings\.[\w-]+
-    | sqlite\.(?!(database|users_file)$)\w+
-    | nodes\.[\w-]+\.(site|priority|never_promote|upstream)""",
+    | nodes\.[\w-]+\.(site|priority|never_promote|upstream)"""
+    + "".join(rf"|{each.section}\.({each.changeable_keys})" for each in ENGINE_KEYS.values()),
     re.VERBOSE,
 )
 """Keys that a rolling restart brings into force."""
 
 NEEDS_SERVER = re.compile(
-    r"""mariadb\.(innodb_buffer_pool_mb|settings\..*)
-    | sqlite\.(?!clone_mb_s$)\w+""",
-    re.VERBOSE,
+    "|".join(rf"{each.section}\.({each.restart_keys})" for each in ENGINE_KEYS.values())
 )
 """Read by the server when it starts."""
 

@@ -1,55 +1,106 @@
-"""What the file says for one engine only: the keys that mean nothing to another."""
+"""The engine registry: one entry for each database engine.
 
+Configuration checks, the agent, the router, the commands and the demo all look engines up here.
+An entry names its classes as `module:Class`, so that a process imports only the engine it uses.
+An engine with settings of its own also has a typed field in `Config`.
+"""
+
+import importlib.util
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 from primacy.engines.api import Capabilities
 from primacy.engines.capabilities import MARIADB, SQLITE
+from primacy.errors import Rejected
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineKeys:
-    """Of one engine of this version."""
+    """The registry entry of one engine."""
 
     capabilities: Capabilities
     section: str
-    doors: tuple[str, ...]
-    """The port keys of a node with a database, beside those that every node has."""
+    """The name of its section in the configuration file."""
+    doors: tuple[str, ...] = ("clone_port", "database_port")
+    """The port keys of a data node, in addition to those that every node has."""
     users_key: str = ""
-    """Without it everybody who reaches a door may connect. Empty: the databases know who may."""
+    """The key that enables authentication. Empty if the database manages its own users."""
+    adapter: str = ""
+    """Its `EngineAdapter` class."""
+    demo: str = ""
+    """Its `DemoDatabase` class."""
+    demo_client: str = ""
+    """The client class of the demo's writers."""
+    driver: str = ""
+    """A Python module that the engine needs."""
+    requirement: str = ""
+    """The argument of `pip install` that provides `driver`."""
+    changeable_keys: str = ""
+    """A pattern for the keys of its section that may change while the cluster runs."""
+    restart_keys: str = ""
+    """A pattern for the keys of its section that take effect only when the server starts."""
 
 
 ENGINE_KEYS: Mapping[str, EngineKeys] = {
     "mariadb": EngineKeys(
-        capabilities=MARIADB, section="mariadb", doors=("clone_port", "database_port")
+        capabilities=MARIADB,
+        section="mariadb",
+        adapter="primacy.daemon.adapters.mariadb:MariaDbAdapter",
+        demo="primacy.demo.mariadb:MariaDbDemo",
+        demo_client="primacy.demo.mariadb_client:MariaDbClient",
+        driver="pymysql",
+        requirement="primacy[mariadb]",
+        changeable_keys=r"(?!(server|install_db|backup|binlog|client|user)$)\w+|settings\.[\w-]+",
+        restart_keys=r"innodb_buffer_pool_mb|settings\..*",
     ),
     "sqlite": EngineKeys(
         capabilities=SQLITE,
         section="sqlite",
         doors=("clone_port", "pull_port", "database_port"),
         users_key="sqlite.users_file",
+        adapter="primacy.daemon.adapters.sqlite:SqliteAdapter",
+        demo="primacy.demo.sqlite:SqliteDemo",
+        demo_client="primacy.demo.sqlite_client:SqliteClient",
+        driver="apsw",
+        requirement="apsw",
+        changeable_keys=r"(?!(database|users_file)$)\w+",
+        restart_keys=r"(?!clone_mb_s$)\w+",
     ),
 }
 
 ENGINES: Mapping[str, Capabilities] = {
     name: keys.capabilities for name, keys in ENGINE_KEYS.items()
 }
-"""What each engine of this version keeps. Everything else is refused here."""
+"""The capabilities of each engine, by name."""
 
-ENGINES_PLANNED = ("postgresql",)
+ENGINES_PLANNED: tuple[str, ...] = ("postgresql",)
 
 MEMBER_DOORS = ("peer_port", "store_port", "api_port")
 ROUTER_DOORS = ("rw_port", "ro_port", "peer_router_port")
 SERVER_DOORS = ("pull_port", "database_port")
-"""Of a database server, which outlives its agent."""
+"""The ports of the database server, which outlives its agent."""
 
 DEFAULT_ENGINE = "sqlite"
-"""What `primacy init` writes where nobody says."""
+"""The engine that `primacy init` uses by default."""
+
+
+def installed_engine(name: str) -> EngineKeys:
+    """Return an engine's entry. Raises `Rejected` if it is unknown or its driver is missing."""
+    entry = ENGINE_KEYS.get(name)
+    if entry is None:
+        raise Rejected(f"unknown engine {name!r}", hint=f"Choose one of: {', '.join(ENGINES)}.")
+    if importlib.util.find_spec(entry.driver) is None:
+        raise Rejected(
+            f"engine {name!r} needs the package {entry.driver}, which is not installed",
+            hint=f"pip install '{entry.requirement}'",
+        )
+    return entry
 
 
 def door_keys(engine: str, *, has_database: bool) -> tuple[str, ...]:
-    """The port keys of the doors that such a node opens, in the order of the file. Of an engine
-    that is unknown: those that every engine has."""
+    """Return the port keys that a node listens on, in file order. An unknown engine gets the usual
+    ones.
+    """
     keys = ENGINE_KEYS.get(engine)
     own = keys.doors if keys is not None else ("clone_port", "database_port")
     return (*MEMBER_DOORS, *(own if has_database else ()), *ROUTER_DOORS)

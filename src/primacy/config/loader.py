@@ -8,20 +8,13 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
+from primacy.config.base import Section
 from primacy.config.problems import ConfigRejected, Problem
 from primacy.config.rules import cross_problems
 from primacy.config.secret import secret_problems
 from primacy.config.sections import (
-    Api,
-    Cluster,
     Config,
-    Durability,
-    Hooks,
-    MariaDb,
     Node,
-    Router,
-    Section,
-    Sqlite,
 )
 
 CONFIG_NAME = "primacy.toml"
@@ -85,7 +78,7 @@ def _problem(loc: tuple[int | str, ...], kind: str, message: str, value: object)
     place = [str(each) for each in loc if not str(each).startswith(("literal[", "constrained-"))]
     if loc[:2] == ("durability", "acks"):
         place, message = place[:2], "must be a whole number >= 0, 'quorum' or 'all'"
-    elif loc[:2] == ("mariadb", "settings"):
+    elif loc[1:2] == ("settings",):
         place, message = place[:3], "must be a text, a whole number, true or false"
     key = ".".join(place)
     match kind:
@@ -108,15 +101,10 @@ def _problem(loc: tuple[int | str, ...], kind: str, message: str, value: object)
 
 def _suggestion(place: list[str]) -> str:
     sections: dict[str, type[Section]] = {
-        "cluster": Cluster,
-        "durability": Durability,
-        "router": Router,
-        "mariadb": MariaDb,
-        "sqlite": Sqlite,
-        "api": Api,
-        "hooks": Hooks,
-        "nodes": Node,
-    }
+        name: field.annotation
+        for name, field in Config.model_fields.items()
+        if isinstance(field.annotation, type) and issubclass(field.annotation, Section)
+    } | {"nodes": Node}
     section = sections.get(place[0]) if len(place) > 1 else None
     known = sorted(section.model_fields if section else sections)
     close = difflib.get_close_matches(place[-1], known, n=1)

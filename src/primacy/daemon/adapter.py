@@ -1,19 +1,21 @@
-"""What the commands ask about the engine of a cluster. Each has a kit, which is imported only when
-its cluster is meant: a cluster of one engine needs no package of another. The engine itself is
-imported where it runs: a router and a command start without it.
+"""The interface through which the daemons and commands use a database engine.
+
+Adapters are loaded on demand from the registry in `primacy.config.engines`, so a cluster needs only
+its own engine's driver. An adapter imports its engine only inside `engine()`, which keeps routers
+and commands quick to start.
 """
 
-import importlib.util
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Protocol
 
 from primacy.clock import Clock
 from primacy.config import Config, Problem
+from primacy.config.engines import installed_engine
 from primacy.engines.api import Engine
-from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.routing.refusals import Refusal
 from primacy.telemetry import Sink
@@ -33,7 +35,7 @@ class EngineContext:
 
 
 class EngineAdapter(Protocol):
-    """All that differs between engines, outside of the engine itself."""
+    """Connects one engine to the configuration, the router and the host checks."""
 
     @property
     def server_unit(self) -> str:
@@ -86,33 +88,10 @@ class EngineAdapter(Protocol):
 
 
 def adapter_for(config: Config) -> EngineAdapter:
-    """`Rejected` where a package is missing."""
-    name = config.cluster.engine
-    module, source = NEEDS[name]
-    if importlib.util.find_spec(module) is None:
-        raise Rejected(
-            f"engine {name!r} needs the package {module}, which is not installed",
-            hint=f"pip install '{source}'",
-        )
-    return ADAPTERS[name]()
+    """Load the adapter of the cluster's engine. Raises `Rejected` if its driver is missing."""
+    return adapter_named(config.cluster.engine)
 
 
-def _mariadb() -> EngineAdapter:
-    from primacy.daemon.adapters.mariadb import MariaDbAdapter
-
-    return MariaDbAdapter()
-
-
-def _sqlite() -> EngineAdapter:
-    from primacy.daemon.adapters.sqlite import SqliteAdapter
-
-    return SqliteAdapter()
-
-
-ADAPTERS: Mapping[str, Callable[[], EngineAdapter]] = {"mariadb": _mariadb, "sqlite": _sqlite}
-
-NEEDS: Mapping[str, tuple[str, str]] = {
-    "mariadb": ("pymysql", "primacy[mariadb]"),
-    "sqlite": ("apsw", "apsw"),
-}
-"""Engine -> a module that it needs, and what to install for it."""
+def adapter_named(engine: str) -> EngineAdapter:
+    adapter: EngineAdapter = resolve_name(installed_engine(engine).adapter)()
+    return adapter

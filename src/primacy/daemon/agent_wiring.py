@@ -9,7 +9,7 @@ from primacy.cluster.page_monitor import PageMonitor
 from primacy.cluster.policy import Policy
 from primacy.cluster.primary_lease import PrimaryLease
 from primacy.cluster.snapshot import SnapshotSlot
-from primacy.config import Config
+from primacy.config import ENGINES, Config
 from primacy.consensus.raft.node import Timing
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.server import StoreServer, StoreSettings
@@ -21,6 +21,7 @@ from primacy.model import NodeId
 def policy(config: Config) -> Policy:
     """What the operator wants, resolved to numbers."""
     data_nodes = config.data_nodes
+    engine, defaults = ENGINES[config.cluster.engine], Policy(data_nodes=data_nodes)
     return Policy(
         data_nodes=data_nodes,
         acks=config.acks,
@@ -33,6 +34,8 @@ def policy(config: Config) -> Policy:
         failovers_before_back_off=config.cluster.failovers_before_back_off,
         priority={name: config.node(name).priority for name in data_nodes},
         never_promote=frozenset(name for name in data_nodes if config.node(name).never_promote),
+        join_lag_max=engine.distance(defaults.join_lag_max),
+        handover_lag_max=engine.distance(defaults.handover_lag_max),
         upstreams=config.upstreams,
         preferred=frozenset(config.preferred_nodes),
         return_to_preferred=config.cluster.return_to_preferred,

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from primacy.clock import SystemClock
-from primacy.config import Config
+from primacy.config import ENGINES, Config
 from primacy.coordination.api import Store
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.components import (
@@ -94,7 +94,7 @@ def _connections_max(parts: Components) -> int:
 
 def router_of(parts: Components, store: Store, *, connections_max: int) -> Router:
     config, node = parts.config, parts.node
-    own = config.node(node)
+    own, engine = config.node(node), ENGINES[config.cluster.engine]
     settings = RouterSettings(
         node=node,
         databases={name: config.node(name).database_door for name in config.data_nodes},
@@ -104,11 +104,12 @@ def router_of(parts: Components, store: Store, *, connections_max: int) -> Route
         peer=own.peer_router,
         policy=RoutePolicy(
             ttl_s=config.lease_ttl_s,
-            lag_max_transactions=config.router.lag_max_transactions,
+            lag_max_transactions=engine.distance(config.router.lag_max_transactions),
             lag_max_s=config.router.lag_max_s,
             ro_to_primary=config.router.ro_to_primary,
         ),
         words=adapter_for(config).words,
+        send_proxy_header=engine.accepts_proxy_header,
         hold_s=config.router.hold_s,
         limits=ListenerLimits(connections_max=connections_max),
     )

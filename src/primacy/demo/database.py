@@ -7,10 +7,11 @@ servers.
 
 from collections.abc import Collection
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import ClassVar, Protocol
 
+from primacy.config.engines import installed_engine
 from primacy.demo.writers import WritersSpec
-from primacy.errors import Rejected
 from primacy.local.nodes import LocalCluster
 from primacy.model import NodeId
 
@@ -74,17 +75,5 @@ class DemoDatabase(Protocol):
 
 def database_of(engine: str) -> type[DemoDatabase]:
     """`Rejected` with the engines that there are. Only the one that is asked for is imported."""
-    match engine:
-        case "mariadb":
-            from primacy.demo.mariadb import MariaDbDemo
-
-            return MariaDbDemo
-        case "sqlite":
-            from primacy.demo.sqlite import SqliteDemo
-
-            return SqliteDemo
-        case _:
-            raise Rejected(
-                f"--engine {engine}: this version has the engines mariadb and sqlite",
-                hint="Name one of these.",
-            )
+    database: type[DemoDatabase] = resolve_name(installed_engine(engine).demo)
+    return database

@@ -11,11 +11,13 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Protocol
 
 import msgspec
 
 from primacy.clock import SystemClock
+from primacy.config.engines import installed_engine
 from primacy.errors import PrimacyError
 from primacy.local.nodes import LocalNode
 
@@ -153,13 +155,8 @@ class Writer:
 
 def clients_of(engine: str) -> Clients:
     """Only the driver that is asked for is imported."""
-    if engine == "mariadb":
-        from primacy.demo.mariadb_client import MariaDbClient
-
-        return MariaDbClient
-    from primacy.demo.sqlite_client import SqliteClient
-
-    return SqliteClient
+    clients: Clients = resolve_name(installed_engine(engine).demo_client)
+    return clients
 
 
 def run(spec: WritersSpec) -> None:

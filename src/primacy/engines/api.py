@@ -1,26 +1,23 @@
-"""What the brain asks of a database: one contract for all engines.
+"""The interface between the agent and a database engine.
 
-The agent calls these methods; the engine translates them into its server's own words. Methods
-that can take long (`clone`, `start`, `drain`) are cancellable and leave the engine in a state
-that `observe` describes. Every method is idempotent: after a crash of the agent, or when its
-caller was cancelled, it is simply called again, and does what was left undone and nothing twice.
-A method that needs a server, and a method that names a node, raise an error of the tree where
-there is none, and change nothing.
+Every method is idempotent: after an agent crash or a cancellation, calling it again completes the
+remaining work. Long operations (`clone`, `start`, `drain`) can be cancelled and leave a state that
+`observe` describes. A method that needs a running server or a known node fails without changing
+anything if there is none.
 
-    ABSENT --initialise/clone--> STOPPED --start--> RUNNING --kill/crash--> STOPPED
-                                                    HUNG: runs but does not answer in time
+`initialise` and `clone` take a node from ABSENT to STOPPED, and `start` to RUNNING. A running
+server that does not answer in time is HUNG.
 
-Errors: `Unavailable` (the server does not answer, the peer is away: try again), `Conflict` (the
-server is not in the state that the call needs: observe again), `Rejected` (a person must act).
-
-`tests/conformance/engine` holds every engine to this page.
+Methods raise `Unavailable` if a retry may succeed, `Conflict` if the server is in the wrong state,
+and `Rejected` if an operator must act. `tests/conformance/engine` checks every engine against this
+interface.
 """
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Protocol
+from typing import Literal, Protocol
 
 import msgspec
 
@@ -28,9 +25,14 @@ from primacy.model import ORIGIN, Epoch, Incarnation, NodeId, Position
 from primacy.replication.pull.acks import AckOn
 from primacy.replication.topology import Hop
 
+PositionUnit = Literal["transactions", "bytes"]
+
+BYTES_PER_TRANSACTION = 16 << 10
+"""The log volume that counts as one transaction in a lag limit: two full-page images."""
+
 
 class ServerState(Enum):
-    """What stands between the brain and the data."""
+    """The state of a node's data directory and server process."""
 
     ABSENT = "no data directory yet"
     FOREIGN = "a data directory that primacy did not make: it is never touched"
@@ -189,7 +191,7 @@ class Branch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Capabilities:
-    """What an engine keeps, as data. Everything else is refused at start."""
+    """The features that an engine supports. A configuration that needs others is rejected."""
 
     name: str
     acks_max: int | None
@@ -199,6 +201,14 @@ class Capabilities:
     """The engine to name to somebody who wants more; empty: there is none."""
     cascades: bool = False
     """A replica can get the log from another replica."""
+    position_unit: PositionUnit = "transactions"
+    """What the difference between two `Position.sequence` values counts."""
+    accepts_proxy_header: bool = True
+    """Whether the router may pass the client's address to the server in a PROXY header."""
+
+    def distance(self, transactions: int) -> int:
+        """Convert a lag limit in transactions to the engine's position unit."""
+        return transactions * (BYTES_PER_TRANSACTION if self.position_unit == "bytes" else 1)
 
     def acks_problem(self, acks: int | str, *, replica_count: int) -> str:
         """Why `durability.acks` cannot be that; empty: it can."""

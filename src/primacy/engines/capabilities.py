@@ -1,4 +1,4 @@
-"""What each engine of this version keeps, as data: the configuration refuses the rest. Pure."""
+"""The capabilities of each engine, importable without the engine's driver."""
 
 from primacy.engines.api import Capabilities
 

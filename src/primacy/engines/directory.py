@@ -1,11 +1,8 @@
-"""The data directory: whose it is, how it is replaced. The same for all engines.
+"""Ownership and atomic replacement of a node's data directory, for all engines.
 
-    incoming (whole, marked) --rename--> data --rename--> old-data --removed by `forget_old`
-
-Promises  A data directory without our mark, or with that of another node, cluster or engine, is
-          FOREIGN and never touched. `data` is replaced whole or not at all: after a crash between
-          the renames `restore_old` puts back what was there.
-Does not  Sync what is inside `incoming`: whoever filled it has.
+A directory without a matching `primacy.json` is FOREIGN and is never modified. A new directory is
+built and synced by the caller in `incoming`; `adopt` then renames `data` to `old-data` and
+`incoming` to `data`. After a crash between the renames, `restore_old` puts the old one back.
 """
 
 import secrets
@@ -49,7 +46,7 @@ def new_incarnation() -> Incarnation:
 
 
 class DataDirectory(Generic[M]):
-    """The files of one node. The methods block: they belong into a thread."""
+    """The data directory of one node. Its methods block, so call them in a thread."""
 
     def __init__(
         self, layout: Layout, *, cluster: str, node: str, engine: str, marks: type[M]
@@ -152,7 +149,7 @@ class DataDirectory(Generic[M]):
         """`Rejected` for FOREIGN data, `Conflict` for any other state."""
         state, why = self.state()
         if state is ServerState.FOREIGN:
-            raise Rejected(why, hint="primacy never touches it. Move it, or name another folder.")
+            raise Rejected(why, hint="primacy will not modify it. Move it or change state_dir.")
         if state is not wanted:
             raise Conflict(
                 f"{self._layout.data} is {state.name}, not {wanted.name}", hint="Observe again."

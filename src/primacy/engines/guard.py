@@ -1,17 +1,14 @@
-"""The guard: the parent of one database process, which kills it at the deadline.
+"""The guard: the parent process of a database server, which kills it when the lease expires.
 
-`python -S -P -m primacy.engines.guard SPEC.json`. The protocol is docs/protocols/guard.md, the
-page docs/formats/page.md. One thread, one poll(), no event loop, standard library only.
+Run as `python -S -P -m primacy.engines.guard SPEC.json`; see docs/protocols/guard.md and
+docs/formats/page.md. It uses one thread, poll() and only the standard library.
 
-    start --fork--> guarding --deadline | kill | SIGTERM--> killing --all exited--> end
-                        +--------- the database exits ---------^
+When the deadline passes, the guard closes the deadline page and sends SIGKILL, without waiting for
+any disk. It reads pending messages before it checks the deadline, and never restarts the database.
+If the guard dies, the kernel kills the database.
 
-Promises: when the deadline passes the page is closed and the database gets SIGKILL; if the guard
-itself dies, the kernel kills the database; it never starts a database a second time; it reads
-its whole inbox before it judges the deadline.
-Assumes: it shares the time and pid namespaces of its readers; a guard that is root and drops the
-database's uid keeps CAP_KILL, without which the kernel's signal at its death is not delivered.
-Does not: decide anything about leases; wait for a disk before it has closed the page and killed.
+The guard must share its time and PID namespaces with the readers of the page. When it runs the
+database as another user it needs CAP_KILL, or the parent-death signal is not delivered.
 """
 
 import ctypes
@@ -108,7 +105,7 @@ class Connection:
 
 
 class Guard:
-    """Holds one number, the deadline, which is the page's."""
+    """Serves the agent's requests and enforces the deadline on the page."""
 
     def __init__(self, spec: GuardSpec) -> None:
         self._spec = spec
@@ -341,7 +338,7 @@ def _report(line: Answer) -> None:
     try:
         os.write(1, json.dumps(line).encode() + b"\n")
     except OSError as error:
-        sys.stderr.write(f"guard: nobody heard that it started: {error}\n")
+        sys.stderr.write(f"guard: could not report that it started: {error}\n")
     null_fd = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null_fd, 1)
     os.close(null_fd)

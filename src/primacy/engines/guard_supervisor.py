@@ -1,12 +1,11 @@
-"""The agent's side of the guard: start it, find it again, hold its deadline up, see it off.
+"""The agent's interface to the guard: start or reattach, extend the deadline, await the exit.
 
-    start_guard / attach --> Guarded --arm, extend, open, close--> ... --exited--> gone()
+`exited` is set as soon as the guard or the database exits. `gone` returns only when the deadline
+page is closed and every database process has exited, after which the lease may be released. Only
+one agent may use a state directory.
 
-Promises: `exited` is set the moment the kernel reports the end of guard or database; `gone`
-returns only after the page is closed and every process of the database has exited by its own
-pidfd, so that the lease may be given up.
-Assumes: one agent per state directory (it holds a lock of its own).
-Does not: retry. `Conflict`: the guard refused and says why. `OutcomeUnknown`: it did not answer.
+Requests are not retried. They raise `Conflict` if the guard refuses and `OutcomeUnknown` if it does
+not answer.
 """
 
 import asyncio
@@ -175,7 +174,7 @@ class GuardSupervisor:
         """`Conflict` where the guard still lives: then only it may write the page."""
         if not self.guard.has_exited():
             raise Conflict(
-                f"the guard {self.guard.name.pid} lives: its page is not for others to write",
+                f"the guard {self.guard.name.pid} is running, so only it may write its page",
                 hint="Ask it to close the page, or kill it first.",
             )
         close_page(self.page_path)
@@ -261,7 +260,7 @@ async def _say_hello(guard: Watched, spec: GuardSpec) -> GuardSupervisor:
         if database is None:
             raise Unavailable(
                 "the database has exited, and its guard is about to",
-                hint=f"Try again; its last words are in {spec.log_path}.",
+                hint=f"Try again; its output is in {spec.log_path}.",
             )
     except BaseException:
         client.close()
@@ -298,7 +297,9 @@ async def _first_answer(reader_fd: int) -> Standing:
     if standing.ok:
         return standing
     error_type = {"rejected": Rejected, "conflict": Conflict}.get(standing.kind, Unavailable)
-    raise error_type(f"the guard did not start: {standing.reason}", hint="Nothing runs.")
+    raise error_type(
+        f"the guard did not start: {standing.reason}", hint="The database was not started."
+    )
 
 
 async def _read_line(fd: int) -> bytes:

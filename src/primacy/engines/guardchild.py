@@ -1,10 +1,8 @@
-"""The database's process, forked by its guard so that it cannot outlive it.
+"""Forks the database process so that it cannot outlive its guard.
 
-The order in the child is the point of this file: it drops its uid first and asks for its
-parent's death signal afterwards, because the kernel clears that wish at a change of credentials;
-then it looks whether its parent still is the guard, which may have died before the wish.
-
-Standard library only: it is a part of the guard.
+The child changes its user before it requests the parent-death signal, because the kernel clears
+that request when credentials change. It then checks that the guard is still its parent. This module
+is part of the guard and uses only the standard library.
 """
 
 import ctypes
@@ -30,7 +28,7 @@ class StartRefused(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GuardSpec:
-    """All that a guard is told, once. Written as JSON by whoever starts it."""
+    """The guard's start parameters, passed in a JSON file."""
 
     argv: tuple[str, ...]
     page_path: Path
@@ -71,7 +69,7 @@ def read_spec(path: Path) -> GuardSpec:
             umask=int(raw.get("umask", 0o077)),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        raise StartRefused(f"{path} is no guard specification: {error!r}") from error
+        raise StartRefused(f"{path} is not a guard specification: {error!r}") from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +204,7 @@ def _limits(spec: GuardSpec) -> list[tuple[int, tuple[int, int]]]:
     for name, values in spec.rlimits.items():
         number = getattr(resource, f"RLIMIT_{name}", None)
         if not isinstance(number, int):
-            raise StartRefused(f"rlimits: {name!r} is no resource limit of this system")
+            raise StartRefused(f"rlimits: {name!r} is not a resource limit of this system")
         limits.append((number, values))
     return limits
 

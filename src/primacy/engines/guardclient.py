@@ -1,8 +1,7 @@
-"""Lines of JSON between agent and guard (docs/protocols/guard.md), the agent's end.
+"""The client of the guard's JSON-lines protocol (docs/protocols/guard.md).
 
-Promises: every request is answered once, by the guard or by `OutcomeUnknown`.
-Does not: retry or reconnect; a lost connection means that the guard died or that a newer agent
-said hello.
+Each request ends with the guard's answer or with `OutcomeUnknown`. The client never reconnects: a
+lost connection means that the guard died or that a newer agent took over.
 """
 
 import asyncio
@@ -41,7 +40,7 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Client(asyncio.Protocol):
-    """Lines out, answers in. Each answer belongs to one request, by its id."""
+    """Sends requests to the guard and matches the answers by ID."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
@@ -119,5 +118,5 @@ async def obeyed(future: "asyncio.Future[Standing]") -> Standing:
 def unanswered() -> OutcomeUnknown:
     return OutcomeUnknown(
         "the guard did not answer",
-        hint="The deadline that stands, stands. Stop renewing unless an extension is confirmed.",
+        hint="The current deadline still applies. Stop renewing unless an extension is confirmed.",
     )

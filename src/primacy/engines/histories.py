@@ -1,7 +1,7 @@
-"""Where the log of an old primary leaves the history of the cluster. Pure, and the same for all.
+"""Finds where a former primary's log diverges from the cluster's history.
 
-Does not  Tell an epoch that was begun and never taken over by anybody from one that was: the place
-          may then be too early, never too late.
+An epoch that began but was never replicated is treated like any other, so the result can be earlier
+than the true point of divergence, but never later.
 """
 
 from collections.abc import Collection

@@ -17,7 +17,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Each engine adds files of its own."""
+    """The paths below a node's state directory. Engines add their own in a subclass."""
 
     root: Path
 

@@ -1,4 +1,4 @@
-"""What an agent remembers of its server between two looks: when it answered, when it last beat."""
+"""Tracks when a server last answered and when its heartbeat last advanced."""
 
 from collections.abc import Awaitable, Callable
 
@@ -10,7 +10,7 @@ HEALTH_CHANCES = 2
 
 
 class LivenessTracker:
-    """Of one server at a time."""
+    """The recent health history of one server."""
 
     def __init__(self, clock: Clock, *, health_s: float) -> None:
         self._clock = clock

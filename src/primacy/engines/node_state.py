@@ -1,7 +1,7 @@
-"""What one node must remember whatever happens: a small file, replaced as a whole.
+"""A node's durable replication state, kept in one small file.
 
-Promises  When `save` has returned, the note is on the disk, file and name: a power cut later
-          cannot undo it. A crash during `save` leaves the old note or the new one.
+The file is replaced atomically and is on disk when `save` returns. A crash during `save` leaves
+either the old state or the new one.
 """
 
 from pathlib import Path
@@ -88,7 +88,7 @@ class NodeStateFile:
         except (msgspec.DecodeError, msgspec.ValidationError) as error:
             raise Corrupt(
                 f"{self._path} cannot be read: {error}",
-                hint="It holds what this node has promised. Clone the node anew.",
+                hint="It holds the node's fencing state. Rebuild the node with `primacy reinit`.",
             ) from error
 
 

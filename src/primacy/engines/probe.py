@@ -1,4 +1,4 @@
-"""One look at a server, whatever becomes of it meanwhile: always an observation, never an error."""
+"""Observes a server, and reports a failure as a STOPPED or HUNG state instead of raising."""
 
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,7 @@
-"""The server's process: a child of its guard, which kills it at the lease's deadline.
+"""Starts, stops and reattaches to a database server that runs under a guard.
 
-Promises  At most one server of this node runs. The agent's end leaves guard and server running;
-          `attach` finds them again.
+At most one server runs per node. The guard and the server keep running when the agent exits, and
+`attach` finds them again.
 """
 
 import asyncio
@@ -62,7 +62,7 @@ class ServerProcess:
     ) -> None:
         """`Rejected` where the program cannot be run. Does not wait until the server answers."""
         if self.is_alive():
-            raise Conflict("the server runs already", hint="Observe it.")
+            raise Conflict("the server is already running", hint="Check its status.")
         await self._bury()
         spec = guard_spec(
             (program_path(argv[0]), *argv[1:]),
@@ -110,7 +110,7 @@ class ServerProcess:
                 if clock.now_s() >= deadline_s:
                     raise Unavailable(
                         f"no answer {within_s:.0f} s after the start",
-                        hint="Crash recovery may still run; its log shows how far.",
+                        hint="Crash recovery may still be running. Check the server log.",
                     ) from error
                 await clock.sleep(READY_POLL_S)
             else:

@@ -1,13 +1,8 @@
-"""What a node has bound itself to, over its durable notes: the same for every engine.
+"""Epoch fencing for all engines (docs/protocols/failover.md, rules 4 and 5).
 
-    seal for e      note "below e refused"; stop receiving; publish how far the log goes
-    follow e        note "below e refused"; attach
-    begin e         note "below e refused"; write the epoch's row; note where it stands
-
-Promises  A note is durable before the deed that it announces. A position that was published is
-          never undercut: a seal waits until it is there again, unless a cut or the primary's
-          history has made it void.
-Source    docs/protocols/failover.md, rules 4 and 5.
+Before a node seals for, follows or begins an epoch, it durably records that it refuses all earlier
+epochs. It never publishes a log position below one that it published before, unless its log was
+deliberately truncated since.
 """
 
 import msgspec
@@ -21,7 +16,7 @@ NO_EPOCH = Epoch(0)
 
 
 class Seals:
-    """Of one node. Its methods block for the fsyncs of a note that changes."""
+    """The fencing state of one node. Methods that change it block on fsync."""
 
     def __init__(self, file: NodeStateFile) -> None:
         self._file = file
@@ -40,7 +35,9 @@ class Seals:
 
     def refuse_torn(self) -> None:
         if self.notes.is_torn:
-            raise Conflict("a rewind of these data has not ended", hint="Clone the node.")
+            raise Conflict(
+                "a rewind of this data directory was interrupted", hint="Clone the node."
+            )
 
     # -- sealing
 
@@ -62,7 +59,7 @@ class Seals:
         if received < published:
             raise Unavailable(
                 f"this log goes to {received}; it was published up to {published}",
-                hint="A part of it is missing. It comes back from a primary that has it.",
+                hint="Part of the log is missing and must be fetched from a primary.",
             )
         self.note(published=received)
 
@@ -124,7 +121,9 @@ class Seals:
             raise Conflict(f"{primary} begins epoch {epoch}, not this node", hint="Observe again.")
         sealed = self.notes.sealed_epoch
         if epoch < sealed:
-            raise Conflict(f"epoch {epoch} is below the seal for {sealed}", hint="Win a later one.")
+            raise Conflict(
+                f"epoch {epoch} is below the seal for {sealed}", hint="Use a later epoch."
+            )
 
     def lead(self, epoch: Epoch) -> None:
         """Before the epoch's row is written."""

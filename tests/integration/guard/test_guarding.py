@@ -431,7 +431,7 @@ def test_what_the_next_agent_reads_is_on_the_disk(
         async with started(stubborn_spec):
             assert synced[0].startswith("guard-spec.")
         (stubborn_spec.status_path.parent / "guard-spec.json").write_bytes(b"")
-        with pytest.raises(Rejected, match="no guard specification"):
+        with pytest.raises(Rejected, match="not a guard specification"):
             await attach(stubborn_spec.status_path.parent)
 
     run(scenario())

@@ -159,7 +159,7 @@ def test_a_rewind_that_does_not_end_is_visible_and_the_node_is_cloned(trio: Trio
             trio[A].restart_agent()
             await trio[A].engine.attach()
             assert (await trio[A].engine.observe()).is_torn
-            with pytest.raises(Conflict, match="has not ended"):
+            with pytest.raises(Conflict, match="was interrupted"):
                 await trio[A].engine.follow(B, Epoch(2), acknowledge=True)
             await doors.enter_async_context(trio[B].engine.serve())
             await copy(trio, B)

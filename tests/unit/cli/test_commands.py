@@ -16,7 +16,7 @@ def test_an_agent_starts_without_what_only_other_commands_need() -> None:
     """A primary's next agent has to be there before the lease ends, on a busy host too."""
     script = (
         "import primacy.daemon.agent, primacy.engines.mariadb.engine;"
-        " ADAPTERS['mariadb'](); application('run')"
+        " adapter_named('mariadb'); application('run')"
     )
     loaded = modules_after(script)
     assert "primacy.cluster.agent" in loaded
@@ -27,7 +27,7 @@ def test_an_agent_starts_without_what_only_other_commands_need() -> None:
 def test_a_router_starts_without_what_an_agent_is_made_of(engine: str) -> None:
     """After a crash of the host's router, its clients wait for the next one."""
     loaded = modules_after(
-        f"import primacy.daemon.router; ADAPTERS[{engine!r}](); application('router')"
+        f"import primacy.daemon.router; adapter_named({engine!r}); application('router')"
     )
     assert "primacy.routing.router" in loaded
     agents = ("primacy.cluster.agent", "primacy.consensus.raft.node")
@@ -36,7 +36,7 @@ def test_a_router_starts_without_what_an_agent_is_made_of(engine: str) -> None:
 
 
 def modules_after(script: str) -> set[str]:
-    begin = "import sys; from primacy.daemon.adapter import ADAPTERS; "
+    begin = "import sys; from primacy.daemon.adapter import adapter_named; "
     begin += "from primacy.cli.main import application; "
     done = subprocess.run(
         [sys.executable, "-c", f"{begin}{script}; print(*sys.modules)"],

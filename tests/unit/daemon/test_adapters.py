@@ -40,18 +40,18 @@ def config(directory: Path, engine: str = "sqlite", **sections: dict[str, object
     return found
 
 
-def test_every_engine_of_the_configuration_has_a_kit() -> None:
-    assert set(adapter.ADAPTERS) == set(ENGINES)
+def test_every_engine_of_the_configuration_has_an_adapter() -> None:
+    assert len({type(adapter.adapter_named(name)) for name in ENGINES}) == len(ENGINES)
 
 
 WITHOUT = """
 import sys
 for name in {blocked!r}:
     sys.modules[name] = None
-from primacy.daemon.adapter import ADAPTERS
+from primacy.daemon.adapter import adapter_named
 from primacy.cli.main import application
 import primacy.daemon.agent, primacy.engines.{engine}.engine
-ADAPTERS[{engine!r}]()
+adapter_named({engine!r})
 application("run"), application("router"), application("report"), application("service")
 print(*[each for each in sys.modules if each.startswith("primacy.engines.")])
 """

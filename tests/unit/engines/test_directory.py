@@ -79,10 +79,10 @@ def test_what_primacy_did_not_make_for_this_node_is_never_touched(
     before = snapshot(tmp_path / "data")
     own = directory(tmp_path)
     assert own.state()[0] is ServerState.FOREIGN
-    with pytest.raises(Rejected, match="never touches it"):
+    with pytest.raises(Rejected, match="will not modify it"):
         own.make_empty()
     filled(tmp_path, "new")
-    with pytest.raises(Rejected, match="never touches it"):
+    with pytest.raises(Rejected, match="will not modify it"):
         own.adopt_incoming()
     assert snapshot(tmp_path / "data") == before
 

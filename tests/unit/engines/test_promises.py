@@ -88,7 +88,7 @@ def test_a_rewind_that_has_not_ended_leaves_data_that_nobody_counts_on(tmp_path:
     node.publish(Position(Epoch(1), 10))
     node.tear(Epoch(2))
     for refused in (node.seal, node.follow):
-        with pytest.raises(Conflict, match="has not ended"):
+        with pytest.raises(Conflict, match="was interrupted"):
             refused(Epoch(3))
     node.stand_at(Position(Epoch(1), 7))
     node.mended()

@@ -7,7 +7,7 @@ import typer
 
 from primacy.cli.format import complain
 from primacy.cli.options import ConfigOption, JsonOption, NodeOption, loaded
-from primacy.config import path_of, warnings
+from primacy.config import ENGINES, path_of, warnings
 from primacy.daemon.preflight import check_router, check_run, serves_http
 
 LauncherOption = Annotated[
@@ -50,7 +50,7 @@ def router(*, node: NodeOption, config: ConfigOption = None, as_json: JsonOption
 
 def demo(  # noqa: PLR0913 - one parameter per option is typer's way.
     *,
-    engine: Annotated[Literal["sqlite", "mariadb"], typer.Option()] = "sqlite",
+    engine: Annotated[str, typer.Option(help=f"Database engine: {', '.join(ENGINES)}.")] = "sqlite",
     fault: Annotated[
         str,
         typer.Option(

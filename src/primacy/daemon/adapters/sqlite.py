@@ -1,4 +1,4 @@
-"""SQLite's kit: no programs, a library; its settings from the file, its users."""
+"""The adapter of the SQLite engine: its settings, users file and host checks."""
 
 import stat
 from collections.abc import AsyncIterator, Iterator
@@ -31,7 +31,7 @@ NEEDED_OPTION = "ENABLE_PREUPDATE_HOOK"
 
 
 class SqliteAdapter:
-    """See `kit.Kit`."""
+    """Implements `EngineAdapter` for SQLite."""
 
     server_unit = ""
     log_files = ("server.json",)
