@@ -103,17 +103,17 @@ WRONG_KEYS = {
     "applied acknowledgements": (
         '[durability]\nack_on = "applied"',
         "durability.ack_on",
-        "mariadb keeps received",
+        "mariadb supports received",
     ),
     "two nodes with one address": (
         '[nodes.d]\nhost = "10.0.0.1"\nstate_dir = "d"',
         "nodes.d.peer_port",
-        "7101: 10.0.0.1:7101 is nodes.a.peer_port already",
+        "7101: 10.0.0.1:7101 is already used by nodes.a.peer_port",
     ),
     "one port twice on a node": (
         '[nodes.d]\nhost = "10.0.0.9"\nstore_port = 7101',
         "nodes.d.store_port",
-        "7101: 10.0.0.9:7101 is nodes.d.peer_port already",
+        "7101: 10.0.0.9:7101 is already used by nodes.d.peer_port",
     ),
     "no port": ('[nodes.d]\nhost = "10.0.0.9"\nrw_port = 70000', "nodes.d.rw_port", "65535"),
     "node without host": ("[nodes.d]\npriority = 1", "nodes.d.host", "is required"),
@@ -279,7 +279,7 @@ def test_somebody_must_be_promotable() -> None:
         'name = "shop"\nnever_promote = true', 'name = "shop"'
     )
     text = text.replace('engine = "mariadb"\nnever_promote = true', 'engine = "mariadb"')
-    assert "nobody could be primary" in mistakes(text)["nodes"]
+    assert "none can be primary" in mistakes(text)["nodes"]
 
 
 def test_two_data_nodes_and_a_witness_are_allowed_and_warned_of() -> None:
@@ -322,7 +322,7 @@ def test_a_node_that_is_never_promoted_leaves_two_and_is_warned_of() -> None:
 
 def test_fewer_than_three_voters_and_an_even_number_are_warned_of() -> None:
     two = THREE_NODES.replace('[nodes.c]\nhost = "10.0.0.3"', "")
-    assert any("nothing survives" in each for each in warnings(accepted(two)))
+    assert any("stops if one fails" in each for each in warnings(accepted(two)))
     four = f'{THREE_NODES}[nodes.d]\nhost = "10.0.0.4"'
     assert any("odd number" in each for each in warnings(accepted(four)))
 

@@ -81,22 +81,22 @@ WRONG = {
     "a section of the other engine": (
         file(more="[mariadb]\ninnodb_buffer_pool_mb = 64"),
         "mariadb",
-        "of engine mariadb, and cluster.engine is 'sqlite'",
+        "to engine mariadb, but cluster.engine is 'sqlite'",
     ),
     "its own section under the other engine": (
         file(more='[sqlite]\nlogging = "mixed"').replace('"sqlite"', '"mariadb"'),
         "sqlite",
-        "of engine sqlite, and cluster.engine is 'mariadb'",
+        "to engine sqlite, but cluster.engine is 'mariadb'",
     ),
     "its own door under the other engine": (
         file().replace('"sqlite"', '"mariadb"') + "pull_port = 7000\n",
         "nodes.n3.pull_port",
-        "7000: mariadb has no such door",
+        "7000: mariadb does not use this port",
     ),
     "two doors on one port": (
         file() + "pull_port = 7103\n",
         "nodes.n3.pull_port",
-        "10.0.0.3:7103 is nodes.n3.clone_port already",
+        "10.0.0.3:7103 is already used by nodes.n3.clone_port",
     ),
     "a logging mode that there is not": (
         file(more='[sqlite]\nlogging = "rows"'),
@@ -144,7 +144,7 @@ def test_a_file_of_mariadb_on_one_host_needs_no_pull_port() -> None:
 
 
 WARNINGS = {
-    "open doors": ("", "no sqlite.users_file: whoever reaches a door of n1, n2, n3"),
+    "open doors": ("", "no sqlite.users_file: any client that can reach n1, n2, n3"),
     "all must be up": ('[durability]\nacks = "all"', "acks = 2 of 2 replicas: while any one"),
 }
 

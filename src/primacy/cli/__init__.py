@@ -1,1 +1,1 @@
-"""The commands; the one place where everything is put together."""
+"""The `primacy` command-line program."""

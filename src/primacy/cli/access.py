@@ -1,8 +1,7 @@
-"""The two ways from a command to the cluster: its store, or one agent's HTTP API.
+"""Connect a command to the cluster through the store or through one node's HTTP API.
 
-Both give the same answers, since the API calls the same functions (`cluster.control`). The store is
-the default: it needs no particular agent, and its doors are found in the file. `--api` needs no
-file, and is for a host that may reach the API and not the store.
+Both call `cluster.control` and return the same results. The store is the default because it does
+not depend on one node. `--api` needs neither a configuration file nor access to the store.
 """
 
 import asyncio
@@ -65,7 +64,7 @@ class RestartOptions:
 
 
 class ClusterAccess(Protocol):
-    """Errors: those of `cluster.control`, and `Unavailable` where nobody answers."""
+    """Cluster operations. They raise the errors of `cluster.control`, or `Unavailable`."""
 
     async def status(self) -> ClusterAnswer: ...
 
@@ -267,7 +266,7 @@ class HttpAccess:
     async def _ended(
         self, path: str, body: Mapping[str, object], kind: type[T], within_s: float, tell: Tell
     ) -> T:
-        tell(f"asked {self.remote.url}, which answers when it has ended")
+        tell(f"sent to {self.remote.url}; waiting for the result")
         return await self._post(path, body, kind, within_s)
 
     async def _post(

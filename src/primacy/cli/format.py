@@ -1,4 +1,4 @@
-"""Values into text: tables for people, JSON for programs. The one place that prints."""
+"""Print command output as text, tables or JSON."""
 
 import json
 import sys

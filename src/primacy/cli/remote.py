@@ -1,7 +1,4 @@
-"""A command's side of an agent's HTTP API: one request, one typed answer, or the agent's own error.
-
-Blocks: call it in a thread. The standard library's client is enough for one request per command.
-"""
+"""A blocking client for a node's HTTP API that returns typed responses and raises its errors."""
 
 import http.client
 import urllib.parse
@@ -39,8 +36,8 @@ class ApiClient:
         parts = urllib.parse.urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
             raise Rejected(
-                f"--api {url!r} is no address of an agent",
-                hint="It looks like http://10.0.0.1:7104.",
+                f"--api {url!r} is not an HTTP URL",
+                hint="Use a URL such as http://10.0.0.1:7104.",
             )
         token = None if token_file is None else read_token(token_file)
         return cls(url.rstrip("/"), token)
@@ -79,8 +76,8 @@ class ApiClient:
             return msgspec.json.decode(raw, type=kind)
         except (msgspec.DecodeError, msgspec.ValidationError) as error:
             raise Rejected(
-                f"{self.url} answered what is no {kind.__name__}: {error}",
-                hint="Is it the API of an agent of this version?",
+                f"the response from {self.url} is not a valid {kind.__name__}: {error}",
+                hint="Check that the URL is the API of a node running this version.",
             ) from None
 
 
@@ -97,7 +94,7 @@ def _refusal(status: int, raw: bytes, url: str, *, is_change: bool) -> PrimacyEr
     try:
         problem = msgspec.json.decode(raw, type=Problem)
     except (msgspec.DecodeError, msgspec.ValidationError):
-        problem = Problem(error=f"{url} answered {status}", hint="Is it an agent's API?")
+        problem = Problem(error=f"{url} answered {status}", hint="Check the --api URL.")
         if is_change and status not in range(400, 500):
             return OutcomeUnknown(problem.error, hint="See `primacy history`.")
     if status == HTTPStatus.ACCEPTED:
@@ -119,5 +116,5 @@ def _silence(url: str, error: Exception, *, is_change: bool) -> PrimacyError:
         )
     return Unavailable(
         f"{url} does not answer: {reason}",
-        hint="Name another agent, or go through the store: leave --api away.",
+        hint="Try another node, or run the command without --api.",
     )

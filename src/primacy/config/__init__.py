@@ -1,11 +1,8 @@
-"""One TOML file for the whole cluster: one frozen value, or every mistake at once.
+"""Load and validate the cluster's TOML configuration file, which is the same on every host.
 
-Promises  A `Config` that exists has passed every rule here, also those between keys. A file with
-          mistakes raises one `ConfigRejected` that names them all, each with key, value and rule.
-          Nothing is written.
-Assumes   The file is the same on every host; `--node` says which of its nodes this one is.
-Does not  Look at this host: ports, programs and data directories are the preflight's business.
-          No other room reads the environment: here it is `PRIMACY_CONFIG`, the file's path.
+Loading returns an immutable `Config` or raises one `ConfigRejected` that lists every error with its
+key, value and rule. Checks of the local host (ports, programs, directories) are in
+`daemon.preflight`. Only this package reads environment variables.
 """
 
 from primacy.config.base import Section

@@ -1,4 +1,4 @@
-"""From a file's bytes to a `Config`, or to every mistake in our own words."""
+"""Parse a configuration file into a `Config` and translate validation errors for users."""
 
 import difflib
 import os

@@ -1,4 +1,4 @@
-"""What is wrong with a configuration: each mistake with key, value and rule; all at once."""
+"""Configuration errors, each with its key, its value and the rule that it breaks."""
 
 from dataclasses import dataclass
 
@@ -7,7 +7,7 @@ from primacy.errors import Rejected
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One mistake: where, what stands there, and the rule that it breaks."""
+    """One configuration error."""
 
     key: str
     value: str

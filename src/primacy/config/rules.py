@@ -1,4 +1,4 @@
-"""The rules between keys, and what is allowed and will surprise somebody one day."""
+"""Validation rules that involve several keys, and warnings about risky but valid settings."""
 
 import ipaddress
 import re
@@ -64,7 +64,7 @@ def _engine_problems(config: Config) -> Iterator[Problem]:
         yield Problem("durability.acks", repr(acks), why)
     if ack_on not in engine.ack_on:
         kept = " or ".join(sorted(engine.ack_on))
-        rule = f"{name} keeps {kept}; for others: {engine.alternative}"
+        rule = f"{name} supports {kept}; for other values: {engine.alternative}"
         yield Problem("durability.ack_on", repr(ack_on), rule)
     yield from _foreign_problems(config)
 
@@ -75,12 +75,14 @@ def _foreign_problems(config: Config) -> Iterator[Problem]:
     for keys in ENGINE_KEYS.values():
         name = keys.section
         if name != ENGINE_KEYS[engine].section and name in config.model_fields_set:
-            rule = f"of engine {name}, and cluster.engine is {engine!r}: remove the section"
+            rule = f"belongs to engine {name}, but cluster.engine is {engine!r}: remove the section"
             yield Problem(name, "", rule)
     for node in config.members:
         for key in sorted(foreign_doors(engine) & config.nodes[node].model_fields_set):
             port = getattr(config.nodes[node], key)
-            yield Problem(f"nodes.{node}.{key}", str(port), f"{engine} has no such door: remove it")
+            yield Problem(
+                f"nodes.{node}.{key}", str(port), f"{engine} does not use this port: remove it"
+            )
 
 
 def _address_problems(config: Config) -> Iterator[Problem]:
@@ -92,7 +94,7 @@ def _address_problems(config: Config) -> Iterator[Problem]:
             full = f"nodes.{name}.{key}"
             other = taken.setdefault((host, port), full)
             if other != full:
-                yield Problem(full, str(port), f"{node.host}:{port} is {other} already")
+                yield Problem(full, str(port), f"{node.host}:{port} is already used by {other}")
     beyond = [str(name) for name in config.members if not is_loopback(config.nodes[name].host)]
     if config.api.enabled and config.api.listen and not is_loopback(config.api.listen):
         beyond.append(f"api.listen {config.api.listen}")
@@ -114,7 +116,7 @@ def _node_problems(config: Config) -> Iterator[Problem]:
     if not config.data_nodes:
         yield Problem("nodes", "", "no node has a database: every one is a witness")
     elif all(config.nodes[name].never_promote for name in config.data_nodes):
-        yield Problem("nodes", "", "every data node says never_promote: nobody could be primary")
+        yield Problem("nodes", "", "every data node has never_promote, so none can be primary")
     yield from _site_problems(config)
     yield from _cascade_problems(config)
     taken: dict[tuple[str, Path], str] = {}
@@ -148,9 +150,9 @@ def _cascade_problems(config: Config) -> Iterator[Problem]:
         elif name not in upstreams:
             rule = "a witness has no data and gets no log: remove it"
         elif upstream not in config.data_nodes:
-            rule = f"no node with a database; those are {', '.join(config.data_nodes)}"
+            rule = f"is not a data node; the data nodes are {', '.join(config.data_nodes)}"
         elif name in way_up(name, upstreams):
-            rule = f"leads in a circle: {' < '.join([name, *way_up(name, upstreams)])}"
+            rule = f"forms a cycle: {' < '.join([name, *way_up(name, upstreams)])}"
         if rule:
             yield Problem(f"nodes.{name}.upstream", repr(upstream), rule)
     direct = direct_nodes(config)
@@ -207,7 +209,7 @@ def warnings(config: Config) -> list[str]:
     said: list[str] = []
     if voters < 3:
         said.append(
-            f"{voters} node(s): nothing survives the loss of one. Use three, or two and a witness."
+            f"{voters} node(s): the cluster stops if one fails. Use three, or two and a witness."
         )
     elif voters % 2 == 0:
         said.append(
@@ -248,14 +250,11 @@ def _door_warnings(config: Config) -> Iterator[str]:
     open_at = [name for name in config.data_nodes if not is_loopback(config.nodes[name].host)]
     if users_key and open_at and config.users_path is None:
         where = ", ".join(open_at)
-        yield f"no {users_key}: whoever reaches a door of {where} reads and writes everything."
+        yield (f"no {users_key}: any client that can reach {where} can read and write all data.")
     if config.api.enabled and not config.api.token_file:
         asked_at = sorted(name for name in config.members if not _is_api_on_loopback(config, name))
         if asked_at:
-            yield (
-                f"no api.token_file: over HTTP, {', '.join(asked_at)} answer questions and refuse"
-                " every request that changes something."
-            )
+            yield (f"no api.token_file: the HTTP API of {', '.join(asked_at)} is read-only.")
     if any(not is_loopback(node.host) for node in config.nodes.values()):
         yield "insecure = true: traffic between hosts is not encrypted yet. Use a private LAN."
 

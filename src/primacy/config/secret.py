@@ -1,4 +1,4 @@
-"""The cluster's secret, and the token of the HTTP API: what their files must be."""
+"""Read and validate the files that hold the cluster secret and the API token."""
 
 import stat
 from collections.abc import Iterator

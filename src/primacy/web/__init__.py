@@ -1,1 +1,1 @@
-"""The agent's HTTP API: what the cluster is, what it should do, and metrics."""
+"""The agent's HTTP server: management API, health checks, metrics and dashboard."""

@@ -26,14 +26,14 @@ class Access:
         if not self.is_loopback:
             return (
                 HTTPStatus.FORBIDDEN,
-                "no token is configured, and this door is open beyond loopback",
+                "no token is configured, and the API listens on a non-loopback address",
                 "Set api.token_file on every node, or use the command line on one of them.",
             )
         if not _names_loopback(host):
             return (  # A name that somebody points to loopback, for a browser on this host to use.
                 HTTPStatus.FORBIDDEN,
                 "no token is configured, and the request was sent to a name, not to loopback",
-                "Ask http://127.0.0.1, or set api.token_file.",
+                "Use http://127.0.0.1, or set api.token_file.",
             )
         return None
 

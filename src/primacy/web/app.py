@@ -1,17 +1,6 @@
-"""The routes: HTTP in, `cluster.control` and `health` called, HTTP out. An ASGI application.
+"""The ASGI application that maps HTTP routes to `cluster.control`, health checks and metrics.
 
-    GET   /status /history /decisions            what the store says
-          /durability /diverged
-    POST  /switchover /failover /pause /resume   what an operator asks for (token): `asking`
-          /durability/set /durability/reset /diverged/dismiss /reinit /restart
-    GET   /diverged/show                         the same (token)
-    GET   /primary /replica?lag= ...             for load balancers, also HEAD and OPTIONS
-    GET   /metrics                               for Prometheus
-    GET   /openapi.json                          all of this, for programs
-
-Status  200 done; 202 taken up, its end was not seen; 400 wrong; 401 and 403 not allowed;
-        404 nothing of that name; 408, 413 and 415 no body of ours; 409 refused by the cluster, or
-        not in time and withdrawn; 503 not now (a health check: no).
+Routes that change the cluster are in `operations`. docs/api.md lists all routes and status codes.
 """
 
 import asyncio

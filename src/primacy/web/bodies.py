@@ -1,4 +1,4 @@
-"""What a request may carry, as types: they check, and the OpenAPI document is made from them."""
+"""Request body types. They validate input and supply the schemas of the OpenAPI document."""
 
 from typing import Annotated
 
@@ -26,7 +26,7 @@ Timeout = Annotated[
     msgspec.Meta(
         ge=TIMEOUT_MIN_S,
         le=TIMEOUT_MAX_S,
-        description="Seconds to wait for the end; then the request is withdrawn.",
+        description="Seconds to wait for completion before the request is withdrawn.",
     ),
 ]
 
@@ -34,7 +34,9 @@ Timeout = Annotated[
 class SwitchoverBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A planned change of primary."""
 
-    to: Annotated[NodeName | None, msgspec.Meta(description="Null: the best replica.")] = None
+    to: Annotated[NodeName | None, msgspec.Meta(description="Null selects the best replica.")] = (
+        None
+    )
     timeout_s: Timeout = SWITCHOVER_WITHIN_S
 
 
@@ -43,13 +45,13 @@ class FailoverBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     nodes: Annotated[list[NodeName], msgspec.Meta(min_length=1, max_length=16)]
     accept_loss: Annotated[
-        bool, msgspec.Meta(description="True: what only these nodes hold may be lost.")
+        bool, msgspec.Meta(description="Confirms that writes held only by these nodes may be lost.")
     ]
     timeout_s: Timeout = FAILOVER_WITHIN_S
 
 
 class PauseBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """No elections and no rejoins until resumed; fencing goes on."""
+    """Suspend failovers and rejoins. Fencing stays active."""
 
     reason: Annotated[str, msgspec.Meta(max_length=500)] = ""
 
@@ -63,13 +65,13 @@ Awaited = Annotated[
     msgspec.Meta(
         ge=TIMEOUT_MIN_S,
         le=TIMEOUT_MAX_S,
-        description="Seconds to wait until it is in force; it stays recorded after them.",
+        description="Seconds to wait for it to take effect. It stays saved after a timeout.",
     ),
 ]
 
 
 class DurabilityBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Another durability policy for the running cluster. Null: as it is."""
+    """Changes to the durability policy. Null fields keep their current value."""
 
     acks: Annotated[int, msgspec.Meta(ge=0, le=16)] | AcksWord | None = None
     ack_on: AckOn | None = None
@@ -80,15 +82,15 @@ class DurabilityBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 
 class DurabilityResetBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The configuration's policy again."""
+    """Restore the policy from the configuration file."""
 
     within_s: Awaited = durability.WITHIN_S
 
 
 class DismissBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Somebody has seen to what diverged."""
+    """Mark diverged transactions as handled."""
 
-    id: Annotated[Ident | None, msgspec.Meta(description="Null: all of them.")] = None
+    id: Annotated[Ident | None, msgspec.Meta(description="Null dismisses all entries.")] = None
 
 
 class ReinitBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -96,7 +98,7 @@ class ReinitBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     node: NodeName
     give_up_data: Annotated[
-        bool, msgspec.Meta(description="True: its present data is not needed any more.")
+        bool, msgspec.Meta(description="Confirms that the node's data may be replaced.")
     ]
     timeout_s: Annotated[
         float,
@@ -113,12 +115,12 @@ class RestartBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     node: Annotated[
         NodeName | None,
-        msgspec.Meta(description="Null: all, replicas first, the primary last."),
+        msgspec.Meta(description="Null restarts all nodes, the primary last."),
     ] = None
     databases: bool = False
     agents: Annotated[
         bool,
-        msgspec.Meta(description="Only of a named node, and not of the one that is asked."),
+        msgspec.Meta(description="Requires a `node` other than the one that serves the request."),
     ] = False
     timeout_s: Annotated[
         float,

@@ -1,4 +1,4 @@
-"""Gathers the facts: the agent's newest view, the deadline page, and this node's own member."""
+"""Collect a node's `Facts` from its agent, deadline page, store member and router."""
 
 import asyncio
 from collections.abc import Callable
@@ -37,7 +37,7 @@ class Node:
 
 
 class FactCollector:
-    """For one event loop."""
+    """Collects the state of the local node. Use each instance from one event loop."""
 
     def __init__(
         self,

@@ -1,12 +1,9 @@
-"""uvicorn's HTTP/1.1 protocol, which closes connections that are too many or too slow.
+"""Limits on the number, speed and header size of HTTP connections.
 
-Promises: a load balancer's check is heard, however many others keep connections without a request.
-
-uvicorn bounds how long a connection may be idle between two requests, and not how slowly a request
-may arrive or an answer may be read: a few clients that send a byte a minute, or read nothing, would
-otherwise take all connections. It also
-answers those that are too many with 503, each of which costs as much as a request; here one is
-closed at once.
+uvicorn limits idle time between requests, but not how slowly a client sends or reads, so a few slow
+clients could occupy every connection. This protocol closes slow connections and evicts idle ones,
+which keeps room for health checks. Excess connections are closed without a response, because a 503
+costs as much as a normal request.
 """
 
 import asyncio

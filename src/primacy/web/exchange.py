@@ -1,4 +1,4 @@
-"""One request and its answer: bodies and parameters in, JSON out, and every error as its code."""
+"""Parse HTTP bodies and query parameters, encode responses, and map errors to status codes."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -51,13 +51,13 @@ async def whole_body(request: Request) -> bytes:
                     raise Refused(
                         HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
                         f"the body has more than {BODY_BYTES_MAX} bytes",
-                        "No request of this API is that long.",
+                        "Send a smaller body.",
                     )
     except TimeoutError:
         raise Refused(
             HTTPStatus.REQUEST_TIMEOUT,
             f"the body did not arrive within {BODY_WITHIN_S:.0f} s",
-            "Send it at once.",
+            "Send the body right after the headers.",
         ) from None
     except ClientDisconnect:
         raise _left() from None
@@ -66,7 +66,7 @@ async def whole_body(request: Request) -> bytes:
 
 def _left() -> Refused:
     """Nobody reads it, but it is no bug."""
-    return Refused(HTTPStatus.REQUEST_TIMEOUT, "whoever asked has left", "Ask again.")
+    return Refused(HTTPStatus.REQUEST_TIMEOUT, "the client disconnected", "Try again.")
 
 
 async def until_left(receive: Receive) -> None:
@@ -151,11 +151,11 @@ def mode_of(request: Request) -> Mode:
         case "write":
             return "write"
         case other:
-            raise Rejected(f"mode={other[:40]!r} is none", hint="Say apply or write.")
+            raise Rejected(f"mode={other[:40]!r} is not valid", hint="Use apply or write.")
 
 
 def count_of(request: Request, name: str, *, default: int, most: int) -> int:
     text = request.query_params.get(name, str(default))
     if text.isascii() and text.isdigit() and len(text) <= len(str(most)) and 1 <= int(text) <= most:
         return int(text)
-    raise Rejected(f"{name}={text[:40]!r} is no number from 1 to {most}", hint="Correct it.")
+    raise Rejected(f"{name}={text[:40]!r} is not a number from 1 to {most}", hint="Correct it.")

@@ -1,7 +1,7 @@
-"""What one node knows of itself right now: the input of health checks and of metrics. Values.
+"""A snapshot of one node's local state, used by health checks and metrics.
 
-They come from the agent's newest view and from the deadline page, never from the store: a node
-that is cut off must still be able to say so.
+The values come from the agent's latest view and the deadline page. They need no store read, so a
+partitioned node can still report its state.
 """
 
 from collections.abc import Mapping

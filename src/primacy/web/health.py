@@ -1,8 +1,8 @@
-"""May a load balancer send clients here? One question per path, Patroni's paths and codes. Pure.
+"""Health checks for load balancers, as pure functions of a node's `Facts`.
 
-Source    Patroni's REST API, "Health check endpoints": 200 yes, 503 no.
-Promises  `PRIMARY` is yes only while the deadline page lets answers pass: what a router asks.
-          No question needs the store. One is not Patroni's: `ROUTER`.
+Paths and status codes (200 or 503) follow Patroni's REST API; `/router` is an addition. The primary
+check passes only while the deadline page allows writes, which is the test that routers apply. No
+check reads the store.
 """
 
 from enum import Enum
@@ -23,15 +23,15 @@ Mode = Literal["apply", "write"]
 class Check(Enum):
     """What is asked."""
 
-    PRIMARY = "this node's answers to writes pass"
-    REPLICA = "the database runs and follows"
+    PRIMARY = "this node accepts writes"
+    REPLICA = "this node is a running replica"
     READ_ONLY = "primary or replica"
     SYNC = "a replica of the sync set"
     ASYNC = "a replica that is not in the sync set"
     HEALTH = "the database answers"
-    LIVENESS = "the agent's loop goes round"
+    LIVENESS = "the agent is responsive"
     READINESS = "primary, or a replica that receives, applies and is not far behind"
-    ROUTER = "the router runs and hears the store, so that it leads clients on, or holds them"
+    ROUTER = "the router is running and in contact with the store"
 
 
 PATHS = {
@@ -134,10 +134,8 @@ def _not_primary(facts: Facts) -> str:
     if facts.page.state == "open":
         return "the lease's deadline has passed"
     if facts.page.state == "armed":
-        return f"its doors are not open yet in epoch {facts.page.epoch}"
-    return (
-        f"this node is a {facts.role.value}" if not facts.holds_record else "its doors are closed"
-    )
+        return f"writes are not enabled yet in epoch {facts.page.epoch}"
+    return f"this node is a {facts.role.value}" if not facts.holds_record else "writes are disabled"
 
 
 def _not_replica(facts: Facts) -> str:
@@ -147,7 +145,7 @@ def _not_replica(facts: Facts) -> str:
         return _not_running(facts)
     replication = facts.shown.view.engine.replication
     if replication.is_diverged:
-        return f"diverged: {replication.error or 'its log is no prefix of the primary'}"
+        return f"diverged: {replication.error or 'it has transactions that the primary lacks'}"
     return replication.error or ""
 
 
@@ -164,15 +162,15 @@ def _not_following(facts: Facts) -> str:
         return reason
     replication = facts.shown.view.engine.replication
     if not replication.is_receiving:
-        return "does not receive"
-    return "" if replication.is_applying else "does not apply"
+        return "not receiving the log"
+    return "" if replication.is_applying else "not applying the log"
 
 
 def _not_running(facts: Facts) -> str:
     if facts.is_witness:
         return "a witness has no database"
     if facts.shown is None:
-        return "the agent has not looked at its database yet"
+        return "the agent has not checked its database yet"
     if not facts.is_fresh:
         return f"the agent's view is {facts.shown_age_s:.1f} s old"
     return f"the database is {facts.shown.view.engine.state.name.lower()}"
@@ -190,7 +188,7 @@ def _no_way_on(facts: Facts) -> str:
         return "the router of this host does not answer"
     age_s = facts.router.confirmed_age_s
     is_confirmed = age_s is not None and age_s < facts.lease_ttl_s
-    return "" if is_confirmed else "the store has not answered the router for one lease's time"
+    return "" if is_confirmed else "the store has not answered the router for a full lease period"
 
 
 def _too_far_behind(facts: Facts, lag: LagMax | None, mode: Mode) -> str:
@@ -204,6 +202,6 @@ def _too_far_behind(facts: Facts, lag: LagMax | None, mode: Mode) -> str:
         return "" if is_near else f"the newest heartbeat is {age_s:.1f} s old"
     behind = facts.behind_transactions(is_received=mode == "write")
     if behind is None:
-        return "how far it is behind is not known: no primary is heard"
+        return "the lag is not known because no primary is reporting"
     allowed = lag.transactions or 0
     return "" if behind <= allowed else f"{behind} transactions behind, {allowed} are allowed"

@@ -1,7 +1,7 @@
-"""`?lag=`: how far behind a replica may be, in Patroni's notation and in ours. Pure.
+"""Parse the `?lag=` parameter of health checks, in bytes, transactions or seconds.
 
-Positions of this cluster count transactions. Patroni's count bytes of log: an amount of bytes is
-honoured as one transaction for each `BYTES_PER_TRANSACTION` of it, rounded up.
+Patroni measures lag in bytes. Where positions count transactions, a byte limit is converted at
+`BYTES_PER_TRANSACTION` and rounded up.
 """
 
 import re
@@ -47,6 +47,6 @@ def lag_max(text: str) -> LagMax:
 
 def _nonsense(text: str) -> Rejected:
     return Rejected(
-        f"lag={text[:40]!r} is no amount",
-        hint="Say 1048576 or 10MB (bytes), 100tx (transactions), 5s or 500ms (heartbeat age).",
+        f"lag={text[:40]!r} is not a valid amount",
+        hint="Use 1048576 or 10MB (bytes), 100tx (transactions), 5s or 500ms (heartbeat age).",
     )

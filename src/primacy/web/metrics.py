@@ -1,8 +1,7 @@
-"""Facts as Prometheus metrics. Pure but for the text format, which prometheus-client writes.
+"""Convert a node's `Facts` to Prometheus metrics, as listed in docs/metrics.md.
 
-Names follow Prometheus: base units, `_total` for counters, one thing per name. Every sample has the
-labels `cluster` and `node`. What is not known has no sample: an alarm on absence is then possible.
-`docs/metrics.md` lists them all.
+Every sample has the labels `cluster` and `node`. Unknown values have no sample, so that alert rules
+do not mistake them for zero.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -106,7 +105,7 @@ def _of_node(make: _Maker, facts: Facts) -> Iterator[Metric]:
     )
     yield make.gauge(
         "node_accepts_writes",
-        "1 while the deadline page lets answers to writes pass.",
+        "1 while this node accepts writes.",
         float(facts.is_primary),
     )
     yield make.gauges(
@@ -117,7 +116,7 @@ def _of_node(make: _Maker, facts: Facts) -> Iterator[Metric]:
     )
     yield make.gauge(
         "lease_left_seconds",
-        "Until the guard kills the database; no sample where no deadline is set.",
+        "Time until the guard kills the database. Absent when no deadline is set.",
         page.left_s if page.state in ("armed", "open") else None,
     )
     yield make.gauge(
@@ -160,9 +159,7 @@ def _of_member(make: _Maker, facts: Facts) -> Iterator[Metric]:
 
 def _of_process(make: _Maker, facts: Facts) -> Iterator[Metric]:
     process = facts.process
-    yield make.counter(
-        "loop_stalls", "Times the agent's event loop stood still too long.", process.loop_stalls
-    )
+    yield make.counter("loop_stalls", "Stalls of the agent's event loop.", process.loop_stalls)
     yield make.gauge(
         "loop_stall_longest_seconds",
         "The longest stall since the agent started.",
@@ -170,7 +167,7 @@ def _of_process(make: _Maker, facts: Facts) -> Iterator[Metric]:
     )
     yield make.summaries(
         "store_log_write_seconds",
-        "From asking for a write of the store's log until it is durable.",
+        "Time taken to make writes to the store's log durable.",
         (),
         [((), process.log_writes, process.log_write_total_s)],
     )
@@ -181,7 +178,7 @@ def _of_process(make: _Maker, facts: Facts) -> Iterator[Metric]:
     )
     yield make.counters(
         "events",
-        "Events of the agent, by the name that the glossary explains.",
+        "Events logged by the agent, by name.",
         ("event",),
         [((name,), float(count)) for name, count in sorted(process.events.items())],
     )
@@ -192,7 +189,9 @@ def _of_router(make: _Maker, router: RouterStatus | None) -> Iterator[Metric]:
     if router is None:
         return
     yield make.gauge(
-        "router_rw_open", "1 while the router leads clients to a primary.", float(router.is_rw_open)
+        "router_rw_open",
+        "1 while the router forwards clients to a primary.",
+        float(router.is_rw_open),
     )
     passing = router.open_connections - router.held_connections
     yield make.gauges(
@@ -203,7 +202,7 @@ def _of_router(make: _Maker, router: RouterStatus | None) -> Iterator[Metric]:
     )
     yield make.counters(
         "router_clients",
-        "Connections since the router began, by what became of them.",
+        "Connections since the router started, by outcome.",
         ("fate",),
         [
             (("opened",), router.opened),
@@ -232,7 +231,7 @@ def _of_view(make: _Maker, view: View) -> Iterator[Metric]:
     )
     yield make.gauge(
         "store_is_current",
-        "1 while the store has confirmed this view within one lease's time.",
+        "1 while the store has confirmed this node's view within the last lease period.",
         float(view.is_store_current),
     )
     yield make.gauge("paused", "1 while failovers are paused.", float(store.pause is not None))
@@ -249,7 +248,7 @@ def _of_view(make: _Maker, view: View) -> Iterator[Metric]:
     )
     yield make.gauge(
         "acks_required",
-        "Replicas that must hold a write before its client hears OK.",
+        "Replicas that must acknowledge each write.",
         None if record is None else record.acks,
     )
     yield make.gauge(
@@ -264,19 +263,19 @@ def _of_peers(make: _Maker, view: View) -> Iterator[Metric]:
     store = view.store
     yield make.gauges(
         "peer_silent_seconds",
-        "Since the status of each node last changed in this view.",
+        "Time since each node last published its status.",
         ("peer",),
         [((peer,), silent_s) for peer, silent_s in sorted(store.silent_for_s.items())],
     )
     yield make.gauges(
         "peer_suspicion",
-        "How certain it is that each node has gone (phi); above the policy's bound it is silent.",
+        "Failure detector score (phi) of each node.",
         ("peer",),
         [((peer,), phi) for peer, phi in sorted(store.suspicion.items())],
     )
     yield make.gauges(
         "diverged_transactions",
-        "Transactions of a lost branch, saved aside and not yet dismissed.",
+        "Unreplicated transactions that were saved and not yet dismissed.",
         ("peer",),
         [((peer,), each.diverged_count) for peer, each in sorted(store.nodes.items())],
     )
@@ -319,18 +318,17 @@ def _of_database(make: _Maker, facts: Facts, view: View) -> Iterator[Metric]:
     )
     yield make.gauge(
         "replica_lag_transactions",
-        "What the primary has and this node has not applied; no sample where it is not known.",
+        "Transactions of the primary not yet applied here. Absent when unknown.",
         facts.behind_transactions(),
     )
     yield make.gauge(
         "replica_lag_bytes",
-        "Of the primary's log, what this node has not received; no sample where the engine does "
-        "not say it.",
+        "Bytes of the primary's log not yet received. Absent if the engine does not report it.",
         replication.lag_bytes,
     )
     yield make.gauge(
         "replica_heartbeat_age_seconds",
-        "Since a heartbeat of the primary was applied here.",
+        "Time since a heartbeat from the primary was applied here.",
         facts.heartbeat_age_s,
     )
 
@@ -347,7 +345,7 @@ def _of_history(make: _Maker, history: Sequence[HistoryRecord]) -> Iterator[Metr
             step_totals_s[key] = step_totals_s.get(key, 0.0) + taken_s
     yield make.counters(
         "changes_of_primary",
-        "Epochs that opened, by kind: bootstrap, failover, switchover, restart.",
+        "Changes of primary, by kind: bootstrap, failover, switchover, restart.",
         ("kind",),
         [(kind, float(count)) for kind, count in sorted(counts.items())],
     )
@@ -359,13 +357,15 @@ def _of_history(make: _Maker, history: Sequence[HistoryRecord]) -> Iterator[Metr
     )
     yield make.counter(
         "lost_transactions",
-        "Transactions that an old primary had and its successor has not.",
+        "Transactions of a former primary that its successor lacks.",
         sum(record.lost_count for record in history),
     )
     if not history:
         return
     last = max(history, key=lambda record: record.epoch)
-    yield make.gauge("last_change_timestamp_seconds", "When the newest epoch opened.", last.wall_s)
+    yield make.gauge(
+        "last_change_timestamp_seconds", "Time of the last change of primary.", last.wall_s
+    )
     yield make.gauges(
         "last_change_step_seconds",
         "Seconds of each step of the newest change of primary.",

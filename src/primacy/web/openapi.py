@@ -79,16 +79,16 @@ MODE: Tree = {
     "schema": {"type": "string", "enum": ["apply", "write"]},
 }
 REFUSALS = {
-    "202": "Taken up; its end was not seen. Read the history.",
-    "400": "Wrong, and can never be done as it stands.",
+    "202": "The request was accepted, but its outcome is unknown. Check /history.",
+    "400": "The request is invalid.",
     "401": "The token is missing or wrong.",
-    "403": "No token is configured, and the door is open beyond loopback.",
-    "404": "There is nothing of that name.",
+    "403": "No token is configured, and the API listens on a non-loopback address.",
+    "404": "The named object does not exist.",
     "408": "The body did not arrive.",
-    "409": "The cluster refused, or did not do it in time: then it is withdrawn.",
+    "409": "The cluster refused the request, or it timed out and was withdrawn.",
     "413": "The body is too long.",
     "415": "The body is not JSON.",
-    "503": "Not now: the store has no majority, a node does not answer or does not heal.",
+    "503": "The store has no majority, or a node is unreachable or unhealthy.",
 }
 HEALTH_ANSWERS = {"200": "yes", "503": "no", "400": "unclear"}
 SILENT_ANSWERS = {"200": "silentYes", "503": "silentNo", "400": "silentUnclear"}
@@ -98,24 +98,22 @@ LAGGING = (Check.REPLICA, Check.READ_ONLY, Check.SYNC, Check.ASYNC, Check.READIN
 def document() -> Tree:
     paths: Tree = {path: _health(path, check) for path, check in PATHS.items()}
     paths |= {
-        "/status": _read("status", "Every node as the store shows it.", ClusterAnswer),
+        "/status": _read("status", "Get the status of the cluster.", ClusterAnswer),
         "/history": _read(
             "history",
-            "How each epoch came about, the newest last.",
+            "List the changes of primary, oldest first.",
             HistoryAnswer,
-            _number("limit", "The newest epochs only.", HISTORY_DEFAULT, HISTORY_MAX),
+            _number("limit", "Number of recent epochs.", HISTORY_DEFAULT, HISTORY_MAX),
         ),
         "/decisions": _read(
             "decisions",
-            "What each node decided last, and why.",
+            "List each node's latest decisions and their reasons.",
             DecisionsAnswer,
             _number("last", "Decisions of each node.", DECISIONS_DEFAULT, DECISIONS_MAX),
             _node_parameter(),
         ),
-        "/durability": _read("policy", "Which replicas must hold a write.", PolicyAnswer),
-        "/diverged": _read(
-            "diverged", "Transactions that lost their place and were saved.", DivergedListAnswer
-        ),
+        "/durability": _read("policy", "Get the durability policy.", PolicyAnswer),
+        "/diverged": _read("diverged", "List saved unreplicated transactions.", DivergedListAnswer),
         "/metrics": {"get": _metrics()},
         "/openapi.json": {"get": _own()},
     }
@@ -123,7 +121,7 @@ def document() -> Tree:
     return {
         "openapi": "3.1.0",
         "info": {
-            "title": "primacy: one agent's API",
+            "title": "primacy management API",
             "version": VERSION,
             "description": "One primary at a time, and no acknowledged write lost. Health checks"
             " have Patroni's paths and codes. Reading needs no token.",
@@ -146,27 +144,30 @@ def _requests() -> Tree:
         "/failover": _change(
             "failover", "Promote although acknowledged writes may be lost.", FailoverBody
         ),
-        "/pause": _change("pause", "No elections and no rejoins; fencing goes on.", PauseBody),
-        "/resume": _change("resume", "End a pause.", ResumeBody),
+        "/pause": _change("pause", "Suspend failovers and rejoins.", PauseBody),
+        "/resume": _change("resume", "Resume failovers and rejoins.", ResumeBody),
         "/durability/set": _change(
             "set_policy",
-            "Another durability policy; answered when it is in force.",
+            "Change the durability policy and wait for it to take effect.",
             DurabilityBody,
             PolicyAnswer,
         ),
         "/durability/reset": _change(
             "reset_policy",
-            "The configuration's policy again; answered when it is in force.",
+            "Restore the configured policy and wait for it to take effect.",
             DurabilityResetBody,
             PolicyAnswer,
         ),
         "/diverged/show": _diverged_text(),
         "/diverged/dismiss": _change(
-            "dismiss_diverged", "Somebody has seen to it.", DismissBody, DivergedListAnswer
+            "dismiss_diverged",
+            "Mark diverged transactions as handled.",
+            DismissBody,
+            DivergedListAnswer,
         ),
-        "/reinit": _change("reinit", "A new copy of the primary's data for a node.", ReinitBody),
+        "/reinit": _change("reinit", "Replace a replica's data with a new copy.", ReinitBody),
         "/restart": _change(
-            "restart", "One node, or all of them one at a time.", RestartBody, RestartAnswer
+            "restart", "Restart one node, or all nodes in turn.", RestartBody, RestartAnswer
         ),
     }
 
@@ -187,7 +188,7 @@ def _health(path: str, check: Check) -> Tree:
     return {
         method: {
             "operationId": f"{method}_{name}",
-            "summary": f"Yes or no: {check.value}.",
+            "summary": f"Check: {check.value}.",
             "tags": ["health"],
             "parameters": parameters,
             "responses": {
@@ -204,17 +205,17 @@ def _responses() -> Tree:
     return {
         "yes": _said("Yes.", HealthAnswer),
         "no": _said("No, and why.", HealthAnswer),
-        "unclear": _said("The question cannot be understood.", Problem),
+        "unclear": _said("A query parameter is invalid.", Problem),
         "silentYes": {"description": "Yes."},
         "silentNo": {"description": "No."},
-        "silentUnclear": {"description": "The question cannot be understood."},
+        "silentUnclear": {"description": "A query parameter is invalid."},
         **{f"refused{code}": _said(text, Problem) for code, text in REFUSALS.items()},
     }
 
 
 def _read(name: str, summary: str, kind: type[msgspec.Struct], *parameters: Tree) -> Tree:
     answers: Tree = {
-        "200": _said("What there is.", kind),
+        "200": _said("Success.", kind),
         "503": {"$ref": "#/components/responses/refused503"},
     }
     if parameters:
@@ -248,11 +249,14 @@ def _diverged_text() -> Tree:
     return {
         "get": {
             "operationId": "diverged_text",
-            "summary": "What diverged transactions changed; asked of the node that saved them.",
+            "summary": "Show diverged transactions. Send this to the node that saved them.",
             "tags": ["cluster"],
             "security": [{"token": []}],
             "parameters": [ident],
-            "responses": {"200": _said("With its statements.", DivergedTextAnswer), **refused},
+            "responses": {
+                "200": _said("The entry and its statements.", DivergedTextAnswer),
+                **refused,
+            },
         }
     }
 
@@ -281,7 +285,7 @@ def _change(
 def _metrics() -> Tree:
     return {
         "operationId": "metrics",
-        "summary": "For Prometheus.",
+        "summary": "Get metrics in the Prometheus text format.",
         "tags": ["metrics"],
         "responses": {
             "200": {

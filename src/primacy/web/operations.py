@@ -1,7 +1,4 @@
-"""What only an operator may: each request of `cluster.control`, as an endpoint behind the token.
-
-The one read among them shows rows that clients wrote.
-"""
+"""HTTP endpoints that always require authorization: cluster changes and reads of user data."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -121,7 +118,7 @@ class Operations:
         self._admit(request)
         ident = request.query_params.get("id", "")
         if not ident:
-            raise Rejected("no id is given", hint="Say ?id=..., as /diverged lists them.")
+            raise Rejected("no id is given", hint="Add ?id= with an id from /diverged.")
         facts = await diverged.find_diverged(self.desk.store, ident)
         return as_response(await asyncio.to_thread(diverged.read_text, facts))
 
@@ -145,9 +142,8 @@ class Operations:
         only = None if body.node is None else self.desk.roster.node(body.node)
         if body.agents and only in (None, self.node):
             raise Rejected(
-                f"the agent of {self.node}, which is asked, would be restarted on the way",
-                hint="Restart agents through the store (leave --api away), or one by one, each"
-                " through the agent of another node.",
+                f"the agent of {self.node} cannot restart itself while it serves this request",
+                hint="Run the command without --api, or restart each agent through another node.",
             )
         progress = Progress()
         asked = rolling_restart.restart(
@@ -162,7 +158,7 @@ class Operations:
         except PrimacyError as error:
             if progress.done:
                 names = ", ".join(each.node for each in progress.done)
-                error.hint += f" Restarted before it ended: {names}."
+                error.hint += f" Already restarted: {names}."
             raise
         return as_response(progress.answer(is_done=True, detail=ALL_WELL))
 
@@ -185,7 +181,7 @@ class Operations:
             raise Refused(
                 HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
                 "the body must be JSON",
-                f"Send the header Content-Type: {JSON}, and {{}} where there is nothing to say.",
+                f"Send the header Content-Type: {JSON}. Use {{}} for an empty body.",
             )
         try:
             return msgspec.json.decode(await whole_body(request), type=kind)

@@ -1,4 +1,4 @@
-"""No more requests a second than the agent beside can bear: the rest wait for their turn."""
+"""Limit the HTTP request rate, because the server shares an interpreter with the agent."""
 
 import asyncio
 
@@ -13,7 +13,7 @@ BURST_MAX = 20.0
 
 
 class RateLimiter:
-    """One loop's; `turn` before each request. Whoever is cancelled while it waits takes no turn."""
+    """Queues requests. Await `turn` before each one; a cancelled waiter uses no capacity."""
 
     def __init__(
         self, clock: Clock, *, per_s: float = REQUESTS_PER_S_MAX, burst: float = BURST_MAX

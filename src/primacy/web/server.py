@@ -1,11 +1,8 @@
-"""Where the API runs: in a thread of the agent's process, with an event loop of its own.
+"""Run the HTTP server in its own thread and event loop inside the agent's process.
 
-Promises  Nothing here runs in the agent's loop, or waits for it: what the agent knows is taken from
-          its newest view, and the store is reached over its door like any client's. How much of
-          the interpreter the thread can take is bounded: connections, requests a second, sizes,
-          times. A door that cannot be opened, or a loop that ends, is told and tried again; the
-          agent goes on.
-Does not  Survive the agent's process.
+The server never waits for the agent's loop: it reads the agent's latest snapshot and connects to
+the store as an ordinary client. Connections, request rate, sizes and times are limited. If the
+server fails or cannot listen, the failure is logged and it is restarted while the agent continues.
 """
 
 import asyncio
@@ -48,7 +45,7 @@ Build = Callable[[], AbstractAsyncContextManager[ASGIApp]]
 
 
 class ApiServer:
-    """`run` it in a task of the agent."""
+    """Supervises the HTTP thread. Call `run` in one of the agent's tasks."""
 
     def __init__(self, listen: Address, build: Build, *, clock: Clock, events: Sink) -> None:
         self._listen = listen
@@ -168,7 +165,9 @@ def _is_question(scope: Scope) -> bool:
 
 def _stopping(scope: Scope) -> Response:
     """What becomes of a request that was handed in is not known; of a question, it is."""
-    problem = Problem(error="this agent stops", hint="Ask another, or see `primacy history`.")
+    problem = Problem(
+        error="this agent is stopping", hint="Use another node, or see `primacy history`."
+    )
     return Response(
         msgspec.json.encode(problem),
         status_code=HTTPStatus.SERVICE_UNAVAILABLE if _is_question(scope) else HTTPStatus.ACCEPTED,

@@ -95,7 +95,7 @@ def test_a_key_is_put_read_listed_and_removed(shop: ShopLike) -> None:
 def test_keys_of_the_agents_are_not_written_by_hand(shop: ShopLike) -> None:
     refused = shop.run("kv", "put", "cluster/epoch", "9")
     assert refused.code == 2
-    assert "belongs to the agents" in refused.err
+    assert "managed by the agents" in refused.err
 
 
 def test_a_watch_tells_each_change(shop: ShopLike) -> None:
@@ -165,7 +165,7 @@ def test_history_and_why_read_what_the_agents_recorded(shop: ShopLike) -> None:
         node=NodeId("b"),
         number=4,
         action="follow a",
-        reason="a holds the primary record of epoch 3",
+        reason="a was elected primary for epoch 3",
         epoch=Epoch(3),
         wall_s=1_800_000_000.0,
     )
@@ -175,7 +175,7 @@ def test_history_and_why_read_what_the_agents_recorded(shop: ShopLike) -> None:
         Put(f"{DECISIONS_PREFIX}b/4", encoded(decision)),
     )
     assert "most advanced of 2 sealed" in shop.run("history").out
-    assert "follow a, because a holds the primary record" in shop.run("why").out
+    assert "follow a, because a was elected primary" in shop.run("why").out
     assert "a: nothing decided yet" in shop.run("why").out
     assert list(shop.run("why", "--json").json()) == ["b"]
 
@@ -209,7 +209,7 @@ def test_a_switchover_that_nobody_takes_up_is_withdrawn(shop: ShopLike) -> None:
 def test_a_switchover_to_nowhere_is_refused_before_it_is_asked(shop: ShopLike) -> None:
     ended = shop.run("switchover", "--to", "z")
     assert ended.code == 2
-    assert "the file's nodes are a, b, c" in ended.err
+    assert "the nodes are a, b, c" in ended.err
 
 
 def test_a_failover_that_is_refused_says_why_and_fails(shop: ShopLike) -> None:

@@ -84,7 +84,7 @@ def test_a_degradation_is_recorded_first_ends_by_itself_and_binds_the_next_prima
             "both replicas say why they do not take over",
         )
         said = live.command("status").stdout
-        assert f"{primary} had recorded that no replica acknowledges" in said
+        assert f"{primary} was running without synchronous replicas" in said
         assert f"only {primary} is certain to have every write" in live.command("why").stdout
         live.cluster.start(primary)
         await live.healed()

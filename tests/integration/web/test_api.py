@@ -202,7 +202,7 @@ UNKNOWN: dict[str, object] = {
 def test_a_stranger_is_not_found(served: Served, path: str, body: object) -> None:
     said = served.post(path, body)
     assert said.status == 404
-    assert said.json()["error"] == "there is no node 'z': the file's nodes are a, b, w"
+    assert said.json()["error"] == "there is no node 'z': the nodes are a, b, w"
 
 
 @pytest.mark.parametrize(("path", "body"), WRONG_BODIES.values(), ids=WRONG_BODIES)
@@ -387,7 +387,7 @@ def test_an_agent_that_stops_waits_for_no_request(tmp_path: Path) -> None:
         until(lambda: is_standing(served, SWITCHOVER_KEY), "it stands")
     asked.join(WITHIN_S)
     assert [each.status for each in said] == [202]
-    assert said[0].json()["error"] == "this agent stops"
+    assert said[0].json()["error"] == "this agent is stopping"
     assert asyncio.run(served.store.range(SWITCHOVER_KEY)).items == ()
 
 

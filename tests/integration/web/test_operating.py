@@ -77,7 +77,7 @@ def test_a_policy_is_set_shown_and_reset_by_either_way(served: Served) -> None:
 def test_a_policy_that_is_not_in_force_in_time_stays_recorded(served: Served) -> None:
     """Nobody is primary here."""
     for way in (by_http(served), by_store(served)):
-        with pytest.raises(OutcomeUnknown, match="recorded, and not in force within 3 s"):
+        with pytest.raises(OutcomeUnknown, match="did not take effect within 3 s"):
             told(way.set_policy(PolicyChange(acks=0), within_s=3.0, tell=tell_nobody))
         assert told(way.policy()).acks == 0
 
@@ -91,7 +91,7 @@ def test_what_diverged_is_listed_shown_and_dismissed_by_either_way(
         assert ident in [each.id for each in told(way.diverged()).diverged]
         shown = told(way.diverged_text(ident))
         assert (shown.facts.id, shown.text) == (ident, "INSERT INTO shop.orders ...\n")
-        with pytest.raises(Rejected, match="nothing diverged is known as 'x'"):
+        with pytest.raises(Rejected, match="there is no diverged entry 'x'"):
             told(way.dismiss("x"))
         assert [each.id for each in told(way.dismiss(ident)).diverged] == [ident]
         assert told(way.dismiss(None)).diverged == []
@@ -135,7 +135,7 @@ def test_a_rolling_restart_says_what_it_did(served: Served, *, is_http: bool) ->
     with both(served) as (ways, taken):
         way = ways[0] if is_http else ways[1]
         wish = RestartOptions(node=None, databases=True, agents=False, timeout_s=WITHIN_S)
-        with pytest.raises(Conflict, match="while a server restarts, 0 other"):
+        with pytest.raises(Conflict, match="but only 0 replica"):
             told(way.restart(wish, Progress(), tell_nobody))
         told(way.set_policy(PolicyChange(acks=0), within_s=WITHIN_S, tell=tell_nobody))
         done = told(way.restart(wish, Progress(), tell_nobody))
@@ -152,7 +152,7 @@ def test_an_agent_does_not_restart_itself_on_the_way(served: Served) -> None:
     with both(served) as (ways, taken):
         for node in (None, "a"):
             wish = RestartOptions(node=node, databases=False, agents=True, timeout_s=WITHIN_S)
-            with pytest.raises(Rejected, match="the agent of a, which is asked"):
+            with pytest.raises(Rejected, match="a cannot restart itself"):
                 told(ways[0].restart(wish, Progress(), tell_nobody))
         for node in ("b", "w"):
             wish = RestartOptions(node=node, databases=False, agents=True, timeout_s=WITHIN_S)
@@ -167,7 +167,7 @@ def test_a_cluster_that_nobody_has_heard_of_is_left_alone(served: Served) -> Non
     """Nodes that nobody has heard of are not well: nothing is begun."""
     said = served.post("/restart", {"databases": True, "timeout_s": 1})
     assert said.status == 409
-    assert said.json()["error"] == "not begun: there is no primary with open doors"
+    assert said.json()["error"] == "cannot start the restart: no primary accepts writes"
     wish = RestartOptions(node="z", databases=True, agents=False, timeout_s=1.0)
     with pytest.raises(NotFound):
         told(by_store(served).restart(wish, Progress(), tell_nobody))

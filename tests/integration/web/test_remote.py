@@ -184,7 +184,7 @@ def stranger(status: int, body: bytes) -> Iterator[str]:
 PROBLEM = b'{"error": "said so", "hint": "Do this."}'
 
 STRANGE: dict[str, tuple[int, bytes, type[PrimacyError], str]] = {
-    "an answer that is no answer": (200, b"<html>", Rejected, "what is no DoneAnswer"),
+    "an answer that is no answer": (200, b"<html>", Rejected, "not a valid DoneAnswer"),
     "taken up, its end not seen": (202, PROBLEM, OutcomeUnknown, "said so"),
     "refused by the cluster": (409, PROBLEM, Conflict, "said so"),
     "a wrong request": (400, PROBLEM, Rejected, "said so"),
@@ -201,8 +201,8 @@ def test_what_becomes_of(status: int, body: bytes, kind: type[PrimacyError], say
 
 
 WRONG_LINES: dict[str, tuple[list[str], str]] = {
-    "no address": (["status", "--api", "10.0.0.1"], "no address of an agent"),
-    "another scheme": (["status", "--api", "ftp://10.0.0.1"], "no address of an agent"),
+    "no address": (["status", "--api", "10.0.0.1"], "not an HTTP URL"),
+    "another scheme": (["status", "--api", "ftp://10.0.0.1"], "not an HTTP URL"),
     "a token that is not there": (
         ["resume", "--api", "http://127.0.0.1:1", "--token-file", "/nonexistent"],
         "No such file",

@@ -181,7 +181,7 @@ def test_an_apply_that_was_interrupted_is_gone_on_with(
         assert await still_to_do(FILE) == ()
         await distribute(hosts.store, NODES, ConfigChange(text, digest(FILE)), hosts.clock)
         assert await still_to_do(text) == left
-        with pytest.raises(Conflict, match="not the same file, or not heard of: a, b, c"):
+        with pytest.raises(Conflict, match="have not reported: a, b, c"):
             await still_to_do(FILE)
 
     story(hosts, tell)
@@ -192,7 +192,7 @@ def test_a_host_with_another_file_stops_it_before_anything_is_written(tmp_path: 
     hosts.paths[B].write_text(FILE + "# mine\n")
 
     async def tell() -> None:
-        with pytest.raises(Conflict, match="not the same file, or not heard of: b"):
+        with pytest.raises(Conflict, match="have not reported: b"):
             await distribute(hosts.store, NODES, CHANGE, hosts.clock)
 
     story(hosts, tell)
@@ -203,7 +203,7 @@ def test_a_host_that_was_never_heard_of_stops_it_too(tmp_path: Path) -> None:
     hosts = Hosts(tmp_path)
 
     async def tell() -> None:
-        with pytest.raises(Conflict, match="not heard of: c"):
+        with pytest.raises(Conflict, match="have not reported: c"):
             await distribute(hosts.store, NODES, CHANGE, hosts.clock)
 
     story(hosts, tell, A, B)
@@ -382,5 +382,5 @@ def test_every_mistake_and_every_refusal_is_said_before_anything_is_sent(
 
 def test_check_only_reads(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert command(folder, "check", FILE) == 0
-    assert "no mistake" in capsys.readouterr().out
+    assert ": valid" in capsys.readouterr().out
     assert command(folder, "check", FILE.replace('"mariadb"', '"oracle"')) == 2

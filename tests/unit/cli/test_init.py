@@ -189,5 +189,5 @@ def test_a_single_node_waits_for_nobody_and_is_warned_of(
     config = load(tmp_path / "primacy.toml")
     assert (config.cluster.engine, config.acks) == ("sqlite", 0)
     said = capfd.readouterr().err
-    assert "nothing survives the loss of one" in said
+    assert "stops if one fails" in said
     assert "acks = 0" in said

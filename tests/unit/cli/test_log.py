@@ -166,12 +166,12 @@ REFUSED = {
     "a set": (["--gtid", "b@3:45-46"], "is 2 transactions"),
     "what is no GTID": (["--gtid", "b3:45"], "malformed GTIDs at column 1"),
     "a time after the end": (["--time", "2026-11-27"], "has no record that was committed"),
-    "what is no time": (["--time", "noon"], "is no time"),
-    "what is no place": (["--place", "log-000000000001.bin"], "is no place"),
+    "what not a valid time": (["--time", "noon"], "not a valid time"),
+    "what not FILE:OFFSET": (["--place", "log-000000000001.bin"], "not FILE:OFFSET"),
     "a file that is not there": (["--place", "log-000000000099.bin:1"], "has no file"),
     "a place in a head": (["--place", "log-000000000001.bin:1"], "no record of"),
-    "nothing": ([], "in exactly one way"),
-    "two ways": (["--index", "1", "--gtid", "a@1:1"], "in exactly one way"),
+    "nothing": ([], "exactly one search"),
+    "two ways": (["--index", "1", "--gtid", "a@1:1"], "exactly one search"),
 }
 
 

@@ -123,4 +123,4 @@ def test_an_amount_of_acknowledgements_that_is_none_is_refused_in_words(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     assert exit_code_of(["durability", "set", "--acks", "most"]) == 2
-    assert "acks = 'most'. Say a number from 0, quorum, or all" in capfd.readouterr().err
+    assert "acks = 'most'. Use a number from 0, quorum, or all" in capfd.readouterr().err

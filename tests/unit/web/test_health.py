@@ -42,12 +42,12 @@ TABLE: dict[str, tuple[Check, Facts, str]] = {
     "a primary whose doors are not open yet": (
         Check.PRIMARY,
         primary(page=replace(OPEN, state="armed")),
-        "its doors are not open yet in epoch 4",
+        "writes are not enabled yet in epoch 4",
     ),
     "a primary that closed its doors": (
         Check.PRIMARY,
         primary(page=PageFacts(state="closed", epoch=4)),
-        "its doors are closed",
+        "writes are disabled",
     ),
     "an open page, whatever the agent thinks": (Check.PRIMARY, replica(page=OPEN), YES),
     "an open page, and an agent that stands still": (
@@ -93,7 +93,7 @@ TABLE: dict[str, tuple[Check, Facts, str]] = {
     "an agent that has not looked yet": (
         Check.REPLICA,
         replica(shown=None),
-        "the agent has not looked at its database yet",
+        "the agent has not checked its database yet",
     ),
     "an agent that stands still": (
         Check.REPLICA,
@@ -143,12 +143,12 @@ TABLE: dict[str, tuple[Check, Facts, str]] = {
     "not ready: it does not receive": (
         Check.READINESS,
         replica(shown=shown(engine=observation(replication=NOT_RECEIVING))),
-        "does not receive",
+        "not receiving the log",
     ),
     "not ready: it does not apply": (
         Check.READINESS,
         replica(shown=shown(engine=observation(replication=NOT_APPLYING))),
-        "does not apply",
+        "not applying the log",
     ),
     "a router beside a database that is down": (
         Check.ROUTER,
@@ -163,12 +163,12 @@ TABLE: dict[str, tuple[Check, Facts, str]] = {
     "a router on a host that is cut off": (
         Check.ROUTER,
         replica(router=router(confirmed_age_s=3.0)),
-        "the store has not answered the router for one lease's time",
+        "the store has not answered the router for a full lease period",
     ),
     "a router that has never reached the store": (
         Check.ROUTER,
         replica(router=router(confirmed_age_s=None)),
-        "the store has not answered the router for one lease's time",
+        "the store has not answered the router for a full lease period",
     ),
     "a router that does not run": (
         Check.ROUTER,
@@ -218,12 +218,12 @@ LAGS: dict[str, tuple[str, Facts, str]] = {
     "no primary to compare with": (
         "10MB",
         replica(shown=shown(store=store_view(primary=None))),
-        "how far it is behind is not known: no primary is heard",
+        "the lag is not known because no primary is reporting",
     ),
     "a primary that is silent": (
         "10MB",
         replica(shown=shown(store=store_view(silent_for_s={"a": 3.0}))),
-        "how far it is behind is not known: no primary is heard",
+        "the lag is not known because no primary is reporting",
     ),
 }
 
@@ -243,7 +243,7 @@ def test_what_is_received_counts_where_the_caller_says_so() -> None:
     "text", ["", "abc", "-1", "1.5s", "10 parsecs", "9" * 16, "1e3", "10MB ", "٣", "999999999999tb"]
 )
 def test_a_lag_that_is_no_amount_is_refused(text: str) -> None:
-    with pytest.raises(Rejected, match="is no amount"):
+    with pytest.raises(Rejected, match="not a valid amount"):
         lag_max(text)
 
 

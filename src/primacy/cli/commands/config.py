@@ -1,8 +1,8 @@
-"""`primacy config`: check a file, and bring a changed one into force on a running cluster.
+"""`primacy config`: validate a configuration file and apply it to a running cluster.
 
-Promises  `apply` says every mistake and every change that cannot be taken over, all at once, before
-          anything is changed. No host's file is replaced unless all run the one that it was made
-          from. The restart goes node by node, and stops at the first that does not heal.
+`apply` reports all errors and unsupported changes before it changes anything, and requires every
+host to have the same current file. It then restarts one node at a time and stops at the first
+failure.
 """
 
 import asyncio
@@ -55,20 +55,20 @@ WRITTEN_WITHIN_S = 30.0
 Parts = tuple[tasks.Kind, ...]
 """Of each node, what is to be restarted."""
 
-app = typer.Typer(help="The cluster's file.", no_args_is_help=True)
+app = typer.Typer(help="Check or apply a configuration file.", no_args_is_help=True)
 
-FileArgument = Annotated[Path, typer.Argument(help="The new file.")]
+FileArgument = Annotated[Path, typer.Argument(help="The new configuration file.")]
 
 
 @app.command()
 def check(*, file: FileArgument, is_json: JsonOption = False) -> None:
-    """Every mistake in FILE, all at once; nothing is changed."""
+    """Validate FILE and report all errors, without changing anything."""
     config = _accepted(file, file.absolute().parent)[0]
     said = warnings(config)
     if is_json:
         say_json({"is_valid": True, "notes": said})
         return
-    say(f"{file}: no mistake")
+    say(f"{file}: valid")
     for each in said:
         say(f"note: {each}")
 
@@ -78,23 +78,25 @@ def apply(
     *,
     file: FileArgument,
     no_restart: Annotated[
-        bool, typer.Option("--no-restart", help="Write the files only; restart them yourself.")
+        bool, typer.Option("--no-restart", help="Distribute the file without restarting nodes.")
     ] = False,
     timeout_s: StepTimeoutOption = tasks.RESTART_WITHIN_S,
     config: ConfigOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """Replace the cluster's file on every host by FILE, and restart what reads it, node by node.
+    """Distribute FILE to every host and restart the affected processes, one node at a time.
 
-    For settings of the database, durability, routers, timing, priorities and sites. Names,
-    addresses, directories, programs and hooks are changed by hand, on a stopped cluster.
+    Use it for database settings, durability, routers, timing, priorities and sites. To change
+    names, addresses, directories, programs or hooks, stop the cluster and edit each host's file.
     """
     before, path = loaded(config), path_of(config)
     after, text = _accepted(file, before.directory)
     changed = changes(before, after)
     problems = refusals(before, after)
     if REMOVED in Redactor(()).text(text):
-        problems.append(Problem("file", "", "a value looks like a secret: it does not go this way"))
+        problems.append(
+            Problem("file", "", "a value looks like a secret; copy the file to each host instead")
+        )
     if problems:
         raise ConfigRejected(str(file), tuple(problems))
     shown = [str(each) for each in changed]
@@ -157,7 +159,7 @@ async def _distribute(config: Config, change: ConfigChange, tell: Tell) -> None:
     async with store_of(config) as store:
         await distribute(store, config.members, change, SystemClock(), tell=tell)
         if (await store.range(POLICY_KEY)).items:
-            tell("[durability] is passed over: what `primacy durability set` said stands above it")
+            tell("[durability] is overridden by `primacy durability set` until you reset it")
 
 
 async def distribute(
@@ -186,7 +188,7 @@ async def distribute(
     put = Put(CONFIG_KEY, encoded(record))
     written = await store.txn(Txn(compares=(unchanged(CONFIG_KEY, mod),), then=(put,)))
     if not written.is_success:
-        raise Conflict("somebody else applies a file now", hint="Look at it, and apply again.")
+        raise Conflict("another `config apply` is in progress", hint="Wait for it, then try again.")
     await _until_written(store, members, record, within_s)
     tell(f"written on {', '.join(members)} (version {record.version})")
 
@@ -197,8 +199,8 @@ def _check_same(
     others = [name for name in members if name not in seen or seen[name].file not in files]
     if others:
         raise Conflict(
-            f"not the same file, or not heard of: {', '.join(others)}",
-            hint="Bring the cluster's file to these hosts, start them, and apply again.",
+            f"these nodes have a different file or have not reported: {', '.join(others)}",
+            hint="Copy the current configuration file to these hosts, start them, and try again.",
         )
 
 
@@ -267,7 +269,7 @@ async def unfinished(
     late = [name for name in config.members if seen[name].running != own]
     if not late:
         return ()
-    tell(f"written before, and not read yet by {', '.join(late)}")
+    tell(f"already distributed, but not yet loaded by {', '.join(late)}")
     return _parts(_may_need_servers(config, path, {seen[name].running for name in late}))
 
 

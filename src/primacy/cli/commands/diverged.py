@@ -1,4 +1,4 @@
-"""`primacy diverged`: transactions that a lost primary had alone. docs/guides/diverged.md."""
+"""`primacy diverged`: inspect saved unreplicated transactions. See docs/guides/diverged.md."""
 
 from typing import Annotated
 
@@ -21,7 +21,7 @@ from primacy.cluster.control.answers import (
 )
 from primacy.cluster.control.display import Json, when
 
-app = typer.Typer(help="Transactions that lost their place in the history, and were saved.")
+app = typer.Typer(help="Inspect unreplicated transactions saved from a failed primary.")
 
 COLUMNS = ("id", "node", "saved", "transactions", "tables", "node's data", "dismissed")
 
@@ -34,7 +34,7 @@ def list_command(
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """All that were saved, oldest first."""
+    """List the saved sets of transactions, oldest first."""
 
     async def read() -> DivergedListAnswer:
         async with way_of(config, api, token_file) as way:
@@ -52,14 +52,13 @@ def list_command(
 @app.command(name="show")
 def show_command(
     *,
-    ident: Annotated[str, typer.Argument(metavar="ID", help="As `list` names it.")],
+    ident: Annotated[str, typer.Argument(metavar="ID", help="An id from `diverged list`.")],
     config: ConfigOption = None,
     api: ApiOption = None,
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """What they changed, statement by statement; on the host that saved them, or by --api of the
-    agent there."""
+    """Print the SQL of an entry. Run it on the host that saved it, or use that node's --api."""
 
     async def read() -> DivergedTextAnswer:
         async with way_of(config, api, token_file) as way:
@@ -84,14 +83,15 @@ def show_command(
 def dismiss_command(
     *,
     ident: Annotated[
-        str | None, typer.Argument(metavar="[ID]", help="As `list` names it; else all of them.")
+        str | None,
+        typer.Argument(metavar="[ID]", help="An id from `diverged list`. Defaults to all entries."),
     ] = None,
     config: ConfigOption = None,
     api: ApiOption = None,
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """You have seen to them: `status` says no more of it. Files and records stay."""
+    """Mark entries as handled so that `status` stops reporting them. The files are kept."""
 
     async def write() -> DivergedListAnswer:
         async with way_of(config, api, token_file) as way:
@@ -113,7 +113,7 @@ def _row(answer: DivergedAnswer) -> list[str]:
         when(answer.saved_at_s),
         f"{least}{answer.count}",
         ", ".join(answer.tables) or "-",
-        answer.ended or "not yet back",
+        answer.ended or "not rejoined yet",
         "-" if answer.dismissed_at_s is None else when(answer.dismissed_at_s),
     ]
 
@@ -121,7 +121,7 @@ def _row(answer: DivergedAnswer) -> list[str]:
 def _facts(answer: DivergedAnswer) -> str:
     own = f" (and {answer.own_count} of primacy's own)" if answer.own_count else ""
     where = f"written while {answer.node} was a replica in" if answer.is_errant else "not in"
-    why = f"\nnot taken back row by row: {answer.obstacle}" if answer.obstacle else ""
+    why = (f"\ncould not be undone row by row: {answer.obstacle}") if answer.obstacle else ""
     return (
         f"{answer.count} transaction(s){own} on {answer.node}, {answer.first} to {answer.last}:"
         f" {where} epoch {answer.epoch} and later; its data was"

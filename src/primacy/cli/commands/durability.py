@@ -22,10 +22,11 @@ from primacy.cluster.control.requests import Tell, tell_nobody
 from primacy.cluster.policy import AcksWord
 from primacy.errors import Rejected
 
-app = typer.Typer(help="Which replicas must hold a write; on the running cluster.")
+app = typer.Typer(help="Show or change the durability policy of a running cluster.")
 
 WithinOption = Annotated[
-    float, typer.Option("--within-s", min=0.0, help="Seconds to wait until it is in force.")
+    float,
+    typer.Option("--within-s", min=0.0, help="Seconds to wait for the policy to take effect."),
 ]
 
 
@@ -46,7 +47,7 @@ def show_command(
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """What is in force, where it comes from, and how it differs from the file."""
+    """Show the current policy, its source, and how it differs from the configuration file."""
 
     async def read(way: ClusterAccess) -> PolicyAnswer:
         return await way.policy()
@@ -62,17 +63,32 @@ def set_command(  # noqa: PLR0913 - one parameter per option is typer's way.
     ] = None,
     ack_on: Annotated[
         str | None,
-        typer.Option("--ack-on", help="received: durable there; applied: readers see it, too."),
+        typer.Option(
+            "--ack-on",
+            help="When a replica acknowledges: received (on its disk) or applied (visible to its"
+            " readers).",
+        ),
     ] = None,
     on_timeout: Annotated[
-        str | None, typer.Option("--on-timeout", help="block, or degrade.")
+        str | None,
+        typer.Option(
+            "--on-timeout", help="What to do when replicas do not acknowledge: block or degrade."
+        ),
     ] = None,
     timeout_s: Annotated[
-        float | None, typer.Option("--timeout-s", help="Patience before it degrades.")
+        float | None,
+        typer.Option(
+            "--timeout-s",
+            help="Seconds to wait for replicas before switching to asynchronous replication (with"
+            " --on-timeout degrade).",
+        ),
     ] = None,
     degrade_failover: Annotated[
         str | None,
-        typer.Option("--degrade-failover", help="After degrading: refuse, or lossy."),
+        typer.Option(
+            "--degrade-failover",
+            help="Whether a degraded cluster may fail over and lose writes: refuse or lossy.",
+        ),
     ] = None,
     within_s: WithinOption = WITHIN_S,
     config: ConfigOption = None,
@@ -80,9 +96,9 @@ def set_command(  # noqa: PLR0913 - one parameter per option is typer's way.
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """Change the policy of the running cluster, and wait until it is in force.
+    """Change the policy and wait for it to take effect.
 
-    What is not given stays as it is. From then on the file's values are passed over, on every node,
+    Omitted settings keep their values. The policy overrides the configuration file on every node
     until `primacy durability reset`.
     """
     wish = PolicyChange(
@@ -111,7 +127,7 @@ def reset_command(
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """Go by the configuration's values again, and wait until they are in force."""
+    """Restore the policy from the configuration file and wait for it to take effect."""
     tell = _tell(is_json=is_json)
 
     async def change(way: ClusterAccess) -> PolicyAnswer:
@@ -126,7 +142,7 @@ def acks_wished(text: str) -> int | AcksWord:
         if text == word:
             return cast(AcksWord, word)  # `get_args` does not say of what type they are.
     if not text.isdecimal():
-        raise Rejected(f"acks = {text!r}", hint="Say a number from 0, quorum, or all.")
+        raise Rejected(f"acks = {text!r}", hint="Use a number from 0, quorum, or all.")
     return int(text)
 
 

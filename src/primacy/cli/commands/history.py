@@ -1,4 +1,4 @@
-"""`history` and `why`: how each epoch came about, and what each node decided last."""
+"""`primacy history` and `primacy why`: past changes of primary and recent decisions."""
 
 from typing import Annotated
 
@@ -30,13 +30,13 @@ HISTORY_COLUMNS = ("epoch", "when (UTC)", "kind", "primary", "lost", "reason", "
 
 def history(
     *,
-    limit: Annotated[int, typer.Option(min=1, help="The newest epochs only.")] = 20,
+    limit: Annotated[int, typer.Option(min=1, help="Number of recent epochs to show.")] = 20,
     config: ConfigOption = None,
     api: ApiOption = None,
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """How each epoch came about: which node, why, how long each step took, what was lost."""
+    """List the changes of primary with their cause, step durations and any lost writes."""
 
     async def ask() -> HistoryAnswer:
         async with way_of(config, api, token_file) as way:
@@ -48,19 +48,19 @@ def history(
     elif answer.epochs:
         console().print(table(HISTORY_COLUMNS, [history_row(each) for each in answer.epochs]))
     else:
-        say("there was no primary yet")
+        say("no primary has been elected yet")
 
 
 def why(
     *,
-    node: Annotated[str | None, typer.Option(help="Only this node.")] = None,
-    last: Annotated[int, typer.Option(min=1, help="How many decisions of each node.")] = 1,
+    node: Annotated[str | None, typer.Option(help="Show only this node.")] = None,
+    last: Annotated[int, typer.Option(min=1, help="Number of decisions to show per node.")] = 1,
     config: ConfigOption = None,
     api: ApiOption = None,
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """The last decision of each node and its reason, in words."""
+    """Show each node's latest decision and the reason for it."""
 
     async def ask() -> DecisionsAnswer:
         async with way_of(config, api, token_file) as way:

@@ -1,6 +1,6 @@
-"""`primacy kv`: the store's own keys, for people and scripts.
+"""`primacy kv`: read, write and watch keys in the store.
 
-Keys below `cluster/` belong to the agents: they may be read, and are not written from here.
+Keys under `cluster/` are managed by the agents and are read-only here.
 """
 
 from typing import Annotated
@@ -31,7 +31,7 @@ KeyArgument = Annotated[str, typer.Argument(help="The key.")]
 
 @app.command()
 def get(*, key: KeyArgument, config: ConfigOption = None, as_json: JsonOption = False) -> None:
-    """Print a key's value. Exits with 1 where there is no such key."""
+    """Print a key's value. Exits with 1 if the key does not exist."""
     found = run_to_end(_range(loaded(config), key, is_prefix=False))
     if not found.items:
         if as_json:
@@ -48,7 +48,7 @@ def get(*, key: KeyArgument, config: ConfigOption = None, as_json: JsonOption = 
 @app.command(name="list")
 def list_(
     *,
-    prefix: Annotated[str, typer.Argument(help="All keys that begin so; none: all keys.")] = "",
+    prefix: Annotated[str, typer.Argument(help="Key prefix. Omit it to list all keys.")] = "",
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -84,7 +84,7 @@ def put(
 
 @app.command()
 def delete(*, key: KeyArgument, config: ConfigOption = None, as_json: JsonOption = False) -> None:
-    """Remove a key. Removing one that is not there is no error."""
+    """Remove a key. A missing key is not an error."""
     _check_free(key)
     result = run_to_end(_txn(loaded(config), Txn(then=(Delete(key),))))
     count = sum(each.count for each in result.results if isinstance(each, Done))
@@ -97,8 +97,8 @@ def delete(*, key: KeyArgument, config: ConfigOption = None, as_json: JsonOption
 @app.command()
 def watch(
     *,
-    prefix: Annotated[str, typer.Argument(help="Changes of all keys that begin so.")],
-    from_revision: Annotated[int, typer.Option(help="Begin there instead of now; 0: now.")] = 0,
+    prefix: Annotated[str, typer.Argument(help="Key prefix to watch.")],
+    from_revision: Annotated[int, typer.Option(help="Revision to start from; 0 means now.")] = 0,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -151,6 +151,6 @@ async def _txn(config: Config, txn: Txn) -> TxnResult:
 def _check_free(key: str) -> None:
     if key.startswith(PREFIX):
         raise Rejected(
-            f"{key} belongs to the agents, which decide by it who may write",
+            f"{key} is managed by the agents and cannot be changed directly",
             hint="Use `switchover`, `failover`, `pause` or `resume`.",
         )

@@ -1,7 +1,4 @@
-"""`primacy log`: the files of a node's log, verified, listed, searched. Nothing is changed.
-
-Does not  Say what a payload holds, but for changes of a SQLite database (`dump --sql`).
-"""
+"""`primacy log`: verify, print and search a node's log files without changing them."""
 
 from datetime import UTC, datetime
 from itertools import islice
@@ -20,9 +17,9 @@ from primacy.replication.gtid import GtidSet
 from primacy.replication.log import inspection
 from primacy.replication.log.inspection import FileReport, Found, Report, commit_time
 
-app = typer.Typer(help="A node's log: is it sound, what does it hold, where is a transaction.")
+app = typer.Typer(help="Verify, print or search the replication log of a SQLite node.")
 
-FILE_COLUMNS = ("file", "bytes", "records", "begins behind", "ends at", "state")
+FILE_COLUMNS = ("file", "bytes", "records", "starts after", "ends at", "state")
 DirectoryArgument = Annotated[
     Path,
     typer.Argument(help="The node's state directory, or `data/log` in it.", show_default=False),
@@ -31,7 +28,7 @@ DirectoryArgument = Annotated[
 
 @app.command(name="verify")
 def verify_command(*, directory: DirectoryArgument, is_json: JsonOption = False) -> None:
-    """Read every byte: checksums, the chain, the files' order. Exits 2 if one is wrong."""
+    """Check all checksums, the hash chain and the file order. Exits with 2 on damage."""
     report = inspection.verify(inspection.log_directory(directory))
     if is_json:
         say_json(report_json(report))
@@ -48,16 +45,16 @@ def verify_command(*, directory: DirectoryArgument, is_json: JsonOption = False)
 def dump_command(  # noqa: PLR0913  # The options of one command.
     *,
     directory: DirectoryArgument,
-    after: Annotated[int, typer.Option(min=0, help="Only what follows this index.")] = 0,
+    after: Annotated[int, typer.Option(min=0, help="Start after this index.")] = 0,
     limit: Annotated[
-        int | None, typer.Option(min=1, help="At most this many.", show_default="all")
+        int | None, typer.Option(min=1, help="Maximum number of records.", show_default="all")
     ] = None,
-    file: Annotated[str | None, typer.Option(help="Only this file.")] = None,
-    payload: Annotated[bool, typer.Option("--payload", help="Payloads, too, in hex.")] = False,
-    sql: Annotated[bool, typer.Option("--sql", help="As SQL, what each one did.")] = False,
+    file: Annotated[str | None, typer.Option(help="Read only this log file.")] = None,
+    payload: Annotated[bool, typer.Option("--payload", help="Include payloads in hex.")] = False,
+    sql: Annotated[bool, typer.Option("--sql", help="Show each change as SQL.")] = False,
     is_json: JsonOption = False,
 ) -> None:
-    """Every record, in order. With --json one object on each line."""
+    """Print the records in order. With --json, print one object per line."""
     found = inspection.records(inspection.log_directory(directory), after=after, file=file)
     for each in islice(found, limit):
         lines = list(sql_of(each.payload)) if sql and each.header.kind in DATA else []
@@ -76,17 +73,18 @@ def dump_command(  # noqa: PLR0913  # The options of one command.
 def find_command(
     *,
     directory: DirectoryArgument,
-    gtid: Annotated[str | None, typer.Option(help="Such as b@3:101.")] = None,
-    index: Annotated[int | None, typer.Option(min=1, help="A record's number.")] = None,
+    gtid: Annotated[str | None, typer.Option(help="Find by GTID, such as b@3:101.")] = None,
+    index: Annotated[int | None, typer.Option(min=1, help="Find by log index.")] = None,
     time: Annotated[
-        str | None, typer.Option(help="The first at or after it: 2026-11-26T12:00:00, in UTC.")
+        str | None,
+        typer.Option(help="Find the first record from this UTC time, such as 2026-11-26T12:00:00."),
     ] = None,
     place: Annotated[
-        str | None, typer.Option(help="FILE:OFFSET, as errors name them.", metavar="FILE:OFFSET")
+        str | None, typer.Option(help="Find by file and byte offset.", metavar="FILE:OFFSET")
     ] = None,
     is_json: JsonOption = False,
 ) -> None:
-    """One record, by GTID, index, time, or file and offset: all its names and where it stands."""
+    """Find one record by GTID, index, time, or file and offset."""
     where = inspection.log_directory(directory)
     match gtid, index, time, place:
         case str(), None, None, None:
@@ -99,7 +97,7 @@ def find_command(
             found = inspection.find_place(where, *_place(place))
         case _:
             raise Rejected(
-                "say what to find in exactly one way",
+                "exactly one search option is required",
                 hint="Give one of --gtid, --index, --time, --place.",
             )
     if is_json:
@@ -156,7 +154,7 @@ def _microseconds(text: str) -> int:
         at = datetime.fromisoformat(text)
     except ValueError as error:
         raise Rejected(
-            f"--time {text!r} is no time", hint="Write it such as 2026-11-26T12:00:00, in UTC."
+            f"--time {text!r} is not a valid time", hint="Use the form 2026-11-26T12:00:00, in UTC."
         ) from error
     at = at.replace(tzinfo=UTC) if at.tzinfo is None else at
     return int(at.timestamp()) * 1_000_000 + at.microsecond
@@ -166,7 +164,7 @@ def _place(text: str) -> tuple[str, int]:
     file, colon, offset = text.rpartition(":")
     if not colon or not (offset.isascii() and offset.isdigit()) or len(offset) > 18:
         raise Rejected(
-            f"--place {text!r} is no place",
-            hint="Write it such as log-000000000001.bin:4711.",
+            f"--place {text!r} is not FILE:OFFSET",
+            hint="Use the form log-000000000001.bin:4711.",
         )
     return Path(file).name, int(offset)

@@ -1,9 +1,7 @@
-"""Text that may leave the host: known secrets and whatever looks like a password are blacked out.
-Pure.
+"""Remove secrets from text before it leaves the host.
 
-Promises  No known secret, whole or in part of a line, is left; nor the value of a key or an option
-          that names one (`password = ...`, `"--token", "..."`, `IDENTIFIED BY '...'`).
-Does not  Know what a secret in free text looks like: what nobody named is not found.
+This removes known secrets and the values of keys, options and SQL clauses that name one, such as
+`password = ...` or `IDENTIFIED BY '...'`. It cannot recognize an unknown secret in free text.
 """
 
 import re
@@ -34,7 +32,7 @@ _PATHS = re.compile(r"(?i)_file[\"']?\s*[=:]\s*$")
 
 
 class Redactor:
-    """Longest first, so that a secret that contains another leaves nothing of it."""
+    """Replaces secrets, longest first so that one containing another is fully removed."""
 
     def __init__(self, secrets: Iterable[str]) -> None:
         wanted = {each for each in secrets if len(each) >= SECRET_MIN}

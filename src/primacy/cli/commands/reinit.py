@@ -20,22 +20,21 @@ from primacy.cluster.control.requests import tell_nobody
 
 def reinit(  # noqa: PLR0913 - one parameter per option is typer's way.
     *,
-    node: Annotated[str, typer.Argument(help="The node whose data is given up.")],
+    node: Annotated[str, typer.Argument(help="The replica whose data is replaced.")],
     yes: Annotated[
-        bool, typer.Option("--yes", help="Yes: its present data is not needed any more.")
+        bool, typer.Option("--yes", help="Confirm that the node's data may be replaced.")
     ] = False,
     timeout_s: Annotated[
-        float, typer.Option("--timeout", help="Seconds to wait for the end.")
+        float, typer.Option("--timeout", help="Seconds to wait for completion.")
     ] = tasks.REINIT_WITHIN_S,
     config: ConfigOption = None,
     api: ApiOption = None,
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """Give NODE a new copy of the primary's data.
+    """Replace a replica's data with a new copy from the primary.
 
-    It leaves the sync set first, and its old data is kept aside until the copy is healthy. Never
-    done to the primary.
+    The node leaves the sync set first. Its old data is kept until the copy is healthy.
     """
 
     async def ask() -> DoneAnswer:

@@ -1,8 +1,7 @@
-"""`primacy report`: one archive for whoever helps, with everything but secrets.
+"""`primacy report`: collect diagnostics in an archive, with secrets removed.
 
-Of the cluster: its file, status, history, decisions. Of each node that has its directory on this
-host: what its agent, guard and server wrote last, the deadline page, the disk. What could not be
-read is in it as a sentence, never a reason to fail.
+The archive has the configuration, status, history and decisions, and for each local node its recent
+logs, deadline page and disk usage. An unreadable item is replaced by the reason for the failure.
 """
 
 import io
@@ -66,14 +65,14 @@ def report(
     *,
     output: Annotated[
         Path | None,
-        typer.Option("--output", "-o", help="Where to write; else a name with the time."),
+        typer.Option("--output", "-o", help="Archive to write. The default name has a timestamp."),
     ] = None,
     config: ConfigOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """Collect what somebody who helps needs to see, without secrets, in one .tar.gz.
+    """Collect status, configuration and logs in a .tar.gz archive, with secrets removed.
 
-    Run it on the host that has the trouble: the logs are those of this host's nodes.
+    Run it on the affected host, because only local logs are included.
     """
     found, path, clock = loaded(config), path_of(config), SystemClock()
     stamp = when(clock.wall_s()).replace(" ", "T").replace(":", "")

@@ -1,4 +1,4 @@
-"""`switchover`, `failover`, `pause` and `resume`: what an operator asks for, and how it ended."""
+"""The `switchover`, `failover`, `pause` and `resume` commands."""
 
 from typing import Annotated
 
@@ -21,13 +21,13 @@ from primacy.cluster.control.requests import (
     tell_nobody,
 )
 
-TimeoutOption = Annotated[float, typer.Option("--timeout", help="Seconds to wait for the end.")]
+TimeoutOption = Annotated[float, typer.Option("--timeout", help="Seconds to wait for completion.")]
 
 
 def switchover(
     *,
     to: Annotated[
-        str | None, typer.Option(help="The node to become primary; else the best.")
+        str | None, typer.Option(help="The node to promote. Defaults to the best replica.")
     ] = None,
     timeout_s: TimeoutOption = SWITCHOVER_WITHIN_S,
     config: ConfigOption = None,
@@ -35,7 +35,7 @@ def switchover(
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """Move the primary to another node, without losing or refusing what clients sent."""
+    """Move the primary role to another node without losing writes."""
 
     async def ask() -> DoneAnswer:
         async with way_of(config, api, token_file) as way:
@@ -46,9 +46,12 @@ def switchover(
 
 def failover(  # noqa: PLR0913 - as above
     *,
-    nodes: Annotated[list[str], typer.Argument(help="Nodes whose data is given up.")],
+    nodes: Annotated[list[str], typer.Argument(help="Nodes whose data is permanently lost.")],
     accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Yes: what only these nodes hold may be lost.")
+        bool,
+        typer.Option(
+            "--accept-loss", help="Confirm that writes held only by these nodes may be lost."
+        ),
     ] = False,
     timeout_s: TimeoutOption = FAILOVER_WITHIN_S,
     config: ConfigOption = None,
@@ -56,9 +59,9 @@ def failover(  # noqa: PLR0913 - as above
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """Promote although acknowledged writes may be only on NODES, which are gone for good.
+    """Promote a replica even though acknowledged writes may exist only on the lost NODES.
 
-    It still waits for the old primary's lease to end, and records what was given up.
+    The cluster still waits for the old primary's lease to expire, and records the accepted loss.
     """
 
     async def ask() -> DoneAnswer:
@@ -75,13 +78,13 @@ def failover(  # noqa: PLR0913 - as above
 
 def pause(
     *,
-    reason: Annotated[str, typer.Option(help="Shown to whoever looks at the status.")] = "",
+    reason: Annotated[str, typer.Option(help="A note to show in `primacy status`.")] = "",
     config: ConfigOption = None,
     api: ApiOption = None,
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """No elections and no rejoins until `resume`. Fencing goes on."""
+    """Suspend automatic failovers and rejoins until `resume`. Fencing stays active."""
 
     async def ask() -> DoneAnswer:
         async with way_of(config, api, token_file) as way:
@@ -97,7 +100,7 @@ def resume(
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """End a pause."""
+    """Resume automatic failovers and rejoins."""
 
     async def ask() -> DoneAnswer:
         async with way_of(config, api, token_file) as way:

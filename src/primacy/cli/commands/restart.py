@@ -24,12 +24,16 @@ from primacy.errors import PrimacyError, Rejected
 def restart(  # noqa: PLR0913 - one parameter per option is typer's way.
     *,
     is_rolling: Annotated[
-        bool, typer.Option("--rolling", help="All data nodes: replicas first, the primary last.")
+        bool, typer.Option("--rolling", help="Restart all nodes in turn, the primary last.")
     ] = False,
-    node: Annotated[str | None, typer.Option("--node", "-n", help="Only this node.")] = None,
-    databases: Annotated[bool, typer.Option("--databases", help="Restart servers.")] = False,
+    node: Annotated[
+        str | None, typer.Option("--node", "-n", help="Restart only this node.")
+    ] = None,
+    databases: Annotated[
+        bool, typer.Option("--databases", help="Restart database servers.")
+    ] = False,
     agents: Annotated[
-        bool, typer.Option("--agents", help="Restart agents: with what is installed now.")
+        bool, typer.Option("--agents", help="Restart agents, using the installed version.")
     ] = False,
     timeout_s: StepTimeoutOption = tasks.RESTART_WITHIN_S,
     config: ConfigOption = None,
@@ -37,14 +41,17 @@ def restart(  # noqa: PLR0913 - one parameter per option is typer's way.
     token_file: TokenFileOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """Restart servers, agents, or both, without an outage.
+    """Restart database servers, agents, or both, without an outage.
 
-    With --rolling one node at a time: each must be well and back in the sync set before the next.
-    The primary comes last, after a switchover. It stops at the first node that does not heal. An
-    agent that is asked by --api does not restart itself.
+    With --rolling, each node must be healthy and back in the sync set before the next restarts. The
+    primary goes last, after a switchover. The first failure stops the procedure. The agent named by
+    --api cannot restart itself.
     """
     if is_rolling == (node is not None):
-        raise Rejected("say --rolling for all nodes, or --node for one", hint="Not both.")
+        raise Rejected(
+            "exactly one of --rolling and --node is required",
+            hint="Use --rolling for all nodes, or --node for one.",
+        )
     wish = RestartOptions(node=node, databases=databases, agents=agents, timeout_s=timeout_s)
     progress = Progress()
 

@@ -1,8 +1,7 @@
-"""`primacy service`: the units of this host's node, written and removed.
+"""`primacy service`: install and remove a node's systemd units.
 
-Promises  `uninstall` removes exactly what `install` wrote, and unmasks exactly what it masked. A
-          file of somebody else's is never touched. With `--dry-run` nothing is.
-Does not  Start or stop anything: that is `systemctl`'s, and the operator's.
+`uninstall` reverses exactly what `install` did. Neither changes unit files written by others, and
+neither starts or stops a service.
 """
 
 import os
@@ -33,13 +32,17 @@ SYSTEMCTL_WITHIN_S = 60.0
 Run = Callable[[Sequence[str]], int]
 """Runs a program and returns its exit code."""
 
-app = typer.Typer(help="This host's service units.", no_args_is_help=True)
+app = typer.Typer(help="Install or remove a node's systemd units.", no_args_is_help=True)
 
 UnitDirOption = Annotated[
-    Path, typer.Option("--unit-dir", help="Where units are; elsewhere systemctl is not called.")
+    Path,
+    typer.Option(
+        "--unit-dir",
+        help="Directory for unit files. systemctl is run only for the default directory.",
+    ),
 ]
 DryRunOption = Annotated[
-    bool, typer.Option("--dry-run", help="Say what would be done, and do nothing.")
+    bool, typer.Option("--dry-run", help="Show the changes without making them.")
 ]
 
 
@@ -52,10 +55,10 @@ def install(
     config: ConfigOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """Write two units for NODE: the agent, and apart from it guard, database and router.
+    """Install two units for a node: one for the agent, one for guard, database and router.
 
-    Stopping or upgrading the agent then leaves the database running. With MariaDB the
-    distribution's own unit is masked, since it would start a second server.
+    The database keeps running when the agent is stopped or upgraded. The distribution's own
+    database unit is masked, because it would start a second server.
     """
     found = loaded(config)
     placed = placed_of(found, node, path_of(config))
@@ -88,9 +91,9 @@ def uninstall(
     config: ConfigOption = None,
     is_json: JsonOption = False,
 ) -> None:
-    """Remove the units that `install` wrote for NODE, and unmask what it masked.
+    """Remove a node's units and unmask any unit that `install` masked.
 
-    Refused while they run: stopping the guard's unit ends the database, so that is your decision.
+    Stop the units first. Stopping the guard's unit also stops the database.
     """
     found = loaded(config)
     placed = placed_of(found, node, path_of(config))
@@ -145,7 +148,7 @@ def planned(placed: UnitPaths, unit_dir: Path, *, server_unit: str) -> Plan:
     if server_unit and not is_mask:
         if mask.is_symlink() or mask.exists():
             raise Conflict(
-                f"{mask} is a unit of somebody's own: it would start a second server",
+                f"{mask} is a custom unit that would start a second server",
                 hint="Remove it, or move it to another name.",
             )
         masks[server_unit] = mask
@@ -199,8 +202,8 @@ def refuse_while_running(placed: UnitPaths, systemctl: Run) -> None:
         if systemctl(["is-active", "--quiet", unit]) == 0:
             raise Conflict(
                 f"{unit} is running",
-                hint=f"systemctl stop {placed.agent_unit} {placed.guard_unit} ends the database"
-                " of this host: switch over first if it is the primary.",
+                hint=f"Run `systemctl stop {placed.agent_unit} {placed.guard_unit}`. That"
+                " stops the database, so switch over first if it is the primary.",
             )
 
 
@@ -212,7 +215,7 @@ def _read_own(path: Path) -> str | None:
     if not is_ours(text):
         raise Conflict(
             f"{path} was not written by `primacy service install`",
-            hint="It is not touched. Move it away first.",
+            hint="Move or remove the file first.",
         )
     return text
 
@@ -239,7 +242,7 @@ def systemctl_of(unit_dir: Path) -> Run:
         if done.returncode != 0 and arguments[0] != "is-active":
             raise Unavailable(
                 f"systemctl {' '.join(arguments)} ended with {done.returncode}",
-                hint="The files are as they are: run it by hand.",
+                hint="Run that command manually to see the cause.",
             )
         return done.returncode
 

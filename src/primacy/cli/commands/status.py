@@ -1,4 +1,4 @@
-"""`primacy status`: the cluster as a table or as JSON, once or again and again."""
+"""`primacy status`: print the state of the cluster as a table or as JSON."""
 
 from pathlib import Path
 from typing import Annotated
@@ -36,15 +36,15 @@ COLUMNS = (
 
 def status(
     *,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Go on until Ctrl-C.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh until Ctrl-C.")] = False,
     config: ConfigOption = None,
     api: ApiOption = None,
     token_file: TokenFileOption = None,
     as_json_: JsonOption = False,
 ) -> None:
-    """Each node's role, health, position and lag; the sync set; whom a blocked write waits for.
+    """Show each node's role, health, position and lag, and any problems.
 
-    Exits with 0 when all is well, and with 1 when something needs a look.
+    Exits with 0 if the cluster is healthy and with 1 if it has a problem.
     """
     show = _watch if watch else _once
     is_well = run_to_end(show(config, api, token_file, is_json=as_json_))
@@ -95,7 +95,7 @@ def headline(answer: ClusterAnswer) -> list[str]:
         f" lease left {seconds(answer.lease_left_s)}"
     ]
     if record is not None:
-        members = ", ".join(record.members) or "nobody"
+        members = ", ".join(record.members) or "none"
         kind = ", degraded" if record.is_degraded else ", lossy" if record.is_lossy else ""
         lines.append(f"durability: {record.acks} of {{{members}}} must hold a write{kind}")
     if answer.policy is not None:
@@ -114,7 +114,7 @@ def headline(answer: ClusterAnswer) -> list[str]:
 def cascades(answer: ClusterAnswer) -> list[str]:
     """The way of the log to each node that gets it from another replica."""
     return [
-        f"{node.node} gets the log by way of {node.upstream}: "
+        f"{node.node} replicates from {node.upstream}: "
         + " > ".join([node.path[0].node, *map(_hop, node.path[1:])])
         for node in answer.nodes
         if node.path

@@ -1,1 +1,1 @@
-"""What an operator sees and asks for: functions over a `Store`, for the commands and for HTTP."""
+"""Status queries and operator requests over a `Store`, shared by the CLI and the HTTP API."""

@@ -1,6 +1,6 @@
-"""What a cluster answers: the JSON of the commands and of the HTTP API, as types. Names are stable.
+"""The JSON response types of the CLI and the HTTP API.
 
-The OpenAPI document is made from these, so that it cannot say anything else.
+Field names are a stable interface. The OpenAPI document is generated from these types.
 """
 
 from typing import Annotated
@@ -12,11 +12,11 @@ from primacy.replication.records import Decision, HistoryRecord, RequestOutcome
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
-    """Base: immutable, by names."""
+    """Base class of immutable responses."""
 
 
 class HopAnswer(Answer, frozen=True, kw_only=True):
-    """One node on the way of the log, and how far it is behind the one before it."""
+    """One node in a replication chain, and its lag behind its upstream."""
 
     node: str
     behind_transactions: int
@@ -83,7 +83,7 @@ class StoreAnswer(Answer, frozen=True, kw_only=True):
 
 
 class DurabilityAnswer(Answer, frozen=True, kw_only=True):
-    """Whose acknowledgement counts."""
+    """The sync set and the number of acknowledgements that a write needs."""
 
     epoch: int
     primary: str
@@ -94,7 +94,7 @@ class DurabilityAnswer(Answer, frozen=True, kw_only=True):
 
 
 class PolicyAnswer(Answer, frozen=True, kw_only=True):
-    """Which replicas must hold a write: what is wanted, by whom, and whether it is in force."""
+    """The requested durability policy, its source, and whether it is in effect."""
 
     acks: int
     ack_on: str
@@ -112,7 +112,7 @@ class PolicyAnswer(Answer, frozen=True, kw_only=True):
 
 
 class DivergedAnswer(Answer, frozen=True, kw_only=True):
-    """Transactions that lost their place in the history, saved on one node."""
+    """Transactions saved on one node because the current primary does not have them."""
 
     id: str
     node: str
@@ -142,7 +142,7 @@ class DivergedListAnswer(Answer, frozen=True, kw_only=True):
 
 
 class DivergedTextAnswer(Answer, frozen=True, kw_only=True):
-    """One of them, with what it changed, statement by statement."""
+    """A set of diverged transactions with its SQL statements."""
 
     facts: DivergedAnswer
     text: str
@@ -151,7 +151,7 @@ class DivergedTextAnswer(Answer, frozen=True, kw_only=True):
 
 
 class EpochAnswer(Answer, frozen=True, kw_only=True):
-    """How an epoch came about."""
+    """One change of primary."""
 
     epoch: int
     node: str
@@ -169,7 +169,7 @@ class EpochAnswer(Answer, frozen=True, kw_only=True):
 
 
 class DecisionAnswer(Answer, frozen=True, kw_only=True):
-    """What a node's brain decided, and why."""
+    """An action chosen by a node's planner, with its reason."""
 
     node: str
     number: int
@@ -225,7 +225,7 @@ class DoneAnswer(Answer, frozen=True, kw_only=True):
 
 
 class RestartedAnswer(Answer, frozen=True, kw_only=True):
-    """One node that was restarted, and is well again."""
+    """A node that was restarted and is healthy again."""
 
     node: str
     parts: list[str]

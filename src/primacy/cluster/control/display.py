@@ -1,4 +1,4 @@
-"""Values into words and into JSON: what the commands and the HTTP API say alike. Pure."""
+"""Format times and durations for the CLI and the HTTP API."""
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime

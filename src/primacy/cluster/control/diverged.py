@@ -1,7 +1,7 @@
-"""Transactions that lost their place in the history: listed, shown, and dismissed by a person.
+"""List, show and dismiss transactions that were saved when a node's log diverged.
 
-The record is in the store; the files are on the host of the node that saved them, and stay there
-when the record is dismissed.
+The store holds a record of each set. The files are on the node that saved them and remain there
+after the record is dismissed.
 """
 
 import itertools
@@ -41,7 +41,7 @@ async def find_diverged(store: Store, ident: str) -> DivergedAnswer:
         if record.ident == ident:
             return diverged_answer(record)
     names = ", ".join(each.ident for each in known) or "none"
-    raise NotFound(f"nothing diverged is known as {ident!r}", hint=f"There are: {names}.")
+    raise NotFound(f"there is no diverged entry {ident!r}", hint=f"Known entries: {names}.")
 
 
 async def dismiss(desk: ControlContext, ident: str | None) -> DivergedListAnswer:
@@ -59,8 +59,8 @@ async def dismiss(desk: ControlContext, ident: str | None) -> DivergedListAnswer
         )
         if not written.is_success:
             raise Conflict(
-                f"{record.ident} has changed meanwhile: its node is still at it",
-                hint="Look at it again, then dismiss it.",
+                f"{record.ident} was just updated by its node",
+                hint="Review it again, then dismiss it.",
             )
         dismissed.append(diverged_answer(seen))
     return DivergedListAnswer(diverged=dismissed)

@@ -1,11 +1,10 @@
-"""The durability policy of the running cluster: what is in force, and another one instead.
+"""Read and change the durability policy of a running cluster.
 
-The configuration gives the values until an operator sets others here. The record stands above the
-file: on every node, whatever its file says, until it is reset. A change is brought about by the
-primary's brain, by the one transition that every change of the durability record takes.
+A policy set here overrides every node's configuration file until it is reset. The primary applies
+it through the usual transition of the durability record.
 
-Errors    `Rejected`: the engine does not keep it. `Conflict`: somebody else set another meanwhile.
-          `OutcomeUnknown`: it is recorded, and not in force in time; it stays recorded.
+A change raises `Rejected` if the engine does not support it, `Conflict` after a concurrent change,
+and `OutcomeUnknown` if it was saved but did not take effect in time.
 """
 
 import asyncio
@@ -120,8 +119,8 @@ async def wait_until_in_force(desk: ControlContext, *, within_s: float, tell: Te
     except TimeoutError:
         waits_for = said[-1] if said else "the store has not answered yet"
         raise OutcomeUnknown(
-            f"recorded, and not in force within {within_s:.0f} s: {waits_for}",
-            hint="It comes into force as soon as that has changed. `primacy durability show`.",
+            f"the policy was saved but did not take effect within {within_s:.0f} s: {waits_for}",
+            hint="It takes effect once that is resolved. Check with `primacy durability show`.",
         ) from None
 
 
@@ -181,11 +180,11 @@ def policy_problems(
         said.append(f"acks = {record.acks}: {why}")
     if record.ack_on and record.ack_on not in capabilities.ack_on:
         kept = " or ".join(sorted(capabilities.ack_on))
-        said.append(f"ack_on = {record.ack_on!r}: {capabilities.name} keeps {kept}")
+        said.append(f"ack_on = {record.ack_on!r}: {capabilities.name} supports {kept}")
     if record.on_timeout not in get_args(OnTimeout):
-        said.append(f"on_timeout = {record.on_timeout!r}: block or degrade")
+        said.append(f"on_timeout = {record.on_timeout!r}: must be block or degrade")
     if record.degrade_failover not in get_args(DegradeFailover):
-        said.append(f"degrade_failover = {record.degrade_failover!r}: refuse or lossy")
+        said.append(f"degrade_failover = {record.degrade_failover!r}: must be refuse or lossy")
     if not 0 < record.timeout_s <= TIMEOUT_MAX_S:
         said.append(f"timeout_s = {record.timeout_s}: more than 0 and at most {TIMEOUT_MAX_S:.0f}")
     return said
@@ -213,19 +212,19 @@ def missing(standing: EffectivePolicy, policy: DurabilityPolicy) -> str:
     """What keeps the policy from being in force; empty: it is."""
     primary, durability = standing.primary, standing.durability
     if primary is None:
-        return "there is no primary that could bring it about"
+        return "there is no primary to apply it"
     if durability is None or durability.epoch != primary.epoch:
-        return f"{primary.node} has not opened its doors yet"
+        return f"{primary.node} has not enabled writes yet"
     status = standing.primary_status
     if status is None or status.policy_revision != standing.policy_mod:
-        return f"{primary.node} has not taken it up yet"
+        return f"{primary.node} has not read it yet"
     if policy.acks == 0:
-        return "" if durability.is_lossy else f"{primary.node} still goes by {shown(durability)}"
+        return "" if durability.is_lossy else f"{primary.node} still uses {shown(durability)}"
     if durability.acks != policy.acks:
         need = f"{policy.acks} replica(s) must acknowledge"
-        return f"{primary.node} still goes by {shown(durability)}: {need}"
+        return f"{primary.node} still uses {shown(durability)}: {need}"
     if policy.ack_on and status.ack_on != policy.ack_on:
-        return f"{primary.node} still counts what is {status.ack_on}"
+        return f"{primary.node} still uses ack_on = {status.ack_on}"
     return ""
 
 
@@ -280,12 +279,13 @@ async def _write(store: Store, standing: EffectivePolicy, op: Put | Delete) -> N
     )
     if not written.is_success:
         raise Conflict(
-            "somebody else has set another policy meanwhile", hint="Look at it, then set yours."
+            "the policy was changed by another request",
+            hint="Check `primacy durability show` and try again.",
         )
 
 
 def _configured(desk: ControlContext) -> DurabilityPolicy:
     configured = desk.roster.durability
     if configured is None:
-        raise Rejected("the configured durability is not known here", hint="Name the file.")
+        raise Rejected("the configured durability is not known here", hint="Use --config.")
     return configured

@@ -1,4 +1,4 @@
-"""Is every data node well? One answer for a rolling restart and for the demo. Pure."""
+"""Decide whether all data nodes are healthy, for rolling restarts and the demo."""
 
 from collections.abc import Collection
 
@@ -23,15 +23,15 @@ def health_problems(
     """What is not well yet, in words; empty where all is. Those in `belong` are to acknowledge."""
     primary, durability = view.primary, view.durability
     if primary is None or durability is None or durability.epoch != primary.epoch:
-        return ["there is no primary with open doors"]
+        return ["no primary accepts writes"]
     found: list[str] = []
     for node in data_nodes:
         status = view.nodes.get(node)
         if status is None or view.silent_for_s.get(node, 0.0) >= STATUS_OLD_AFTER_S:
-            found.append(f"{node} is silent")
+            found.append(f"{node} is not reporting")
         elif node == primary.node:
             if status.state != "running" or status.is_read_only:
-                found.append(f"{node} is primary and its doors are closed: {status.doing}")
+                found.append(f"{node} is primary but writes are disabled: {status.doing}")
         elif not status.is_healthy_replica or status.following_epoch != primary.epoch:
             found.append(f"{node}: {status.error or status.doing or status.state}")
         elif node in belong and not durability.names(node, status.incarnation):

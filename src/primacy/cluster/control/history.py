@@ -1,4 +1,4 @@
-"""What the store remembers: how each epoch came about, and what each node decided last."""
+"""Read past changes of primary and each node's recent decisions from the store."""
 
 from collections.abc import Iterable, Mapping
 

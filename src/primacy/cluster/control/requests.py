@@ -1,11 +1,10 @@
-"""What an operator asks of the cluster, and how it ended: functions over a `Store`.
+"""Submit switchover, failover, pause and resume requests through the store.
 
-Promises  A request that is not taken up in time is withdrawn, so that it cannot come true later
-          when nobody expects it; where it was taken up meanwhile, the error says so. So is one
-          whose waiter is interrupted, as far as the store answers at once; and one whose waiter
-          has gone without a word, by the lease that the request is bound to.
-Errors    `Rejected`: it can never be done. `Conflict`: another one is under way, or the brain
-          refused. `Withdrawn`: not in time. `OutcomeUnknown`: taken up, and its end was not seen.
+A request must not take effect after its caller has given up. It is therefore withdrawn on timeout
+or cancellation, and is attached to a lease in case the caller dies.
+
+Requests raise `Rejected` if invalid, `Conflict` if another is in progress or the planner refuses,
+`Withdrawn` on timeout, and `OutcomeUnknown` if they were accepted but no result was seen.
 """
 
 import asyncio
@@ -70,13 +69,13 @@ OUTLIVES_S = 10.0
 FORGET_WITHIN_S = 0.5
 """A command that was interrupted tries this long to take its request back."""
 
-PAUSED = "paused: no elections and no rejoins until `primacy resume`"
-RESUMED = "the pause has ended"
+PAUSED = "paused: failovers and rejoins are suspended until `primacy resume`"
+RESUMED = "resumed: failovers and rejoins are enabled"
 
 
 @dataclass(frozen=True, slots=True)
 class ControlContext:
-    """Where requests are handed in."""
+    """The store connections and node list that operator requests need."""
 
     store: Store
     roster: Roster
@@ -114,16 +113,16 @@ async def failover(
     given_up = tuple(sorted({recorded.get(name) or desk.roster.node(name) for name in nodes}))
     if not given_up:
         raise Rejected(
-            "a failover that accepts a loss names the nodes whose data is given up",
-            hint="Name them.",
+            "no nodes were given",
+            hint="Name the nodes whose data is permanently lost.",
         )
     if not is_loss_accepted:
         raise Rejected(
             f"writes that were acknowledged may exist only on {', '.join(given_up)}",
-            hint="If these nodes can return, let them. If not, say so with --accept-loss.",
+            hint="Restart these nodes if you can. Otherwise confirm with --accept-loss.",
         )
     if (await desk.store.range(PAUSE_KEY)).items:
-        raise Conflict("paused: nobody is elected", hint="Run `primacy resume` first, then this.")
+        raise Conflict("the cluster is paused", hint="Run `primacy resume` first.")
     request = FailoverRequest(
         request_id=secrets.token_hex(8), accept_loss=given_up, wall_s=desk.clock.wall_s()
     )
@@ -158,9 +157,9 @@ def progress_line(change: Change) -> str | None:
     after = change.after
     if change.key == PRIMARY_KEY:
         if after is None:
-            return "the primary record is gone: the lease was given up or ended"
+            return "the primary's lease was released or has expired"
         record = decoded(PrimaryRecord, after.value)
-        return f"{record.node} holds the primary record of epoch {record.epoch}"
+        return f"{record.node} was elected primary for epoch {record.epoch}"
     if change.key.startswith(NODES_PREFIX) and after is not None:
         status = decoded(NodeStatus, after.value)
         return f"{status.node}: {status.doing}" if status.doing else None
@@ -182,7 +181,7 @@ async def ask(
     if not taken.is_success:
         raise Conflict(
             "another request of this kind is under way",
-            hint="See `primacy status`, and ask again when it has ended.",
+            hint="See `primacy status`, and try again when it has finished.",
         )
     try:
         async with asyncio.timeout(timeout_s):
@@ -206,11 +205,11 @@ async def _given_up(
     withdraw = Txn(compares=(holds_value(key, value),), then=(Delete(key),))
     if (await store.txn(withdraw)).is_success:
         return Withdrawn(
-            f"not done within {timeout_s:.0f} s, and withdrawn",
-            hint="`primacy status` and `primacy why` say what is in the way.",
+            f"the request timed out after {timeout_s:.0f} s and was withdrawn",
+            hint="See `primacy status` and `primacy why` for the cause.",
         )
     return OutcomeUnknown(
-        f"the request was taken up, and its end not seen within {timeout_s:.0f} s",
+        f"the request was accepted, but its outcome is unknown after {timeout_s:.0f} s",
         hint="See `primacy history`.",
     )
 

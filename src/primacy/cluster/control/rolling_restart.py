@@ -1,11 +1,7 @@
-"""A restart of the whole cluster, one node at a time: functions over a `Store`.
+"""Restart a cluster one node at a time: witnesses, replicas, then the primary after a switchover.
 
-    witnesses, then replicas, by name --each: well, restarted, well again--> switchover
-              --> the former primary
-
-Promises  Never two at a time, and none before every data node is well: the one that was restarted
-          before is back in the sync set. It stops at the first that does not heal.
-Does not  Restart a server that writes would have to wait for, or a primary.
+Each node must be healthy and back in the sync set before the next is restarted, and the first
+failure stops the procedure. A restart that would block writes is refused.
 """
 
 import asyncio
@@ -29,7 +25,7 @@ from primacy.replication.records import PREFIX, PRIMARY_KEY
 PARTS: tuple[tasks.Kind, ...] = ("restart-agent", "restart-database")
 """In this order: a new agent writes the server's new settings before the server reads them."""
 
-ALL_WELL = "all are well"
+ALL_WELL = "all nodes are healthy"
 """How it ends, in words."""
 
 LOOK_AGAIN_S = 1.0
@@ -85,9 +81,12 @@ async def restart(
     the step that failed."""
     wanted = tuple(part for part in PARTS if part in parts)
     if not wanted:
-        raise Rejected("nothing to restart", hint="Name databases, agents, or both.")
+        raise Rejected("nothing to restart", hint="Use --databases, --agents, or both.")
     if len(desk.roster.data_nodes) < 2:
-        raise Rejected("one data node has nobody to take over", hint="Restart it by its unit.")
+        raise Rejected(
+            "a rolling restart needs at least two data nodes",
+            hint="Restart the node with systemctl.",
+        )
     failure: BaseException | None = None
     try:
         async with following(desk) as watch:
@@ -137,21 +136,27 @@ class _Roll:
         elif "restart-agent" in self.parts:
             await self.witness(node)
         else:
-            raise Rejected(f"{node} is a witness: it has no server", hint="Say --agents.")
+            raise Rejected(
+                f"{node} is a witness and has no database to restart",
+                hint="Use --agents to restart its agent.",
+            )
 
     def begin(self) -> NodeId:
         """The primary. `Conflict` where somebody is not well."""
         view = self.watch.view()
         ill = health_problems(view, self.desk.roster.data_nodes, self.belong)
         if ill or view.primary is None:
-            raise Conflict(f"not begun: {'; '.join(ill)}", hint="Heal it first: `primacy status`.")
+            raise Conflict(
+                f"cannot start the restart: {'; '.join(ill)}",
+                hint="Fix these problems first. See `primacy status`.",
+            )
         left = len(self.desk.roster.data_nodes) - 2
         acks = 0 if view.durability is None else view.durability.acks
         if "restart-database" in self.parts and acks > left:
             raise Conflict(
-                f"not begun: while a server restarts, {left} other(s) can acknowledge, and writes"
-                f" wait for {acks}",
-                hint=f"`primacy durability set --acks {left}` for as long as the restart takes.",
+                f"cannot start the restart: writes need {acks} acknowledgement(s), but only {left}"
+                " replica(s) would be running",
+                hint=f"Run `primacy durability set --acks {left}` first, and reset it afterwards.",
             )
         return view.primary.node
 
@@ -175,7 +180,7 @@ class _Roll:
             await self.all_well()
         took_s = round(self.desk.clock.now_s() - began_s, 3)
         self.progress.done.append(Restarted(node, self.parts, took_s))
-        self.tell(f"{node}: well again after {took_s:.1f} s")
+        self.tell(f"{node}: healthy again after {took_s:.1f} s")
 
     async def store_goes_on_without(self, node: NodeId) -> None:
         """An agent that has just begun is no voter at once, and a witness may be down. Without a
@@ -185,7 +190,7 @@ class _Roll:
         while away := await _missed_without(node, singles):
             if clock.now_s() >= deadline_s:
                 raise Unavailable(
-                    f"without {node} the store would have no majority: not there: {away}",
+                    f"without {node} the store would have no majority (unavailable: {away})",
                     hint="Nothing more was restarted. See `primacy status`.",
                 )
             await clock.sleep(VOTES_AGAIN_S)
@@ -265,7 +270,8 @@ class Following:
         """Until the records are as new as the store is at this moment."""
         now = (await self._desk.store.range(PRIMARY_KEY)).revision
         await self.until(
-            lambda _: "" if self._records.revision >= now else "the watch is late", within_s
+            lambda _: "" if self._records.revision >= now else "waiting for updates from the store",
+            within_s,
         )
 
     async def until(self, missing: Callable[[StoreView], str], within_s: float) -> None:
@@ -277,7 +283,7 @@ class Following:
             left_s = deadline_s - self._desk.clock.now_s()
             if left_s <= 0:
                 raise Unavailable(
-                    f"not well within {within_s:.0f} s: {said}",
+                    f"the cluster did not become healthy within {within_s:.0f} s: {said}",
                     hint="Nothing more was restarted. See `primacy status` and `primacy why`.",
                 )
             self._changed.clear()

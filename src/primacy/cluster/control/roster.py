@@ -1,4 +1,4 @@
-"""Who the configuration names: what reading and asking need of it. A value."""
+"""The cluster's node list, with validation of the node names in operator requests."""
 
 from dataclasses import dataclass
 
@@ -28,7 +28,7 @@ class Roster:
         """`NotFound` for a name that the file does not have."""
         if name not in self.members:
             raise NotFound(
-                f"there is no node {name!r}: the file's nodes are {', '.join(self.members)}",
+                f"there is no node {name!r}: the nodes are {', '.join(self.members)}",
                 hint="Name one of these.",
             )
         return NodeId(name)

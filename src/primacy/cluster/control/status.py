@@ -1,7 +1,7 @@
-"""What the store and its members say about the cluster, as one value; and what that means. Pure.
+"""Derive node health, problems and the status response from the store's records, without I/O.
 
-Promises  Tables and JSON are made from one answer. Where the store has no majority, the picture
-          says so and shows whatever a member still remembers, marked as old.
+Tables and JSON use the same response. Without a majority, it shows one member's local copy and
+marks it as possibly stale.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -186,7 +186,7 @@ def health(picture: ClusterStatus, node: NodeId) -> str:
         return "its agent has not reported yet"
     age_s = picture.read_at_s - status.wall_s
     if age_s > STALE_AFTER_S and not _is_heard(picture, node):
-        return f"silent for {age_s:.0f} s (then: {status.state})"
+        return f"has not reported for {age_s:.0f} s (last state: {status.state})"
     if status.state != "running":
         return status.state
     return _primary_health(picture, status) if kind is Role.PRIMARY else _replica_health(status)
@@ -216,7 +216,7 @@ def problems(picture: ClusterStatus) -> list[str]:
         why = f" ({picture.pause.reason})" if picture.pause.reason else ""
         said.append(f"paused since {when(picture.pause.wall_s)}{why}: no failover until `resume`")
     if picture.durability is not None and picture.durability.is_degraded:
-        said.append("degraded: no replica acknowledges, so a write is on the primary alone")
+        said.append("degraded: no replica acknowledges, so new writes exist only on the primary")
     said += [f"{node}: {health(picture, node)}" for node in _unwell(picture)]
     if (
         picture.last is not None
@@ -229,9 +229,9 @@ def problems(picture: ClusterStatus) -> list[str]:
         )
     said += [diverged_line(diverged_answer(each)) for each in picture.diverged]
     said += [
-        f"{each.node}: {_names(each.unexpected_clients)} acknowledged without being in the sync set"
-        " and was shut out. A reader of the log must not set rpl_semi_sync_slave_enabled:"
-        " docs/guides/unexpected-acknowledgers.md"
+        f"{each.node}: {_names(each.unexpected_clients)} acknowledged without being in the sync"
+        " set and was disconnected. Binary log readers must not set rpl_semi_sync_slave_enabled;"
+        " see docs/guides/unexpected-acknowledgers.md"
         for each in picture.nodes.values()
         if each.unexpected_clients
     ]
@@ -261,12 +261,12 @@ def notes(picture: ClusterStatus) -> list[str]:
 
 def _no_primary(picture: ClusterStatus) -> str:
     record = picture.durability
-    why = "`primacy why` says what each node waits for"
+    why = "`primacy why` shows what each node is waiting for"
     if record is None or not record.is_degraded:
         return f"there is no primary now. {why}"
     return (
-        f"there is no primary now. {record.primary.node} had recorded that no replica acknowledges:"
-        f" it alone surely holds every write. {why}"
+        f"there is no primary now. {record.primary.node} was running without synchronous replicas,"
+        f" so only it is known to have every write. {why}"
     )
 
 
@@ -400,9 +400,9 @@ def _primary_health(picture: ClusterStatus, status: NodeStatus) -> str:
     if status.is_disk_full:
         return "its disk is full"
     if status.is_read_only or picture.durability is None:
-        return "its doors are closed"
+        return "writes are disabled"
     if picture.durability.epoch != picture.epoch:
-        return "its doors are not open yet"
+        return "writes are not enabled yet"
     silent_s = _heartbeat_age_s(picture, status)
     if silent_s >= NO_HEARTBEAT_AFTER_S:
         return f"has written no heartbeat for {silent_s:.0f} s: does a session lock its tables?"
@@ -423,14 +423,14 @@ def _heartbeat_age_s(picture: ClusterStatus, primary: NodeStatus) -> float:
 
 def _replica_health(status: NodeStatus) -> str:
     if status.is_diverged:
-        return f"diverged: {status.error or 'its log is no prefix of the primary'}"
+        return f"diverged: {status.error or 'it has transactions that the primary lacks'}"
     if status.is_disk_full:
         return "its disk is full"
     if status.error is not None:
         return status.error
     if not status.is_receiving:
-        return "does not receive"
-    return "ok" if status.is_applying else "does not apply"
+        return "not receiving the log"
+    return "ok" if status.is_applying else "not applying the log"
 
 
 def _unwell(picture: ClusterStatus) -> list[NodeId]:

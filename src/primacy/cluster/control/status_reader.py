@@ -1,4 +1,4 @@
-"""From the store to a picture: what the cluster says, and what is left of it without a majority."""
+"""Read a `ClusterStatus` from the store, or from one member if there is no majority."""
 
 import asyncio
 from collections.abc import Mapping

@@ -1,7 +1,7 @@
-"""What an operator asks of one node, and how it ended: functions over a `Store`.
+"""Ask one node to restart or to replace its data, and wait for the result.
 
-Errors as in `requests`. A task that the node has not ended in time is withdrawn; what it has begun
-(a copy, a start) goes on by itself.
+Errors are those of `requests`. A task that times out is withdrawn, but a copy or start that is
+already running continues.
 """
 
 import secrets
@@ -46,13 +46,13 @@ async def reinit(
     if not is_data_given_up:
         raise Rejected(
             f"the data of {name} would be replaced by a copy of the primary's",
-            hint="If that is what you want, say so with --yes.",
+            hint="Confirm with --yes.",
         )
     if (await desk.store.range(PAUSE_KEY)).items:
-        raise Conflict("paused: no copy of the data is made", hint="Run `primacy resume` first.")
+        raise Conflict("the cluster is paused", hint="Run `primacy resume` first.")
     if await primary_of(desk) == name:
         raise Rejected(
-            f"{name} is the primary: its data is what the others follow",
+            f"{name} is the primary, so its data cannot be replaced",
             hint="Run `primacy switchover` first.",
         )
     return await perform(desk, name, "reinit", timeout_s=timeout_s, tell=tell)
@@ -81,8 +81,8 @@ async def _life(desk: ControlContext, node: NodeId, kind: Kind) -> str:
     }[kind]
     if not of or (kind == "restart-database" and status.state != "running"):
         raise Conflict(
-            f"{node} has nothing to {kind.replace('-', ' the ')} now: its server is {status.state}",
-            hint="See `primacy status`; it repairs itself where it can.",
+            f"cannot run {kind} on {node} now: its server is {status.state}",
+            hint="See `primacy status`. The agent may already be repairing the node.",
         )
     return of
 
@@ -90,7 +90,9 @@ async def _life(desk: ControlContext, node: NodeId, kind: Kind) -> str:
 async def _witness_life(desk: ControlContext, node: NodeId) -> str:
     found = (await desk.store.range(node_key(CONFIG_SEEN_PREFIX, node))).items
     if not found:
-        raise Unavailable(f"{node} has not reported yet", hint="Is `primacy run` at work there?")
+        raise Unavailable(
+            f"{node} has not reported yet", hint="Check that `primacy run` is running there."
+        )
     return decoded(ConfigSeen, found[0].value).agent
 
 
@@ -111,5 +113,7 @@ async def status_of(desk: ControlContext, node: NodeId) -> NodeStatus:
     """`Unavailable` where the node's agent has never reported."""
     found = (await desk.store.range(node_key(NODES_PREFIX, node))).items
     if not found:
-        raise Unavailable(f"{node} has not reported yet", hint="Is `primacy run` at work there?")
+        raise Unavailable(
+            f"{node} has not reported yet", hint="Check that `primacy run` is running there."
+        )
     return decoded(NodeStatus, found[0].value)

@@ -127,7 +127,7 @@ def test_a_second_wish_adds_to_the_first_and_a_reset_ends_both() -> None:
         await set_and_brought_about(at, PolicyChange(on_timeout="degrade"), SAFE)
         held = (await at.store.range(POLICY_KEY)).items[0]
         await act(at, SAFE, held.mod)
-        with pytest.raises(OutcomeUnknown, match="has not taken it up"):
+        with pytest.raises(OutcomeUnknown, match="has not read it"):
             await set_policy(at, PolicyChange(timeout_s=2.0), MARIADB, within_s=0.05)
         record = decoded(DurabilityPolicy, (await at.store.range(POLICY_KEY)).items[0].value)
         assert (record.on_timeout, record.timeout_s) == ("degrade", 2.0)
@@ -180,10 +180,10 @@ ACTING = NodeStatus(node=A, policy_revision=7)
 DEGRADED = DurabilityRecord(epoch=E1, primary=Member(A, LIFE), acks=0, members=(), is_degraded=True)
 STANDINGS = {
     "no primary": (EffectivePolicy(), "no primary"),
-    "not opened": (EffectivePolicy(primary=LEADING), "not opened"),
+    "not enabled writes": (EffectivePolicy(primary=LEADING), "not enabled writes"),
     "not taken up": (
         EffectivePolicy(primary=LEADING, durability=SAFE, policy_mod=Revision(7)),
-        "not taken it up",
+        "not read it",
     ),
     "degraded": (
         EffectivePolicy(
@@ -254,12 +254,12 @@ def test_what_an_acknowledgement_means_is_waited_for_and_checked() -> None:
     once_applied = PolicyChange(ack_on="applied")
     record = merged(CONFIGURED, once_applied, wall_s=1.0)
     assert policy_problems(record, ENGINES["sqlite"], (A, B, C)) == []
-    assert "mariadb keeps received" in policy_problems(record, MARIADB, (A, B, C))[0]
+    assert "mariadb supports received" in policy_problems(record, MARIADB, (A, B, C))[0]
     status = NodeStatus(node=A, incarnation=LIFE)
     standing = EffectivePolicy(
         policy=record, primary=LEADING, durability=SAFE, primary_status=status
     )
-    assert missing(standing, record) == "a still counts what is received"
+    assert missing(standing, record) == "a still uses ack_on = received"
     applied = replace(standing, primary_status=msgspec.structs.replace(status, ack_on="applied"))
     assert missing(applied, record) == ""
     policy = Policy(data_nodes=(A, B, C), ack_on="applied")

@@ -121,14 +121,14 @@ def test_only_the_recorded_life_is_in_the_sync_set() -> None:
 
 HEALTH = {
     "a replica that works": (replica(B), "ok"),
-    "a replica whose receiver stopped": (replica(B, is_receiving=False), "does not receive"),
-    "a replica whose applier stopped": (replica(B, is_applying=False), "does not apply"),
+    "a replica whose receiver stopped": (replica(B, is_receiving=False), "not receiving the log"),
+    "a replica whose applier stopped": (replica(B, is_applying=False), "not applying the log"),
     "a replica with an error": (replica(B, error="1062 duplicate key"), "1062 duplicate key"),
-    "a diverged replica": (replica(B, is_diverged=True), "diverged: its log is no prefix"),
+    "a diverged replica": (replica(B, is_diverged=True), "diverged: it has transactions"),
     "a stopped server": (replica(B, state="stopped"), "stopped"),
     "an agent that went silent": (
         replica(B, wall_s=NOW_S - 40),
-        "silent for 40 s (then: running)",
+        "has not reported for 40 s (last state: running)",
     ),
 }
 
@@ -160,7 +160,7 @@ def test_a_primary_that_writes_no_heartbeat_is_not_well() -> None:
 
 def test_a_primary_whose_record_is_of_an_older_epoch_has_not_opened() -> None:
     picture = well(epoch=Epoch(5))
-    assert health(picture, A) == "its doors are not open yet"
+    assert health(picture, A) == "writes are not enabled yet"
 
 
 def test_the_lease_is_as_the_stores_leader_counts_it_and_else_as_its_holder() -> None:
@@ -261,7 +261,7 @@ def test_a_node_that_others_hear_is_not_silent_whatever_the_clocks_say() -> None
     }
     assert problems(well(nodes=said, read_at_s=NOW_S + 3600)) == []
     gone = said | {A: primary(suspicion={B: 9.0, C: 0.1})}
-    assert health(well(nodes=gone, read_at_s=NOW_S + 3600), B).startswith("silent for")
+    assert health(well(nodes=gone, read_at_s=NOW_S + 3600), B).startswith("has not reported for")
 
 
 def test_a_silent_node_s_suspicions_are_old_and_left_out() -> None:

@@ -63,7 +63,7 @@ def test_without_a_primary_after_a_degradation_it_says_who_alone_holds_the_write
         epoch=Epoch(4), primary=Member(A, LIFE), acks=0, members=(), is_degraded=True
     )
     said = " ".join(problems(well(primary=None, durability=record)))
-    assert "a had recorded that no replica acknowledges: it alone surely holds" in said
+    assert "a was running without synchronous replicas, so only it is known" in said
 
 
 def test_an_epoch_that_may_lack_writes_says_so() -> None:
@@ -107,7 +107,7 @@ def test_the_policy_in_force_is_shown_with_where_it_comes_from() -> None:
     fields = {"configured": CONFIGURED, "policy": own, "policy_mod": Revision(7)}
     line = " ".join(headline(answer_of(well(**fields))))
     assert "degrade after 10 s" in line
-    assert "not in force yet: a has not taken it up yet" in line
+    assert "not in force yet: a has not read it yet" in line
     acting = {A: primary(policy_revision=7), B: replica(B), C: replica(C)}
     taken = answer_of(well(**fields, nodes=acting)).policy
     assert taken is not None

@@ -199,7 +199,7 @@ def test_a_request_that_was_taken_up_is_not_called_withdrawn() -> None:
         asking = asyncio.get_running_loop().create_task(switchover(at, to=None, timeout_s=0.2))
         await value_of(at, SWITCHOVER_KEY)
         await at.store.txn(Txn(then=(Delete(SWITCHOVER_KEY),)))  # Begun; and then no more news.
-        with pytest.raises(OutcomeUnknown, match="taken up"):
+        with pytest.raises(OutcomeUnknown, match="was accepted"):
             await asking
 
     asyncio.run(story())
@@ -227,7 +227,7 @@ WRONG: dict[
     ),
     "the loss of nobody": (
         lambda at: failover(at, nodes=[], is_loss_accepted=True, timeout_s=1),
-        "names the nodes",
+        "no nodes were given",
     ),
     "the loss of a stranger": (
         lambda at: failover(at, nodes=["z"], is_loss_accepted=True, timeout_s=1),

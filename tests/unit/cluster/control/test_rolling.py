@@ -221,14 +221,14 @@ def test_of_both_parts_a_node_s_agent_is_first() -> None:
         "b restart-database",
         "c restart-agent",
     ]
-    assert any(line.startswith("b: well again after") for line in lines)
+    assert any(line.startswith("b: healthy again after") for line in lines)
 
 
 def test_it_stops_at_the_first_that_does_not_heal() -> None:
     cluster, progress = Played(), Progress()
     cluster.falls_ill = B
     asked = restart(cluster.desk, parts=["restart-database"], progress=progress, timeout_s=0.3)
-    with pytest.raises(Unavailable, match="not well within"):
+    with pytest.raises(Unavailable, match="not become healthy within"):
         told(cluster, asked)
     assert cluster.done == ["b restart-database"]
     assert progress.done == []
@@ -248,7 +248,7 @@ def test_it_begins_only_where_all_are_well(
         found = asyncio.run(_ailments(cluster))
         assert found == []  # A node that never counted holds nobody up.
         return
-    with pytest.raises(Conflict, match=f"not begun: {said}"):
+    with pytest.raises(Conflict, match=f"cannot start the restart: {said}"):
         told(cluster, restart(cluster.desk, parts=["restart-agent"], progress=Progress()))
     assert cluster.done == []
 
@@ -335,7 +335,7 @@ def test_nothing_to_restart_and_nobody_to_take_over_are_wrong_input() -> None:
     alone = ControlContext(
         cluster.store, Roster(cluster="x", members=(A,), data_nodes=(A,)), SystemClock()
     )
-    with pytest.raises(Rejected, match="nobody to take over"):
+    with pytest.raises(Rejected, match="at least two data nodes"):
         told(cluster, restart(alone, parts=["restart-agent"], progress=Progress()))
 
 
@@ -346,7 +346,7 @@ def test_two_data_nodes_are_no_reason_to_wait_until_somebody_gives_up() -> None:
     two = ControlContext(cluster.store, roster, SystemClock())
     for only in (None, B):
         ask = restart(two, parts=["restart-database"], progress=Progress(), only=only)
-        with pytest.raises(Conflict, match="acknowledge, and writes wait for 1") as caught:
+        with pytest.raises(Conflict, match="writes need 1 acknowledgement") as caught:
             told(cluster, ask)
         assert "--acks 0" in str(caught.value)
     assert cluster.done == []
@@ -379,7 +379,7 @@ def test_a_copy_is_refused_for_the_primary_a_witness_and_during_a_pause() -> Non
         assert "there is no node" in (await refused("z")).what
         stopped = msgspec.structs.replace(cluster.status(C), incarnation=None, state="absent")
         await cluster.publish(Put(node_key(NODES_PREFIX, C), encoded(stopped)))
-        assert "nothing to reinit" in (await refused("c")).what
+        assert "cannot run reinit" in (await refused("c")).what
         await cluster.publish(Put(PAUSE_KEY, encoded(Pause())))
         assert "paused" in (await refused("b")).what
 
