@@ -67,6 +67,8 @@ class Lifecycle:
         try:
             if not self._process.is_alive():
                 await self._launch()
+                if (guarded := self._process.guarded) is not None:
+                    declare_process(self._settings.layout.pid_file, guarded.database.name.pid)
             self._write_pid()
             await self._process.ready(
                 lambda: self._client.observe(within_s=self._settings.timing.health_s),
@@ -124,7 +126,6 @@ class Lifecycle:
     def _write_pid(self) -> None:
         guarded = self._process.guarded
         if guarded is not None:
-            declare_process(self._settings.layout.pid_file, guarded.database.name.pid)
             text = f"{guarded.database.name.pid}\n"
             self._settings.layout.pid_file.write_text(text, encoding="ascii")
 

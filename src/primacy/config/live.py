@@ -1,0 +1,42 @@
+"""The part of a configuration that changes while a process runs: its nodes.
+
+When nodes are added, removed or moved, agents and routers call `adopt_nodes` on the `Config` that
+they started with. Long-lived code must therefore not copy the node list. It reads `config.nodes`
+when it needs it, or holds a `NodeMap`.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import TypeVar
+
+from primacy.config.sections import Config, Node
+from primacy.model import NodeId
+
+V = TypeVar("V")
+
+
+class NodeMap(Mapping[NodeId, V]):
+    """A read-only view with one value, usually an address, for each current node."""
+
+    def __init__(
+        self, config: Config, value_of: Callable[[Node], V], *, data_only: bool = False
+    ) -> None:
+        self._config = config
+        self._value_of = value_of
+        self._data_only = data_only
+
+    def __getitem__(self, name: NodeId) -> V:
+        node = self._config.nodes[name]
+        if self._data_only and not node.database:
+            raise KeyError(name)
+        return self._value_of(node)
+
+    def __iter__(self) -> Iterator[NodeId]:
+        return iter(self._config.data_nodes if self._data_only else self._config.members)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+def adopt_nodes(config: Config, newer: Config) -> None:
+    """Give `config` the nodes of `newer`, and the durability settings that depend on them."""
+    vars(config).update(nodes=newer.nodes, durability=newer.durability)
