@@ -1,1 +1,1 @@
-"""One contract for databases: observe, clone, follow, seal, promote, fence."""
+"""The interface between the agent and a database, and its implementation for each engine."""

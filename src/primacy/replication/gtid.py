@@ -1,13 +1,10 @@
-"""GTIDs and sets of them: which transactions, named so that every node means the same. Pure.
+"""Parses and combines global transaction identifiers (GTIDs) and sets of them. No I/O.
 
-    a@1:1-100,b@3:101-250          ours: node@epoch, then the indexes of the log
-    3e11fa47-...-c80aa9429562:1-5:7   MySQL's: UUID, then intervals
-    0-1-5                          MariaDB's: a position: domain 0 up to 5, server 1 wrote last
+    a@1:1-100,b@3:101-250              SQLite engine: node@epoch and log indexes
+    3e11fa47-...-c80aa9429562:1-5:7    MySQL: server UUID and intervals
 
-Promises  A set has one form: sources in order, intervals sorted, disjoint and never adjacent; equal
-          sets are equal values and print the same. What cannot be read is `Rejected`, with the
-          column and what stands there.
-Does not  Know what a log is. Two histories never share a source: an epoch has one primary.
+Sets are normalised, so equal sets compare and print alike. Malformed text raises `Rejected` with
+its column.
 """
 
 import re

@@ -1,29 +1,26 @@
-"""What the store holds about a cluster: the keys, and the value behind each.
+"""The keys and MessagePack records in which the store holds a cluster's state.
 
-The agents write these records and the routers watch them; neither knows the other. All values
-are msgpack of the Structs below, so that two members never disagree about a byte.
+    key under cluster/     value              written by
+    epoch                  Epoch              the elected node, together with `primary`
+    primary                PrimaryRecord      the elected node; bound to its lease
+    durability             DurabilityRecord   the primary
+    branches/EPOCH         BranchRecord       the primary, after its epoch row
+    history/EPOCH          HistoryRecord      the primary, when it enables writes
+    handover               Handover           the primary, during a switchover
+    outcomes/ID            RequestOutcome     the node that completed a request
+    seals/NODE             SealNote           that node, once the seal is durable
+    nodes/NODE             NodeStatus         that node
+    configs/NODE           ConfigSeen         that node
+    decisions/NODE/SLOT    Decision           that node, in a ring of DECISIONS_KEPT slots
+    diverged/ID            DivergedRecord     the node that saved the transactions
+    switchover             SwitchoverRequest  an operator
+    failover               FailoverRequest    an operator who accepts a loss
+    tasks/NODE             NodeTask           an operator
+    pause                  Pause              an operator
+    policy                 DurabilityPolicy   an operator; overrides the configuration file
+    config                 ConfigRecord       an operator; the file that every node installs
 
-key                     value               written by
-cluster/epoch           Epoch               the winner, in the transaction that creates `primary`
-cluster/primary         PrimaryRecord       the winner; bound to its lease, so it ends with it
-cluster/durability      DurabilityRecord    only the holder of `primary`
-cluster/branches/E      BranchRecord        the primary of epoch E, once its epoch row stands
-cluster/seals/NODE      SealNote            that node, after the seal is durable
-cluster/nodes/NODE      NodeStatus          that node's agent: what it sees
-cluster/switchover      SwitchoverRequest   an operator; removed when it ended
-cluster/handover        Handover            the primary, doors closed; taken or withdrawn
-cluster/failover        FailoverRequest     an operator who accepts a loss; removed when used
-cluster/outcomes/ID     RequestOutcome      the primary that ended the request
-cluster/pause           Pause               an operator
-cluster/policy          DurabilityPolicy    an operator; stands above the configuration's values
-cluster/diverged/ID     DivergedRecord      the node that saved them; an operator dismisses it
-cluster/tasks/NODE      NodeTask            an operator; removed by that node when it ended
-cluster/config          ConfigRecord        an operator: the file that every host shall have
-cluster/configs/NODE    ConfigSeen          that node's agent: the file that it has
-cluster/history/E       HistoryRecord       the primary of epoch E, when its doors opened
-cluster/decisions/NODE/SLOT   Decision      that node's brain; SLOT = its number % DECISIONS_KEPT
-
-What an operator waits for (switchover, failover, tasks) is bound to a lease of that length.
+Switchover, failover and task requests are bound to a lease, so they expire after their timeout.
 """
 
 from typing import Literal, TypeVar

@@ -78,7 +78,7 @@ def test_damage_is_named_with_file_and_offset(state: Path, say: Say) -> None:
     code, out, err = say("verify", directory)
     assert code == 2
     assert "DAMAGED: " in out
-    assert f"{place.file}, offset {place.offset}: no whole record" in err
+    assert f"{place.file}, offset {place.offset}: the record is incomplete" in err
     code, out, err = say("verify", directory, "--json")
     assert code == 2
     report = json.loads(out)
@@ -116,7 +116,7 @@ def test_files_of_two_histories_are_damage_though_each_is_sound(tmp_path: Path, 
     file_path(one, 2).write_bytes(file_path(other, 2).read_bytes())
     code, out, err = say("verify", one)
     assert code == 2
-    assert "log-000000000002.bin, offset 0: it begins behind 1/" in err
+    assert "log-000000000002.bin, offset 0: it begins after 1/" in err
     assert out.count("DAMAGED") == 1
 
 
@@ -165,7 +165,7 @@ REFUSED = {
     "a GTID of another epoch": (["--gtid", "c@2:45"], "its record 45 is b@3:45"),
     "a set": (["--gtid", "b@3:45-46"], "is 2 transactions"),
     "what is no GTID": (["--gtid", "b3:45"], "malformed GTIDs at column 1"),
-    "a time after the end": (["--time", "2026-11-27"], "has no record that was committed"),
+    "a time after the end": (["--time", "2026-11-27"], "has no record committed"),
     "what not a valid time": (["--time", "noon"], "not a valid time"),
     "what not FILE:OFFSET": (["--place", "log-000000000001.bin"], "not FILE:OFFSET"),
     "a file that is not there": (["--place", "log-000000000099.bin:1"], "has no file"),

@@ -1,10 +1,8 @@
-"""The agent's end of the control protocol: requests to the server of this node, with an end each.
+"""The agent's client for the control socket of its SQLite server.
 
-Promises  Every question is answered within its time, by the server or by an error: `Unavailable`
-          where it cannot have arrived or only looked, `OutcomeUnknown` where the answer was lost.
-          `observe` and `beat` are asked once at a time: who asks meanwhile shares the answer, so
-          that a frozen server is not sent more and more of them.
-Does not  Try again: the engine's caller observes and decides anew.
+Every request has a timeout and is never retried. It raises `Unavailable` if it had no effect, and
+`OutcomeUnknown` if the reply was lost. Concurrent `observe` or `beat` calls share one request, so
+that they do not pile up at a frozen server.
 """
 
 import asyncio

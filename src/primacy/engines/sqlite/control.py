@@ -1,16 +1,7 @@
-"""The control protocol: what the agent and its SQLite server say to each other. Pure.
+"""Messages between the agent and its SQLite server. See `docs/protocols/control.md`. No I/O.
 
-    agent                               server (a unix socket of mode 0600)
-    number, request   --------------->
-                      <---------------  number, reply        each is answered once, in any order
-
-Each frame of `primacy.wire` holds one msgpack array: a number that the agent chose, and a message.
-Many requests may be under way: `Observe` is answered while a `Reign` is. See
-`docs/protocols/control.md`.
-
-Promises  What decodes is within the limits below. Messages grow by fields with defaults only. A
-          request that this release does not know is answered with a failure, under its number.
-Does not  Authenticate: whoever can open the socket's file owns the server.
+Requests are numbered and may be answered in any order. New fields must have defaults, and an
+unknown request is answered with a failure. The only access control is the socket's mode, 0600.
 """
 
 from enum import Enum

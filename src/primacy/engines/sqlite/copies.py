@@ -1,11 +1,7 @@
-"""The copies of its database that a donor has made for others, and what they hold of its log.
+"""Tracks the database copies that a donor makes for clones, and the log retained for each.
 
-    begin --> being made --> whole --> fetched --> its file goes, the log is held a while longer
-                 |             |
-                 +-------------+-- nobody asks for it any more --> all of it goes
-
-A mark beside each copy, made before it, says that the log may be held for it: whatever crashes, the
-next sweep that finds the server well releases it.
+A copy is deleted when it has been fetched or abandoned. A marker file, written first, lets a later
+sweep release the log hold after a crash.
 """
 
 import asyncio

@@ -1,11 +1,10 @@
-"""SQLite's data directory: the database file, the log beside it, and the mark of both.
+"""Creates and inspects the data directory of a SQLite node.
 
-data/primacy.json          whose it is, and its incarnation
-data/NAME.sqlite           the database
-data/log/                  primacy's log (docs/formats/log.md)
+    data/primacy.json    the owning cluster and the incarnation
+    data/NAME.sqlite     the database
+    data/log/            the replication log
 
-Promises  As `engines/directory.py`: FOREIGN data are never touched, and a new directory becomes
-          `data` by a rename, whole and durable or not at all.
+A new directory is installed by an atomic rename. Data that primacy did not create is left alone.
 """
 
 from pathlib import Path

@@ -1,14 +1,9 @@
-"""What a node has that the new history has not: read from its log's files, saved, counted.
+"""Finds and saves the transactions in a stopped node's log that the new primary does not have.
 
-The server is down. Its log belongs to the new history up to the beginning of the first later epoch
-whose own record does not stand in this log. What lies at or behind that place was written by
-nobody whom the cluster followed. Which epochs a log holds, and where each begins, is known from the
-heads of its files and the last one: only the end that parts is read.
+Nothing is removed here, and repeating the call writes the same directory:
 
-    diverged/IDENT/readable.sql    each transaction with its time and its rows, as SQL
-    diverged/IDENT/records/        the same, as a log of its own: `primacy log dump --sql` reads it
-
-Promises  Nothing is removed; what is found is saved and synced. Found again, it is the same folder.
+    diverged/IDENT/readable.sql    the transactions as SQL
+    diverged/IDENT/records/        the same records as a log, for `primacy log dump --sql`
 """
 
 from collections.abc import Sequence

@@ -1,13 +1,9 @@
-"""The SQLite engine: the contract of engines/api.py, kept by a server process of primacy's own.
+"""The `Engine` implementation for SQLite, which controls a server process over a Unix socket.
 
-    agent: SqliteEngine --control socket--> server process: roles, log, pipeline, doors
-           notes, data directory, clone door; the log's files while the server is down
+After a start, unapplied log records wait until this node is elected or its upstream has confirmed
+that the logs agree. `observe` returns within the health deadline even if the server hangs.
 
-Promises  As the contract says. `observe` answers within the health deadline, hung server or not.
-          Nothing is cut at a start, and nothing behind the database is applied before this node
-          holds the primary record (`drain`, `begin_epoch`) or its upstream has compared the logs.
-Assumes   One agent calls it, one command at a time; `observe`, `beat`, `write_marker` and `kill`
-          may come at any moment.
+Call one command at a time; `observe`, `beat`, `write_marker` and `kill` may be called at any time.
 """
 
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
@@ -205,7 +201,7 @@ class SqliteEngine:
         self._settings.check_peer(source)
         if acknowledge and source != primary:
             raise Rejected(
-                f"an acknowledgement to {source} would count for nothing: {primary} leads",
+                f"an acknowledgement to {source} would not count: {primary} is the primary",
                 hint="Follow the primary itself.",
             )
         self._promises.follow(epoch)
@@ -224,7 +220,7 @@ class SqliteEngine:
             if upstream is not None and upstream.state is Receiving.DIVERGED:
                 raise Conflict(
                     f"this log is no prefix of {source}'s: {upstream.reason}",
-                    hint="Save what is diverged, then take it back or clone this node.",
+                    hint="Save the diverged transactions, then rewind or clone this node.",
                 )
             is_waiting = upstream is not None and upstream.state is Receiving.CONNECTING
             if not is_waiting or self._clock.now_s() >= deadline_s:
@@ -244,7 +240,7 @@ class SqliteEngine:
 
     async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:
         if self._process.is_alive():
-            raise Conflict("the server runs", hint="Its log is read while it is down.")
+            raise Conflict("the server is running", hint="Stop it before reading its log.")
         found = await save_diverged(self._settings, branches)
         self._found = found
         self._tell("diverged-saved", epoch=found.epoch, count=found.count, path=found.path)
@@ -365,7 +361,7 @@ class SqliteEngine:
 
     async def demote(self) -> None:
         if self._closed_at is None:
-            raise Conflict("the doors are not closed", hint="Call close_doors first.")
+            raise Conflict("writes are still enabled", hint="Call close_doors first.")
         await self._server.do(control.Demote(index=self._closed_at))
 
     async def beat(self) -> None:

@@ -1,8 +1,7 @@
-"""What a server that is down has on its disk: how far its log goes, how much of it is applied.
+"""Reads the log position and the applied position from the files of a stopped SQLite server.
 
-Promises  What is said of the log is durable when it is said: opening it syncs it, and a tail that a
-          crash has torn is cut, as the server's own start would do.
-Assumes   The server is down. `Conflict` where it has the log open after all.
+Opening the log truncates a torn write and syncs the rest, so the reported position is durable.
+Raises `Conflict` if the server is running.
 """
 
 from pathlib import Path

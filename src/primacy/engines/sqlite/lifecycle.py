@@ -1,7 +1,6 @@
-"""The life of the server: write down what it is to be, start it under its guard, end it.
+"""Starts and stops the SQLite server under its guard.
 
-A start cuts nothing and applies nothing: the server rests, and what stands in its log behind the
-database waits until its role is known.
+The server starts idle: it neither truncates nor applies its log until it is given a role.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""The node's own server, as the engine's other parts ask it: the clone door, and a rewind."""
+"""The requests that cloning and rewinding send to this node's SQLite server."""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -50,7 +50,7 @@ class LocalServer:
         self._settings.check_peer(primary)
         incarnation = self._incarnation()
         if incarnation is None:
-            raise Conflict("there are no data of this node", hint="Observe again.")
+            raise Conflict("this node has no data", hint="Observe again.")
         await self.do(
             control.Follow(
                 upstream=upstream or primary,

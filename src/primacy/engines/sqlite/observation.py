@@ -1,7 +1,6 @@
-"""What a server shows of itself, turned into what the brain is told. Pure.
+"""Converts the SQLite server's status into the planner's `Observation`. No I/O.
 
-Promises  `received` is durable here. What does not heal by itself is an error; an upstream that is
-          away, or turns this node away for now, is none.
+Only lasting faults are reported as errors; an unreachable upstream is not one.
 """
 
 from collections import Counter
@@ -122,7 +121,7 @@ def _detail(shown: Shown) -> str:
     if shown.log_damage:
         return f"its log is damaged: {shown.log_damage}"
     if upstream is not None and upstream.state is Receiving.REJECTED:
-        return f"{upstream.node} turns this node away: {upstream.reason}"
+        return f"{upstream.node} refuses this node: {upstream.reason}"
     return ""
 
 

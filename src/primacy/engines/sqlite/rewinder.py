@@ -1,14 +1,8 @@
-"""Take back what an old primary alone has in its database, instead of copying all data again.
+"""Rewinds a former SQLite primary and verifies the result, to avoid a full clone.
 
-    rest -> may it be taken back? -> note "torn" -> inverse rows, and the log is cut there -> follow
-    the primary to one place, without acknowledging -> the touched tables have the same checksums
-    there and here -> note "torn" taken back
-
-The database itself cannot be torn: the inverse rows and the position row are one commit. The note
-says that nobody has compared it yet, and a node with the note is cloned.
-
-Promises  When `compare` returns, the touched tables are the primary's, at the same place.
-Does not  Look at tables that the taken-back transactions did not touch: nothing wrote to them.
+The node is marked as unverified, undoes its diverged transactions, and follows the primary to a
+common position without acknowledging. The mark is removed if the affected tables then have the
+primary's checksums. A node that still has the mark is cloned.
 """
 
 import asyncio
@@ -149,7 +143,7 @@ class Rewinder:
                 after = header.index
         if tally.obstacle:
             raise Conflict(
-                f"these transactions cannot be taken back: {tally.obstacle}",
+                f"these transactions cannot be undone: {tally.obstacle}",
                 hint="Clone the node.",
             )
         return Rewind(stands_at=point.position, tables=tuple(sorted(tally.touched)))

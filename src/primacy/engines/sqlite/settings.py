@@ -1,10 +1,9 @@
-"""What one SQLite engine is told, and where its files are.
+"""Settings and file locations of the SQLite engine, in addition to `engines/layout.py`.
 
-STATE_DIR/data/                    database file and log, with our mark `primacy.json` beside them
-STATE_DIR/run/control.sock         the server's control socket
-STATE_DIR/secrets/cluster.secret   what both ends of the pull protocol prove, 0600
-STATE_DIR/server.json              what the server is started with
-The others are those of engines/layout.py.
+data/                    the database and its log
+run/control.sock         the server's control socket
+secrets/cluster.secret   the secret that authenticates replication
+server.json              the server's startup settings
 """
 
 import hashlib

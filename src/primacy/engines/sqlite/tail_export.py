@@ -1,7 +1,6 @@
-"""The end of a log, written aside to be read and to be used: as SQL, and as a log of its own.
+"""Writes diverged log records to a SQL file and to a separate log.
 
-Promises  Both stand whole and synced once `end` has returned. Written again, they are replaced.
-          `DiskFull` where there is no space for them.
+Both are durable when `end` returns. Raises `DiskFull` if they do not fit.
 """
 
 import os

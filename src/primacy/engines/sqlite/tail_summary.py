@@ -1,4 +1,4 @@
-"""What the end of a log did: whose it is, which tables, and may it be taken back? Pure."""
+"""Counts the transactions, rows and tables in a log's tail and decides if it can be undone."""
 
 from dataclasses import dataclass, field
 
@@ -58,9 +58,9 @@ class TailSummary:
         if self._obstacle:
             return self._obstacle
         if self.count > TRANSACTIONS_MAX:
-            return f"{self.count} transactions, at most {TRANSACTIONS_MAX} are taken back"
+            return f"{self.count} transactions, at most {TRANSACTIONS_MAX} can be undone"
         if self.row_count > ROWS_MAX:
-            return f"{self.row_count} rows, at most {ROWS_MAX} are taken back"
+            return f"{self.row_count} rows, at most {ROWS_MAX} can be undone"
         if len(self.touched) > TABLES_MAX:
             return f"{len(self.touched)} tables, at most {TABLES_MAX} are compared afterwards"
         return ""

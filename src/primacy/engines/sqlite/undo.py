@@ -1,11 +1,7 @@
-"""In the server: take back the end of the log, in the database and in the log. Blocks.
+"""Undoes the last transactions of the log inside an idle SQLite server. The calls block.
 
-    the log's tail that was never applied is cut -> inverse rows and position row, in one commit,
-    synced -> the log is cut at the same place
-
-Promises  After a crash anywhere in between, the same call ends it; the database is at one point of
-          its log's history all the while.
-Assumes   The server rests: nobody else writes to log or database.
+Unapplied records are truncated, the inverse row changes are committed together with the position,
+and the log is truncated to match. After a crash, repeating the call completes the work.
 """
 
 from contextlib import closing
@@ -35,7 +31,7 @@ def rewind(log: Log, settings: StorageSettings, *, database_path: Path, to: int)
             point = log.point(to)
             if point is None:
                 raise Conflict(
-                    f"the log begins behind {log.first.position}: nothing can be taken back to "
+                    f"the log begins after {log.first.position}: it cannot be rewound to "
                     f"record {to}",
                     hint="Clone the node.",
                 )
@@ -53,7 +49,7 @@ def _tail(log: Log, *, after: int) -> list[tuple[Header, bytes]]:
         size_bytes += len(data)
         if size_bytes > REWOUND_BYTES_MAX:
             raise Conflict(
-                f"more than {REWOUND_BYTES_MAX >> 20} MiB of the log would be taken back",
+                f"more than {REWOUND_BYTES_MAX >> 20} MiB of the log would have to be undone",
                 hint="Clone the node.",
             )
         found += decode(data)

@@ -41,7 +41,7 @@ class Holds:
         if name not in self._indexes and len(self._indexes) >= HOLDS_MAX:
             raise Rejected(
                 f"the log is held by {HOLDS_MAX} names already: {name} would be one more",
-                hint="Release what nobody needs.",
+                hint="Release a hold that is no longer needed.",
             )
         self._indexes[name] = index
         written = self._written.get(name)

@@ -143,7 +143,7 @@ def _verified(
     try:
         if head.before != before:
             raise corrupt(
-                path, 0, f"it begins behind {head.before}, and the file before it ends at {before}"
+                path, 0, f"it begins after {head.before}, but the previous file ends at {before}"
             )
         for _, header in scanned.records():
             records += 1
@@ -235,7 +235,7 @@ def find_time(directory: Path, commit_time_us: int) -> Found:
     for found in records(directory):
         if found.header.commit_time_us >= commit_time_us:
             return found
-    raise _not_there(directory, "record that was committed then or later")
+    raise _not_there(directory, "record committed at or after that time")
 
 
 def find_place(directory: Path, file: str, offset: int) -> Found:
@@ -247,14 +247,14 @@ def find_place(directory: Path, file: str, offset: int) -> Found:
             break
     raise NotFound(
         f"no record of {file} holds the byte at {offset}",
-        hint="It is in the file's head, in a mark, or behind the end.",
+        hint="The offset is in the file header, in a sync mark, or past the end.",
     )
 
 
 def _not_there(directory: Path, what: str) -> NotFound:
     report = verify(directory)
     return NotFound(
-        f"the log in {directory} has no {what}: it begins behind {report.first} and ends at "
-        f"{report.end}",
-        hint="What is older was purged, or is in another node's log.",
+        f"the log in {directory} has no {what}: it begins after {report.first} and ends "
+        f"at {report.end}",
+        hint="Older records were purged. Another node may still have them.",
     )

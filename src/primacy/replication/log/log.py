@@ -161,7 +161,7 @@ class Log(LogReader):
             if epoch < after.epoch:
                 raise Conflict(
                     f"epoch {epoch} is over: the log has records of epoch {after.epoch}",
-                    hint="This node is no primary any more.",
+                    hint="This node is no longer the primary.",
                 )
             check_entries(entries, after=after, epoch=epoch)
             if epoch > after.epoch:

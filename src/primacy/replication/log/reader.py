@@ -27,7 +27,7 @@ class Purged(Conflict):
 
     def __init__(self, *, after: int, first: Point) -> None:
         super().__init__(
-            f"the log begins behind {first.position}: record {after + 1} was purged",
+            f"the log begins after {first.position}: record {after + 1} was purged",
             hint="Clone the node that needs it.",
         )
         self.after = after
@@ -101,7 +101,7 @@ class LogReader:
             if not 1 <= index <= self.end.index:
                 raise Rejected(
                     f"the log has no record {index}: it ends at {self.end.position}",
-                    hint="Ask for one from 1 on.",
+                    hint="Record indexes start at 1.",
                 )
             return named.gtid_at(self._spans, index)
 
@@ -178,8 +178,8 @@ class LogReader:
             raise Purged(after=after, first=first)
         if after > end.index:
             raise Conflict(
-                f"the log ends at {end.position}: there is nothing behind {after}",
-                hint="It was cut. Compare points and follow again.",
+                f"the log ends at {end.position}: there is nothing after {after}",
+                hint="The log was truncated. Reconnect the replica.",
             )
         if after >= last:
             return b""
@@ -203,7 +203,7 @@ class LogReader:
 
     def _check_uncut(self, seen: Seen) -> None:
         if self.cut_count != seen.cut_count:
-            raise Conflict("the log was cut while it was read", hint="Follow again.")
+            raise Conflict("the log was truncated while it was being read", hint="Follow again.")
 
     def _steadily(self, look: Callable[[Seen], T]) -> T | None:
         """Looked at again where the log was cut meanwhile. None where the file was purged."""

@@ -237,14 +237,14 @@ def follow(header: Header, data: bytes | memoryview, offset: int, *, after: Poin
     if header.index != after.index + 1 or header.epoch < after.epoch:
         raise Conflict(
             f"record {header.epoch}/{header.index} does not follow {after.position}",
-            hint="Ask for the records behind the own end.",
+            hint="Request the records that follow this log's last record.",
         )
     is_start = header.kind is Kind.EPOCH
     if is_start != (header.epoch > after.epoch):
         raise Conflict(
             f"record {header.epoch}/{header.index} is {header.kind.name} and follows "
             f"{after.position}: an epoch begins with its EPOCH record, and has one",
-            hint="The sender's log is not one that a primary wrote. Clone this node.",
+            hint="The sender's log is invalid. Clone this node.",
         )
     body = memoryview(data)[offset + _BODY_AT : offset + header.length]
     chained = blake2b(after.chain.to_bytes(8, "little"), digest_size=8)
@@ -253,7 +253,7 @@ def follow(header: Header, data: bytes | memoryview, offset: int, *, after: Poin
         raise Conflict(
             f"record {header.epoch}/{header.index} belongs to another history: its chain does not "
             f"follow from {after}",
-            hint="The histories have forked before it: one of them is to be given up.",
+            hint="The logs have diverged. Rewind or clone the replica.",
         )
     return header.point
 

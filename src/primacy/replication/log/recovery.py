@@ -103,7 +103,7 @@ class Scanned:
             self._is_over = True
             return None
         else:
-            self._found_damage("no whole record with a right checksum stands here")
+            self._found_damage("the record is incomplete or has a wrong checksum")
             return None
         self.end_offset += length
         return None if header is None else (offset, header)

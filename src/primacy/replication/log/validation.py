@@ -31,7 +31,7 @@ def judged(data: bytes, *, after: Point, spans: Sequence[Span]) -> tuple[Point, 
         if not is_sound(data, offset, length):
             raise Corrupt(
                 f"received bytes are damaged: at {offset} of {len(data)} no whole record begins",
-                hint="Close the connection and ask again from the own end.",
+                hint="Reconnect and request the records again.",
             )
         header = header_at(data, offset)
         end = follow(header, data, offset, after=end)
@@ -42,6 +42,6 @@ def judged(data: bytes, *, after: Point, spans: Sequence[Span]) -> tuple[Point, 
         if header.source != source or header.kind is Kind.GTID_LIST:
             raise Conflict(
                 f"record {end.position} ({header.kind.name}) is not by the primary of its epoch",
-                hint="The sender's log is not one that a primary wrote. Clone this node.",
+                hint="The sender's log is invalid. Clone this node.",
             )
         offset += length

@@ -194,8 +194,8 @@ def test_what_has_no_reverse_says_why(sql: str, why: str, old: Old) -> None:
 def test_too_much_is_not_taken_back(old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
     old.writes("INSERT INTO t VALUES (2, 2)", "INSERT INTO t VALUES (3, 3), (4, 4)")
     for name, limit, why in (
-        ("TRANSACTIONS_MAX", 1, "2 transactions, at most 1 are taken back"),
-        ("ROWS_MAX", 2, "3 rows, at most 2 are taken back"),
+        ("TRANSACTIONS_MAX", 1, "2 transactions, at most 1 can be undone"),
+        ("ROWS_MAX", 2, "3 rows, at most 2 can be undone"),
         ("TABLES_MAX", 0, "1 tables, at most 0 are compared afterwards"),
     ):
         with monkeypatch.context() as patched:

@@ -129,10 +129,10 @@ def test_neither_what_was_purged_nor_too_much_is_taken_back(
     common = primary.writer.position
     diverge(primary)
     monkeypatch.setattr(undo, "REWOUND_BYTES_MAX", 100)
-    with pytest.raises(Conflict, match="0 MiB of the log would be taken back"):
+    with pytest.raises(Conflict, match="0 MiB of the log would have to be undone"):
         take_back(primary, common)
     primary.log.rotate()
     primary.run("INSERT INTO t (b) VALUES (1)")
     primary.log.purge(keep_bytes=0, before_index=primary.log.end.index)
-    with pytest.raises(Conflict, match="the log begins behind"):
+    with pytest.raises(Conflict, match="the log begins after"):
         take_back(primary, common)

@@ -61,7 +61,7 @@ def test_a_read_that_a_cut_overtakes_is_told_so(
     """Of a file that goes, and of one that is shortened; found damaged, gone, or whole."""
     with long_log(tmp_path / "log") as log:
         meanwhile(monkeypatch, lambda: log.cut(10), before=when == "before")
-        with pytest.raises(Conflict, match="cut while it was read"):
+        with pytest.raises(Conflict, match="truncated while it was being read"):
             log.read(after, bytes_max=1 << 20)
 
 
@@ -79,7 +79,7 @@ def test_a_file_that_a_cut_removed_was_not_purged(
             return opens(path, flags, mode)
 
         monkeypatch.setattr(os, "open", cutting)
-        with pytest.raises(Conflict, match="cut while it was read"):
+        with pytest.raises(Conflict, match="truncated while it was being read"):
             log.read(58, bytes_max=1)
 
 

@@ -261,7 +261,7 @@ def test_behind_a_cut_the_older_epoch_may_go_on(tmp_path: Path) -> None:
 def test_behind_a_cut_there_is_nothing_to_read(tmp_path: Path) -> None:
     with with_rows(tmp_path / "log", 1, 2, 3) as log:
         log.cut(2)
-        with pytest.raises(Conflict, match="It was cut"):
+        with pytest.raises(Conflict, match="was truncated"):
             log.read(3, bytes_max=1)
         assert log.read(2, bytes_max=1) == b""
 
