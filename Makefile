@@ -57,7 +57,7 @@ conformance: install  ## one suite per contract, against everything that claims 
 	$(PYTEST) -q tests/conformance -m "not integration"
 
 integration: install system  ## real sockets, disks, signals and servers
-	@bash scripts/install-system.sh haproxy systemd
+	@bash scripts/install-system.sh haproxy systemd chromium prometheus
 	$(PYTEST) -q $(REAL) -m "integration and not alone" --durations=10 -n $(REAL_WORKERS) $(SPREAD)
 	$(PYTEST) -q $(REAL) -m "integration and alone"
 
@@ -80,7 +80,7 @@ test: install ahead check conformance sim  ## all that CI runs, installs what it
 
 # While types are checked. Whoever needs a package waits for it, and says what went wrong.
 ahead:
-	@bash scripts/install-system.sh default-jre-headless haproxy systemd >/dev/null 2>&1 &
+	@bash scripts/install-system.sh default-jre-headless haproxy systemd chromium prometheus >/dev/null 2>&1 &
 
 soak: install  ## the long simulator run (SOAK_SEEDS=2000), by hand
 	$(BIN)/primacy sim run --seeds $(SOAK_SEEDS)

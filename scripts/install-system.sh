@@ -70,6 +70,7 @@ if [ -d /run/systemd/system ] && command -v systemctl >/dev/null; then
         case $package in
             mariadb-server) systemctl disable --quiet mariadb.service || true ;;
             haproxy) systemctl disable --quiet haproxy.service || true ;;
+            prometheus) systemctl disable --quiet prometheus.service || true ;;
         esac
     done
 fi

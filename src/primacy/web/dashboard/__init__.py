@@ -1,0 +1,1 @@
+"""The web dashboard that every node serves at /dashboard/. See docs/guides/dashboard.md."""
