@@ -3,6 +3,7 @@
 The docstrings of the fields become the configuration reference.
 """
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Literal
@@ -15,6 +16,8 @@ from primacy.config.engines import door_keys
 from primacy.config.problems import ConfigRejected, Problem
 from primacy.config.secret import secret_problems, token_in, token_problems
 from primacy.model import Address, NodeId
+from primacy.net.network import Mode, Network
+from primacy.net.tls import Tls
 from primacy.replication.pull.acks import AckOn
 
 LEASE_TTL_FLOOR_S = 1.0
@@ -168,6 +171,24 @@ class Api(Section):
         return self.enabled and bool(self.model_fields_set)
 
 
+class TlsSection(Section):
+    """Encryption and certificates. Paths are relative to the configuration file."""
+
+    mode: Mode = "off"
+    """`require` encrypts and authenticates every connection. `allow` and `prefer` also accept
+    plain connections; a running cluster passes through them on its way from `off`."""
+    ca_file: Annotated[str, Field(min_length=1)] = "tls/ca.crt"
+    """The certificates of the trusted certificate authorities."""
+    cert_file: Annotated[str, Field(min_length=1)] = "tls/node-{node}.pem"
+    """A node's certificate chain. `{node}` is replaced by the node's name."""
+    key_file: str = ""
+    """A node's private key, if it is not in `cert_file`. `{node}` is replaced here too."""
+    admin_file: Annotated[str, Field(min_length=1)] = "tls/admin.pem"
+    """The certificate and key that commands use. Without it they use the local node's."""
+    extra_hosts: Annotated[list[Annotated[str, Field(min_length=1)]], Field(max_length=64)] = []
+    """Further names for the nodes' certificates, such as that of a load balancer."""
+
+
 class Hooks(Section):
     """Commands that the agent runs when something changes."""
 
@@ -182,6 +203,8 @@ class Node(Section):
 
     host: Annotated[str, Field(min_length=1, max_length=253, pattern=r"^[^\s/]+$")]
     """Address or host name at which the other nodes reach this one."""
+    listen: Annotated[str, Field(max_length=253, pattern=r"^[^\s/]*$")] = ""
+    """The address to bind, such as 0.0.0.0 or ::, if it differs from the advertised `host`."""
     database: bool = True
     """Set to false for a witness, which votes but stores no data."""
     site: Annotated[str, Field(pattern=SITE)] = ""
@@ -255,6 +278,7 @@ class Config(Section):
     mariadb: MariaDb = MariaDb()
     sqlite: Sqlite = Sqlite()
     api: Api = Api()
+    tls: TlsSection = TlsSection()
     hooks: Hooks = Hooks()
     nodes: Annotated[dict[str, Node], Field(min_length=1, max_length=NODES_MAX)]
     directory: Path = Field(default=Path(), exclude=True)
@@ -326,10 +350,32 @@ class Config(Section):
         """The file of SQL users, or None if clients need no password."""
         return self.directory / self.sqlite.users_file if self.sqlite.users_file else None
 
+    def node_tls(self, name: str) -> Tls:
+        """The paths of a node's TLS files, whether or not TLS is enabled."""
+        ca, cert, key = (
+            str(self.directory / each.replace("{node}", name)) if each else ""
+            for each in (self.tls.ca_file, self.tls.cert_file, self.tls.key_file)
+        )
+        return Tls(ca, cert, key, self.cluster.name)
+
+    def network(self, name: str) -> Network:
+        """How the processes of a node listen and connect."""
+        tls = None if self.tls.mode == "off" else self.node_tls(name)
+        return Network(mode=self.tls.mode, tls=tls, listen_host=self.node(name).listen)
+
+    def admin_tls(self) -> Tls | None:
+        """The credentials of a command on this host, or None if it connects without TLS."""
+        if self.tls.mode in ("off", "allow"):
+            return None
+        ca, cert = self.directory / self.tls.ca_file, self.directory / self.tls.admin_file
+        admin = Tls(str(ca), str(cert), cluster=self.cluster.name)
+        choices = (admin, *map(self.node_tls, self.members))
+        return next((c for c in choices if os.access(c.key_file or c.cert_file, os.R_OK)), admin)
+
     def api_door(self, name: str) -> Address:
         """Where this node's HTTP API listens."""
         node = self.node(name)
-        return Address(self.api.listen or node.host, node.api_port)
+        return Address(self.api.listen or node.listen or node.host, node.api_port)
 
     def api_token(self) -> str | None:
         """What must be known to ask for a change over HTTP; None: no token is configured. Raises

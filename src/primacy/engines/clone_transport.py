@@ -6,6 +6,7 @@ Promises  Nothing is given to, or taken from, an end that has not shown that it 
 
 import asyncio
 import secrets
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -15,7 +16,7 @@ from primacy.engines import clone_wire as wire
 from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.model import Address, NodeId
 from primacy.net import proofs
-from primacy.net.bind import listening
+from primacy.net.network import PLAIN, Network
 from primacy.telemetry import Event, Sink
 
 H = TypeVar("H", bound=wire.Hello)
@@ -35,6 +36,7 @@ class Ends:
     """For each answer of the other end, while it has only to think."""
     silence_s: float
     """And while it has to work."""
+    network: Network = PLAIN
 
 
 def new_nonce() -> str:
@@ -46,7 +48,7 @@ def new_nonce() -> str:
 
 @asynccontextmanager
 async def clone_listener(
-    address: Address, give: Give, *, node: NodeId, events: Sink
+    address: Address, give: Give, *, node: NodeId, events: Sink, network: Network = PLAIN
 ) -> AsyncIterator[None]:
     """Open inside; whoever is still served at its end is cut off. `Rejected` where the port is
     taken."""
@@ -67,8 +69,10 @@ async def clone_listener(
         serving.add(task)
         task.add_done_callback(serving.discard)
 
-    with listening(address, door="the clone door"):
-        listener = await asyncio.start_server(begin, address.host, address.port)
+    def accept() -> asyncio.Protocol:
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(), begin)
+
+    listener = await network.listen(address, accept, name="clone", events=events)
     try:
         yield
     finally:
@@ -84,7 +88,9 @@ async def admitted(
 ) -> tuple[H, wire.Challenge]:
     """Whoever is there knows the secret. `Rejected` where not."""
     hello = await wire.receive(reader, kind, within_s=ends.peer_s)
-    challenge = wire.Challenge(nonce=new_nonce())
+    challenge = wire.Challenge(
+        nonce=new_nonce(), version=wire.VERSIONS.agree(hello.format, hello.newest or 0)
+    )
     await wire.send(writer, challenge)
     proof = await wire.receive(reader, wire.Proof, within_s=ends.peer_s)
     expected = wire.mac(ends.secret, "receiver", hello, challenge)
@@ -129,19 +135,32 @@ async def asking(
     where nobody answers, `Rejected` without the secret."""
     try:
         async with asyncio.timeout(ends.peer_s):
-            reader, writer = await asyncio.open_connection(door.host, door.port)
+            reader, writer = await _open_stream(door, ends.network)
     except (OSError, TimeoutError) as error:
-        raise Unavailable(f"the clone door {door} does not answer", hint="Try again.") from error
+        raise Unavailable(
+            f"the clone port {door} does not answer: {str(error) or 'timed out'}", hint="Try again."
+        ) from error
     try:
         await wire.send(writer, hello)
         challenge = await wire.receive(reader, wire.Challenge, within_s=ends.peer_s)
+        wire.VERSIONS.agree(challenge.version)
         mac = wire.mac(ends.secret, "receiver", hello, challenge)
         await wire.send(writer, wire.Proof(mac=mac))
         answer = await wire.receive(reader, wire.Header, within_s=ends.silence_s)
         if not proofs.is_proof(answer.mac, wire.mac(ends.secret, "donor", hello, challenge)):
             raise Rejected("the donor does not know the secret", hint="Check the secret of both.")
         yield reader, writer, answer.total_bytes
-    except ConnectionError as error:
+    except (ConnectionError, ssl.SSLError) as error:
         raise Unavailable("the clone's connection was lost", hint="Try again.") from error
     finally:
         writer.close()
+
+
+async def _open_stream(
+    address: Address, network: Network
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    reader = asyncio.StreamReader()
+    writers: list[asyncio.StreamWriter] = []
+    protocol = asyncio.StreamReaderProtocol(reader, lambda _, writer: writers.append(writer))
+    await network.connect(address, protocol)
+    return reader, writers.pop()

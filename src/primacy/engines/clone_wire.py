@@ -23,6 +23,9 @@ import msgspec
 
 from primacy.errors import Rejected, Unavailable
 from primacy.net.proofs import proof_of
+from primacy.net.versions import Versions
+
+VERSIONS = Versions("clone", 1, 1)
 
 CONTROL_BYTES_MAX = 16 * 1024
 PIECE_BYTES = 256 * 1024
@@ -32,16 +35,19 @@ _LENGTH = struct.Struct(">I")
 class Hello(msgspec.Struct, frozen=True, kw_only=True):
     """Who asks. `nonce` is hexadecimal. Engines add what is asked for: the proofs cover it."""
 
-    format: int = 1
+    format: int = VERSIONS.oldest
+    newest: int | msgspec.UnsetType = VERSIONS.newest if VERSIONS.newest > 1 else msgspec.UNSET
+    """The newest version offered. Version 1 leaves it out, since the proofs cover every field."""
     cluster: str
     node: str
     nonce: str
 
 
-class Challenge(msgspec.Struct, frozen=True, kw_only=True):
-    """The donor's own nonce."""
+class Challenge(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """The donor's own nonce, and the version that it chose."""
 
     nonce: str
+    version: int = 1
 
 
 class Proof(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,5 +120,5 @@ async def receive_piece(
         raise Unavailable(
             f"the clone was silent for {within_s:.0f} s", hint="Try again."
         ) from error
-    except (asyncio.IncompleteReadError, ConnectionError) as error:
+    except (asyncio.IncompleteReadError, OSError) as error:
         raise Unavailable("the clone's connection was lost", hint="Try again.") from error

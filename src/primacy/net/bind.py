@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from primacy.errors import Rejected
 from primacy.model import Address
 
-OTHER_ADDRESS = "Stop what uses the port, or configure another address for this node."
+OTHER_ADDRESS = "Stop the program that uses the port, or configure another address."
 
 
 @contextmanager

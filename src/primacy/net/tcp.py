@@ -22,9 +22,11 @@ import msgspec
 
 from primacy import telemetry
 from primacy.clock import Clock
-from primacy.errors import Corrupt
+from primacy.errors import Corrupt, Rejected
 from primacy.model import Address, NodeId
-from primacy.net.bind import listening
+from primacy.net.network import PLAIN, Network
+from primacy.net.tls_transport import identity_of
+from primacy.net.versions import Versions
 from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder, encode_frame
 
@@ -46,13 +48,21 @@ CONNECT_TIMEOUT_S = 2.0
 SILENT_PEER_MS = 3000
 """How long the kernel waits for a peer's acknowledgement before it gives the connection up."""
 
-_PROTOCOL_VERSION = 1
+VERSIONS = Versions("peer", 1, 1)
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     version: int
     cluster: str
     sender: NodeId
+    newest: int = 0
+    """The sender speaks the versions from `version` to this one."""
+
+
+class Accepted(msgspec.Struct, frozen=True, array_like=True, tag="accepted"):
+    """The answer to a `Hello` that offers more than one version."""
+
+    version: int
 
 
 @dataclass
@@ -83,6 +93,7 @@ class TcpTransport:
         clock: Clock,
         chance: random.Random,
         sink: Sink = telemetry.ignore,
+        network: Network = PLAIN,
     ) -> None:
         self.counts = TransportCounts()
         self._node = node
@@ -97,7 +108,26 @@ class TcpTransport:
         self._deliver: OnMessage | None = None
         self._server: asyncio.Server | None = None
         self._tasks = asyncio.TaskGroup()
-        self._links: list[asyncio.Task[None]] = []
+        self._network = network
+        self._links: dict[NodeId, asyncio.Task[None]] = {}
+
+    def set_peers(self, peers: Mapping[NodeId, Address]) -> None:
+        """Replace the peers. Connections to those whose address is unchanged stay open."""
+        before, self._peers = self._peers, dict(peers)
+        for peer in [each for each in self._links if peers.get(each) != before[each]]:
+            self._links.pop(peer).cancel()
+        for incoming in self._incoming.copy():
+            if incoming.sender is not None and incoming.sender not in peers:
+                incoming.close()
+        for peer, address in peers.items():
+            if self._server is not None and peer not in self._links:
+                connecting = self._keep_connected(peer, address)
+                self._links[peer] = self._tasks.create_task(connecting, name=f"to-{peer}")
+
+    def version_for(self, to: NodeId) -> int:
+        """The protocol version agreed with a peer; the oldest one until it has answered."""
+        link = self._outgoing.get(to)
+        return VERSIONS.oldest if link is None else link.version
 
     def deliver_to(self, on_message: OnMessage) -> None:
         """Called in the event loop for each payload. It must return soon and must not raise."""
@@ -116,15 +146,11 @@ class TcpTransport:
         return to in self._outgoing
 
     async def __aenter__(self) -> "TcpTransport":
-        loop = asyncio.get_running_loop()
-        with listening(self._listen):
-            self._server = await loop.create_server(
-                lambda: _Incoming(self), self._listen.host, self._listen.port
-            )
+        self._server = await self._network.listen(
+            self._listen, lambda: _Incoming(self), name="peer", events=self._sink
+        )
         await self._tasks.__aenter__()
-        for peer, address in self._peers.items():
-            link = self._tasks.create_task(self._keep_connected(peer, address), name=f"to-{peer}")
-            self._links.append(link)
+        self.set_peers(self._peers)
         return self
 
     async def __aexit__(
@@ -135,7 +161,8 @@ class TcpTransport:
     ) -> None:
         if self._server is not None:
             self._server.close()
-        for link in self._links:
+            self._server = None
+        for link in self._links.values():
             link.cancel()
         for outgoing in self._outgoing.copy().values():
             outgoing.abort()
@@ -146,14 +173,13 @@ class TcpTransport:
     # ---- outgoing -----------------------------------------------------------------------
 
     async def _keep_connected(self, peer: NodeId, address: Address) -> None:
-        loop = asyncio.get_running_loop()
         backoff_s = BACKOFF_MIN_S
         was_told = False
         while True:
             link = _Outgoing(self.counts)
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    await loop.create_connection(lambda link=link: link, address.host, address.port)  # type: ignore[misc]  # mypy cannot infer a lambda with a default.
+                    await self._network.connect(address, link)
             except (OSError, TimeoutError) as error:
                 if not was_told:
                     was_told = True
@@ -169,7 +195,7 @@ class TcpTransport:
 
     async def _use(self, peer: NodeId, link: "_Outgoing") -> None:
         """Until the connection is lost."""
-        hello = Hello(_PROTOCOL_VERSION, self._cluster, self._node)
+        hello = Hello(VERSIONS.oldest, self._cluster, self._node, VERSIONS.newest)
         link.send(encode_frame(msgspec.msgpack.encode(hello)))
         self._outgoing[peer] = link
         self.counts.connects += 1
@@ -195,20 +221,27 @@ class TcpTransport:
         """Called by a connection that has ended."""
         self._incoming.discard(connection)
 
-    def greeted(self, payload: bytes) -> NodeId | None:
-        """Called with the first frame: who it is, or None for a stranger."""
+    def greeted(self, payload: bytes, transport: asyncio.Transport) -> NodeId | None:
+        """Check a connection's first frame. Return its sender, or None to refuse it."""
         try:
             hello = msgspec.msgpack.decode(payload, type=Hello)
+            version = VERSIONS.agree(hello.version, hello.newest)
         except msgspec.DecodeError:
             self.refuse("the first frame is no hello")
             return None
-        if hello.version != _PROTOCOL_VERSION:
-            self.refuse(f"protocol version {hello.version}")
+        except Rejected as error:
+            self.refuse(error.what)
+            return None
+        holder = identity_of(transport)
+        if holder is not None and holder.name != hello.sender:
+            self.refuse(f"{hello.sender} presented the certificate of {holder}")
         elif hello.cluster != self._cluster:
             self.refuse(f"cluster {hello.cluster}")
         elif hello.sender not in self._peers:
             self.refuse(f"unknown sender {hello.sender}")
         else:
+            if hello.newest > hello.version:
+                transport.write(encode_frame(msgspec.msgpack.encode(Accepted(version))))
             return hello.sender
         return None
 
@@ -224,11 +257,13 @@ class TcpTransport:
 
 
 class _Outgoing(asyncio.Protocol):
-    """A connection that this side has opened. Nothing comes back on it."""
+    """A connection that this side has opened. Only `Accepted` comes back on it."""
 
     def __init__(self, counts: TransportCounts) -> None:
         self.closed = asyncio.Event()
         self._counts = counts
+        self._decoder = FrameDecoder(size_max=STRANGER_BYTES_MAX)
+        self.version = VERSIONS.oldest
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -238,6 +273,14 @@ class _Outgoing(asyncio.Protocol):
 
     def connection_lost(self, _error: Exception | None) -> None:
         self.closed.set()
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            for payload in self._decoder.feed(data):
+                accepted = msgspec.msgpack.decode(payload, type=Accepted)
+                self.version = VERSIONS.agree(accepted.version)
+        except (Rejected, msgspec.DecodeError):
+            self.abort()
 
     def send(self, frame: bytes) -> None:
         transport = self._transport
@@ -255,12 +298,12 @@ class _Outgoing(asyncio.Protocol):
 
 
 class _Incoming(asyncio.Protocol):
-    """A connection that a peer has opened. Nothing is sent on it."""
+    """A connection that a peer has opened."""
 
     def __init__(self, owner: TcpTransport) -> None:
         self._owner = owner
         self._decoder = FrameDecoder()
-        self._sender: NodeId | None = None
+        self.sender: NodeId | None = None
         self._patience: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
 
@@ -289,19 +332,19 @@ class _Incoming(asyncio.Protocol):
         for payload in payloads:
             if self._transport is None or self._transport.is_closing():
                 return
-            if self._sender is not None:
-                self._owner.received(self._sender, payload)
+            if self.sender is not None:
+                self._owner.received(self.sender, payload)
             else:
-                self._sender = self._owner.greeted(payload)
-                if self._sender is None:
+                self.sender = self._owner.greeted(payload, self._transport)
+                if self.sender is None:
                     self.close()
                     return
-        if self._sender is None and self._decoder.buffered_bytes > STRANGER_BYTES_MAX:
+        if self.sender is None and self._decoder.buffered_bytes > STRANGER_BYTES_MAX:
             self._owner.refuse("a first frame that is too long for a hello")
             self.close()
 
     def _on_silence(self) -> None:
-        if self._sender is None:
+        if self.sender is None:
             self._owner.refuse("no hello")
             self.close()
 

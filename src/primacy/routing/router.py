@@ -136,6 +136,20 @@ class Router:
             self.listening.set()
             await asyncio.Event().wait()
 
+    def set_nodes(
+        self, databases: dict[NodeId, Address], peer_doors: dict[NodeId, Address]
+    ) -> None:
+        """Replace the nodes' addresses. Open connections are not affected."""
+        settings = self._settings
+        for known, new in (
+            (settings.databases, {**databases}),
+            (settings.peer_doors, {**peer_doors}),
+        ):
+            known.clear()  # In place, because the sessions share these dictionaries.
+            known.update(new)
+        self._peer_hosts = {n: hosts for n, hosts in self._peer_hosts.items() if n in peer_doors}
+        self._stranger_came.set()
+
     def status(self) -> RouterStatus:
         view, now_s, doors = self._view, self._clock.boottime_s(), self._doors
         counts = doors.counts_now if doors is not None else None
@@ -213,7 +227,7 @@ class Router:
         """The addresses that the nodes' hosts have now. One that has none now keeps what it had,
         and is reported."""
         loop = asyncio.get_running_loop()
-        for node, address in self._settings.peer_doors.items():
+        for node, address in list(self._settings.peer_doors.items()):
             try:
                 entries = await loop.getaddrinfo(address.host, address.port)
             except OSError as error:

@@ -142,7 +142,7 @@ def test_a_port_in_use_is_a_clear_message() -> None:
     async def story() -> None:
         addresses = {A: free_addresses(1)[0], B: free_addresses(1)[0]}
         async with transport_of(A, addresses):
-            with pytest.raises(Rejected, match=r"cannot listen on 127.0.0.1:.*Stop what uses"):
+            with pytest.raises(Rejected, match=r"cannot listen on 127.0.0.1:.*Stop the program"):
                 await transport_of(A, addresses).__aenter__()
 
     asyncio.run(story())

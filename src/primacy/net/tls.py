@@ -1,0 +1,171 @@
+"""TLS credentials, the identity in a certificate, and a TLS session without I/O.
+
+The certificate files are checked for changes at every new connection, so replacing them needs no
+restart. Connections that are already open are not affected.
+"""
+
+import contextlib
+import ssl
+from collections.abc import Iterable
+from enum import Enum
+from pathlib import Path
+from typing import NamedTuple, cast
+
+import msgspec
+
+from primacy.errors import Rejected
+
+RECORD_BYTES = 16 * 1024
+"""The largest plaintext of one TLS record."""
+
+SNIFF_BYTES = 5
+"""How many bytes `is_client_hello` needs."""
+
+
+class Kind(Enum):
+    """What the holder of a certificate is. The value is the OU field of the subject."""
+
+    NODE = "primacy-node"
+    ADMIN = "primacy-admin"
+    USER = "primacy-user"
+
+
+class Identity(NamedTuple):
+    """The holder of a verified certificate."""
+
+    kind: Kind
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.kind.name.lower()} {self.name}"
+
+
+class Tls(msgspec.Struct, frozen=True):
+    """The PEM files with which a process verifies its peers and identifies itself."""
+
+    ca_file: str
+    cert_file: str = ""
+    """The certificate, followed by any intermediate ones. Empty for a client without one."""
+    key_file: str = ""
+    """The private key. Empty if it is in `cert_file`."""
+    cluster: str = ""
+    """If set, a peer's certificate must have this name in the O field of its subject."""
+    server_name: str = ""
+    """If set, a server's certificate must also be valid for this host name."""
+
+    def context(self, *, is_server: bool) -> ssl.SSLContext:
+        """Return a context for the current files, or raise `Rejected` if they cannot be loaded.
+
+        While the files are being replaced and do not match, the previous context stays in use.
+        """
+        cached = _CONTEXTS.get((self, is_server))
+        paths = [each for each in (self.ca_file, self.cert_file, self.key_file) if each]
+        try:
+            stamp = [(s.st_ino, s.st_ctime_ns, s.st_size) for s in map(Path.stat, map(Path, paths))]
+            if cached is None or cached[0] != stamp:
+                cached = _CONTEXTS[self, is_server] = (stamp, self._load(is_server=is_server))
+        except OSError as error:
+            if cached is None:
+                raise Rejected(
+                    f"cannot load the TLS files {', '.join(map(str, paths))}: {error}",
+                    hint="They must be readable PEM files, and the key must match the certificate"
+                    " and have no passphrase.",
+                ) from error
+        return cached[1]
+
+    def _load(self, *, is_server: bool) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
+        context.check_hostname = bool(self.server_name) and not is_server
+        if is_server:
+            context.verify_mode = ssl.CERT_OPTIONAL  # Each listener decides who needs one.
+            context.num_tickets = 0
+        context.load_verify_locations(self.ca_file)
+        if self.cert_file:
+            context.load_cert_chain(self.cert_file, self.key_file or None, password="")
+        return context
+
+
+_CONTEXTS: dict[tuple[Tls, bool], tuple[object, ssl.SSLContext]] = {}
+
+
+def is_client_hello(head: bytes) -> bool:
+    """Whether a connection that begins with these bytes is starting a TLS handshake.
+
+    A plain frame can begin with the same two bytes, but would then read as a record of one byte.
+    """
+    return head[:2] == b"\x16\x03" and head[3:5] != b"\x00\x01"
+
+
+class TlsSession:
+    """One end of a TLS connection. Not thread-safe. Failures raise `ssl.SSLError`.
+
+    A client accepts only a node's certificate. It does not compare host names by default, because
+    a router can pass its connection to any node.
+    """
+
+    def __init__(self, tls: Tls, *, is_server: bool) -> None:
+        self._cluster = tls.cluster
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._ssl = tls.context(is_server=is_server).wrap_bio(
+            self._incoming, self._outgoing, is_server, tls.server_name or None
+        )
+        self.is_established = False
+        self.is_closed = False
+        """The peer has announced that it will send nothing more."""
+        self.peer: Identity | None = None
+
+    def decrypt(self, data: bytes) -> bytes:
+        """Take received bytes, advance the handshake, and return any complete plaintext."""
+        incoming, pieces = self._incoming, []
+        incoming.write(data)
+        try:
+            if not self.is_established:
+                self._handshake()
+            while incoming.pending and not self.is_closed:
+                piece = self._ssl.read(RECORD_BYTES)
+                self.is_closed = not piece
+                pieces.append(piece)
+        except ssl.SSLWantReadError:
+            pass  # The rest of the record has not arrived yet.
+        return b"".join(pieces)
+
+    def encrypt(self, data: bytes | bytearray | memoryview) -> bytes:
+        """Return the bytes to send for this plaintext."""
+        written = self._ssl.write(data)
+        while written < len(data):
+            written += self._ssl.write(memoryview(data)[written:])
+        return self._outgoing.read()
+
+    def output(self) -> bytes:
+        """Return the handshake messages and alerts that are waiting to be sent."""
+        return self._outgoing.read()
+
+    def close(self) -> bytes:
+        """Return the alert that ends the session. The peer's own alert is not awaited."""
+        with contextlib.suppress(ssl.SSLError):
+            self._ssl.unwrap()
+        return self._outgoing.read()
+
+    def _handshake(self) -> None:
+        self._ssl.do_handshake()
+        if certificate := self._ssl.getpeercert():
+            subject = cast(Iterable[Iterable[tuple[str, str]]], certificate["subject"])
+            self.peer = self._identity(dict(pair for part in subject for pair in part))
+        if not self._ssl.server_side and (self.peer is None or self.peer.kind is not Kind.NODE):
+            raise untrusted(f"the server's certificate is for {self.peer}, not for a node")
+        self.is_established = True
+
+    def _identity(self, subject: dict[str, str]) -> Identity:
+        cluster = subject.get("organizationName", "")
+        if self._cluster and cluster != self._cluster:
+            raise untrusted(f"the certificate is for cluster {cluster!r}, not {self._cluster!r}")
+        unit = subject.get("organizationalUnitName")
+        kind = next((each for each in Kind if each.value == unit), Kind.USER)
+        return Identity(kind, subject.get("commonName", ""))
+
+
+def untrusted(reason: str) -> ssl.SSLError:
+    """The error for a peer whose certificate is missing or names the wrong holder."""
+    return ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, reason)

@@ -1,0 +1,1 @@
+"""Certificates, host bundles, users and the record of who changed the cluster."""

@@ -1,0 +1,164 @@
+"""The cluster's certificate authority (CA). All keys are ECDSA P-256."""
+
+import ipaddress
+import secrets
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Self
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from primacy.errors import Rejected
+from primacy.net.tls import Identity, Kind
+
+CA_DAYS = 3650
+CERTIFICATE_DAYS = 825
+CLOCK_SKEW = timedelta(days=1)
+"""Certificates are backdated by this much, for hosts whose clocks are behind."""
+
+PEM = serialization.Encoding.PEM
+PrivateKey = ec.EllipticCurvePrivateKey
+PublicKey = ec.EllipticCurvePublicKey
+
+
+def new_key() -> PrivateKey:
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+def key_pem(key: PrivateKey) -> bytes:
+    return key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+
+
+def chain_pem(certificates: Iterable[x509.Certificate]) -> bytes:
+    return b"".join(each.public_bytes(PEM) for each in certificates)
+
+
+def read_certificates(path: Path) -> list[x509.Certificate]:
+    """Return the certificates in a PEM file, or raise `Rejected` if it has none."""
+    try:
+        return x509.load_pem_x509_certificates(path.read_bytes())
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "it is not in PEM format"
+        raise Rejected(
+            f"cannot read a certificate from {path}: {reason}",
+            hint="Copy this host's bundle here, or check the paths in the [tls] section.",
+        ) from error
+
+
+@dataclass(frozen=True, slots=True)
+class Authority:
+    """A CA with its private key."""
+
+    cluster: str
+    key: PrivateKey
+    certificate: x509.Certificate
+    links: tuple[x509.Certificate, ...] = ()
+    """This CA as signed by its predecessor, for clients that still trust only that one."""
+
+    @classmethod
+    def create(cls, cluster: str, previous: "Authority | None" = None) -> Self:
+        key = new_key()
+        subject = _subject(cluster, "primacy-ca", f"{cluster} CA {secrets.token_hex(4)}")
+        draft = _draft(subject, key.public_key(), CA_DAYS, is_ca=True)
+        links = (_sign(draft, previous.certificate.subject, previous.key),) if previous else ()
+        return cls(cluster, key, _sign(draft, subject, key), links)
+
+    @classmethod
+    def load(cls, cluster: str, path: Path) -> Self:
+        hint = (
+            "Run this command where `primacy init` or `primacy certs init` created the CA."
+            " If you bring your own certificates, issue them with your own CA."
+        )
+        try:
+            key = serialization.load_pem_private_key(path.read_bytes(), None)
+        except (OSError, ValueError, TypeError) as error:
+            reason = error.strerror if isinstance(error, OSError) else "not an unencrypted PEM key"
+            raise Rejected(f"cannot read the CA key {path}: {reason}", hint=hint) from error
+        if not isinstance(key, PrivateKey):
+            raise Rejected(f"{path} was not created by primacy", hint=hint)
+        certificate, *links = read_certificates(path)
+        return cls(cluster, key, certificate, tuple(links))
+
+    def pem(self) -> bytes:
+        """The contents of the file that `load` reads."""
+        return chain_pem((self.certificate, *self.links)) + key_pem(self.key)
+
+    def certify(self, holder: Identity, key: PublicKey, hosts: Iterable[str], days: int) -> bytes:
+        """Return a certificate chain for `key`. Only a node's is valid for a server."""
+        draft = _draft(_subject(self.cluster, holder.kind.value, holder.name), key, days)
+        usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
+        if holder.kind is Kind.NODE:
+            usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
+        if names := [_host_name(each) for each in dict.fromkeys(hosts)]:
+            draft = draft.add_extension(x509.SubjectAlternativeName(names), critical=False)
+        draft = draft.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
+        return chain_pem((_sign(draft, self.certificate.subject, self.key), *self.links))
+
+    def issue(
+        self, holder: Identity, hosts: Iterable[str] = (), days: int = CERTIFICATE_DAYS
+    ) -> bytes:
+        """Return a certificate chain followed by its new private key."""
+        key = new_key()
+        return self.certify(holder, key.public_key(), hosts, days) + key_pem(key)
+
+
+def _subject(cluster: str, unit: str, name: str) -> x509.Name:
+    return x509.Name(
+        [
+            x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster),
+            x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit),
+            x509.NameAttribute(NameOID.COMMON_NAME, name),
+        ]
+    )
+
+
+def _host_name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(host))
+    except ValueError:
+        try:
+            return x509.DNSName(host.encode("idna").decode())
+        except ValueError as error:
+            raise Rejected(f"{host!r} is not a host name", hint="Check its spelling.") from error
+
+
+def _draft(
+    subject: x509.Name, key: PublicKey, days: int, *, is_ca: bool = False
+) -> x509.CertificateBuilder:
+    now = datetime.now(UTC)
+    usage = x509.KeyUsage(
+        digital_signature=True,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .public_key(key)
+        .not_valid_before(now - CLOCK_SKEW)
+        .not_valid_after(now + timedelta(days=days))
+        .add_extension(x509.BasicConstraints(ca=is_ca, path_length=None), critical=True)
+        .add_extension(usage, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+    )
+
+
+def _sign(draft: x509.CertificateBuilder, issuer: x509.Name, key: PrivateKey) -> x509.Certificate:
+    identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
+    return (
+        draft.issuer_name(issuer)
+        .serial_number(x509.random_serial_number())
+        .add_extension(identifier, critical=False)
+        .sign(key, hashes.SHA256())
+    )

@@ -1,0 +1,88 @@
+"""Certificate files beside the configuration file, and the bundle that each host receives.
+
+A bundle is a directory with everything that one node needs to start. It never contains the CA
+key, the administrator's certificate or the key of another host.
+"""
+
+import os
+from pathlib import Path
+
+from primacy.config import Config
+from primacy.net.tls import Identity, Kind, Tls
+from primacy.runtime.files import PRIVATE, replace_file
+from primacy.security.authority import CERTIFICATE_DAYS, Authority, chain_pem
+
+CA_KEY_FILE = "ca/ca.key"
+BUNDLES = "bundles"
+PUBLIC = 0o644
+ADMIN = Identity(Kind.ADMIN, "admin")
+
+
+def authority_of(config: Config) -> Authority:
+    """Load the cluster's CA, or raise `Rejected` if its key is not on this host."""
+    return Authority.load(config.cluster.name, config.directory / CA_KEY_FILE)
+
+
+def create_certificates(config: Config) -> None:
+    """Create whichever are missing of the CA and the administrator's and nodes' certificates."""
+    key, ca = config.directory / CA_KEY_FILE, config.directory / config.tls.ca_file
+    if not ca.exists():
+        if not key.exists():
+            write_file(key, Authority.create(config.cluster.name).pem())
+        write_file(ca, chain_pem([authority_of(config).certificate]), mode=PUBLIC)
+    for node in config.members:
+        if not Path(config.node_tls(node).cert_file).exists():
+            issue_node(config, node)
+    admin = config.directory / config.tls.admin_file
+    if key.exists() and not admin.exists():
+        write_file(admin, authority_of(config).issue(ADMIN))
+
+
+def certified_hosts(config: Config) -> list[str]:
+    """The names in a node's certificate: a client can reach any node through any router."""
+    hosts = [node.host for node in config.nodes.values()]
+    return [*hosts, *config.tls.extra_hosts, "localhost", "127.0.0.1", "::1"]
+
+
+def issue_node(config: Config, node: str, *, days: int = CERTIFICATE_DAYS) -> None:
+    """Write a new key and certificate for a node of `config`."""
+    pem = authority_of(config).issue(Identity(Kind.NODE, node), certified_hosts(config), days)
+    write_credentials(config.node_tls(node), pem)
+
+
+def write_credentials(tls: Tls, pem: bytes) -> None:
+    """Store a certificate chain and its key, in one file or two as configured."""
+    if tls.key_file:
+        pem, marker, key = pem.partition(b"-----BEGIN PRIVATE")
+        write_file(Path(tls.key_file), marker + key)
+    write_file(Path(tls.cert_file), pem)
+
+
+def write_bundle(config: Config, text: str, node: str, *, name: str = "primacy.toml") -> Path:
+    """Write `bundles/NODE` with `text` as its configuration file, and return the directory.
+
+    With TLS, a node that has no certificate yet is issued one. Files that the configuration names
+    outside its own directory are left out.
+    """
+    files = [config.cluster.secret_file, config.api.token_file, config.sqlite.users_file]
+    if config.tls.mode != "off" and not Path(config.node_tls(node).cert_file).exists():
+        issue_node(config, node)
+    for other in config.members:
+        if config.node(other).host == config.node(node).host:
+            tls = config.node_tls(other)
+            files += [tls.ca_file, tls.cert_file, tls.key_file]
+    base = Path(os.path.normpath(config.directory))
+    bundle = base / BUNDLES / node
+    write_file(bundle / name, text.encode(), mode=PUBLIC)
+    for source in {Path(os.path.normpath(base / each)) for each in files}:
+        if source.is_file() and source.is_relative_to(base):
+            mode = source.stat().st_mode & PUBLIC
+            write_file(bundle / source.relative_to(base), source.read_bytes(), mode=mode)
+    return bundle
+
+
+def write_file(path: Path, content: bytes, *, mode: int = PRIVATE) -> None:
+    """Replace a file atomically, keeping its owner."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    was = path.stat() if os.geteuid() == 0 and path.exists() else None
+    replace_file(path, [content], mode=mode, owner=(was.st_uid, was.st_gid) if was else None)
