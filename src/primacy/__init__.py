@@ -1,10 +1,13 @@
 """One primary at a time, and no acknowledged write lost."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:  # Imported when asked for: the guard imports this package and nothing else.
+    from contextlib import AbstractContextManager
+
     from primacy.driver import Connection
     from primacy.driver.aio import AsyncConnection
+    from primacy.local.cluster import Cluster
 
 
 def connect(url: str, *, isolation_level: str | None = "", **options: str | float) -> "Connection":
@@ -21,3 +24,10 @@ async def connect_async(
     from primacy.driver.aio import connect_async as connect_async_
 
     return await connect_async_(url, isolation_level=isolation_level, **options)
+
+
+def local_cluster(**options: Any) -> "AbstractContextManager[Cluster]":
+    """Run a real cluster for a `with` block; see `primacy.local.cluster.local_cluster`."""
+    from primacy.local.cluster import local_cluster as local_cluster_
+
+    return local_cluster_(**options)

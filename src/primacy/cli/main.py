@@ -28,6 +28,8 @@ GARBAGE_AFTER = 50_000
 starts goes into looking at classes and functions that stay."""
 
 COMMANDS = {
+    "up": "local",
+    "down": "local",
     "init": "init",
     "run": "processes",
     "router": "processes",

@@ -18,14 +18,17 @@ from primacy.config.sections import (
 )
 
 CONFIG_NAME = "primacy.toml"
+LOCAL_DIRECTORY = ".primacy"
 CONFIG_VARIABLE = "PRIMACY_CONFIG"
 CONFIG_BYTES_MAX = 1 << 20
 """A file beyond this is no configuration of ours."""
 
 
 def path_of(given: Path | None) -> Path:
-    """The file to read: as given, else from the environment, else `primacy.toml` here."""
-    return given or Path(os.environ.get(CONFIG_VARIABLE, CONFIG_NAME))
+    """Return the given path, else $PRIMACY_CONFIG, else ./primacy.toml, else `primacy up`'s."""
+    here, local = Path(CONFIG_NAME), Path(LOCAL_DIRECTORY, CONFIG_NAME)
+    default = local if local.exists() and not here.exists() else here
+    return given or Path(os.environ.get(CONFIG_VARIABLE, default))
 
 
 def load(path: Path) -> Config:

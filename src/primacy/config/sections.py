@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from primacy.cluster.policy import AcksWord, acks_of
 from primacy.config.base import Section
@@ -30,6 +30,20 @@ PROFILES: Mapping[str, float] = {"default": 3.0, "fast": 1.0}
 
 SITE = r"^([a-z0-9][a-z0-9-]{0,31})?$"
 """A site's name; empty: none."""
+
+PORT_OFFSETS = (
+    "rw_port",
+    "ro_port",
+    "api_port",
+    "database_port",
+    "peer_port",
+    "store_port",
+    "clone_port",
+    "pull_port",
+    "peer_router_port",
+)
+"""The ports that count up from `base_port`. Deployments depend on the order: only append."""
+PORTS_PER_NODE = 16
 
 Port = Annotated[int, Field(ge=1, le=65535)]
 Seconds = Annotated[float, Field(gt=0, le=3600)]
@@ -215,6 +229,9 @@ class Node(Section):
     """Never make this node primary. It acknowledges writes only when too few others can."""
     upstream: Annotated[str, Field(max_length=32)] = ""
     """For a cascading replica, the node to replicate from instead of the primary."""
+    base_port: Annotated[int, Field(ge=1, le=65536 - PORTS_PER_NODE)] | None = None
+    """The first of 16 ports reserved for this node. Ports that are not set individually count up
+    from it: rw, ro, api, database, peer, store, clone, pull, peer_router."""
     peer_port: Port = 7101
     """Port for consensus traffic between nodes."""
     store_port: Port = 7102
@@ -235,6 +252,14 @@ class Node(Section):
     """Port for connections forwarded by the routers of other nodes."""
     state_dir: str = ""
     """This node's data directory. The default is its name under `cluster.state_dir`."""
+
+    @model_validator(mode="after")
+    def _derive_ports(self) -> "Node":
+        if self.base_port is not None:
+            for offset, key in enumerate(PORT_OFFSETS):
+                if key not in self.model_fields_set:
+                    self.__dict__[key] = self.base_port + offset  # The model is frozen.
+        return self
 
     @property
     def peer(self) -> Address:

@@ -15,7 +15,7 @@ import msgspec
 from primacy.clock import Clock
 from primacy.model import NodeId
 from primacy.runtime.files import is_full, new_file
-from primacy.runtime.processes import own_name, process_start_time
+from primacy.runtime.processes import arguments_of, find_processes, own_name, process_start_time
 from primacy.runtime.stderr import tell
 from primacy.telemetry import Event, Sink
 
@@ -119,7 +119,7 @@ def noted(path: Path, is_it: Callable[[list[str]], bool]) -> Noted | None:
     said = [word for word in rest if word.startswith(STARTED)]
     started = process_start_time(pid)
     is_another = started is None or (said and said != [f"{STARTED}{started}"])
-    if is_another or pid == os.getpid() or not is_it(_arguments(pid)):
+    if is_another or pid == os.getpid() or not is_it(arguments_of(pid)):
         return None
     return Noted(pid, started or 0, " ".join(word for word in rest if word not in said))
 
@@ -127,21 +127,7 @@ def noted(path: Path, is_it: Callable[[list[str]], bool]) -> Noted | None:
 def unnoted(is_it: Callable[[list[str]], bool]) -> Noted | None:
     """The same without a file: the disk was full when it began, or somebody has cleaned up. Looks
     at every process of the host once, which takes milliseconds."""
-    numbers = [int(each.name) for each in Path("/proc").iterdir() if each.name.isdigit()]
-    for pid in numbers:
-        started = process_start_time(pid)
-        if pid != os.getpid() and started is not None and is_it(_arguments(pid)):
-            return Noted(pid, started, "")
-    return None
-
-
-def _arguments(pid: int) -> list[str]:
-    """Empty for a process that has ended."""
-    try:
-        command = Path(f"/proc/{pid}/cmdline").read_bytes()
-    except OSError:
-        return []
-    return command.decode(errors="replace").split("\0")
+    return next((Noted(*process, "") for process in find_processes(is_it)), None)
 
 
 def event_sink(clock: Clock, node: NodeId, *, is_json: bool) -> Sink:

@@ -1,9 +1,10 @@
-"""Three nodes on this machine: real agents, guards, routers and servers, each its own process.
+"""The files and processes of a cluster whose nodes all run on this machine.
 
-The demo and the tests start them, kill them by their ids and start them again. Nothing here knows
-anything that an operator of three hosts would not know: files, process ids, ports.
+Agents, guards, routers and database servers are real, separate processes. They are found through
+the files in the cluster's directory, so one program can start them and another can stop them.
 """
 
+import asyncio
 import os
 import random
 import secrets
@@ -12,25 +13,38 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
 
+import tomlkit
+
 from primacy.clock import Clock
-from primacy.config import DEFAULT_ENGINE, door_keys
+from primacy.config import CONFIG_NAME, DEFAULT_ENGINE, SECRET_BYTES, Node, door_keys, load
+from primacy.config.sections import PORTS_PER_NODE
 from primacy.errors import Unavailable
 from primacy.local.network import Loopback, Network
-from primacy.local.processes import already_gone, kill_unnamed, live_guard, live_parent, live_pid
+from primacy.local.options import Settings, merged
+from primacy.local.processes import (
+    kill_all,
+    node_parts,
+    node_processes,
+    processes_under,
+    send,
+    stop_node,
+)
 from primacy.model import Address, NodeId
+from primacy.runtime.files import make_open_folder, replace_file
 from primacy.runtime.ports import PortBlocks
+from primacy.runtime.processes import ProcessName, process_start_time
 
 STORE_PORTS = ("peer_port", "store_port")
 """What the members of the store and their clients say to each other."""
 LOG_PORTS = ("pull_port", "database_port")
 """Where replicas get the log: at the first of these that a node has."""
 PARTS = ("agent", "guard", "router", "database")
-GONE_WITHIN_S = 10.0
+GONE_WITHIN_S = 30.0
 LAST_WORDS_BYTES = 1000
 
 
@@ -61,80 +75,94 @@ class LocalCluster:
         root: Path,
         *,
         clock: Clock,
-        names: Sequence[str],
-        settings: str = "",
+        names: Sequence[str] = (),
+        settings: Settings | str = "",
         witnesses: Collection[str] = (),
         upstreams: Mapping[str, str] = MappingProxyType({}),
         network: Network | None = None,
     ) -> None:
-        """`network` is closed by its owner, after `stop_all`. `upstreams`: of a cascade."""
+        """Write a new cluster with the nodes `names`, or without them open the one in `root`.
+
+        `settings` are tables or TOML text. The caller closes `network` after `stop_all`.
+        """
         self.root = root
         self.network: Network = Loopback() if network is None else network
         self._clock = clock
         self._agents: dict[NodeId, subprocess.Popen[bytes]] = {}
         self._ports = PortBlocks(random.Random())
-        doors = door_keys(_engine_in(settings), has_database=True)
-        ports = iter(self._ports.take(len(names) * len(doors)))
-        self.nodes = {
-            NodeId(name): LocalNode(
-                name=NodeId(name),
-                host=self.network.host(NodeId(name)),
-                ports={port: next(ports) for port in doors},
-                state_dir=root / name,
-                is_witness=name in witnesses,
-                upstream=upstreams.get(name, ""),
-            )
-            for name in names
-        }
+        self.config_path = root / CONFIG_NAME
+        self.nodes: dict[NodeId, LocalNode] = {}
+        if names:
+            tables = {name: self.new_node_table(name) for name in names}
+            for name in witnesses:
+                tables[name]["database"] = False
+            for name, upstream in upstreams.items():
+                tables[name]["upstream"] = upstream
+            given = tomllib.loads(settings) if isinstance(settings, str) else settings
+            self._create(merged(given, {"nodes": tables}, given))
+        else:
+            self.reload()
         self.network.open({name: tuple(node.ports.values()) for name, node in self.nodes.items()})
-        self.config_path = root / "primacy.toml"
-        """As the clients of this machine see the cluster."""
-        self._write_configs(settings)
+        self._write_node_configs()
+
+    def new_node_table(self, name: str) -> dict[str, object]:
+        """Reserve ports for a new node and return its table for the configuration file."""
+        host = self.network.host(NodeId(name))
+        return {"host": host, "base_port": self._ports.take_range(PORTS_PER_NODE)}
+
+    def reload(self) -> None:
+        """Read the nodes from the configuration file again."""
+        config = load(self.config_path)
+        self.nodes = {}
+        for name, node in config.nodes.items():
+            self._add(name, node, config.cluster.engine, config.state_dir(name))
+
+    def _create(self, tree: Settings) -> None:
+        cluster = tree.get("cluster", {})
+        for name, table in tree["nodes"].items():
+            if "state_dir" not in cluster:
+                table.setdefault("state_dir", str(self.root / name))
+            node = Node.model_validate(table)
+            state_dir = self.root / (node.state_dir or Path(cluster["state_dir"], name))
+            self._add(name, node, cluster.get("engine", DEFAULT_ENGINE), state_dir)
+        secret = self.root / "primacy.secret"
+        if not secret.exists():
+            replace_file(secret, [secrets.token_hex(SECRET_BYTES).encode()])
+        self.config_path.write_text(tomlkit.dumps(tree))
+
+    def _add(self, name: str, node: Node, engine: str, state_dir: Path) -> None:
+        self.nodes[NodeId(name)] = LocalNode(
+            name=NodeId(name),
+            host=node.host,
+            ports={key: getattr(node, key) for key in door_keys(engine, has_database=True)},
+            state_dir=state_dir,
+            is_witness=not node.database,
+            upstream=node.upstream,
+        )
 
     def config_of(self, node: NodeId) -> Path:
-        """The file of one node: the same for all but for where its peers are found."""
-        seen = {other: self.network.seen(other, node) for other in self.nodes}
-        seen[node] = self.nodes[node].host
-        is_same = all(seen[other] == self.nodes[other].host for other in self.nodes)
+        """Return a node's configuration file. Behind a relay, each node has its own."""
+        is_same = all(
+            self.network.seen(each, node) == self.network.host(each) for each in self.nodes
+        )
         return self.config_path if is_same else self.root / f"primacy-{node}.toml"
 
-    def _write_configs(self, settings: str) -> None:
-        hosts = {name: node.host for name, node in self.nodes.items()}
-        self._write_config(self.config_path, settings, hosts)
+    def _write_node_configs(self) -> None:
         for name in self.nodes:
-            path = self.config_of(name)
-            if path != self.config_path:
-                seen = {each: self.network.seen(each, name) for each in self.nodes}
-                self._write_config(path, settings, seen | {name: hosts[name]})
-        secret = self.root / "primacy.secret"
-        secret.touch(0o600)
-        secret.write_text(secrets.token_hex(32))
-
-    def _write_config(self, path: Path, settings: str, hosts: Mapping[NodeId, str]) -> None:
-        lines = [settings.rstrip(), ""]
-        for node in self.nodes.values():
-            lines.append(f"[nodes.{node.name}]")
-            lines.append(f'host = "{hosts[node.name]}"')
-            lines.append(f'state_dir = "{node.state_dir}"')
-            if node.is_witness:
-                lines.append("database = false")
-            if node.upstream:
-                lines.append(f'upstream = "{node.upstream}"')
-            lines.extend(f"{port} = {number}" for port, number in node.ports.items())
-            lines.append("")
-        path.write_text("\n".join(lines))
-
-    # ---- life and death
+            if self.config_of(name) != self.config_path:
+                hosts = {each: {"host": self.network.seen(each, name)} for each in self.nodes}
+                tree = merged(tomllib.loads(self.config_path.read_text()), {"nodes": hosts})
+                self.config_of(name).write_text(tomlkit.dumps(tree))
 
     def start(self, node: NodeId) -> None:
         """Start the node's agent, as its service manager would after a boot, or after its death.
         One that runs is left alone."""
         if self.is_agent_alive(node):
             return
-        self._reap(node)
+        self.reap(node)
         state_dir = self.nodes[node].state_dir
-        state_dir.mkdir(parents=True, exist_ok=True)
-        run = [sys.executable, "-m", "primacy.cli.main", "run"]
+        make_open_folder(state_dir)
+        run = [sys.executable, "-P", "-m", "primacy.cli.main", "run"]
         with self.nodes[node].log.open("ab") as log:
             self._agents[node] = subprocess.Popen(
                 self.network.inside(
@@ -151,24 +179,24 @@ class LocalCluster:
             self.start(node)
 
     def pids(self, node: NodeId) -> dict[str, int]:
-        """What runs of a node now: agent, router, guard, database."""
-        run = self.nodes[node].state_dir / "run"
-        found = {}
-        if self.is_agent_alive(node):
-            found["agent"] = self._agents[node].pid
-        files = {"router": "router.pid", "database": "db.pid"}
-        for part, file in files.items():
-            pid = live_pid(run / file, of=str(self.root))
-            if pid is not None:
-                found[part] = pid
-        guard = live_guard(self.nodes[node].state_dir / "guard" / "guard.json", of=str(self.root))
-        if guard is not None:
-            found["guard"], found["database"] = guard
-        elif "database" in found:
-            parent = live_parent(found["database"], of=str(self.root))
-            if parent is not None:
-                found["guard"] = parent
+        """Return the ids of the node's running agent, router, guard and database."""
+        parts = node_parts(self.nodes[node].state_dir, node)
+        found = {part: process.pid for part, process in parts.items()}
+        agent = self._agents.get(node)
+        if agent is not None and agent.poll() is None:
+            found["agent"] = agent.pid
         return found
+
+    def all_of(self, node: NodeId) -> list[ProcessName]:
+        """Return every process of a node, including helpers and children."""
+        found = node_processes(self.nodes[node].state_dir, node, self.config_of(node))
+        agent = self.pids(node).get("agent")  # A process has no arguments just after its start.
+        started = None if agent is None else process_start_time(agent)
+        return (
+            list(dict.fromkeys([ProcessName(agent, started), *found]))
+            if agent and started
+            else found
+        )
 
     def signal_part(self, node: NodeId, part: str, number: signal.Signals) -> None:
         """Signal one process of a node. `Unavailable` where it does not run."""
@@ -177,61 +205,65 @@ class LocalCluster:
             raise Unavailable(f"{node} runs no {part}", hint="Wait until the node is healthy.")
         os.kill(pid, number)
         if part == "agent" and number is signal.SIGKILL:
-            self._reap(node)  # Until then it would pass for one that runs.
+            self.reap(node)  # Until then it would pass for one that runs.
 
     def kill_host(self, node: NodeId) -> None:
         """SIGKILL everything of a node at one instant, as a power cut would."""
+        processes = self.all_of(node)
         self.signal_parts(self.pids(node), signal.SIGKILL)
-        self._reap(node)
+        send(processes, signal.SIGKILL)
+        self.reap(node)
 
     def signal_parts(self, pids: Mapping[str, int], number: signal.Signals) -> None:
         """Signal these processes at one instant, the agent first; one that has gone is skipped."""
         for part in PARTS:
             if part in pids:
-                with already_gone():
+                with suppress(ProcessLookupError):
                     os.kill(pids[part], number)
 
-    def _reap(self, node: NodeId) -> None:
+    def reap(self, node: NodeId) -> None:
+        """Collect the exit status of an agent that was stopped on purpose."""
         agent = self._agents.pop(node, None)
         if agent is not None:
             agent.wait(GONE_WITHIN_S)
 
     def is_agent_alive(self, node: NodeId) -> bool:
         agent = self._agents.get(node)
-        return agent is not None and agent.poll() is None
+        if agent is not None and agent.poll() is None:
+            return True
+        return "agent" in node_parts(self.nodes[node].state_dir, node)
 
     def check_agents(self) -> None:
         """`Unavailable` with the last words of an agent that has ended by itself."""
         for node, agent in self._agents.items():
-            if agent.poll() is not None:
+            if (agent.poll() or 0) > 0:
                 said = self.nodes[node].log.read_bytes()[-LAST_WORDS_BYTES:]
-                words = said.decode(errors="replace").strip() or "nothing"
+                words = said.decode(errors="replace").strip() or "its log is empty"
                 raise Unavailable(
-                    f"{node}'s agent ended with exit code {agent.returncode}; it said: {words}",
-                    hint="Mend what it says, and start again.",
+                    f"{node}'s agent ended with exit code {agent.returncode}: {words}",
+                    hint="Correct the problem and start the cluster again.",
                 )
+
+    async def shut_down(self, nodes: Collection[NodeId]) -> None:
+        """Stop the nodes cleanly and at the same time."""
+        async with asyncio.TaskGroup() as tasks:
+            for node in nodes:
+                state_dir = self.nodes[node].state_dir
+                tasks.create_task(stop_node(state_dir, node, self.config_of(node), self._clock))
+        for node in nodes:
+            self.kill_host(node)
 
     async def stop_all(self) -> None:
-        """End every process that this cluster started, databases last."""
-        deadline_s = self._clock.now_s() + GONE_WITHIN_S
-        while True:
-            for node in self.nodes:
-                self.kill_host(node)  # Again: what was just starting had no number to be found by.
-            is_quiet = not any(self.pids(node) for node in self.nodes)
-            if is_quiet and not kill_unnamed(self.root):
-                break
-            if self._clock.now_s() > deadline_s:
-                raise Unavailable(
-                    f"processes are left: {[self.pids(node) for node in self.nodes]}",
-                    hint="End them by their ids.",
-                )
-            await self._clock.sleep(0.05)
+        """Kill every process of the cluster and release its ports."""
+
+        def remaining() -> list[ProcessName]:
+            own = [each for node in self.nodes for each in self.all_of(node)]
+            return [*own, *processes_under(self.root)]
+
+        await kill_all(remaining, self._clock)
+        for node in list(self._agents):
+            self.reap(node)
         self._ports.close()
-
-
-def _engine_in(settings: str) -> str:
-    engine = tomllib.loads(settings).get("cluster", {}).get("engine", DEFAULT_ENGINE)
-    return str(engine)
 
 
 @contextmanager

@@ -1,95 +1,143 @@
-"""Which processes belong to a demo's directory, by what it says of them and by what /proc says."""
+"""Find and stop the processes of a node on this machine.
+
+Process ids are reused, so a pid file is trusted only if the process also has the expected start
+time or command line. Processes that have not written a pid file yet are found by their arguments.
+"""
 
 import os
 import signal
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import msgspec
 
-from primacy.runtime.processes import ProcessName, family, process_start_time
+from primacy.clock import Clock
+from primacy.daemon.lifecycle import noted
+from primacy.errors import Unavailable
+from primacy.runtime.processes import ProcessName, arguments_of, family, find_processes, watch
 
-OWN_MODULES = "\0primacy."
-"""In the command line of whatever runs a module of ours."""
+EXIT_WITHIN_S = 30.0
+POLL_S = 0.05
 
 
-def live_pid(file: Path, *, of: str) -> int | None:
-    """The process that the file names, if it lives and is ours."""
+class _GuardStatus(msgspec.Struct, frozen=True):
+    guard: ProcessName
+    database: ProcessName
+
+
+def node_parts(state_dir: Path, node: str) -> dict[str, ProcessName]:
+    """Return those of the node's agent, router, guard and database that are running."""
+    parts = {}
+    for part, command in (("agent", "run"), ("router", "router")):
+        found = noted(state_dir / "run" / f"{part}.pid", _runs(command, node))
+        if found is not None:
+            parts[part] = ProcessName(found.pid, found.started)
     try:
-        pid = int(file.read_text().split()[0])
-    except (FileNotFoundError, ValueError, IndexError):
-        return None
-    return pid if _is_ours(pid, of=of) else None
+        raw = (state_dir / "guard" / "guard.json").read_bytes()
+        status = msgspec.json.decode(raw, type=_GuardStatus)
+    except (FileNotFoundError, msgspec.DecodeError):
+        return parts
+    if is_running(status.guard) and _is_ours(arguments_of(status.guard.pid), state_dir):
+        parts["guard"] = status.guard
+        if is_running(status.database):
+            parts["database"] = status.database
+    return parts
 
 
-def live_guard(file: Path, *, of: str) -> tuple[int, int] | None:
-    """Guard and database, from the moment at which the guard runs: a database that is starting has
-    not written its own number yet."""
-    try:
-        told = msgspec.json.decode(file.read_bytes(), type=_GuardTold)
-    except (FileNotFoundError, msgspec.DecodeError, msgspec.ValidationError):
-        return None
-    guard, database = told.guard[0], told.database[0]
-    return (guard, database) if _is_ours(guard, of=of) and _is_ours(database, of=of) else None
+def node_processes(state_dir: Path, node: str, config: Path) -> list[ProcessName]:
+    """Return every process of a node, including helpers and children, with the agent first."""
+
+    def belongs(arguments: list[str]) -> bool:
+        is_named = {str(config), "--node", node} <= {*arguments}
+        return _is_ours(arguments, config if is_named else state_dir)
+
+    return _families([*node_parts(state_dir, node).values(), *find_processes(belongs)])
 
 
-class _GuardTold(msgspec.Struct, frozen=True):
-    """What the guard's status file is read for: process id and start time of each."""
-
-    guard: tuple[int, int]
-    database: tuple[int, int]
+def processes_under(directory: Path) -> list[ProcessName]:
+    """Return the primacy daemons that were started with a path in `directory`, and children."""
+    return _families(find_processes(lambda arguments: _is_ours(arguments, directory)))
 
 
-def _is_ours(pid: int, *, of: str) -> bool:
-    """It lives, and its command line names our directory: a number may have been given to somebody
-    else's process meanwhile."""
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-        command = Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+def _runs(command: str, node: str) -> Callable[[list[str]], bool]:
+    spellings = {node, f"--node={node}", f"-n{node}"}
+    return lambda arguments: command in arguments and not spellings.isdisjoint(arguments)
+
+
+def _is_ours(arguments: list[str], path: Path) -> bool:
+    """Whether this is a primacy daemon using `path`, as opposed to a user's command or editor."""
+    if "-m" not in arguments[:-2]:
         return False
-    return state not in "ZX" and of in command
+    module, *rest = arguments[arguments.index("-m") + 1 :]
+    if module == "primacy.cli.main" and rest[0] not in ("run", "router"):
+        return False
+    return module.startswith("primacy.") and any(
+        each.startswith("/") and Path(each).resolve().is_relative_to(path.resolve())
+        for each in rest
+    )
 
 
-def live_parent(pid: int, *, of: str) -> int | None:
-    """None where its own is gone: whoever inherits orphans, the system's first process perhaps, is
-    not ours to kill."""
+def _families(leaders: Iterable[ProcessName]) -> list[ProcessName]:
+    found: dict[ProcessName, None] = {}
+    for leader in leaders:
+        if leader not in found:
+            found |= dict.fromkeys([leader, *family(leader)])
+    return [each for each in found if each.pid != os.getpid()]
+
+
+def is_running(process: ProcessName) -> bool:
+    """Whether the process exists and has not exited."""
+    watched = watch(process.pid, started=process.started)
+    if watched is None:
+        return False
     try:
-        parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-    except (FileNotFoundError, ProcessLookupError):
-        return None
-    return parent if _is_ours(parent, of=of) else None
+        return not watched.has_exited()
+    finally:
+        watched.close()
 
 
-def kill_unnamed(root: Path) -> int:
-    """SIGKILL what was started for this directory and stands in none of its files: a guard whose
-    agent was killed in that very moment, and its database. Returns how many there were."""
-    found = [
-        name for leader in _own_programs(root) for name in family(leader) if name.pid != os.getpid()
-    ]
-    for name in found:
-        with already_gone():
-            os.kill(name.pid, signal.SIGKILL)
-    return len(found)
+def send(processes: Iterable[ProcessName], number: signal.Signals) -> None:
+    """Signal the processes in order, skipping those that have exited."""
+    for process in processes:
+        watched = watch(process.pid, started=process.started)
+        if watched is not None:
+            try:
+                watched.kill(number)
+            finally:
+                watched.close()
 
 
-def _own_programs(root: Path) -> Iterator[ProcessName]:
-    """Of primacy, and not of whoever looks at a file there."""
-    for entry in Path("/proc").iterdir():
-        if not entry.name.isdecimal() or int(entry.name) == os.getpid():
-            continue
-        with suppress(FileNotFoundError, ProcessLookupError):  # It has just ended.
-            command = (entry / "cmdline").read_bytes().decode(errors="replace")
-            started = process_start_time(int(entry.name))
-            if OWN_MODULES in command and str(root) in command and started is not None:
-                yield ProcessName(int(entry.name), started)
+async def terminate(processes: list[ProcessName], clock: Clock, within_s: float) -> None:
+    """Ask the processes to exit, and wait until they have or the time is up."""
+    send(processes, signal.SIGTERM)
+    send(processes, signal.SIGCONT)
+    await _exited(processes, clock, clock.now_s() + within_s)
 
 
-@contextmanager
-def already_gone() -> Iterator[None]:
-    """A process that ended by itself in the meantime is as dead as we wanted it."""
-    try:
-        yield
-    except ProcessLookupError:
-        return
+async def kill_all(find: Callable[[], list[ProcessName]], clock: Clock) -> None:
+    """Kill what `find` returns, and repeat in case one of them had just started a child."""
+    deadline_s = clock.now_s() + EXIT_WITHIN_S
+    while processes := find():
+        if clock.now_s() > deadline_s:
+            raise Unavailable(
+                f"processes {', '.join(str(each.pid) for each in processes)} are still running",
+                hint="Check whether a service manager restarts them or a disk is hanging.",
+            )
+        send(processes, signal.SIGKILL)
+        await _exited(processes, clock, deadline_s)
+
+
+async def _exited(processes: list[ProcessName], clock: Clock, deadline_s: float) -> None:
+    while any(map(is_running, processes)) and clock.now_s() < deadline_s:
+        await clock.sleep(POLL_S)
+
+
+async def stop_node(state_dir: Path, node: str, config: Path, clock: Clock) -> None:
+    """Shut a node down cleanly. The agent goes first, or it would restart the others."""
+    before = node_processes(state_dir, node, config)
+    for part in ("agent", "router", "database"):
+        if process := node_parts(state_dir, node).get(part):
+            await terminate([process], clock, EXIT_WITHIN_S)
+    await kill_all(
+        lambda: [*filter(is_running, before), *node_processes(state_dir, node, config)], clock
+    )

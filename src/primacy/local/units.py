@@ -44,7 +44,7 @@ class UnitCluster(LocalCluster):
 
     def start(self, node: NodeId) -> None:
         """Both units; a launcher that runs already is left alone."""
-        self._reap(node)
+        self.reap(node)
         self.nodes[node].state_dir.mkdir(parents=True, exist_ok=True)
         if node not in self._launchers:
             self._launchers[node] = self._run(node, guard_unit(self.placed(node), ()))

@@ -16,12 +16,13 @@ from pathlib import Path
 from types import TracebackType
 
 from primacy.errors import Unavailable
+from primacy.model import Address
 
 FIRST_PORT = 10_000
 """Below are the usual servers' ports, primacy's own defaults among them."""
 
 BLOCK_PORTS = 64
-"""Three nodes need 21: one socket holds what a cluster needs."""
+"""Enough for four nodes."""
 
 EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
@@ -44,6 +45,14 @@ class PortBlocks:
             if is_free(port):
                 taken.append(port)
         return taken
+
+    def take_range(self, count: int) -> int:
+        """Return the first of `count` consecutive ports, at most `BLOCK_PORTS` of them."""
+        # A partly used block may belong to a background cluster with a node that is down.
+        while len(self._left) < count or not all(map(is_free, self._left)):
+            self._left = self._another_block()
+        first, self._left = self._left[0], self._left[count:]
+        return first
 
     def close(self) -> None:
         """Give every block back."""
@@ -80,6 +89,15 @@ class PortBlocks:
             f"all {len(starts)} blocks of ports from {FIRST_PORT} to {last} are held",
             hint="End what runs here, or lower net.ipv4.ip_local_port_range.",
         )
+
+
+def is_listening(address: Address) -> bool:
+    """Whether a server accepts connections at the address."""
+    try:
+        socket.create_connection((address.host, address.port), timeout=1).close()
+    except OSError:
+        return False
+    return True
 
 
 def is_free(port: int) -> bool:

@@ -13,6 +13,7 @@ Standard library only, and no event loop until `exited` is awaited: the guard im
 import os
 import select
 import signal
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -85,6 +86,21 @@ def children(pid: int) -> list[ProcessName]:
     """The direct children of `pid`, zombies left out."""
     entries = (_entry(other) for other in _pids())
     return [e.name for e in entries if e is not None and e.parent == pid and not e.is_zombie]
+
+
+def arguments_of(pid: int) -> list[str]:
+    """Return the command line of a process, or an empty list if it has exited."""
+    try:
+        command = Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:
+        return []
+    return os.fsdecode(command).split("\0")[:-1]
+
+
+def find_processes(matches: Callable[[list[str]], bool]) -> list[ProcessName]:
+    """Return the other running processes whose command line matches. Reads all of /proc."""
+    entries = (_entry(pid) for pid in _pids() if pid != os.getpid() and matches(arguments_of(pid)))
+    return [entry.name for entry in entries if entry is not None and not entry.is_zombie]
 
 
 class Watched:

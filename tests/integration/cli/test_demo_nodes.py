@@ -42,27 +42,22 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         asyncio.run(made.stop_all())
 
 
-def is_database(cluster: LocalCluster, pid: int) -> None:
-    (cluster.nodes[A].state_dir / "run" / "db.pid").write_text(f"{pid}\n")
+def test_stale_pid_files_do_not_select_an_unrelated_process(cluster):
+    state_dir = cluster.nodes[A].state_dir
+    argv = [sys.executable, "-c", WAITS, str(state_dir)]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        other.stdout.readline()
+        for name in ("agent", "router", "db"):
+            (state_dir / "run" / f"{name}.pid").write_text(f"{other.pid}\n")
+        assert cluster.all_of(A) == []
 
 
-def test_whoever_inherited_a_database_is_no_guard_of_it(cluster: LocalCluster) -> None:
-    """A guard was killed, its database is just dying: the demo once sent SIGKILL to process 1."""
-    argv = [sys.executable, "-c", WAITS, str(cluster.root)]
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as orphan:
-        assert orphan.stdout is not None
-        orphan.stdout.readline()
-        is_database(cluster, orphan.pid)
-        assert cluster.pids(A) == {"database": orphan.pid}
-
-
-def test_the_parent_that_runs_for_this_cluster_is_its_guard(cluster: LocalCluster) -> None:
-    argv = [sys.executable, "-c", STARTS_A_CHILD, str(cluster.root)]
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as guard:
-        assert guard.stdout is not None
-        database = int(guard.stdout.readline())
-        is_database(cluster, database)
-        assert cluster.pids(A) == {"database": database, "guard": guard.pid}
+def test_stopping_spares_a_cluster_whose_directory_has_the_same_prefix(cluster):
+    argv = [sys.executable, "-c", WAITS, "-m", "primacy.engines.guard", f"{cluster.root}2/a"]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        other.stdout.readline()
+        asyncio.run(cluster.stop_all())
+        assert other.poll() is None
 
 
 def test_who_was_just_starting_ends_with_the_cluster_and_a_reader_of_its_files_does_not(
@@ -72,7 +67,9 @@ def test_who_was_just_starting_ends_with_the_cluster_and_a_reader_of_its_files_d
     argv = [sys.executable, "-c", STARTS_A_CHILD, str(cluster.root)]
     pipe = subprocess.PIPE
     with (
-        subprocess.Popen([*argv, "primacy.engines.guard"], stdin=pipe, stdout=pipe) as guard,
+        subprocess.Popen(
+            [*argv, "-m", "primacy.engines.guard", argv[-1]], stdin=pipe, stdout=pipe
+        ) as guard,
         subprocess.Popen(argv, stdin=pipe, stdout=pipe) as reader,
     ):
         assert guard.stdout is not None

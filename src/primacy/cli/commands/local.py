@@ -1,0 +1,163 @@
+"""`primacy up` and `primacy down`: a cluster on this machine, running in the background."""
+
+import shlex
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from primacy.cli.format import complain, say, say_json
+from primacy.cli.options import JsonOption, run_to_end
+from primacy.clock import SystemClock
+from primacy.config import CONFIG_VARIABLE, DEFAULT_ENGINE, ENGINES, path_of
+from primacy.config.loader import LOCAL_DIRECTORY
+from primacy.errors import Rejected
+from primacy.local.cluster import TIMEOUT_S, Cluster
+from primacy.local.engines import local_engine
+from primacy.local.options import ClusterOptions, merged, nested
+from primacy.local.setup import existing, is_local, prepared
+
+PROGRESS_EVERY_S = 5.0
+
+DirectoryOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--dir",
+        help="Directory for the cluster's configuration, data and logs.",
+        show_default=LOCAL_DIRECTORY,
+        file_okay=False,
+    ),
+]
+EngineOption = Annotated[
+    str | None,
+    typer.Option(help=f"Database engine: {', '.join(ENGINES)}.", show_default=DEFAULT_ENGINE),
+]
+NodesOption = Annotated[int | None, typer.Option(help="Number of nodes.", show_default="3")]
+SetOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--set",
+        metavar="KEY=VALUE",
+        help="A setting for a new cluster, such as durability.acks=2. May be repeated.",
+    ),
+]
+TimeoutOption = Annotated[
+    float, typer.Option("--timeout", min=1, max=3600, help="Seconds to wait for the cluster.")
+]
+
+
+def up(
+    *,
+    engine: EngineOption = None,
+    nodes: NodesOption = None,
+    directory: DirectoryOption = None,
+    settings: SetOption = None,
+    timeout_s: TimeoutOption = TIMEOUT_S,
+    as_json: JsonOption = False,
+) -> None:
+    """Start a cluster on this machine, in the background.
+
+    Run it again to start the nodes that are down. Data and ports are kept.
+    """
+    options = ClusterOptions(
+        engine=engine,
+        nodes=nodes,
+        settings=merged(*map(_setting, settings or [])),
+    )
+    processes = prepared(_directory(directory), options, partitions=False)
+    cluster = Cluster(processes, timeout_s=timeout_s, progress=_progress())
+    stopped = [name for name in processes.nodes if not processes.is_agent_alive(name)]
+    if stopped and not as_json:
+        say(f"Starting {', '.join(stopped)} in {cluster.directory} ...")
+    try:
+        cluster.start()
+    except BaseException:
+        if stopped == cluster.nodes:
+            cluster.close()
+        raise
+    if as_json:
+        say_json(cluster.describe())
+    else:
+        _introduce(cluster)
+
+
+def down(
+    *,
+    directory: DirectoryOption = None,
+    node: Annotated[str | None, typer.Option("--node", "-n", help="Stop only this node.")] = None,
+    kill: Annotated[
+        bool, typer.Option("--kill", help="Crash instead of shutting down, to try a failover.")
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Stop the cluster that `primacy up` started, or one of its nodes. Data is kept."""
+    processes = existing(_directory(directory))
+    cluster = Cluster(processes)
+    running = [name for name in processes.nodes if node in (None, name) and processes.all_of(name)]
+    if node is not None:
+        (cluster.kill if kill else cluster.stop)(node)
+    elif not kill:
+        run_to_end(processes.shut_down(running))
+    if node is None or not any(map(processes.all_of, processes.nodes)):
+        cluster.close()
+    if as_json:
+        say_json({"stopped": list(running), "config": str(cluster.config_path)})
+    elif running:
+        say(f"{'Killed' if kill else 'Stopped'} {', '.join(running)}. The data is kept.")
+    else:
+        say(f"{'The cluster' if node is None else f'Node {node}'} is not running.")
+
+
+def _directory(given: Path | None) -> Path:
+    """Default to the local cluster that the other commands would use."""
+    current = path_of(None).parent
+    return (given or (current if is_local(current) else Path(LOCAL_DIRECTORY))).resolve()
+
+
+def _setting(text: str) -> dict[str, Any]:
+    key, equals, value = text.partition("=")
+    if not equals or not 1 <= key.count(".") <= 3:
+        raise Rejected(
+            f"--set {text!r} is not SECTION.KEY=VALUE", hint="For example: --set durability.acks=2."
+        )
+    try:
+        return nested(key.strip(), tomllib.loads(f"value = {value}")["value"])
+    except tomllib.TOMLDecodeError:
+        return nested(key.strip(), value.strip())
+
+
+def _progress() -> Callable[[str], None]:
+    clock = SystemClock()
+    shown_s = clock.now_s()
+
+    def show(reason: str) -> None:
+        nonlocal shown_s
+        if clock.now_s() - shown_s >= PROGRESS_EVERY_S:
+            shown_s = clock.now_s()
+            complain(f"waiting: {reason}")
+
+    return show
+
+
+def _introduce(cluster: Cluster) -> None:
+    facts = cluster.describe()
+    say("The cluster is ready.\n")
+    width = max(map(len, facts))
+    for key, value in facts.items():
+        say(f"  {key:<{width}}  {', '.join(value) if isinstance(value, list) else value}")
+    say("\nTry next:")
+    if path_of(None).resolve() != cluster.config_path:
+        say(f"  export {CONFIG_VARIABLE}={shlex.quote(str(cluster.config_path))}")
+    steps = {
+        local_engine(facts["engine"]).shell(cluster.config): "open a SQL shell",
+        "primacy status": "show roles and replication lag",
+    }
+    if len(cluster.nodes) >= 3:
+        steps[f"primacy down --node {facts['primary']} --kill"] = "crash the primary"
+        steps["primacy up"] = "bring it back as a replica"
+        steps["primacy switchover"] = "move the primary role"
+    steps["primacy down"] = "stop the cluster and keep its data"
+    for command, purpose in steps.items():
+        say(f"  {command:<30} # {purpose}")

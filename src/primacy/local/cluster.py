@@ -1,0 +1,287 @@
+"""A real cluster on this machine, for `primacy up` and for testing applications against failovers.
+
+`Cluster` adds URLs, waiting and faults to the process handling of `nodes.LocalCluster`. Its methods
+block, and may be called with or without a running event loop. It is not thread-safe.
+"""
+
+import asyncio
+import signal
+import tempfile
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+from primacy.clock import SystemClock
+from primacy.cluster.control import requests
+from primacy.cluster.view import StoreView
+from primacy.config import Config, load
+from primacy.daemon.store_access import roster, store_of
+from primacy.errors import Conflict, NotFound, OutcomeUnknown, Rejected, Unavailable
+from primacy.local.engines import local_engine
+from primacy.local.forwarder import UNREACHABLE_FILE
+from primacy.local.nodes import LocalCluster
+from primacy.local.options import ClusterOptions
+from primacy.local.processes import kill_all, send
+from primacy.local.readiness import cluster_problems, primary_problems, read_view
+from primacy.local.relay_network import RelayNetwork
+from primacy.local.setup import prepared
+from primacy.model import NodeId
+from primacy.runtime.files import replace_file
+
+T = TypeVar("T")
+
+TIMEOUT_S = 180.0
+POLL_S = 0.1
+
+
+class Cluster:
+    """A local cluster. Methods that wait raise `Unavailable` after `timeout_s` seconds."""
+
+    def __init__(
+        self,
+        processes: LocalCluster,
+        *,
+        timeout_s: float = TIMEOUT_S,
+        progress: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self.processes = processes
+        """The nodes' individual processes, ports and log files."""
+        self.directory = processes.root
+        self.config_path = processes.config_path
+        self.timeout_s = timeout_s
+        self._progress = progress
+        self._clock = SystemClock()
+        self._frozen: set[NodeId] = set()
+        self._partitioned: set[NodeId] = set()
+        self._changed_s = self._clock.wall_s()
+
+    @property
+    def config(self) -> Config:
+        """The parsed configuration file."""
+        return load(self.config_path)
+
+    @property
+    def nodes(self) -> list[str]:
+        """The names of all nodes, running or not."""
+        return list(self.processes.nodes)
+
+    @property
+    def url(self) -> str:
+        """The URL for writes. It stays valid across failovers."""
+        return local_engine(self.config.cluster.engine).url(self.config, is_read=False)
+
+    @property
+    def read_url(self) -> str:
+        """The URL for reads from replicas."""
+        return local_engine(self.config.cluster.engine).url(self.config, is_read=True)
+
+    @property
+    def primary(self) -> str:
+        """The name of the primary. During a failover, this waits for the new one."""
+        return self._wait(lambda view: primary_problems(view, self._reachable(), self._changed_s))
+
+    @property
+    def replicas(self) -> list[str]:
+        """The names of the data nodes other than the primary, running or not."""
+        primary = self.primary
+        return [name for name in self.config.data_nodes if name != primary]
+
+    def describe(self) -> dict[str, Any]:
+        """Return what `primacy up --json` prints."""
+        return {
+            "url": self.url,
+            "read_url": self.read_url,
+            "config": str(self.config_path),
+            "primary": self.primary,
+            "engine": self.config.cluster.engine,
+            "nodes": self.nodes,
+        }
+
+    def start(self, node: str | None = None, *, wait: bool = True) -> None:
+        """Start a node, or all nodes that are down, and wait until they are in sync."""
+        for name in self.nodes if node is None else [node]:
+            self.processes.start(self._node(name))
+        self._changed()
+        if wait:
+            self.wait_until_ready()
+
+    def kill(self, node: str | None = None) -> str:
+        """Crash all processes of a node, by default the primary. Return its name."""
+        name = self._node(node)
+        run_blocking(kill_all(lambda: self.processes.all_of(name), self._clock))
+        self.processes.reap(name)
+        self._frozen.discard(name)
+        self._changed()
+        return name
+
+    def stop(self, node: str | None = None) -> str:
+        """Shut down a node, by default the primary, without a switchover. Return its name."""
+        name = self._node(node)
+        run_blocking(self.processes.shut_down([name]))
+        self._frozen.discard(name)
+        self._changed()
+        return name
+
+    def freeze(self, node: str | None = None) -> str:
+        """Suspend a node, by default the primary, until `heal()`. Return its name."""
+        name = self._node(node)
+        send(self.processes.all_of(name), signal.SIGSTOP)
+        self._frozen.add(name)
+        self._changed()
+        return name
+
+    def partition(self, node: str | None = None) -> str:
+        """Cut a node, by default the primary, off from the others until `heal()`. Return its name.
+
+        Clients can still reach the node.
+        """
+        network = self.processes.network
+        if not isinstance(network, RelayNetwork):
+            raise Rejected(
+                "this cluster cannot be partitioned", hint="Start it with partitions=True."
+            )
+        name = self._node(node)
+        for other in self.processes.nodes.keys() - {name}:
+            network.cut(name, other)
+            network.cut(other, name)
+        self._partitioned.add(name)
+        self._changed()
+        return name
+
+    def heal(self, *, wait: bool = True) -> None:
+        """End all freezes and partitions, and wait until the running nodes are in sync."""
+        for name in self._frozen:
+            send(self.processes.all_of(name), signal.SIGCONT)
+        if isinstance(self.processes.network, RelayNetwork):
+            self.processes.network.heal()
+        self._frozen.clear()
+        self._partitioned.clear()
+        self._changed()
+        if wait:
+            self.wait_until_ready()
+
+    def switchover(self, to: str | None = None) -> str:
+        """Move the primary role to a replica, by default the best one. Return the new primary."""
+
+        async def switch(config: Config) -> None:
+            async with store_of(config) as store:
+                context = requests.ControlContext(store, roster(config), self._clock)
+                await requests.switchover(context, to=to, timeout_s=self.timeout_s)
+
+        self.wait_until_ready()
+        run_blocking(switch(self.config))
+        self._changed()
+        return self.wait_until_ready()
+
+    def wait_until_ready(self) -> str:
+        """Wait until `url` works and all reachable replicas are in sync. Return the primary."""
+        config = self.config
+
+        def problems(view: StoreView) -> list[str]:
+            found = cluster_problems(config, view, self._reachable(), self._changed_s)
+            if not found and view.primary is not None:
+                local_engine(config.cluster.engine).prepare(config, view.primary.node)
+            return found
+
+        return self._wait(problems)
+
+    def close(self) -> None:
+        """Kill every process of the cluster. Its files are kept."""
+        try:
+            run_blocking(self.processes.stop_all())
+        finally:
+            self.processes.network.close()
+
+    def _node(self, name: str | None) -> NodeId:
+        if name is not None and name not in self.nodes:
+            raise NotFound(
+                f"there is no node {name!r}", hint=f"The nodes are {', '.join(self.nodes)}."
+            )
+        return NodeId(name or self.primary)
+
+    def _reachable(self) -> list[NodeId]:
+        running = filter(self.processes.is_agent_alive, self.processes.nodes)
+        return [name for name in running if name not in self._frozen | self._partitioned]
+
+    def _changed(self) -> None:
+        self._changed_s = self._clock.wall_s()
+        unreachable = " ".join(self._frozen | self._partitioned)
+        replace_file(self.directory / UNREACHABLE_FILE, [unreachable.encode()])
+
+    def _wait(self, problems: Callable[[StoreView], list[str]]) -> str:
+        return run_blocking(self._poll(problems))
+
+    async def _poll(self, problems: Callable[[StoreView], list[str]]) -> str:
+        deadline_s = self._clock.now_s() + self.timeout_s
+        async with store_of(self.config) as store:
+            while True:
+                self.processes.check_agents()
+                found = ["no majority of the nodes is reachable"]
+                try:
+                    view = await read_view(store, self._clock)
+                    found = []
+                    found = await asyncio.to_thread(problems, view)
+                    if not found:
+                        return view.primary.node if view.primary else ""
+                except (Unavailable, OutcomeUnknown, Conflict) as error:
+                    found = found or [error.what]
+                if self._clock.now_s() > deadline_s:
+                    raise Unavailable(
+                        f"the cluster is not ready after {self.timeout_s:g} s: {'; '.join(found)}",
+                        hint=f"See {self.directory}/*/agent.log.",
+                    )
+                self._progress("; ".join(found))
+                await self._clock.sleep(POLL_S)
+
+
+@contextmanager
+def local_cluster(
+    *,
+    directory: str | Path | None = None,
+    partitions: bool = True,
+    timeout_s: float = TIMEOUT_S,
+    **options: Any,
+) -> Iterator[Cluster]:
+    """Start a cluster, wait until it is ready, and stop it when the block ends.
+
+    Args:
+        directory: Where the data is kept, and found again later. By default a temporary
+            directory is used and removed.
+        partitions: Pass traffic between nodes through a relay, which `partition()` needs. Turn it
+            off to measure speed, or to change the configuration or the set of nodes.
+        timeout_s: How long to wait for the cluster, at the start and in each later call.
+        **options: The fields of `ClusterOptions`, such as `engine`, `nodes` and `settings`.
+
+    Raises `Rejected` for invalid options and `Unavailable` if the cluster does not become ready.
+    """
+    wanted = ClusterOptions(**options)
+    with ExitStack() as stack:
+        if directory is None:
+            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="primacy-"))
+            Path(directory).chmod(0o755)  # Under root, database servers run as another user.
+        processes = prepared(Path(directory).resolve(), wanted, partitions=partitions)
+        cluster = Cluster(processes, timeout_s=timeout_s)
+        stack.callback(cluster.close)
+        cluster.start()
+        yield cluster
+
+
+def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on a private event loop, leaving the caller's own loop untouched."""
+
+    def run() -> T:
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            return runner.run(work)
+
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        has_loop = False
+    else:
+        has_loop = True
+    if not has_loop:
+        return run()
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(run).result()

@@ -1,0 +1,47 @@
+"""How an application connects to a local cluster. Each engine has a module of its own name."""
+
+import importlib
+import secrets
+from collections.abc import Mapping
+from typing import Protocol, cast
+
+from primacy.config import ENGINES, Config
+from primacy.errors import Rejected
+from primacy.runtime.files import replace_file
+
+USER = "app"
+DATABASE = "app"
+
+
+class LocalEngine(Protocol):
+    """The contents of an engine's module. Import the database driver inside the functions."""
+
+    SETTINGS: Mapping[str, object]
+    """Configuration defaults for servers that share one machine."""
+
+    def url(self, config: Config, *, is_read: bool) -> str:
+        """Return the engine's usual URL, with credentials, for writes or for reads."""
+
+    def prepare(self, config: Config, primary: str) -> None:
+        """Create the application's user and database if missing, and check that `url` works.
+
+        Raises `Unavailable` to be called again.
+        """
+
+    def shell(self, config: Config) -> str:
+        """Return the command that opens a SQL shell."""
+
+
+def local_engine(name: str) -> LocalEngine:
+    """Return the module for an engine, or raise `Rejected` if there is no such engine."""
+    if not isinstance(name, str) or name not in ENGINES:  # type: ignore[redundant-expr]  # From unchecked settings.
+        raise Rejected(f"unknown engine {name!r}", hint=f"Choose one of: {', '.join(ENGINES)}.")
+    return cast("LocalEngine", importlib.import_module(f"{__name__}.{name}"))
+
+
+def password(config: Config) -> str:
+    """Return the application user's password, generating it on first use."""
+    path = config.directory / f"{USER}.password"
+    if not path.exists():
+        replace_file(path, [f"{secrets.token_hex(12)}\n".encode()])
+    return path.read_text().strip()

@@ -1,0 +1,96 @@
+"""A fixed address in front of a local cluster's routers, for URLs that can name only one host.
+
+The forwarder plays the part of a load balancer: it passes each connection to the router of a node
+that is running and not frozen or partitioned, so that the URL survives the loss of any node.
+"""
+
+import asyncio
+import json
+import os
+import random
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from pathlib import Path
+
+from primacy.config import CONFIG_NAME, Config, load
+from primacy.local.network import LOOPBACK
+from primacy.local.processes import processes_under
+from primacy.model import Address
+from primacy.runtime.files import replace_file
+from primacy.runtime.ports import PortBlocks
+
+PORTS_FILE = "forwarder.json"
+UNREACHABLE_FILE = "unreachable"
+"""Lists the nodes that are frozen or partitioned. Their routers accept but never answer."""
+CHUNK_BYTES = 1 << 16
+
+
+def stable_address(config: Config, *, is_read: bool) -> Address:
+    """Return the address for writes or reads, starting the forwarder if it is not running."""
+    path = config.directory / PORTS_FILE
+    with PortBlocks(random.Random()) as free:
+        if not path.exists():
+            replace_file(path, [json.dumps(free.take(2)).encode()])
+        ports = json.loads(path.read_text())
+        if not processes_under(path):
+            _start(path, ports)
+    return Address(LOOPBACK, ports[is_read])
+
+
+def _start(path: Path, ports: list[int]) -> None:
+    with ExitStack() as stack, path.with_suffix(".log").open("ab") as log:
+        listeners = [stack.enter_context(socket.create_server((LOOPBACK, each))) for each in ports]
+        fds = [each.fileno() for each in listeners]
+        subprocess.run(  # Returns when the forwarder has forked into the background.
+            [sys.executable, "-P", "-m", "primacy.local.forwarder", str(path), *map(str, fds)],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            pass_fds=fds,
+            start_new_session=True,
+            check=True,
+        )
+
+
+async def _forward(
+    directory: Path, port: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> None:
+    with closing(writer):
+        for address in _routers(directory, port):
+            try:
+                replies, requests = await asyncio.open_connection(address.host, address.port)
+            except OSError:
+                continue
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(_copy(reader, requests))
+                tasks.create_task(_copy(replies, writer))
+            return
+
+
+def _routers(directory: Path, port: str) -> list[Address]:
+    listed = directory / UNREACHABLE_FILE
+    skipped = listed.read_text().split() if listed.exists() else []
+    nodes = load(directory / CONFIG_NAME).nodes
+    return [getattr(node, port) for name, node in nodes.items() if name not in skipped]
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with closing(writer), suppress(OSError):
+        while data := await reader.read(CHUNK_BYTES):
+            writer.write(data)
+            await writer.drain()
+
+
+async def _serve(directory: Path, fds: list[str]) -> None:
+    async with asyncio.TaskGroup() as tasks:
+        for port, fd in zip(("rw", "ro"), fds, strict=True):
+            listener = socket.socket(fileno=int(fd))
+            server = await asyncio.start_server(partial(_forward, directory, port), sock=listener)
+            tasks.create_task(server.serve_forever())
+
+
+if __name__ == "__main__" and os.fork() == 0:
+    asyncio.run(_serve(Path(sys.argv[1]).parent, sys.argv[2:]))

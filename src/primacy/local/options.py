@@ -1,0 +1,79 @@
+"""The options of a local cluster, and the configuration that follows from them."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from primacy.config import DEFAULT_ENGINE, NODES_MAX
+from primacy.errors import Rejected
+from primacy.local.engines import local_engine
+
+Settings = Mapping[str, Any]
+"""Tables of `primacy.toml`, such as `{"durability": {"acks": 2}}`."""
+
+NODE_NAMES = "abcdefghijklmnopqrstuvwxyz"
+DEFAULT_NODES = 3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterOptions:
+    """What `primacy up` and `local_cluster()` accept. `None` keeps an existing cluster's value."""
+
+    engine: str | None = None
+    """The database engine. A new cluster defaults to SQLite."""
+    nodes: int | None = None
+    """The number of nodes, named a, b, c and so on. A new cluster defaults to three."""
+    settings: Settings = field(default_factory=dict)
+    """Further configuration. Keys of a single node go under `{"nodes": {"c": {...}}}`."""
+
+    def __post_init__(self) -> None:
+        if self.nodes is not None and not 1 <= self.nodes <= NODES_MAX:
+            raise Rejected(
+                f"a cluster cannot have {self.nodes} nodes", hint=f"Choose 1 to {NODES_MAX}."
+            )
+
+    @property
+    def names(self) -> list[str]:
+        """The node names of a new cluster."""
+        return list(NODE_NAMES[: self.nodes or DEFAULT_NODES])
+
+    def requested(self) -> dict[str, Any]:
+        """Return the settings that were asked for explicitly."""
+        keys = {
+            "cluster.engine": self.engine,
+        }
+        given = [nested(key, value) for key, value in keys.items() if value is not None]
+        return merged(self.settings, *given)
+
+    def initial(self) -> dict[str, Any]:
+        """Return the settings of a new cluster: local defaults, then the requested ones."""
+        engine = self.requested().get("cluster", {}).get("engine", DEFAULT_ENGINE)
+        defaults = {
+            "cluster": {
+                "name": "local",
+                "engine": engine,
+                "state_dir": ".",
+                "failovers_before_back_off": 10_000,  # Failovers are caused on purpose here.
+            },
+            "durability": {"acks": min(1, len(self.names) - 1)},
+        }
+        return merged(defaults, local_engine(engine).SETTINGS, self.requested())
+
+
+def nested(key: str, value: object) -> dict[str, Any]:
+    """Turn a dotted key and its value into nested tables."""
+    first, dot, rest = key.partition(".")
+    return {first: nested(rest, value) if dot else value}
+
+
+def merged(*trees: Settings) -> dict[str, Any]:
+    """Merge nested tables into a new one. Later values win."""
+    result: dict[str, Any] = {}
+    for tree in trees:
+        for key, value in tree.items():
+            if isinstance(value, Mapping):
+                earlier = result.get(key)
+                result[key] = merged(earlier if isinstance(earlier, dict) else {}, value)
+            else:
+                result[key] = value
+    return result

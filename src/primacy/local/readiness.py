@@ -1,0 +1,54 @@
+"""Decide from the store and the listening ports whether a cluster is ready for clients."""
+
+from collections.abc import Collection
+
+from primacy.clock import Clock
+from primacy.cluster.control.health import health_problems
+from primacy.cluster.view import StoreView
+from primacy.cluster.view_builder import Records
+from primacy.config import Config
+from primacy.coordination.api import Store
+from primacy.model import NodeId
+from primacy.replication.records import PREFIX
+from primacy.runtime.ports import is_listening
+
+
+async def read_view(store: Store, clock: Clock) -> StoreView:
+    """Read the cluster's current records."""
+    found = await store.range(PREFIX, is_prefix=True)
+    records = Records(NodeId(""), clock.now_s())
+    records.load(found.items, found.revision, clock.now_s())
+    return records.view(clock.now_s(), clock.wall_s())
+
+
+def primary_problems(view: StoreView, nodes: Collection[NodeId], since_s: float) -> list[str]:
+    """Say why none of `nodes` has reported itself a writable primary since a wall-clock time."""
+    if view.primary is None or view.primary.node not in nodes:
+        return ["no primary has been elected"]
+    status = view.nodes.get(view.primary.node)
+    if status is None or status.wall_s < since_s or status.is_read_only:
+        return [f"{view.primary.node} does not accept writes yet"]
+    return []
+
+
+def cluster_problems(
+    config: Config, view: StoreView, nodes: Collection[NodeId], since_s: float
+) -> list[str]:
+    """Say why `nodes` are not all in sync and listening. Reports before `since_s` are ignored."""
+    data_nodes = [name for name in config.data_nodes if name in nodes]
+    is_synchronous = view.durability is not None and view.durability.acks > 0
+    in_sync = [name for name in data_nodes if is_synchronous and name not in config.upstreams]
+    return (
+        primary_problems(view, nodes, since_s)
+        or health_problems(view, data_nodes, in_sync)
+        or [f"{name} is starting" for name in data_nodes if view.nodes[name].wall_s < since_s]
+        or [problem for name in nodes for problem in _closed_ports(config, name)]
+    )
+
+
+def _closed_ports(config: Config, name: NodeId) -> list[str]:
+    node = config.node(name)
+    addresses = [node.rw, node.ro]
+    if config.api.enabled:
+        addresses.append(config.api_door(name))
+    return [f"{name} is not listening on {each}" for each in addresses if not is_listening(each)]

@@ -1,0 +1,91 @@
+"""Create the directory of a local cluster, or check an existing one against the options."""
+
+import random
+from pathlib import Path
+
+from primacy.clock import SystemClock
+from primacy.config import CONFIG_NAME, Config, ConfigRejected, load, parse
+from primacy.daemon.adapter import adapter_for
+from primacy.errors import NotFound, Rejected
+from primacy.local.nodes import LocalCluster
+from primacy.local.options import ClusterOptions, Settings, merged
+from primacy.local.relay_network import RelayNetwork
+from primacy.runtime.files import make_open_folder
+
+MARKER = "local-cluster"
+"""The file that distinguishes a local cluster's directory from a real deployment's."""
+
+
+def is_local(directory: Path) -> bool:
+    """Whether `directory` holds a local cluster."""
+    return (directory / MARKER).exists() and (directory / CONFIG_NAME).exists()
+
+
+def existing(directory: Path) -> LocalCluster:
+    """Open the local cluster in `directory`, or raise `NotFound`."""
+    if not is_local(directory):
+        raise NotFound(
+            f"there is no local cluster in {directory}",
+            hint="Start one with `primacy up`, or give its directory with --dir.",
+        )
+    return LocalCluster(directory, clock=SystemClock())
+
+
+def prepared(directory: Path, options: ClusterOptions, *, partitions: bool) -> LocalCluster:
+    """Open or create the cluster's files, without starting any node."""
+    is_new = not is_local(directory)
+    config = _create(directory, options) if is_new else _reopen(directory, options)
+    return LocalCluster(
+        directory,
+        clock=SystemClock(),
+        names=config.members if is_new else (),
+        settings=options.initial() if is_new else {},
+        network=RelayNetwork(config.members, random.Random()) if partitions else None,
+    )
+
+
+def _create(directory: Path, options: ClusterOptions) -> Config:
+    """Validate the options, then write every file except the configuration and the secret."""
+    for name in (CONFIG_NAME, *options.names):
+        if (directory / name).exists():
+            raise Rejected(
+                f"{directory / name} exists and does not belong to a local cluster",
+                hint="Choose another directory.",
+            )
+    placeholders = {
+        name: {"host": "127.0.0.1", "base_port": 10_000 + 100 * index}
+        for index, name in enumerate(options.names)
+    }
+    config, problems = parse(merged({"nodes": placeholders}, options.initial()), directory)
+    if config is not None and not problems:
+        problems += adapter_for(config).program_problems(config)
+    if config is None or problems:
+        raise ConfigRejected("the local cluster's configuration", tuple(problems))
+    if not directory.exists():
+        make_open_folder(directory)
+        (directory / ".gitignore").write_text("*\n")
+    (directory / MARKER).write_text("Start with `primacy up` and stop with `primacy down`.\n")
+    return config
+
+
+def _reopen(directory: Path, options: ClusterOptions) -> Config:
+    config = load(directory / CONFIG_NAME)
+    differences = _differences(config.model_dump(), options.requested())
+    if options.nodes not in (None, len(config.nodes)):
+        differences.append(f"{len(config.nodes)} nodes")
+    if differences:
+        raise Rejected(
+            f"the cluster in {directory} already exists with {', '.join(differences)}",
+            hint="Leave the option out, or create another cluster with --dir.",
+        )
+    return config
+
+
+def _differences(actual: Settings, wanted: Settings) -> list[str]:
+    found = []
+    for key, value in wanted.items():
+        if isinstance(value, dict) and isinstance(actual.get(key), dict):
+            found += [f"{key}.{each}" for each in _differences(actual[key], value)]
+        elif actual.get(key) != value:
+            found.append(f"{key} = {actual.get(key)!r}")
+    return found

@@ -1,0 +1,1 @@
+"""Support for testing applications against a real local cluster."""
