@@ -1,0 +1,1 @@
+"""Single-decree Paxos (`synod`) and the Multi-Paxos replicated log built on it (`node`)."""

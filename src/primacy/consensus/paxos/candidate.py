@@ -1,0 +1,46 @@
+"""Phase 1 of Multi-Paxos, run once for all slots that are not known to be chosen."""
+
+from primacy.consensus.machine import Entry
+from primacy.consensus.paxos import synod
+from primacy.consensus.paxos.acceptor import Acceptor
+from primacy.consensus.paxos.group import Group
+from primacy.consensus.paxos.messages import Prepare, Promise
+from primacy.model import NodeId
+
+NO_OP = b""
+
+
+class Candidate:
+    """Collects a majority's votes, page by page, for the ballot that `acceptor` has promised."""
+
+    def __init__(self, group: Group, acceptor: Acceptor) -> None:
+        self._group, self._acceptor = group, acceptor
+        self._first = acceptor.chosen + 1
+        self._votes: dict[int, list[Entry]] = {
+            vote.index: [vote] for vote in acceptor.votes(self._first, acceptor.last)
+        }
+        self._awaited = dict.fromkeys(group.peers, self._first)
+        group.broadcast(Prepare(acceptor.promised, self._first))
+
+    @property
+    def has_won(self) -> bool:
+        promises = len(self._group.voters) - len(self._awaited)
+        return promises >= self._group.majority and self._acceptor.is_promise_durable
+
+    def on_promise(self, sender: NodeId, promise: Promise) -> None:
+        if self._awaited.get(sender) != promise.first:
+            return
+        for vote in promise.votes:
+            self._votes.setdefault(vote.index, []).append(vote)
+        if promise.has_more:
+            self._awaited[sender] += len(promise.votes)
+            self._group.send(sender, Prepare(promise.ballot, self._awaited[sender]))
+        else:
+            del self._awaited[sender]
+
+    def recovered_values(self) -> list[bytes]:
+        """What the new leader must propose in each open slot. A gap is filled with a no-op."""
+        return [
+            synod.value_to_propose((vote for vote in votes if vote.term), NO_OP)
+            for _, votes in sorted(self._votes.items())
+        ]
