@@ -57,6 +57,9 @@ class Cluster(Section):
     letter."""
     engine: str
     """The database engine. `primacy init` writes `sqlite` by default."""
+    consensus: Literal["raft", "paxos"] = "raft"
+    """The algorithm of the embedded store, which cannot be changed later. With "paxos", nodes
+    cannot be added, removed or replaced."""
     profile: Literal["default", "fast"] = "default"
     """Timing profile. It sets the primary's lease: 3 s for `default`, 1 s for `fast`."""
     lease_ttl_s: Annotated[float, Field(ge=LEASE_TTL_FLOOR_S, le=LEASE_TTL_MAX_S)] | None = None

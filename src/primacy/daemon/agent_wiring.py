@@ -51,6 +51,7 @@ def store_server(parts: Components, *, on_leader: Callable[[NodeId], None]) -> S
         door=config.node(node).store,
         directory=config.state_dir(node) / "store",
         timing=Timing.for_lease(config.lease_ttl_s),
+        consensus=config.cluster.consensus,
     )
     return StoreServer(
         settings, clock=parts.clock, chance=chance(), events=parts.events, on_leader=on_leader

@@ -45,7 +45,8 @@ class Verdict:
         duration_s = self.choices.duration_s
         seconds = "" if duration_s == DURATION_S else f" --seconds {duration_s:g}"
         engine = "" if self.setup.engine == "mariadb" else f" --engine {self.setup.engine}"
-        return f"primacy sim replay {self.seed}{engine}{seconds} --trace"
+        store = "" if self.setup.consensus == "raft" else f" --consensus {self.setup.consensus}"
+        return f"primacy sim replay {self.seed}{engine}{store}{seconds} --trace"
 
     def __str__(self) -> str:
         if self.broken is None:

@@ -17,13 +17,14 @@ from contextlib import contextmanager
 from functools import partial
 from math import inf
 
+from primacy.consensus.interface import Algorithm
 from primacy.coordination.api import NO_LEASE, Op, Put, Txn
 from primacy.errors import InvariantBroken, PrimacyError
 from primacy.model import NodeId
 from primacy.replication.records import SWITCHOVER_KEY, SwitchoverRequest, encoded
 from primacy.sim.checks.invariants import Invariants
 from primacy.sim.checks.windows import Histories
-from primacy.sim.core.choices import Choices, Chooser, Luck, narrowed
+from primacy.sim.core.choices import Choices, Chooser, Luck
 from primacy.sim.core.loop import SimClock, new_loop
 from primacy.sim.core.network import Network
 from primacy.sim.core.trace import Trace
@@ -35,7 +36,7 @@ from primacy.sim.faults.injector import FaultInjector
 from primacy.sim.liveness import LivenessCheck
 from primacy.sim.node import Node, Parts
 from primacy.sim.report import DURATION_S, Break, Report, Verdict
-from primacy.sim.settings import EngineName, Setup, draw
+from primacy.sim.settings import EngineName, Setup, draw, narrowed
 from primacy.sim.store.contention import Contest
 from primacy.sim.store.member_host import StoreParts
 from primacy.sim.store.store_client import SimStore
@@ -75,7 +76,10 @@ def genuine(setup: Setup) -> Parts:
     """The real parts, with nothing planted."""
     return Parts(
         store=StoreParts(
-            timing=setup.timing, limits=setup.limits, member_limits=setup.member_limits
+            timing=setup.timing,
+            limits=setup.limits,
+            member_limits=setup.member_limits,
+            consensus=setup.consensus,
         ),
         engine=ENGINES[setup.engine],
     )
@@ -89,18 +93,21 @@ class Run:
         seed: int,
         *,
         engine: EngineName = "mariadb",
+        consensus: Algorithm = "raft",
         assembly: Assembly = genuine,
         listener: Callable[[str], None] | None = None,
         choices: Choices | None = None,
     ) -> None:
         """What the choices say goes before `engine`."""
-        drawn = draw(seed, engine if choices is None else choices.engine)
+        if choices is not None:
+            engine, consensus = choices.engine, choices.consensus
+        drawn = draw(seed, engine, consensus)
         self.setup = setup = drawn if choices is None else narrowed(drawn, choices)
         self.trace = Trace(listener=listener)
         self.world = world = world_of(seed, choices, self.trace)
         self._chooser = Chooser(seed, choices)
         self.network = Network(world, setup.network)
-        self.invariants = Invariants(world, setup.nodes, setup.policy)
+        self.invariants = Invariants(world, setup.nodes, setup.policy, consensus)
         clocks = self._clocks()
         parts = assembly(setup)
         self.nodes = {
@@ -118,9 +125,7 @@ class Run:
         for node in self.nodes.values():
             node.connect(self.nodes)
         data = [self.nodes[name] for name in setup.data_nodes]
-        self.invariants.ledger.engines = {node.name: node.engine for node in data}
-        self.invariants.ledger.ack_on = setup.ack_on
-        self.invariants.guards = {node.name: node.guard for node in data}
+        self._observe(data)
         self.client = world.process(CLIENT_HOST, CLIENT_HOST, NodeClock(offset_s=0.0, rate=1.0))
         self._loop = new_loop(world, self.client)
         self._uids = Uids()
@@ -137,6 +142,11 @@ class Run:
         self._operator: asyncio.Queue[Op] | None = None
         """What an operator writes, once there is anything."""
         self._add_contest()
+
+    def _observe(self, data: list[Node]) -> None:
+        self.invariants.ledger.engines = {node.name: node.engine for node in data}
+        self.invariants.ledger.ack_on = self.setup.ack_on
+        self.invariants.guards = {node.name: node.guard for node in data}
 
     def _set_scene(self) -> FaultContext:
         return FaultContext(
@@ -369,6 +379,7 @@ def run_seed(  # noqa: PLR0913  # What decides a run: each by its name.
     duration_s: float,
     *,
     engine: EngineName = "mariadb",
+    consensus: Algorithm = "raft",
     assembly: Assembly = genuine,
     listener: Callable[[str], None] | None = None,
     until_s: float | None = None,
@@ -376,7 +387,14 @@ def run_seed(  # noqa: PLR0913  # What decides a run: each by its name.
 ) -> Verdict:
     """One seed, from its first event to its verdict; or its run by other choices."""
     with _garbage_seldom_collected():
-        run = Run(seed, engine=engine, assembly=assembly, listener=listener, choices=choices)
+        run = Run(
+            seed,
+            engine=engine,
+            consensus=consensus,
+            assembly=assembly,
+            listener=listener,
+            choices=choices,
+        )
         return run.go(duration_s, until_s=until_s)
 
 
@@ -397,6 +415,7 @@ def run_seeds(  # noqa: PLR0913  # And what decides a budget of them.
     duration_s: float = DURATION_S,
     *,
     engine: EngineName = "mariadb",
+    consensus: Algorithm = "raft",
     on_verdict: Callable[[Verdict], None] | None = None,
     failures_max: int = 10,
     workers: int | None = None,
@@ -408,7 +427,7 @@ def run_seeds(  # noqa: PLR0913  # And what decides a budget of them.
     workers = workers or len(os.sched_getaffinity(0))
     seeds = range(first_seed, first_seed + count)
     with ProcessPoolExecutor(min(workers, count), mp_context=context) as pool:
-        waiting = deque(pool.submit(_timed, seed, duration_s, engine) for seed in seeds)
+        waiting = deque(pool.submit(_timed, seed, duration_s, engine, consensus) for seed in seeds)
         while waiting and len(report.failures) < failures_max:
             verdict, cpu_s = waiting.popleft().result()
             report.add(verdict)
@@ -420,24 +439,34 @@ def run_seeds(  # noqa: PLR0913  # And what decides a budget of them.
     return report
 
 
-def _timed(seed: int, duration_s: float, engine: EngineName) -> tuple[Verdict, float]:
+def _timed(
+    seed: int, duration_s: float, engine: EngineName, consensus: Algorithm
+) -> tuple[Verdict, float]:
     """In a process of its own: the verdict, and the CPU seconds that it took."""
     began_s = time.process_time()
-    return run_seed(seed, duration_s, engine=engine), time.process_time() - began_s
+    verdict = run_seed(seed, duration_s, engine=engine, consensus=consensus)
+    return verdict, time.process_time() - began_s
 
 
-def replay(
+def replay(  # noqa: PLR0913 - one keyword for each input of a run
     seed: int,
     *,
     duration_s: float = DURATION_S,
     engine: EngineName = "mariadb",
+    consensus: Algorithm = "raft",
     until_s: float | None = None,
     listener: Callable[[str], None] | None = None,
     choices: Choices | None = None,
 ) -> Verdict:
     """The same seed again; `listener` hears one line per event of note."""
     return run_seed(
-        seed, duration_s, engine=engine, listener=listener, until_s=until_s, choices=choices
+        seed,
+        duration_s,
+        engine=engine,
+        consensus=consensus,
+        listener=listener,
+        until_s=until_s,
+        choices=choices,
     )
 
 

@@ -6,18 +6,26 @@ are not drowned by common ones.
 
 import random
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import MISSING, dataclass, fields, replace
 from typing import Literal
 
 from primacy.cluster.policy import Policy
+from primacy.consensus.interface import Algorithm
 from primacy.consensus.raft.node import Limits, Timing
 from primacy.coordination.embedded.member import MemberLimits
+from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.replication.pull.acks import AckOn
+from primacy.sim.core.choices import Choices
 from primacy.sim.core.disk import DiskRates
 from primacy.sim.core.network import NetworkRates
 from primacy.sim.core.world import CLOCK_SKEW_MAX
 from primacy.sim.faults.injector import FAULTS, STORE_FAULTS
+
+PARTS = ("network", "disk")
+"""Parts of a setup whose rates, where they are not the default, are small misfortunes."""
+
+CLOCK_RATES = "clock_rates"
 
 SWARM_FACTORS = (0.0, 1.0, 1.0, 3.0)
 """One fault of four is absent from a run, and one is frequent."""
@@ -98,6 +106,7 @@ class Setup:
 
     seed: int
     engine: EngineName = "mariadb"
+    consensus: Algorithm = "raft"
     ack_on: AckOn = "received"
     nodes: tuple[NodeId, ...]
     data_nodes: tuple[NodeId, ...]
@@ -126,6 +135,7 @@ class Setup:
     def __str__(self) -> str:
         policy = self.policy
         of = "" if self.engine == "mariadb" else f"{self.engine}, "
+        of += "" if self.consensus == "raft" else f"{self.consensus}, "
         on = f" {self.ack_on}" if self.ack_on == "applied" else ""
         below = "".join(f", {node} below {above}" for node, above in policy.upstreams.items())
         return (
@@ -135,7 +145,7 @@ class Setup:
         )
 
 
-def draw(seed: int, engine: EngineName = "mariadb") -> Setup:
+def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft") -> Setup:
     """The same for all engines, but for what only some can do: that is drawn apart."""
     setup = _drawn(seed)
     if engine != "mariadb":
@@ -146,7 +156,7 @@ def draw(seed: int, engine: EngineName = "mariadb") -> Setup:
         setup = _of_late_knowledge(setup)
     if seed % WISHES_EVERY == WISHES_PLACE:
         setup = _of_one_moment(setup, WISHES, every=WISHES_EVERY)
-    return replace(setup, ack_on=setup.policy.ack_on)
+    return replace(setup, ack_on=setup.policy.ack_on, consensus=consensus)
 
 
 def _with_own_log(setup: Setup, engine: EngineName) -> Setup:
@@ -299,3 +309,48 @@ def _preferences(
     able = [node for node in data_nodes if node not in never]
     preferred = {chance.choice(able)} if chance.random() < 0.3 else set()
     return frozenset(never), frozenset(preferred)
+
+
+def misfortunes(setup: Setup) -> tuple[str, ...]:
+    """What `Choices.quiet` can name in this setup."""
+    names = [
+        f"{part}.{each.name}"
+        for part in PARTS
+        for each in fields(getattr(setup, part))
+        if each.default is not MISSING and getattr(getattr(setup, part), each.name) != each.default
+    ]
+    return (*names, CLOCK_RATES)
+
+
+def narrowed(setup: Setup, choices: Choices) -> Setup:
+    """The seed's setup with the nodes that the choices name, and without what they quieten."""
+    foreign = [name for name in choices.nodes if name not in setup.nodes]
+    unknown = [name for name in choices.quiet if name not in misfortunes(setup)]
+    if foreign or unknown:
+        raise Rejected(
+            f"the choices name {', '.join(foreign + unknown)}, which the run of seed {setup.seed}"
+            f" does not have ({setup})",
+            hint="The file is of another seed, or of another version of primacy.",
+        )
+    kept = [place for place, node in enumerate(setup.nodes) if node in choices.nodes]
+    data_nodes = tuple(node for node in setup.data_nodes if node in choices.nodes)
+    narrow = replace(
+        setup,
+        nodes=tuple(setup.nodes[place] for place in kept),
+        data_nodes=data_nodes,
+        policy=replace(setup.policy, data_nodes=data_nodes),
+        clock_rates=tuple(setup.clock_rates[place] for place in kept),
+    )
+    for name in choices.quiet:
+        narrow = _without(narrow, name)
+    return narrow
+
+
+def _without(setup: Setup, name: str) -> Setup:
+    if name == CLOCK_RATES:
+        return replace(setup, clock_rates=(1.0,) * len(setup.nodes))
+    part, rate = name.split(".")
+    of_part = getattr(setup, part)
+    default = next(each.default for each in fields(of_part) if each.name == rate)
+    changed = replace(of_part, **{rate: default})
+    return replace(setup, **{part: changed})

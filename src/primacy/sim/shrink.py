@@ -18,10 +18,11 @@ from typing import TypeVar
 
 import msgspec
 
+from primacy.consensus.interface import Algorithm
 from primacy.errors import Rejected
-from primacy.sim.core.choices import Choices, Mishaps, Strike, misfortunes
+from primacy.sim.core.choices import Choices, Mishaps, Strike
 from primacy.sim.run import Assembly, genuine, run_seed
-from primacy.sim.settings import EngineName, draw
+from primacy.sim.settings import EngineName, draw, misfortunes
 
 OWN_LUCK = (0,)
 OTHER_LUCKS = (1, 2, 3)
@@ -321,11 +322,12 @@ def plainer(choices: Choices, place: int) -> Iterator[Choices]:
 # ---- seeds
 
 
-def shrink_seed(
+def shrink_seed(  # noqa: PLR0913 - one keyword for each input of a run
     seed: int,
     duration_s: float,
     *,
     engine: EngineName = "mariadb",
+    consensus: Algorithm = "raft",
     is_time_left: Callable[[], bool],
     assembly: Assembly = genuine,
     on_run: Listener = unheard,
@@ -336,7 +338,9 @@ def shrink_seed(
     """
 
     def run(choices: Choices | None) -> Outcome:
-        verdict = run_seed(seed, duration_s, engine=engine, assembly=assembly, choices=choices)
+        verdict = run_seed(
+            seed, duration_s, engine=engine, consensus=consensus, assembly=assembly, choices=choices
+        )
         broken = verdict.broken
         name, text = (None, "") if broken is None else (broken.name, broken.text)
         return Outcome(name, text, verdict.at_s, verdict.choices)

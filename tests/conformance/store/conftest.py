@@ -11,6 +11,7 @@ import pytest
 from tests.ports import free_addresses
 
 from primacy.clock import SystemClock
+from primacy.consensus.interface import Algorithm
 from primacy.consensus.raft.timing import Timing
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.embedded.server import StoreServer, StoreSettings
@@ -35,7 +36,9 @@ async def in_memory(_directory: Path) -> AsyncIterator[DeclaredStore]:
 
 
 @asynccontextmanager
-async def embedded(directory: Path, names: str) -> AsyncIterator[DeclaredStore]:
+async def embedded(
+    directory: Path, names: str, consensus: Algorithm = "raft"
+) -> AsyncIterator[DeclaredStore]:
     clock, nodes = SystemClock(), [NodeId(name) for name in names]
     peers = dict(zip(nodes, free_addresses(len(nodes)), strict=True))
     doors = dict(zip(nodes, free_addresses(len(nodes)), strict=True))
@@ -49,6 +52,7 @@ async def embedded(directory: Path, names: str) -> AsyncIterator[DeclaredStore]:
                 door=doors[node],
                 directory=directory / node,
                 timing=TIMING,
+                consensus=consensus,
                 ttl_min_s=TTL_MIN_S,
             )
             server = StoreServer(settings, clock=clock, chance=random.Random(node), events=ignore)
@@ -71,6 +75,7 @@ MAKERS: dict[str, MakeStore] = {
     "memory": in_memory,
     "one-member": one_member,
     "three-members": three_members,
+    "paxos": lambda directory: embedded(directory, "abc", "paxos"),
 }
 
 
@@ -79,6 +84,7 @@ MAKERS: dict[str, MakeStore] = {
         "memory",
         pytest.param("one-member", marks=pytest.mark.integration),
         pytest.param("three-members", marks=pytest.mark.integration),
+        pytest.param("paxos", marks=pytest.mark.integration),
     ]
 )
 def run(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[Scenario], None]:

@@ -7,7 +7,6 @@ import pytest
 
 from primacy.errors import Rejected
 from primacy.sim.core.choices import (
-    CLOCK_RATES,
     Choices,
     Chooser,
     Client,
@@ -17,10 +16,8 @@ from primacy.sim.core.choices import (
     Strike,
     decoded,
     encoded,
-    misfortunes,
-    narrowed,
 )
-from primacy.sim.settings import draw
+from primacy.sim.settings import CLOCK_RATES, draw, misfortunes, narrowed
 
 CHOICES = Choices(
     seed=7,

@@ -5,7 +5,8 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from primacy.sim.core.choices import CLOCK_RATES, Choices, Client, Mishaps, Strike
+from primacy.sim.core.choices import Choices, Client, Mishaps, Strike
+from primacy.sim.settings import CLOCK_RATES
 from primacy.sim.shrink import NO_DEAD_END, OTHER_LUCKS, Effort, Outcome, Shrinker
 
 NOISE = ("network.loss", CLOCK_RATES)

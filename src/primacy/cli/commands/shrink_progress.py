@@ -4,6 +4,7 @@ from pathlib import Path
 
 from primacy.cli.format import Json, complain
 from primacy.clock import Clock
+from primacy.consensus.interface import Algorithm
 from primacy.sim.core.choices import encoded
 from primacy.sim.run import Assembly, genuine
 from primacy.sim.settings import EngineName
@@ -28,7 +29,12 @@ class ShrinkProgress:
         self._told_at_s = clock.now_s()
 
     def run(
-        self, duration_s: float, *, engine: EngineName = "mariadb", assembly: Assembly = genuine
+        self,
+        duration_s: float,
+        *,
+        engine: EngineName = "mariadb",
+        consensus: Algorithm = "raft",
+        assembly: Assembly = genuine,
     ) -> None:
         """Raises `Rejected` where the seed breaks nothing."""
         deadline_s = self._clock.now_s() + self._within_s
@@ -36,6 +42,7 @@ class ShrinkProgress:
             self._seed,
             duration_s,
             engine=engine,
+            consensus=consensus,
             is_time_left=lambda: self._clock.now_s() < deadline_s,
             assembly=assembly,
             on_run=self._tell,

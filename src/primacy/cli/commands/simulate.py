@@ -20,6 +20,9 @@ PROGRESS_EVERY = 25
 EngineOption = Annotated[
     Literal["mariadb", "sqlite"], typer.Option("--engine", help="Whose servers are modelled.")
 ]
+ConsensusOption = Annotated[
+    Literal["raft", "paxos"], typer.Option("--consensus", help="The algorithm of the store.")
+]
 
 app = typer.Typer(help="Run the cluster in a simulated world, from a seed.", no_args_is_help=True)
 
@@ -31,6 +34,7 @@ def run(
     first_seed: Annotated[int, typer.Option(min=0, help="The first of them.")] = 1,
     duration_s: Annotated[float, typer.Option("--seconds", help="Simulated seconds each.")] = 60.0,
     engine: EngineOption = "mariadb",
+    consensus: ConsensusOption = "raft",
     as_json: JsonOption = False,
 ) -> None:
     """Many seeds, all invariants after each step. Exits with 1 where one of them was broken."""
@@ -46,7 +50,9 @@ def run(
         if done % PROGRESS_EVERY == 0:
             complain(f"{done} of {seeds} seeds")
 
-    report = run_seeds(first_seed, seeds, duration_s, engine=engine, on_verdict=tell)
+    report = run_seeds(
+        first_seed, seeds, duration_s, engine=engine, consensus=consensus, on_verdict=tell
+    )
     if as_json:
         say_json(report_json(report))
     else:
@@ -56,12 +62,13 @@ def run(
 
 
 @app.command()
-def replay(
+def replay(  # noqa: PLR0913 - one for each option
     *,
     seed: Annotated[int, typer.Argument(help="The seed.")],
     trace: Annotated[bool, typer.Option("--trace", help="Every event, one line each.")] = False,
     duration_s: Annotated[float, typer.Option("--seconds", help="Simulated seconds.")] = 60.0,
     engine: EngineOption = "mariadb",
+    consensus: ConsensusOption = "raft",
     choices: Annotated[
         Path | None, typer.Option("--choices", help="A file of `sim shrink`: what to choose.")
     ] = None,
@@ -76,6 +83,7 @@ def replay(
         seed,
         duration_s=duration_s,
         engine=engine,
+        consensus=consensus,
         listener=tell if trace else None,
         choices=told,
     )
@@ -97,11 +105,12 @@ def replay(
 
 
 @app.command()
-def shrink(
+def shrink(  # noqa: PLR0913 - one for each option
     *,
     seed: Annotated[int, typer.Argument(help="A seed that fails.")],
     duration_s: Annotated[float, typer.Option("--seconds", help="Simulated seconds.")] = 60.0,
     engine: EngineOption = "mariadb",
+    consensus: ConsensusOption = "raft",
     within_s: Annotated[
         float, typer.Option("--within-s", min=0.0, help="Stop after so many real seconds.")
     ] = 120.0,
@@ -117,7 +126,7 @@ def shrink(
     shrinking = ShrinkProgress(
         seed, path, SystemClock(), within_s=within_s, replay=_replay_command(seed, path)
     )
-    shrinking.run(duration_s, engine=engine)
+    shrinking.run(duration_s, engine=engine, consensus=consensus)
     if as_json:
         say_json(shrinking.as_json())
         return

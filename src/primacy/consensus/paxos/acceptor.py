@@ -37,14 +37,17 @@ class Acceptor:
         # A received snapshot reaches the disk before the promise to its sender does.
         self.promised = max(restored.hard.term, snapshot.term)
         self.incarnations = dict(restored.hard.incarnations)
-        self.base: int = snapshot.index
+        self.base = int(snapshot.index)
         """The slots up to here exist only in a snapshot."""
         self.applied = self.chosen = self.base
         self.received = self.base
         """Each slot up to here is known to be chosen or has a vote in the promised ballot."""
         self._votes = [entry for entry in restored.entries if entry.index > self.base]
         self._limits = limits
-        self._unsaved = _Changes(snapshot=snapshot if self.base and not self._votes else None)
+        self._unsaved = _Changes(
+            has_hard_state=self.promised > restored.hard.term,
+            snapshot=snapshot if self.base and not self._votes else None,
+        )
         self._saving = _UNCHANGED
         self._write_id = 0
         self.saving_since_s = math.inf

@@ -27,6 +27,8 @@ from primacy.consensus.machine import (
     SnapshotMeta,
     TransferLeadership,
 )
+from primacy.consensus.paxos import messages as paxos
+from primacy.consensus.paxos.node import MultiPaxos
 from primacy.consensus.raft.messages import Message
 from primacy.consensus.raft.node import Raft, Restored, Timing
 from primacy.coordination.embedded.commands import LEASE_TTL_MIN_S
@@ -51,7 +53,7 @@ from primacy.runtime.stalls import StallMeter
 from primacy.telemetry import Event, Sink
 
 _ENCODER = msgspec.msgpack.Encoder()
-_DECODER: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
+_MESSAGE_TYPES = {"raft": Message, "paxos": paxos.Message}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,7 +154,7 @@ class StoreServer:
                 storage=storage,
                 transport=transport,
                 encode=_ENCODER.encode,
-                decode=_DECODER.decode,
+                decode=msgspec.msgpack.Decoder(_MESSAGE_TYPES[settings.consensus]).decode,
                 clock=self._clock,
                 on_effect=self._on_effect,
                 sink=self._events,
@@ -183,7 +185,7 @@ class StoreServer:
 
     def _assembled(self, restored: Restored, kv: Kv) -> StoreMember:
         settings, now_s = self._settings, self._clock.now_s()
-        raft = Raft(
+        raft = (MultiPaxos if settings.consensus == "paxos" else Raft)(
             settings.node,
             tuple(settings.members),
             settings.timing,

@@ -24,15 +24,16 @@ The first break stops the world. Every check costs as much as what changed.
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import Any, Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from primacy.cluster.policy import Policy
+from primacy.consensus.interface import Algorithm, Consensus
 from primacy.consensus.invariants import RaftHistory
 from primacy.consensus.machine import Appended, Effect, Entry, Event
-from primacy.consensus.raft.messages import Message
-from primacy.consensus.raft.node import Raft, State
+from primacy.consensus.paxos.invariants import PaxosHistory
+from primacy.consensus.raft.node import State
 from primacy.coordination.api import Change, Put, Txn, WatchBatch
 from primacy.coordination.embedded.commands import Write
 from primacy.coordination.embedded.leases import LeaseRecord
@@ -55,9 +56,7 @@ from primacy.sim.checks.history import StoreHistory
 from primacy.sim.checks.ledger import Ledger
 from primacy.sim.core.triggers import Trigger, Triggers
 from primacy.sim.core.world import CLOCK_SKEW_MAX, World
-
-if TYPE_CHECKING:
-    from primacy.sim.engines.guard_model import SimGuard
+from primacy.sim.engines.guard_model import SimGuard
 
 ONCE_PREFIX = "once/"
 """Keys that a client writes exactly once: a second version is a second execution."""
@@ -73,10 +72,26 @@ CLOCK_SLACK_S = 1e-6
 """Rounding of floating-point clocks."""
 
 
+C_contra = TypeVar("C_contra", contravariant=True)
+
+
+class History(Protocol[C_contra]):
+    """The safety checker of one consensus algorithm."""
+
+    def started(self, member: C_contra) -> None: ...
+    def disk_replaced(self, node: NodeId) -> None: ...
+    def applied_term(self, index: LogIndex, /) -> Term: ...
+    def observe(
+        self, member: C_contra, effects: Sequence[Effect[Any]], event: Event[Any]
+    ) -> None: ...
+
+
 class Invariants:
     """The memory of a run: who led, what the store said, and by `ledger` what was promised."""
 
-    def __init__(self, world: World, voters: Sequence[NodeId], policy: Policy) -> None:
+    def __init__(
+        self, world: World, voters: Sequence[NodeId], policy: Policy, consensus: Algorithm = "raft"
+    ) -> None:
         self.world = world
         self.broken: InvariantBroken | None = None
         self.store = StoreHistory()
@@ -84,7 +99,9 @@ class Invariants:
         self.ledger = Ledger(world, self.fail, self.moments, policy)
         self.guards: dict[NodeId, SimGuard] = {}
         self.primary: PrimaryRecord | None = None
-        self._raft = RaftHistory(voters)
+        self._history: History[Any] = (
+            PaxosHistory(voters) if consensus == "paxos" else RaftHistory(voters)
+        )
         self._batches: dict[int, WatchBatch] = {}
         self._primaries: dict[Epoch, NodeId] = {}
         self._ended: set[Epoch] = set()
@@ -106,20 +123,20 @@ class Invariants:
 
     # ---- Raft and the store
 
-    def on_boot(self, raft: Raft) -> None:
+    def on_boot(self, raft: Consensus) -> None:
         try:
-            self._raft.started(raft)
+            self._history.started(raft)
         except InvariantBroken as broken:
             self.stop(broken)
 
     def on_disk_replaced(self, node: NodeId) -> None:
-        self._raft.disk_replaced(node)
+        self._history.disk_replaced(node)
 
     def on_raft(
-        self, raft: Raft, event: Event[Message], effects: Sequence[Effect[Message]], was: State
+        self, raft: Consensus, event: Event[Any], effects: Sequence[Effect[Any]], was: State
     ) -> None:
         try:
-            self._raft.observe(raft, effects, event)
+            self._history.observe(raft, effects, event)
         except InvariantBroken as broken:
             self.stop(broken)
         for effect in effects:
@@ -137,7 +154,7 @@ class Invariants:
     def on_expired(self, lease: LeaseRecord) -> None:
         """A member ends a lease: whoever renewed it last may count on all of its ttl."""
         # Another leader may have had an entry of a later term in that place, and lost it.
-        term = self._raft.applied_term(lease.renewal)
+        term = self._history.applied_term(lease.renewal)
         lived_s = self.world.now_s - self._appended[lease.renewal, term]
         if lived_s < lease.ttl_s / (1.0 + CLOCK_SKEW_MAX) - CLOCK_SLACK_S:
             self.fail("a-lease-lives-its-ttl", f"{lease} ends {lived_s:.3f} s after its renewal")

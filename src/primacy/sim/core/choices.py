@@ -15,22 +15,26 @@ What is not told comes from the seed: the policy, the rates, and each message's 
 
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import MISSING, dataclass, field, fields, replace
+from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import TYPE_CHECKING, Literal
+from typing import Literal, Protocol
 
 import msgspec
 
+from primacy.consensus.interface import Algorithm
 from primacy.errors import Rejected
 from primacy.model import NodeId
 
-if TYPE_CHECKING:
-    from primacy.sim.settings import Setup
 
-PARTS = ("network", "disk")
-"""Parts of a setup whose rates, where they are not the default, are small misfortunes."""
+class Cluster(Protocol):
+    """The part of a run's setup that is saved with its choices."""
 
-CLOCK_RATES = "clock_rates"
+    @property
+    def engine(self) -> Literal["mariadb", "sqlite"]: ...
+    @property
+    def consensus(self) -> Algorithm: ...
+    @property
+    def nodes(self) -> tuple[NodeId, ...]: ...
 
 
 class Strike(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -63,6 +67,7 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     seed: int
     engine: Literal["mariadb", "sqlite"] = "mariadb"
+    consensus: Algorithm = "raft"
     duration_s: float
     heal_at_s: float
     """When everything is repaired. At or past the duration: never."""
@@ -225,12 +230,13 @@ class Chooser:
     # ---- the record
 
     def record(
-        self, setup: "Setup", duration_s: float, heal_at_s: float, *, broken: str | None, luck: Luck
+        self, setup: Cluster, duration_s: float, heal_at_s: float, *, broken: str | None, luck: Luck
     ) -> Choices:
         told = self.told
         return Choices(
             seed=self.seed,
             engine=setup.engine,
+            consensus=setup.consensus,
             duration_s=duration_s,
             heal_at_s=heal_at_s,
             is_converging=told is None or told.is_converging,
@@ -242,54 +248,6 @@ class Chooser:
             strikes=tuple(each.record for each in self._strikes),
             mishaps=luck.record,
         )
-
-
-# ---- the setup
-
-
-def misfortunes(setup: "Setup") -> tuple[str, ...]:
-    """What `Choices.quiet` can name in this setup."""
-    names = [
-        f"{part}.{each.name}"
-        for part in PARTS
-        for each in fields(getattr(setup, part))
-        if each.default is not MISSING and getattr(getattr(setup, part), each.name) != each.default
-    ]
-    return (*names, CLOCK_RATES)
-
-
-def narrowed(setup: "Setup", choices: Choices) -> "Setup":
-    """The seed's setup with the nodes that the choices name, and without what they quieten."""
-    foreign = [name for name in choices.nodes if name not in setup.nodes]
-    unknown = [name for name in choices.quiet if name not in misfortunes(setup)]
-    if foreign or unknown:
-        raise Rejected(
-            f"the choices name {', '.join(foreign + unknown)}, which the run of seed {setup.seed}"
-            f" does not have ({setup})",
-            hint="The file is of another seed, or of another version of primacy.",
-        )
-    kept = [place for place, node in enumerate(setup.nodes) if node in choices.nodes]
-    data_nodes = tuple(node for node in setup.data_nodes if node in choices.nodes)
-    narrow = replace(
-        setup,
-        nodes=tuple(setup.nodes[place] for place in kept),
-        data_nodes=data_nodes,
-        policy=replace(setup.policy, data_nodes=data_nodes),
-        clock_rates=tuple(setup.clock_rates[place] for place in kept),
-    )
-    for name in choices.quiet:
-        narrow = _without(narrow, name)
-    return narrow
-
-
-def _without(setup: "Setup", name: str) -> "Setup":
-    if name == CLOCK_RATES:
-        return replace(setup, clock_rates=(1.0,) * len(setup.nodes))
-    part, rate = name.split(".")
-    of_part = getattr(setup, part)
-    default = next(each.default for each in fields(of_part) if each.name == rate)
-    changed = replace(of_part, **{rate: default})
-    return replace(setup, **{part: changed})
 
 
 # ---- files

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import assert_never
 
+from primacy.consensus.interface import Algorithm
 from primacy.consensus.machine import (
     Effect,
     Event,
@@ -25,6 +26,8 @@ from primacy.consensus.machine import (
     SnapshotSent,
     Tick,
 )
+from primacy.consensus.paxos import messages as paxos
+from primacy.consensus.paxos.node import MultiPaxos
 from primacy.consensus.raft.core import State
 from primacy.consensus.raft.messages import Message, VoteReply
 from primacy.consensus.raft.node import Limits, Raft, Timing
@@ -73,6 +76,25 @@ class SeenRaft(Raft):
         return effects
 
 
+class SeenPaxos(MultiPaxos):
+    """Multi-Paxos with the invariants checked after every step."""
+
+    witness: Invariants | None = None
+
+    def step(self, now_s: float, event: Event[paxos.Message]) -> list[Effect[paxos.Message]]:
+        was = self.state
+        effects = super().step(now_s, event)
+        if self.witness is not None:
+            self.witness.on_raft(self, event, effects, was)
+        return effects
+
+
+def _is_vote(message: Message | paxos.Message) -> bool:
+    if isinstance(message, paxos.Message):
+        return isinstance(message.body, paxos.Promise)
+    return isinstance(message, VoteReply) and message.is_granted
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreParts:
     """How members are put together; a planted bug replaces one of these."""
@@ -80,6 +102,7 @@ class StoreParts:
     timing: Timing
     limits: Limits
     member_limits: MemberLimits
+    consensus: Algorithm = "raft"
     raft: type[SeenRaft] = SeenRaft
     member: type[StoreMember] = StoreMember
     files: type[MemberFiles] = MemberFiles
@@ -130,11 +153,10 @@ class MemberHost:
         kv.on_expired = self._witness.on_expired
         chance = self._world.stream(f"raft/{self.node}").random
         now_s = self._now_s()
-        raft = parts.raft(
+        raft = (SeenPaxos if parts.consensus == "paxos" else parts.raft)(
             self.node, self._voters, parts.timing, restored, chance, now_s, limits=parts.limits
         )
         raft.witness = self._witness
-        self._term_at = raft.log.term_at
         self._witness.on_boot(raft)
         self.member = parts.member(
             self.node, raft, kv, restored=restored, now_s=now_s, limits=parts.member_limits
@@ -204,7 +226,7 @@ class MemberHost:
                     self._network.send(
                         self.node, peer.process, "raft", peer.on_message, self.node, message
                     )
-                    if isinstance(message, VoteReply) and message.is_granted:
+                    if _is_vote(message):
                         self._witness.moments.has_come(Trigger.VOTED, self.node)
                 case Persist():
                     self._persist(effect)
@@ -249,7 +271,8 @@ class MemberHost:
         meta, frozen = member.freeze()
         pieces = tuple(frozen)
         if isinstance(member.kv, SeenKv):  # One that a peer has sent is another.
-            self._compare(member.kv, meta, pieces, term=self._term_at(meta.index))
+            term = member.raft.log.term_at(meta.index) if isinstance(member.raft, Raft) else None
+            self._compare(member.kv, meta, pieces, term=term)
         self._world.trace.sometimes("store snapshot saved")
         self._world.after(SNAPSHOT_WRITE_S, self.process, self._snapshot_saved, meta, pieces)
 
