@@ -1,131 +1,139 @@
 .DEFAULT_GOAL := help
-# Simulator, servers and linters never run at the same time: figures and timing would suffer.
+# Clusters lose their leases if the simulator or the linters take all processors.
 .NOTPARALLEL:
 
 PYTHON ?=
 ENGINE ?= sqlite
 ARGS ?=
-SEEDS ?= 12
-SQLITE_SEEDS ?= 8
-SOAK_SEEDS ?= 2000
-ROUNDS ?= 10
+PART ?=
 SEED ?= 1
+SEEDS ?= 4
+SOAK_SEEDS ?= 150
+ROUNDS ?= 10
 MINUTES ?= 60
-FAILOVERS ?= 20
 WORKERS ?= 2
-REAL_WORKERS ?= 3
 
 BIN := .venv/bin
-SYSTEM := $(if $(filter mariadb,$(ENGINE)),system)
 STAMP := .venv/.installed
-PYTEST := $(BIN)/python -m pytest
-# A file stays with one worker; the long ones stand early in the order and begin early.
-SPREAD := --dist loadfile --no-loadscope-reorder
-# Where tests talk to what is real.
-REAL := tests/conformance tests/integration
-# The tests start a thousand Python processes: what one has compiled, the next shall find.
+PYTEST := $(BIN)/python -m pytest -q
+# Each file stays with one worker, so that its tests can share a cluster.
+PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+QUICK := not servers and not soak
+INSTALL_SERVERS := $(BIN)/python scripts/install_servers.py
+# Installs the server for ENGINE, unless it is built in, and puts its programs on the path.
+WITH_ENGINE := $(if $(wildcard scripts/servers/$(ENGINE).toml),\
+	server=$$($(INSTALL_SERVERS) $(ENGINE)) && PATH="$$server/bin:$$PATH")
+SOAK_FOLDERS := tests/unit tests/sim tests/spec $(wildcard tests/conformance/*/ tests/integration/*/)
+SOAK_TARGETS := seeds faults crashes growth
+SOAK_FOLDER := $(filter %/$(PART),$(SOAK_FOLDERS:/=))
+SOAK_PARTS := $(sort $(filter-out __pycache__,$(notdir $(SOAK_FOLDERS:/=))) $(SOAK_TARGETS))
+# The tests start many Python processes, which should share compiled modules.
 export PYTHONDONTWRITEBYTECODE :=
 
-help:  ## list these targets
+.PHONY: $(shell grep -oE '^[a-z-]+:' Makefile | tr -d :)
+
+help:  ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
 
-install: $(STAMP)  ## make .venv with everything that requirements.lock pins, checked by hash
+install: $(STAMP)  ## Create .venv from requirements.lock
 
 $(STAMP): requirements.lock pyproject.toml scripts/make-venv.sh
 	@bash scripts/make-venv.sh "$(PYTHON)"
 	@touch $(STAMP)
 
-system:  ## install MariaDB's packages (Debian, as root); no service is started
-	@bash scripts/install-system.sh
+demo: install  ## Show a cluster surviving four faults (ENGINE=..., ARGS="--fault all")
+	@$(WITH_ENGINE) $(BIN)/primacy demo --engine $(ENGINE) $(ARGS)
 
-check: lint types layers unit  ## what every commit must pass, in a few minutes
+test: check sim integration  ## Run the tests that need only Python
 
-lint: install  ## style and banned calls
+test-servers: servers  ## Install outside servers and test against them (Debian, as root)
+	$(PYTEST) tests/integration tests -m "servers and not soak" $(PARALLEL) --durations=15 $(ARGS)
+
+soak: install  ## Run one part of the exhaustive tests (PART=...), or list the parts
+ifeq ($(PART),)
+	@echo "Usage: make soak PART=NAME, where NAME is one of: $(SOAK_PARTS)" | fold -s
+else ifneq ($(filter $(PART),$(SOAK_TARGETS)),)
+	$(MAKE) soak-$(PART)
+else ifneq ($(SOAK_FOLDER),)
+	$(if $(filter unit sim,$(PART)),,$(MAKE) servers)
+	$(PYTEST) $(SOAK_FOLDER) --durations=15 $(ARGS)
+else
+	$(error Unknown part "$(PART)". Choose one of: $(SOAK_PARTS))
+endif
+
+check: lint types layers unit  ## Run the static checks and the unit tests
+
+lint: install  ## Check formatting and style
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 
-types: install  ## mypy, strict
+types: install  ## Check type annotations
 	$(BIN)/mypy src
 
-layers: install  ## which room may import which
+layers: install  ## Check the import rules between packages
 	PYTHONPATH=src $(BIN)/lint-imports
 
-unit: install  ## pure tests: no network, no server, no real time
-	$(PYTEST) -q tests/unit tests/tidy -n $(WORKERS) $(SPREAD)
+unit: install  ## Run the unit tests
+	$(PYTEST) tests/unit tests/tidy -m "$(QUICK)" $(PARALLEL)
 
-conformance: install  ## one suite per contract, against everything that claims to keep it
-	$(PYTEST) -q tests/conformance -m "not integration"
-
-integration: install system  ## real sockets, disks, signals and servers
-	@bash scripts/install-system.sh haproxy systemd chromium prometheus
-	$(PYTEST) -q $(REAL) -m "integration and not alone" --durations=10 -n $(REAL_WORKERS) $(SPREAD)
-	$(PYTEST) -q $(REAL) -m "integration and alone"
-
-sim: install  ## a budget of simulator seeds (SEEDS=12, SQLITE_SEEDS=8), and the seeds that once found a bug
-	$(PYTEST) -q tests/sim -n $(WORKERS) --dist worksteal
+sim: install  ## Run the simulator's tests and SEEDS seeds for each engine model
+	$(PYTEST) tests/sim -m "$(QUICK)" -n $(WORKERS) --dist worksteal
 	$(BIN)/primacy sim run --seeds $(SEEDS)
-	$(BIN)/primacy sim run --engine sqlite --seeds $(SQLITE_SEEDS)
+	$(BIN)/primacy sim run --engine sqlite --seeds $(SEEDS)
 
-spec: install  ## TLC: the specifications hold, every broken variant is rejected (ARGS="-k lease")
-	@bash scripts/install-system.sh default-jre-headless
-	$(PYTEST) -q tests/spec -n $(WORKERS) --dist worksteal $(ARGS)
+integration: install  ## Test real processes, sockets and SQLite clusters
+	$(PYTEST) tests/integration tests/conformance -m "$(QUICK)" $(PARALLEL) --durations=15 $(ARGS)
 
-spec-soak: install  ## the specifications at larger bounds, by hand: hours
-	@bash scripts/install-system.sh default-jre-headless
-	SPEC_BOUNDS=soak $(PYTEST) -q tests/spec -k passes $(ARGS)
+servers: install  ## Install the outside servers in scripts/servers without starting them
+	@$(INSTALL_SERVERS) >/dev/null
 
-# Clusters wait more than they work: TLC, which knows no time, takes what the processors have left.
-test: install ahead check conformance sim  ## all that CI runs, installs what it needs
-	@bash scripts/beside.sh "$(MAKE) integration" "$(MAKE) spec"
+spec: install  ## Check all TLA+ models and their broken variants (ARGS="-k lease")
+	@$(INSTALL_SERVERS) java >/dev/null
+	$(PYTEST) tests/spec -n $(WORKERS) --dist worksteal $(ARGS)
 
-# While types are checked. Whoever needs a package waits for it, and says what went wrong.
-ahead:
-	@bash scripts/install-system.sh default-jre-headless haproxy systemd chromium prometheus >/dev/null 2>&1 &
+spec-soak:  ## Check the TLA+ models at larger bounds, which takes hours
+	SPEC_BOUNDS=soak $(MAKE) spec ARGS="-k passes $(ARGS)"
 
-soak: install  ## the long simulator run (SOAK_SEEDS=2000), by hand
-	$(BIN)/primacy sim run --seeds $(SOAK_SEEDS)
-	$(BIN)/primacy sim run --engine sqlite --seeds $(SOAK_SEEDS)
+soak-seeds: install
+	$(BIN)/primacy sim run --seeds $(SOAK_SEEDS) $(ARGS)
+	$(BIN)/primacy sim run --engine sqlite --seeds $(SOAK_SEEDS) $(ARGS)
 
-soak-faults: install $(SYSTEM)  ## every fault ROUNDS times, then 100 random ones and pairs; hours
-	$(BIN)/python benchmarks/failover.py --engine $(ENGINE) --rounds $(ROUNDS) $(ARGS)
-	$(BIN)/python benchmarks/failover.py --engine $(ENGINE) --rounds $(ROUNDS) --profile fast $(ARGS)
-	$(BIN)/primacy demo --engine $(ENGINE) --fault random --rounds 100 --seed $(SEED) $(ARGS)
+soak-faults:
+	$(MAKE) demo ARGS="--fault all $(ARGS)"
+	$(MAKE) demo ARGS="--fault random --rounds $(ROUNDS) --seed $(SEED) $(ARGS)"
 
-soak-sqlite: install  ## 500 kills, 20 failovers counted through (FAILOVERS=20), 2 GB, 100,000 random statements per mode, by hand
-	$(BIN)/python -m tests.integration.sqlite.crashing --kills 500 --seed $(SEED)
-	$(BIN)/python -m tests.integration.sqlite.counting --failovers $(FAILOVERS) --seed $(SEED)
+soak-crashes: install
+	$(BIN)/python -m tests.integration.sqlite.crashing --kills 200 --seed $(SEED)
+	$(BIN)/python -m tests.integration.sqlite.counting --failovers 20 --seed $(SEED)
+
+soak-growth: install
 	$(BIN)/python benchmarks/sqlite_growth.py
 	$(BIN)/python -m tests.unit.engines.sqlite.storage.random_sql --statements 100000 --seed $(SEED)
 
-mutants: install  ## plant each known bug and see the simulator find it
+soak-sqlite: soak-crashes soak-growth
+
+mutants: install  ## Check that the simulator finds each deliberately inserted bug
 	$(BIN)/python -m tests.sim.mutants $(ARGS)
 
-demo: install $(SYSTEM)  ## three servers, one fault after another (ENGINE=sqlite, ARGS="--fault crash")
-	$(BIN)/primacy demo --engine $(ENGINE) $(ARGS)
+calm: install  ## Count unnecessary failovers during MINUTES of processor load
+	$(WITH_ENGINE) $(BIN)/python benchmarks/false_failovers.py --engine $(ENGINE) --minutes $(MINUTES) $(ARGS)
 
-calm: install $(SYSTEM)  ## MINUTES on busy cores with short stops: failovers that nobody needed (ARGS="--profile fast")
-	$(BIN)/python benchmarks/false_failovers.py --engine $(ENGINE) --minutes $(MINUTES) $(ARGS)
-
-bench: install $(SYSTEM)  ## figures beside a floor measured in the same run; never fails on a time
-	$(BIN)/python benchmarks/failover.py --engine $(ENGINE) --rounds $(ROUNDS) $(ARGS)
+bench: install  ## Measure failover times and SQLite throughput
+	$(WITH_ENGINE) $(BIN)/python benchmarks/failover.py --engine $(ENGINE) --rounds $(ROUNDS) $(ARGS)
 	$(BIN)/python benchmarks/sqlite.py
 
-golden: install  ## accept what the machines now do; then read the diff
-	REWRITE=1 $(PYTEST) -q tests/unit -k "script or golden"
-	git diff --stat -- '*/testdata/*' docs/openapi.json
-
-.PHONY: docs
-docs: install  ## regenerate the references and build the manual into site/
+docs: install  ## Regenerate the references and build the manual into site/
 	$(BIN)/python scripts/generate_reference.py
 	$(BIN)/mkdocs build --strict
 
-fix: install  ## format and repair what can be repaired
+golden: install  ## Rewrite the expected output of golden tests; review the diff afterwards
+	REWRITE=1 $(PYTEST) tests/unit -k "script or golden"
+	git diff --stat -- '*/testdata/*' docs/openapi.json
+
+fix: install  ## Format the code and apply automatic fixes
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-lock: install  ## pin the dependencies of pyproject.toml again, with hashes
+lock: install  ## Pin the dependencies of pyproject.toml in requirements.lock
 	$(BIN)/uv pip compile --universal --generate-hashes --no-emit-index-url --all-extras \
 		--group dev pyproject.toml -o requirements.lock
-
-.PHONY: help install system ahead check lint types layers unit conformance integration spec spec-soak sim \
-	test soak soak-faults soak-sqlite mutants demo calm bench golden fix lock

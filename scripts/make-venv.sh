@@ -1,10 +1,7 @@
 #!/usr/bin/env bash
-# Makes .venv with the packages that requirements.lock pins, and primacy itself, editable.
-#
-# Promises  Run again it changes nothing. Nothing without a hash is installed.
-# Assumes   Python 3.11 or newer, with venv; on Debian as root the venv package is installed.
-# Prefers   the distribution's Python: it is built with the profile of real runs. One that pyenv has
-#           compiled as it does by default needs a fifth to a third more time for this code.
+# Creates .venv with the packages pinned in requirements.lock and an editable install of primacy.
+# Needs Python 3.11 or newer. The distribution's Python is preferred because it is built with
+# profile-guided optimization; a default pyenv build runs this code 20 to 30% slower.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -15,7 +12,7 @@ die() {
 
 [ "$(uname -s)" = Linux ] || die "this needs Linux (CLOCK_BOOTTIME, pidfd and PR_SET_PDEATHSIG)."
 
-is_fit() {
+is_supported() {
     "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
 }
 
@@ -34,32 +31,31 @@ install_packages() {
 
 python=${1:-}
 if [ -n "$python" ]; then
-    is_fit "$python" || die "$python is not Python 3.11 or newer."
+    is_supported "$python" || die "$python is not Python 3.11 or newer."
 else
     for candidate in /usr/bin/python3 python3 python3.13 python3.12 python3.11; do
-        is_fit "$candidate" || continue
-        python=${python:-$candidate}  # The first that is fit, unless a later one needs no package.
+        is_supported "$candidate" || continue
+        python=${python:-$candidate}  # Used if no candidate has the venv module.
         if has_venv "$candidate"; then
             python=$candidate
             break
         fi
     done
 fi
-[ -n "$python" ] || die "Python 3.11 or newer was not found. Say which: make PYTHON=/path/to/python3"
+[ -n "$python" ] || die "Python 3.11 or newer was not found. Name one with: make PYTHON=/path/to/python3"
 
 if ! has_venv "$python"; then
     version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
     install_packages "python$version-venv"
 fi
 
-# A half-made environment (an interrupted run, another machine's Python) is made anew.
+# Recreate an environment that is incomplete or was copied from another machine.
 if ! .venv/bin/python -m pip --version >/dev/null 2>&1; then
     rm -rf .venv
     "$python" -m venv .venv
 fi
 
-# uv by its own lines of the lock, and by uv the rest: 8 seconds, where pip takes 25. It does not read
-# pip's configuration: whoever has a mirror there gets everything by pip.
+# uv is faster than pip but ignores pip's mirror settings, so pip remains the fallback.
 lines=$(mktemp)
 trap 'rm -f "$lines"' EXIT
 awk '/^[^ #]/ { is_uv = /^uv==/ } is_uv' requirements.lock >"$lines"
