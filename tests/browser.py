@@ -22,7 +22,7 @@ OFFLINE = [
 def browser_page(*, expected_errors=(), **options):
     """Yield a page. `expected_errors` are fragments of console errors that the test provokes."""
     program = shutil.which("chromium")
-    assert program, "Chromium is missing. Run: scripts/install-system.sh chromium"
+    assert program, "Chromium is missing. Run: make servers"
     expect.set_options(timeout=TIMEOUT_MS)
     errors, hosts = [], set()
     with (

@@ -73,7 +73,7 @@ def jar() -> Path:
 def run(spec: str, config: str, folder: Path, *, within_s: float, is_long: bool = False) -> Outcome:
     """`spec` is a module of `spec/`; `MC<spec>` beside it says what is symmetric."""
     java = shutil.which("java")
-    assert java is not None, "no Java runtime: make system (or install default-jre-headless)"
+    assert java is not None, "no Java runtime: make servers (or install default-jre-headless)"
     config_path = folder / f"{spec}.cfg"
     config_path.write_text(config)
     runs_at_once = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))

@@ -32,6 +32,7 @@ COMMANDS = {
     "down": "local",
     "init": "init",
     "run": "processes",
+    "stop": "stop",
     "router": "processes",
     "service": "service",
     "status": "status",

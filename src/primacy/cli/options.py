@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Coroutine
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import typer
 
@@ -16,6 +16,10 @@ ConfigOption = Annotated[
     typer.Option(
         "--config", "-c", help="The cluster's file. Else $PRIMACY_CONFIG, else ./primacy.toml."
     ),
+]
+ConsensusOption = Annotated[
+    Literal["raft", "paxos"] | None,
+    typer.Option(help="Consensus algorithm of the embedded store.", show_default="raft"),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
 ApiOption = Annotated[

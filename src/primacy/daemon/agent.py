@@ -18,6 +18,7 @@ from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config import Config
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.server import StoreServer
+from primacy.daemon.adapter import adapter_for
 from primacy.daemon.agent_wiring import agent_of, hooks_of, store_server
 from primacy.daemon.components import Components, store_client
 from primacy.daemon.config_sync import ConfigSync
@@ -27,11 +28,13 @@ from primacy.daemon.lifecycle import ProcessLifecycle, event_sink, pid_file, unt
 from primacy.daemon.preflight import serves_http
 from primacy.daemon.router_supervisor import RouterSupervisor
 from primacy.daemon.witness import WitnessTasks
+from primacy.engines.layout import Layout
 from primacy.model import NodeId
 from primacy.runtime import loops
 from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.features import FeatureGate
 from primacy.runtime.files import DiskFull, make_open_folder
+from primacy.runtime.page import reset_page
 from primacy.telemetry import Counted, Event
 
 SWITCH_INTERVAL_S = 0.001
@@ -58,6 +61,8 @@ def run_node(
     allow_open_files(AGENT_FILES)
     run_dir = config.state_dir(node) / "run"
     FeatureGate(config.state_dir(node)).check_supported()
+    if node in config.data_nodes and not Layout(config.state_dir(node)).guard.exists():
+        reset_page(adapter_for(config).page(config, name))  # It outlives a removed state directory.
     make_open_folder(run_dir)
     with pid_file(run_dir / "agent.pid"):
         loops.run(until_signal(lambda: _node(parts, life), life))

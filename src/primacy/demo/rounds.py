@@ -69,11 +69,9 @@ class Rounds:
                 "writable_after_repair": round(written_again_s - repaired_at_s, 3),
             },
         )
-        ago_s = stage.clock.wall_s() - account.outage_from_s
         stage.say(
             "demo",
-            f"outage {account.outage_s:.3f} s (it began {ago_s:.1f} s ago), lost {account.lost},"
-            f" late {account.late}; writable {written_again_s - repaired_at_s:.1f} s after repair",
+            f"writes paused for {account.outage_s:.2f} s; {account.lost} lost, {result.late} late",
         )
         return result
 

@@ -12,6 +12,8 @@ import signal
 import subprocess
 import sys
 import tempfile
+import textwrap
+import tomllib
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -33,6 +35,7 @@ from primacy.local.disks import SmallDisk, enter_room, needs_room
 from primacy.local.network import LOOPBACK, CuttableNetwork, Loopback, Network
 from primacy.local.nodes import LocalCluster
 from primacy.local.observer import ClusterObserver
+from primacy.local.options import Settings, merged
 from primacy.local.relay_network import cuttable
 from primacy.model import NodeId
 
@@ -47,7 +50,9 @@ class DemoOptions:
     engine: str = "sqlite"
     fault: str = "all"
     profile: str = "default"
+    consensus: str = "raft"
     rounds: int = 1
+    is_verbose: bool = False
     is_json: bool = False
     is_kept: bool = False
     acks: int = 1
@@ -103,7 +108,7 @@ class Demo:
 
     async def run(self, root: Path) -> int:
         for fault, why in self._plan.skipped.items():
-            self._say("demo", f"fault {fault} is left out: {why}")
+            self._say("demo", f"fault {fault} is skipped: {why}")
         is_equal: bool | None = None
         try:
             with self._network() as network:
@@ -112,7 +117,7 @@ class Demo:
             for error in errors.exceptions:
                 self._say("demo", f"failed: {error}")
         if self._options.is_kept:
-            self._say("demo", f"kept: {root}")
+            self._say("demo", f"data and logs are kept in {root}")
         else:
             shutil.rmtree(root, ignore_errors=True)
         return self._report(is_equal=is_equal)
@@ -151,30 +156,38 @@ class Demo:
             if disk is not None:
                 disk.close(is_kept=self._options.is_kept)
 
-    def _settings(self, *, is_beyond_loopback: bool) -> str:
-        return "\n".join(
-            [
-                "[cluster]",
-                'name = "demo"',
-                f'engine = "{self._options.engine}"',
-                f"lease_ttl_s = {PROFILES[self._options.profile]}",
-                "failovers_before_back_off = 10000",  # Here they are made on purpose.
-                f"insecure = {str(is_beyond_loopback).lower()}",  # On a made-up LAN.
-                "[durability]",
-                f"acks = {self._options.acks}",
-                database_of(self._options.engine).settings,
-            ]
+    def _settings(self, *, is_beyond_loopback: bool) -> Settings:
+        cluster = {
+            "name": "demo",
+            "engine": self._options.engine,
+            "consensus": self._options.consensus,
+            "lease_ttl_s": PROFILES[self._options.profile],
+            "failovers_before_back_off": 10_000,  # Failovers are caused on purpose here.
+            "insecure": is_beyond_loopback,  # The network exists only inside this machine.
+        }
+        return merged(
+            {"cluster": cluster, "durability": {"acks": self._options.acks}},
+            tomllib.loads(database_of(self._options.engine).settings),
         )
 
     def _say(self, who: str, what: str) -> None:
         at_s = self._clock.now_s() - self._began_s
-        self._console.print(f"{at_s:8.3f}  {who:<6} {what}", markup=False, soft_wrap=True)
+        prefix = f"{at_s:7.2f}  {who:<6} "
+        if not self._options.is_json:
+            width = max(40, self._console.width - len(prefix))
+            what = f"\n{' ' * len(prefix)}".join(textwrap.wrap(what, width, break_on_hyphens=False))
+        gap = "\n" if what.startswith("---") else ""
+        self._console.print(gap + prefix + what, markup=False, soft_wrap=True)
+
+    def _say_observed(self, who: str, what: str) -> None:
+        if who == "store" or self._options.is_verbose or self._options.is_json:
+            self._say(who, what)
 
     # ---- the play
 
     async def _play(self, cluster: LocalCluster, disk: SmallDisk | None) -> bool:
-        self._say("demo", f"three nodes in {cluster.root}")
-        scene = ClusterObserver(cluster, clock=self._clock, say=self._say)
+        self._say("demo", f"starting three nodes in {cluster.root}")
+        scene = ClusterObserver(cluster, clock=self._clock, say=self._say_observed)
         database = database_of(self._options.engine)(cluster)
         cluster.start_all()
         is_equal = False
@@ -221,7 +234,9 @@ class Demo:
     ) -> "subprocess.Popen[bytes]":
         primary = stage.scene.primary
         if primary is None:
-            raise Unavailable("the primary went away", hint="Run the demo again.")
+            raise Unavailable(
+                "the primary failed before the first fault", hint="Run the demo again."
+            )
         await asyncio.to_thread(stage.database.prepare, primary)
         path = stage.cluster.root / "writers.json"
         path.write_bytes(msgspec.json.encode(spec))
@@ -242,7 +257,9 @@ class Demo:
         while not are_equal() and self._clock.now_s() < deadline_s:
             await self._clock.sleep(0.2)
             await look()
-        self._say("demo", f"checksums of all nodes: {checksums}")
+        self._say("demo", "--- comparing the nodes")
+        for node, (rows, checksum) in checksums.items():
+            self._say(node, f"{rows} rows, checksum {checksum}")
         if not are_equal():
             await self._tell_differences(scene, database)
         return are_equal()
@@ -254,7 +271,7 @@ class Demo:
         for node, held in rows.items():
             only = sorted(held - everywhere)[:DIFFERENCES_SHOWN]
             shown = ", ".join(f"{row >> 40}:{row & (1 << 40) - 1}" for row in only)
-            self._say(node, f"{len(held)} rows; not everywhere (client:row): {shown or 'none'}")
+            self._say(node, f"{len(held)} rows; missing elsewhere (client:row): {shown or 'none'}")
 
     # ---- the account
 
@@ -272,7 +289,11 @@ class Demo:
         else:
             self._console.print(_table(result))
             if is_equal is not None:
-                self._console.print("all nodes equal" if is_equal else "the nodes are NOT equal")
+                self._console.print(
+                    "All nodes hold the same rows."
+                    if is_equal
+                    else "The nodes hold DIFFERENT rows."
+                )
         return 0 if ok else 1
 
 
@@ -286,17 +307,20 @@ def _start_writers(spec: Path) -> "subprocess.Popen[bytes]":
 
 
 def _table(result: DemoResult) -> Table:
-    table = Table(title=f"{result.engine}, profile {result.profile}")
-    for heading in ("fault", "write outage", "acknowledged", "lost", "late", "primary now", ""):
+    table = Table(
+        title=f"{result.engine}, {result.profile} profile",
+        caption="late: writes acknowledged by a primary that had been replaced",
+    )
+    for heading in ("fault", "outage", "acknowledged", "lost", "late", "primary", "healthy"):
         table.add_column(heading)
     for each in result.results:
         table.add_row(
             each.fault,
-            f"{each.outage_s:.3f} s",
+            f"{each.outage_s:.2f} s",
             str(each.acknowledged),
             str(each.lost),
             str(each.late),
             each.primary,
-            "healthy" if each.healthy else "NOT healthy",
+            "yes" if each.healthy else "NO",
         )
     return table

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NoReturn
 
+from primacy.runtime.pidfd import pidfd_open, pidfd_send_signal
 from primacy.runtime.processes import ProcessName, process_start_time
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -82,7 +83,7 @@ class Forked:
     def kill(self) -> None:
         """SIGKILL to it and to its process group."""
         try:
-            signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
+            pidfd_send_signal(self.pidfd, signal.SIGKILL)
             os.killpg(self.name.pid, signal.SIGKILL)
         except ProcessLookupError:
             return  # Gone already: what a killer wants.
@@ -104,7 +105,7 @@ def fork_database(spec: GuardSpec) -> Forked:
         )
     os.close(error_writer)
     os.close(log_fd)
-    pidfd = os.pidfd_open(pid)
+    pidfd = pidfd_open(pid)
     name = ProcessName(pid, process_start_time(pid) or 0)
     with os.fdopen(error_reader, "rb") as errors:
         reason = errors.read()  # Ends at exec, which closes the other end.

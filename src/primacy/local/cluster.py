@@ -17,6 +17,7 @@ from primacy.clock import SystemClock
 from primacy.cluster.control import requests
 from primacy.cluster.view import StoreView
 from primacy.config import Config, load
+from primacy.daemon.adapter import adapter_for
 from primacy.daemon.store_access import roster, store_of
 from primacy.errors import Conflict, NotFound, OutcomeUnknown, Rejected, Unavailable
 from primacy.local.engines import local_engine
@@ -88,6 +89,16 @@ class Cluster:
         primary = self.primary
         return [name for name in self.config.data_nodes if name != primary]
 
+    @property
+    def dashboard_url(self) -> str | None:
+        """The dashboard's address, on a replica so that it can show the primary failing."""
+        config, primary = self.config, self.primary
+        if not config.api.enabled:
+            return None
+        node = next((name for name in self._reachable() if name != primary), primary)
+        scheme = "https" if config.tls.mode == "require" else "http"
+        return f"{scheme}://{config.api_door(node)}/dashboard/"
+
     def describe(self) -> dict[str, Any]:
         """Return what `primacy up --json` prints."""
         return {
@@ -95,6 +106,7 @@ class Cluster:
             "read_url": self.read_url,
             "config": str(self.config_path),
             "primary": self.primary,
+            "dashboard_url": self.dashboard_url,
             "engine": self.config.cluster.engine,
             "nodes": self.nodes,
         }
@@ -191,6 +203,9 @@ class Cluster:
         """Kill every process of the cluster. Its files are kept."""
         try:
             run_blocking(self.processes.stop_all())
+            config = self.config
+            for name in config.data_nodes:
+                adapter_for(config).page(config, name).unlink(missing_ok=True)
         finally:
             self.processes.network.close()
 

@@ -23,6 +23,8 @@ class ClusterOptions:
     """The database engine. A new cluster defaults to SQLite."""
     nodes: int | None = None
     """The number of nodes, named a, b, c and so on. A new cluster defaults to three."""
+    consensus: str | None = None
+    """The embedded store's algorithm: "raft" (the default) or "paxos"."""
     settings: Settings = field(default_factory=dict)
     """Further configuration. Keys of a single node go under `{"nodes": {"c": {...}}}`."""
 
@@ -41,6 +43,7 @@ class ClusterOptions:
         """Return the settings that were asked for explicitly."""
         keys = {
             "cluster.engine": self.engine,
+            "cluster.consensus": self.consensus,
         }
         given = [nested(key, value) for key, value in keys.items() if value is not None]
         return merged(self.settings, *given)

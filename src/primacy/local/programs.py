@@ -9,21 +9,25 @@ SEARCH_PATH = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin"
 WITHIN_S = 20.0
 
 
-def run(argv: Sequence[str], *, given: str = "") -> str:
+def run(argv: Sequence[str], *, given: str = "", within_s: float = WITHIN_S) -> str:
     """What it printed; `given` is its input. Blocks. `Unavailable` with its own words."""
     try:
-        done = tried(argv, given=given)
+        done = tried(argv, given=given, within_s=within_s)
     except subprocess.TimeoutExpired as error:
-        raise Unavailable(f"{' '.join(argv)}: no end in {WITHIN_S:.0f} s", hint="Retry.") from error
+        raise Unavailable(
+            f"{' '.join(argv)} did not finish in {within_s:.0f} s", hint="Retry."
+        ) from error
     if done.returncode != 0:
         raise Unavailable(
             f"{' '.join(argv)}: {done.stderr.strip()}",
-            hint="Run it by hand: the system refuses it. It needs root.",
+            hint="This command needs root.",
         )
     return done.stdout
 
 
-def tried(argv: Sequence[str], *, given: str = "") -> "subprocess.CompletedProcess[str]":
+def tried(
+    argv: Sequence[str], *, given: str = "", within_s: float = WITHIN_S
+) -> "subprocess.CompletedProcess[str]":
     """Whatever came of it."""
     return subprocess.run(
         argv,
@@ -31,6 +35,6 @@ def tried(argv: Sequence[str], *, given: str = "") -> "subprocess.CompletedProce
         env={"PATH": SEARCH_PATH},
         capture_output=True,
         text=True,
-        timeout=WITHIN_S,
+        timeout=within_s,
         check=False,
     )

@@ -288,6 +288,23 @@ def close_page(path: Path) -> Page:
         os.close(fd)
 
 
+def reset_page(path: Path) -> None:
+    """Forget the epochs of an earlier node that used this path, as a reboot would.
+
+    The page is overwritten in place because a router may have mapped it. A page that a guard still
+    holds is left alone.
+    """
+    if not path.exists():
+        return
+    try:
+        fd, mapped = _open_locked(path)
+    except Conflict:
+        return
+    with mapped:
+        mapped[:PAGE_BYTES] = NO_PAGE.encode()
+    os.close(fd)
+
+
 def _open_locked(path: Path) -> tuple[int, mmap.mmap]:
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, PAGE_MODE)
     try:

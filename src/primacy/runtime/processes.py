@@ -18,6 +18,8 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from primacy.runtime.pidfd import pidfd_open, pidfd_send_signal
+
 if TYPE_CHECKING:
     import asyncio
 
@@ -129,7 +131,7 @@ class Watched:
         if self._pidfd < 0:
             return
         try:
-            signal.pidfd_send_signal(self._pidfd, signal_number)
+            pidfd_send_signal(self._pidfd, signal_number)
         except ProcessLookupError:
             return  # It has exited, which is what a killer wants.
 
@@ -172,7 +174,7 @@ def watch(pid: int, *, started: int | None = None) -> Watched | None:
     """Watch `pid`, if it is the process that began at `started` (None: whoever has the number
     now). None: that process has exited and was reaped, or the number belongs to another one."""
     try:
-        pidfd = os.pidfd_open(pid)
+        pidfd = pidfd_open(pid)
     except ProcessLookupError:
         return None
     begun = process_start_time(pid)

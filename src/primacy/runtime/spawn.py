@@ -12,6 +12,7 @@ import json
 import os
 import signal
 import socket
+import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,7 +43,17 @@ def launch(what: Launch, *, launcher: Path | None) -> int:
 
 
 def spawn(what: Launch) -> int:
-    """In a session of its own, with none of this process's files but those that are handed on."""
+    """Start the program in a new session and return its pid. Raises `Conflict` on failure."""
+    try:
+        return _spawn(what)
+    except OSError as error:
+        raise Conflict(
+            f"{what.argv[0]} cannot be started: {error.strerror}",
+            hint="Check its path and permissions.",
+        ) from error
+
+
+def _spawn(what: Launch) -> int:
     actions: list[tuple[int, ...] | tuple[int, int, str, int, int]] = [
         (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
     ]
@@ -59,10 +70,17 @@ def spawn(what: Launch) -> int:
             setsigmask=[],
             setsigdef=[signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGPIPE],
         )
-    except OSError as error:
-        raise Conflict(
-            f"{what.argv[0]} cannot be started: {error.strerror}", hint="Look at its path and mode."
-        ) from error
+    except NotImplementedError:  # Python builds for old C libraries cannot pass `setsid`.
+        child = subprocess.Popen(
+            what.argv,
+            env=what.environment,
+            stdin=subprocess.DEVNULL,
+            stdout=what.stdout,
+            stderr=what.stderr,
+            start_new_session=True,
+        )
+        child.returncode = 0  # The caller reaps the child; keep `subprocess` from doing so.
+        return child.pid
 
 
 def _asked(what: Launch, launcher: Path) -> int:

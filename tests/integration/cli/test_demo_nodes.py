@@ -93,7 +93,7 @@ def test_agents_that_cannot_start_end_the_demo_with_what_they_said(
     plan = programme("crash", engine="sqlite", rounds=1, chance=chance)
     demo = Demo(DemoOptions(acks=7), plan, chance)
     assert asyncio.run(demo.run(tmp_path)) == 1
-    said = capsys.readouterr().out
+    said = " ".join(capsys.readouterr().out.split())
     assert "'s agent ended with exit code 2" in said
     assert "durability.acks = 7" in said
-    assert "equal" not in said
+    assert "nodes hold" not in said

@@ -1,5 +1,6 @@
 """`primacy up` and `primacy down`: a cluster on this machine, running in the background."""
 
+import os
 import shlex
 import tomllib
 from collections.abc import Callable
@@ -9,8 +10,9 @@ from typing import Annotated, Any
 import typer
 
 from primacy.cli.format import complain, say, say_json
-from primacy.cli.options import JsonOption, run_to_end
+from primacy.cli.options import ConsensusOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
+from primacy.cluster.control.requests import SWITCHOVER_WITHIN_S
 from primacy.config import CONFIG_VARIABLE, DEFAULT_ENGINE, ENGINES, path_of
 from primacy.config.loader import LOCAL_DIRECTORY
 from primacy.errors import Rejected
@@ -18,6 +20,8 @@ from primacy.local.cluster import TIMEOUT_S, Cluster
 from primacy.local.engines import local_engine
 from primacy.local.options import ClusterOptions, merged, nested
 from primacy.local.setup import existing, is_local, prepared
+from primacy.local.shutdown import hand_over
+from primacy.runtime.files import lock_directory
 
 PROGRESS_EVERY_S = 5.0
 
@@ -52,6 +56,7 @@ def up(
     *,
     engine: EngineOption = None,
     nodes: NodesOption = None,
+    consensus: ConsensusOption = None,
     directory: DirectoryOption = None,
     settings: SetOption = None,
     timeout_s: TimeoutOption = TIMEOUT_S,
@@ -64,10 +69,12 @@ def up(
     options = ClusterOptions(
         engine=engine,
         nodes=nodes,
+        consensus=consensus,
         settings=merged(*map(_setting, settings or [])),
     )
     processes = prepared(_directory(directory), options, partitions=False)
     cluster = Cluster(processes, timeout_s=timeout_s, progress=_progress())
+    lock = lock_directory(cluster.directory)  # A second `up` would start each agent twice.
     stopped = [name for name in processes.nodes if not processes.is_agent_alive(name)]
     if stopped and not as_json:
         say(f"Starting {', '.join(stopped)} in {cluster.directory} ...")
@@ -77,6 +84,8 @@ def up(
         if stopped == cluster.nodes:
             cluster.close()
         raise
+    finally:
+        os.close(lock)
     if as_json:
         say_json(cluster.describe())
     else:
@@ -97,6 +106,12 @@ def down(
     cluster = Cluster(processes)
     running = [name for name in processes.nodes if node in (None, name) and processes.all_of(name)]
     if node is not None:
+        if running and not kill:
+            run_to_end(
+                hand_over(
+                    cluster.config, node, timeout_s=SWITCHOVER_WITHIN_S, force=True, note=complain
+                )
+            )
         (cluster.kill if kill else cluster.stop)(node)
     elif not kill:
         run_to_end(processes.shut_down(running))

@@ -6,13 +6,13 @@ from typing import Annotated, Literal
 import typer
 
 from primacy.cli.format import complain
-from primacy.cli.options import ConfigOption, JsonOption, NodeOption, loaded
+from primacy.cli.options import ConfigOption, ConsensusOption, JsonOption, NodeOption, loaded
 from primacy.config import ENGINES, path_of, warnings
 from primacy.daemon.preflight import check_router, check_run, serves_http
 
 LauncherOption = Annotated[
     Path | None,
-    typer.Option(help="Socket of the host's launcher, as `primacy service install` sets it up."),
+    typer.Option(help="Socket of the host's launcher, set up by `primacy service install`."),
 ]
 
 
@@ -54,18 +54,28 @@ def demo(  # noqa: PLR0913 - one parameter per option is typer's way.
     fault: Annotated[
         str,
         typer.Option(
-            help="One of the faults of docs/faults.md, several with commas, all, or random: faults"
-            " and pairs of faults by chance."
+            help="Comma-separated faults from docs/faults.md, `all` for each in turn, or `random`"
+            " for random faults and pairs of faults."
         ),
-    ] = "all",
-    profile: Annotated[Literal["default", "fast"], typer.Option(help="The lease.")] = "default",
+    ] = "crash,host,partition,switchover",
+    consensus: ConsensusOption = None,
+    profile: Annotated[
+        Literal["default", "fast"], typer.Option(help="Lease length: 3 s (default) or 1 s (fast).")
+    ] = "default",
     rounds: Annotated[
-        int, typer.Option(min=1, help="How often each fault; how many random ones.")
+        int, typer.Option(min=1, help="Repetitions of each fault, or the number of random faults.")
     ] = 1,
-    keep: Annotated[bool, typer.Option("--keep", help="Keep the directory for a look.")] = False,
-    seed: Annotated[int | None, typer.Option(help="Chooses the victims.")] = None,
+    keep: Annotated[
+        bool, typer.Option("--keep", help="Keep the data and logs afterwards.")
+    ] = False,
+    seed: Annotated[
+        int | None, typer.Option(help="Seed for the choice of faults and nodes.")
+    ] = None,
     relay: Annotated[
-        bool, typer.Option("--relay", help="Cut the network by a relay, as where one is not root.")
+        bool, typer.Option("--relay", help="Partition with a relay even when running as root.")
+    ] = False,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", help="Show every decision of every node.")
     ] = False,
     promote_laggard: Annotated[bool, typer.Option("--promote-laggard", hidden=True)] = False,
     as_json: JsonOption = False,
@@ -78,6 +88,8 @@ def demo(  # noqa: PLR0913 - one parameter per option is typer's way.
         fault=fault,
         profile=profile,
         rounds=rounds,
+        consensus=consensus or "raft",
+        is_verbose=verbose,
         is_kept=keep,
         seed=seed,
         is_relayed=relay,

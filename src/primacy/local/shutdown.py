@@ -1,0 +1,69 @@
+"""Take a node on this host out of service: hand over the primary role, then stop its processes."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from primacy.clock import SystemClock
+from primacy.cluster.control import requests
+from primacy.config import Config
+from primacy.daemon.store_access import roster, store_of
+from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Unavailable
+from primacy.local.processes import node_parts, stop_node
+from primacy.local.programs import run
+from primacy.local.readiness import read_view
+
+SYSTEMD_WITHIN_S = 90.0
+
+
+async def hand_over(
+    config: Config, node: str, *, timeout_s: float, force: bool, note: Callable[[str], None]
+) -> str | None:
+    """Switch over if `node` is the primary, and return the new primary.
+
+    A failed switchover raises `Conflict`, unless `force` is set.
+    """
+    if all(name == node or config.node(name).never_promote for name in config.data_nodes):
+        return None
+    clock = SystemClock()
+    async with store_of(config) as store:
+        try:
+            primary = (await read_view(store, clock)).primary
+        except (Unavailable, OutcomeUnknown):
+            note("the store is unreachable, so no switchover is possible")
+            return None
+        if primary is None or primary.node != node:
+            return None
+        note(f"{node} is the primary; switching over first")
+        try:
+            context = requests.ControlContext(store, roster(config), clock)
+            await requests.switchover(context, to=None, timeout_s=timeout_s)
+            primary = (await read_view(store, clock)).primary
+        except PrimacyError as error:
+            if not force:
+                raise Conflict(
+                    f"{node} was not stopped because the switchover failed: {error.what}",
+                    hint="Check `primacy status`, or use --force to stop the node anyway.",
+                ) from error
+            note(f"stopping although the switchover failed: {error.what}")
+            return None
+        return primary.node if primary else None
+
+
+async def shut_down(config: Config, node: str, config_path: Path) -> None:
+    """Stop all processes of the node, through systemd if it would otherwise restart them."""
+    if units := _systemd_units(config, node):
+        await asyncio.to_thread(run, ["systemctl", "stop", *units], within_s=SYSTEMD_WITHIN_S)
+    await stop_node(config.state_dir(node), node, config_path, SystemClock())
+
+
+def _systemd_units(config: Config, node: str) -> list[str]:
+    """Return the node's units if one of its processes runs in them."""
+    units = [f"primacy-{config.cluster.name}-{node}{suffix}.service" for suffix in ("", "-guard")]
+    for process in node_parts(config.state_dir(node), node).values():
+        with suppress(OSError):
+            groups = Path(f"/proc/{process.pid}/cgroup").read_text()
+            if any(f"/{unit}" in groups for unit in units):
+                return units
+    return []
