@@ -1,5 +1,5 @@
-# Alarm rules for Prometheus. Each has a page in docs/runbooks: what it means, what to look at, what
-# to do. Scrape each agent's /metrics every 5 to 15 s, with the job name primacy.
+# Prometheus alert rules. Each has a runbook in docs/runbooks.
+# Scrape /metrics on every node every 5 to 15 s, with the job name "primacy".
 groups:
   - name: primacy
     rules:
@@ -19,7 +19,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} nodes of {{ $labels.cluster }} say that they accept writes"
+          summary: "{{ $value }} nodes of {{ $labels.cluster }} report that they accept writes"
           runbook: docs/runbooks/PrimacyTwoPrimaries.md
       - alert: PrimacyWritesBlocked
         expr: >-
@@ -42,7 +42,7 @@ groups:
       - alert: PrimacyNoSpareReplica
         expr: >-
           (min by (cluster) (primacy_sync_set_size) <= max by (cluster) (primacy_acks_required))
-          and on (cluster) (count by (cluster) (primacy_node_role{role!="witness"} == 1) > 2) and
+          and on (cluster) (max by (cluster) (primacy_data_nodes) > 2) and
           on (cluster) (max by (cluster) (primacy_acks_required) > 0)
         for: 5m
         labels:
@@ -74,7 +74,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} transactions of {{ $labels.peer }} are not part of the history that won"
+          summary: "{{ $value }} transactions of {{ $labels.peer }} are missing on the current primary"
           runbook: docs/runbooks/PrimacyDivergedTransactions.md
       - alert: PrimacyTransactionsLost
         expr: >-
@@ -116,7 +116,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "the store has elected again and again, says {{ $labels.node }}"
+          summary: "frequent store elections seen by {{ $labels.node }}"
           runbook: docs/runbooks/PrimacyStoreElections.md
       - alert: PrimacyLoopStalls
         expr: >-
@@ -124,7 +124,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "the event loop of {{ $labels.node }} stands still often"
+          summary: "the event loop of {{ $labels.node }} stalls often"
           runbook: docs/runbooks/PrimacyLoopStalls.md
       - alert: PrimacyStoreDiskSlow
         expr: >-
@@ -151,7 +151,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.cluster }} changes its primary again and again"
+          summary: "{{ $labels.cluster }} fails over frequently"
           runbook: docs/runbooks/PrimacyFailoversOften.md
       - alert: PrimacyPaused
         expr: >-
@@ -169,7 +169,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "the database of {{ $labels.node }} does not run"
+          summary: "the database of {{ $labels.node }} is not running"
           runbook: docs/runbooks/PrimacyDatabaseDown.md
       - alert: PrimacyRouterDown
         expr: >-
@@ -187,7 +187,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "the router of {{ $labels.node }} sends clients away"
+          summary: "the router of {{ $labels.node }} refuses connections"
           runbook: docs/runbooks/PrimacyRouterRefuses.md
       - alert: PrimacyActionsFail
         expr: >-
@@ -195,5 +195,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.node }} tries the same thing again and again"
+          summary: "{{ $labels.node }} keeps failing an action"
           runbook: docs/runbooks/PrimacyActionsFail.md

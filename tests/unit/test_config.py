@@ -85,9 +85,9 @@ WRONG_KEYS = {
     "lease below the floor": (
         "lease_ttl_s = 0.5",
         "cluster.lease_ttl_s",
-        "0.5: greater than or equal to 1",
+        "0.5: must be greater than or equal to 1",
     ),
-    "lease that is no number": ('lease_ttl_s = "3"', "cluster.lease_ttl_s", "valid number"),
+    "lease that is no number": ('lease_ttl_s = "3"', "cluster.lease_ttl_s", "without quotes"),
     "unknown profile": ('profile = "slow"', "cluster.profile", "'default' or 'fast'"),
     "acks that the engine does not keep": (
         "[durability]\nacks = 2",
@@ -383,3 +383,43 @@ def test_the_path_comes_from_the_command_line_then_the_environment(
     assert path_of(Path("mine.toml")) == Path("mine.toml")
     monkeypatch.delenv(CONFIG_VARIABLE)
     assert path_of(None) == Path("primacy.toml")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_files_with_a_byte_order_mark_are_read(folder, encoding):
+    expected = load(folder / "primacy.toml")
+    for file in folder.iterdir():
+        file.write_text(file.read_text(), encoding=encoding, newline="\r\n")
+    assert load(folder / "primacy.toml") == expected
+    assert expected.secret() == b"\x0f" * 32
+
+
+def test_latin_1_is_refused_with_the_line(folder):
+    (folder / "primacy.toml").write_text("# café" + THREE_NODES, encoding="latin-1")
+    with pytest.raises(ConfigRejected, match=r"line 1.*Save it as UTF-8"):
+        load(folder / "primacy.toml")
+
+
+ONE_NODE = 'cluster = {name = "x", engine = "sqlite"}\ndurability.acks = 0\n[nodes.a]\n'
+
+
+@pytest.mark.parametrize(("written", "host"), [("[::1]", "::1"), ("LOCALHOST", "localhost")])
+def test_other_spellings_of_loopback_are_accepted(written, host):
+    assert accepted(f'{ONE_NODE}host = "{written}"').nodes["a"].host == host
+
+
+@pytest.mark.parametrize(
+    ("lines", "cause"),
+    [
+        ('host = "127.0.0.1:3306"', "without a port"),
+        ('host = "[::1]:3306"', "without a port"),
+        ('host = "127.0.0.1 "', "has a space"),
+        ('host = "http://db"', "not a URL"),
+        ('host = "db..internal"', "not a valid host"),
+        ('host = "::1"\npeer_port = "7111"', "a number, without quotes"),
+        ('host = "::1"\ndatabase = "true"', "true or false, without quotes"),
+    ],
+)
+def test_a_mistyped_value_gives_one_error_with_its_cause(lines, cause):
+    (error,) = mistakes(ONE_NODE + lines).values()
+    assert cause in error

@@ -29,7 +29,6 @@ from primacy.cluster.control.answers import (
 from primacy.cluster.control.durability import PolicyChange
 from primacy.cluster.control.history import (
     decisions_answer,
-    history_answer,
     read_decisions,
     read_history,
 )
@@ -118,7 +117,7 @@ class StoreAccess:
         )
 
     async def history(self, *, limit: int) -> HistoryAnswer:
-        return history_answer(await read_history(self.desk.store, limit=limit))
+        return await read_history(self.desk.store, limit=limit)
 
     async def decisions(self, *, last: int, node: str | None) -> DecisionsAnswer:
         desk = self.desk

@@ -31,10 +31,19 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, title: str =
 
     made = Table(title=title or None, title_justify="left", box=None, pad_edge=False)
     for column in columns:
-        made.add_column(Text(column), overflow="fold")
+        made.add_column(Text(printable(column)), overflow="fold")
     for row in rows:
-        made.add_row(*(Text(cell) for cell in row))
+        made.add_row(*(Text(printable(cell, keep="\n\t")) for cell in row))
     return made
+
+
+def printable(text: str, *, keep: str = "") -> str:
+    """Escape control characters other than `keep`, so that a terminal does not act on them."""
+    if text.isprintable():
+        return text
+    return "".join(
+        each if each.isprintable() or each in keep else repr(each)[1:-1] for each in text
+    )
 
 
 def say(text: str) -> None:

@@ -13,6 +13,7 @@ import msgspec
 
 from primacy.clock import Clock
 from primacy.cluster.failure_detector import STATUS_EVERY_S
+from primacy.cluster.lag import LagMeter
 from primacy.cluster.planner.plan_sync_set import BLOCKED_SHOWN_AFTER_S
 from primacy.cluster.transactions import decision_txn, status_txn
 from primacy.cluster.view import View
@@ -88,10 +89,15 @@ class Publisher:
     async def run(
         self, look: Callable[[], tuple[View, Acting]], is_urgent: Callable[[], bool]
     ) -> None:
+        lag = LagMeter()
         published: NodeStatus | None = None
         published_at_s = float("-inf")
         while True:
-            status = status_of(*look())
+            view, acting = look()
+            lag_s, is_growing = lag.measure(view, self._clock.now_s())
+            status = msgspec.structs.replace(
+                status_of(view, acting), lag_s=lag_s, is_lag_growing=is_growing
+            )
             age_s = self._clock.now_s() - published_at_s
             if _is_due(status, published, age_s=age_s, is_urgent=is_urgent()):
                 try:
@@ -207,6 +213,8 @@ def _substance(status: NodeStatus) -> NodeStatus:
         applied=Position(status.applied.epoch, 0),
         position_text="",
         lag_bytes=None,
+        lag_s=None,
+        is_lag_growing=False,
         path=(),
         heartbeat=0,
         heartbeat_age_s=0.0,

@@ -9,6 +9,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from primacy.config.base import Section
+from primacy.config.hosts import host_problems, normalize_hosts
 from primacy.config.problems import ConfigRejected, Problem
 from primacy.config.rules import cross_problems
 from primacy.config.secret import secret_problems
@@ -16,6 +17,8 @@ from primacy.config.sections import (
     Config,
     Node,
 )
+from primacy.errors import NotFound, Rejected
+from primacy.textfile import read_text
 
 CONFIG_NAME = "primacy.toml"
 LOCAL_DIRECTORY = ".primacy"
@@ -31,18 +34,21 @@ def path_of(given: Path | None) -> Path:
     return given or Path(os.environ.get(CONFIG_VARIABLE, default))
 
 
+def read_config_text(path: Path, *, bytes_max: int = CONFIG_BYTES_MAX) -> str:
+    """Read a configuration file without parsing it. Raises `ConfigRejected`."""
+    try:
+        return read_text(path, bytes_max=bytes_max)
+    except Rejected as error:
+        create = "Write one with `primacy init`, or name it with --config"
+        rule = f"{error.what}. {create if isinstance(error, NotFound) else error.hint}"
+        raise ConfigRejected(str(path), (Problem("file", "", rule),)) from error
+
+
 def load(path: Path) -> Config:
     """Read, parse and check the file, the secret's file mode included."""
     try:
-        raw = path.read_bytes()
-    except OSError as error:
-        rule = f"{error.strerror}. Write one with `primacy init`, or name it with --config"
-        raise ConfigRejected(str(path), (Problem("file", "", rule),)) from error
-    try:
-        if len(raw) > CONFIG_BYTES_MAX:
-            raise ValueError(f"longer than {CONFIG_BYTES_MAX} bytes")
-        tree: dict[str, object] = tomllib.loads(raw.decode())
-    except ValueError as error:
+        tree: dict[str, object] = tomllib.loads(read_config_text(path))
+    except (ValueError, RecursionError) as error:
         raise ConfigRejected(str(path), (Problem("file", "", f"not TOML: {error}"),)) from error
     config, problems = parse(tree, path.absolute().parent)
     if config is not None:
@@ -55,25 +61,38 @@ def load(path: Path) -> Config:
 def parse(tree: dict[str, object], directory: Path) -> tuple[Config | None, list[Problem]]:
     """The value, and every mistake. Where a key is wrong, the rules between keys are still
     checked with that key left out; the value is None where too little is left for that."""
-    problems: list[Problem] = []
+    tree = normalize_hosts(tree)
+    problems = list(host_problems(tree))
+    bad_hosts = {each.key for each in problems}
     if "directory" in tree:
         problems.append(Problem("directory", repr(tree["directory"]), "unknown key"))
     rest: dict[str, object] = {**tree, "directory": directory}
-    for _ in range(2):
+    for is_retry in (False, True):
         try:
             config = Config.model_validate(rest)
         except ValidationError as error:
             for each in error.errors():
                 found = _problem(each["loc"], each["type"], each["msg"], each["input"])
-                if found not in problems:
+                if is_retry and each["type"] == "too_short":
+                    continue  # Only because the invalid nodes were left out.
+                if found not in problems and found.key not in bad_hosts:
                     problems.append(found)
             rest = _judgeable(rest, [each["loc"] for each in error.errors()])
         else:
-            return config, problems + list(cross_problems(config))
+            others = list(cross_problems(config))
+            if bad_hosts:  # Whether a malformed host is loopback cannot be known.
+                others = [each for each in others if each.key != "cluster.insecure"]
+            return config, problems + others
     return None, problems
 
 
 # ---- pydantic's findings in our words ---------------------------------------------------------
+
+
+_NAME_RULES = {
+    "sqlite.database": "lower-case letters, digits, - and _, a letter first, at most 63 long",
+    "cluster.name": "lower-case letters, digits and hyphens, a letter first, at most 31 long",
+}
 
 
 def _problem(loc: tuple[int | str, ...], kind: str, message: str, value: object) -> Problem:
@@ -89,16 +108,17 @@ def _problem(loc: tuple[int | str, ...], kind: str, message: str, value: object)
             return Problem(key, _shown(value), f"unknown key{_suggestion(place)}")
         case "missing":
             return Problem(key, "", "is required")
+        case "string_pattern_mismatch" | "literal_error" if str(value) != str(value).strip():
+            return Problem(key, _shown(value), "has a space: remove it")
+        case "int_type" | "float_type" | "bool_type" if isinstance(value, str):
+            wanted = "true or false" if kind == "bool_type" else "a number"
+            return Problem(key, _shown(value), f"must be {wanted}, without quotes")
         case "string_pattern_mismatch" if place[-1] in ("site", "preferred_site"):
             return Problem(key, _shown(value), "lower-case letters, digits, hyphens; at most 32")
-        case "string_pattern_mismatch" if key == "sqlite.database":
-            rule = "lower-case letters, digits, - and _, a letter first, at most 63 long"
-            return Problem(key, _shown(value), rule)
-        case "string_pattern_mismatch" if key == "cluster.name":
-            rule = "lower-case letters, digits and hyphens, a letter first, at most 31 long"
-            return Problem(key, _shown(value), rule)
+        case "string_pattern_mismatch" if key in _NAME_RULES:
+            return Problem(key, _shown(value), _NAME_RULES[key])
         case _:
-            rule = message.removeprefix("Input should be ").replace("Input should", "should")
+            rule = message.replace("Input should", "must")
             return Problem(key, _shown(value), rule)
 
 

@@ -5,6 +5,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from primacy.config.problems import Problem
+from primacy.errors import Rejected
+from primacy.textfile import read_text
 
 SECRET_BYTES = 32
 
@@ -13,14 +15,16 @@ TOKEN_CHARACTERS_MAX = 512
 """A token shorter than this can be guessed; a longer one does not fit into a request's head."""
 
 
-def unread(error: OSError | UnicodeDecodeError, hint: str) -> str:
+def unread(error: Exception, hint: str) -> str:
     """Why the file was not read, and what to do. `hint` is for whoever has none: where another user
     has it, a new one would shut this host out."""
-    match error:
+    match error.__cause__ or error:
         case PermissionError():
             return "only its owner may read it. Run this as that user, such as by sudo"
-        case OSError():
-            return f"{error.strerror}. {hint}"
+        case OSError() as cause:
+            return f"{cause.strerror}. {hint}"
+        case Rejected():
+            return str(error)
         case _:
             return f"not text. {hint}"
 
@@ -29,8 +33,8 @@ def secret_problems(path: Path) -> Iterator[Problem]:
     key, shown = "cluster.secret_file", repr(str(path))
     try:
         mode = stat.S_IMODE(path.stat().st_mode)
-        content = path.read_text()
-    except (OSError, UnicodeDecodeError) as error:
+        content = read_text(path)
+    except (OSError, ValueError, Rejected) as error:
         hint = "`primacy init` makes it; copy it to every host"
         yield Problem(key, shown, unread(error, hint))
         return
@@ -44,15 +48,15 @@ def secret_problems(path: Path) -> Iterator[Problem]:
 
 def token_in(path: Path) -> str:
     """Assumes that `token_problems` found none."""
-    return path.read_text().strip()
+    return read_text(path).strip()
 
 
 def token_problems(path: Path, key: str) -> Iterator[Problem]:
     shown = repr(str(path))
     try:
         mode = stat.S_IMODE(path.stat().st_mode)
-        token = path.read_text().strip()
-    except (OSError, UnicodeDecodeError) as error:
+        token = read_text(path).strip()
+    except (OSError, ValueError, Rejected) as error:
         make = f"(umask 077; openssl rand -hex 32 > {path})"
         hint = f"Copy it to every host, or make one: {make}"
         yield Problem(key, shown, unread(error, hint))

@@ -182,11 +182,6 @@ class Api(Section):
     """File containing the bearer token (16 to 512 characters, mode 0600) required for requests that
     modify the cluster. Without it, they are accepted only on a loopback address."""
 
-    @property
-    def is_asked_for(self) -> bool:
-        """The file says it, or something of it: then its packages must be there."""
-        return self.enabled and bool(self.model_fields_set)
-
 
 class TlsSection(Section):
     """Encryption and certificates. Paths are relative to the configuration file."""
@@ -421,4 +416,4 @@ class Config(Section):
         problems = list(secret_problems(self.secret_path))
         if problems:
             raise ConfigRejected(str(self.secret_path), tuple(problems))
-        return bytes.fromhex(self.secret_path.read_text().strip())
+        return bytes.fromhex(token_in(self.secret_path))

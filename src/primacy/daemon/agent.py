@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from primacy.clock import SystemClock
+from primacy.cluster.causes import CauseRecorder
 from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config import Config
 from primacy.coordination.api import Store
@@ -25,16 +26,16 @@ from primacy.daemon.config_sync import ConfigSync
 from primacy.daemon.feature_sync import sync_feature_level
 from primacy.daemon.job_resumer import resume_jobs
 from primacy.daemon.lifecycle import ProcessLifecycle, event_sink, pid_file, until_signal
-from primacy.daemon.preflight import serves_http
 from primacy.daemon.router_supervisor import RouterSupervisor
 from primacy.daemon.witness import WitnessTasks
 from primacy.engines.layout import Layout
 from primacy.model import NodeId
 from primacy.runtime import loops
 from primacy.runtime.descriptors import allow_open_files
-from primacy.runtime.features import FeatureGate
+from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.files import DiskFull, make_open_folder
 from primacy.runtime.page import reset_page
+from primacy.runtime.priority import raise_priority
 from primacy.telemetry import Counted, Event
 
 SWITCH_INTERVAL_S = 0.001
@@ -59,6 +60,7 @@ def run_node(
     life = ProcessLifecycle()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     allow_open_files(AGENT_FILES)
+    raise_priority()
     run_dir = config.state_dir(node) / "run"
     FeatureGate(config.state_dir(node)).check_supported()
     if node in config.data_nodes and not Layout(config.state_dir(node)).guard.exists():
@@ -74,7 +76,11 @@ def run_node(
 
 async def _node(parts: Components, life: ProcessLifecycle) -> None:
     counted, window = Counted(parts.events), SnapshotSlot()
-    parts = replace(parts, events=counted)
+    causes = CauseRecorder(
+        parts.node, counted, snapshots=window, clock=parts.clock, ttl_s=parts.config.lease_ttl_s
+    )
+    gate = FeatureGate(parts.config.state_dir(parts.node))
+    parts = replace(parts, events=causes)
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
         store = await stack.enter_async_context(
             store_client(parts.config, parts.clock, near=parts.node)
@@ -94,11 +100,12 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
             agent = await stack.enter_async_context(
                 agent_of(parts, store, window, hooks, life=life.name, restart=life.begin_again)
             )
+            tasks.create_task(causes.run(store, lambda: gate.allows(Level.V2)), name="causes")
             tasks.create_task(hooks.run(), name="hooks")
             tasks.create_task(agent.run(), name="agent")
         else:
             tasks.create_task(_witness(parts, life, store), name="witness")
-        if serves_http(parts.config):
+        if parts.config.api.enabled:
             api = tasks.create_task(_api(parts, server, window, counted), name="api")
             life.ends_first(api)
 

@@ -27,7 +27,7 @@ from primacy.clock import Clock
 from primacy.config import Config, Problem, parse
 from primacy.config.changes import digest, refusals
 from primacy.coordination.api import Put, Store, Txn
-from primacy.errors import PrimacyError
+from primacy.errors import PrimacyError, Rejected
 from primacy.model import NodeId, Revision
 from primacy.replication.records import (
     CONFIG_KEY,
@@ -40,6 +40,7 @@ from primacy.replication.records import (
 )
 from primacy.runtime.files import replace_file
 from primacy.telemetry import Event, Sink, Value
+from primacy.textfile import read_text
 
 AGAIN_AFTER_S = 1.0
 LOOK_AGAIN_AFTER_S = 2.0
@@ -148,9 +149,9 @@ def _alone_in(folder: Path) -> Iterator[None]:
 
 def _take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
     try:
-        here = _read(path)
-    except (OSError, UnicodeDecodeError) as error:
-        return False, f"{path} cannot be read: {_reason(error)}"
+        here = read_text(path)
+    except Rejected as error:
+        return False, error.what
     if digest(here) == record.digest:
         return False, ""
     if digest(here) != record.base:
@@ -171,24 +172,16 @@ def _take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
 def parsed(text: str, directory: Path) -> tuple[Config | None, list[Problem]]:
     try:
         return parse(tomllib.loads(text), directory)
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         return None, [Problem("file", "", f"not TOML: {error}")]
-
-
-def _read(path: Path) -> str:
-    return path.read_text(encoding="utf-8")
 
 
 def _digest_at(path: Path) -> str:
     """Empty for a file that cannot be read: it is no reason to end an agent that runs."""
     try:
-        return digest(_read(path))
-    except (OSError, UnicodeDecodeError):
+        return digest(read_text(path))
+    except Rejected:
         return ""
-
-
-def _reason(error: OSError | UnicodeDecodeError) -> str:
-    return error.strerror or str(error) if isinstance(error, OSError) else "not text"
 
 
 def _replace(path: Path, text: str) -> None:

@@ -5,7 +5,6 @@ Does not  Hold what it checked: a port may be taken a moment later, and the agen
           Object to ports that this node's own server or router holds: they outlive an agent.
 """
 
-import importlib.util
 import os
 import socket
 from collections.abc import Collection, Iterator
@@ -22,9 +21,6 @@ from primacy.config import (
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.lifecycle import noted, unnoted
 from primacy.model import NodeId
-
-HTTP_PACKAGES = ("prometheus_client", "starlette", "uvicorn")
-"""Of the extra `http`."""
 
 
 def check_run(config: Config, node: str) -> None:
@@ -69,27 +65,14 @@ def _port_problem(key: str, host: str, port: int) -> Iterator[Problem]:
 
 
 def _api_problems(config: Config, node: str) -> Iterator[Problem]:
-    missing = missing_http_packages()
-    if not config.api.enabled or (missing and not config.api.is_asked_for):
+    if not config.api.enabled:
         return
     door = config.api_door(node)
     yield from _port_problem(f"nodes.{node}.api_port", door.host, door.port)
-    if missing:
-        rule = f"{', '.join(missing)} not found: pip install 'primacy[http]', or set it to false"
-        yield Problem("api.enabled", "true", rule)
     try:
         config.api_token()
     except ConfigRejected as error:
         yield from error.problems
-
-
-def missing_http_packages() -> list[str]:
-    return [name for name in HTTP_PACKAGES if importlib.util.find_spec(name) is None]
-
-
-def serves_http(config: Config) -> bool:
-    """Whether an agent here opens its HTTP API: where nobody says, if its packages are there."""
-    return config.api.enabled and (config.api.is_asked_for or not missing_http_packages())
 
 
 def _refusal(host: str, port: int) -> str | None:

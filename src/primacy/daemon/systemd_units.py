@@ -64,6 +64,7 @@ def guard_unit(placed: UnitPaths, masked: tuple[str, ...]) -> str:
 [Unit]
 Description=primacy: guard, database and router of {placed.node} in {placed.cluster}
 After=local-fs.target network.target
+RequiresMountsFor={_quoted(str(placed.state_dir))}
 StartLimitIntervalSec=0
 
 [Service]
@@ -97,6 +98,7 @@ def agent_unit(placed: UnitPaths, masked: tuple[str, ...]) -> str:
 Description=primacy: agent of {placed.node} in {placed.cluster}
 Wants=network-online.target {placed.guard_unit}
 After=network-online.target {placed.guard_unit}
+RequiresMountsFor={_quoted(str(placed.state_dir))}
 StartLimitIntervalSec=0
 
 [Service]
@@ -108,6 +110,8 @@ RestartSec=100ms
 KillMode=mixed
 TimeoutStopSec=15
 OOMScoreAdjust=-800
+CPUWeight=1000
+IOWeight=1000
 LimitNOFILE=65535
 
 [Install]
@@ -144,6 +148,8 @@ def _command(program: Path, arguments: Iterable[object]) -> str:
 
 def _quoted(word: str) -> str:
     """As systemd reads it: `%` is a specifier; quotes and backslashes are escaped within quotes."""
+    if any(letter < " " for letter in word):
+        raise Rejected(f"{word!r} has a control character", hint="Use another path.")
     escaped = word.replace("%", "%%").replace("\\", "\\\\").replace('"', '\\"')
     is_plain = escaped and all(letter.isalnum() or letter in "-_./:=%@+," for letter in escaped)
     return escaped if is_plain else f'"{escaped}"'

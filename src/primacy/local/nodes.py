@@ -38,6 +38,7 @@ from primacy.model import Address, NodeId
 from primacy.runtime.files import make_open_folder, replace_file
 from primacy.runtime.ports import PortBlocks
 from primacy.runtime.processes import ProcessName, process_start_time
+from primacy.textfile import read_text
 
 STORE_PORTS = ("peer_port", "store_port")
 """What the members of the store and their clients say to each other."""
@@ -151,7 +152,7 @@ class LocalCluster:
         for name in self.nodes:
             if self.config_of(name) != self.config_path:
                 hosts = {each: {"host": self.network.seen(each, name)} for each in self.nodes}
-                tree = merged(tomllib.loads(self.config_path.read_text()), {"nodes": hosts})
+                tree = merged(tomllib.loads(read_text(self.config_path)), {"nodes": hosts})
                 self.config_of(name).write_text(tomlkit.dumps(tree))
 
     def start(self, node: NodeId) -> None:

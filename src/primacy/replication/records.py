@@ -131,6 +131,9 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     acknowledges: bool = False
     lag_bytes: int | None = None
     """Of the upstream's log: what has not been received. None: the engine does not say."""
+    lag_s: float | None = None
+    """The age of the oldest position of the primary that this node has not applied."""
+    is_lag_growing: bool = False
     durability_revision: int = 0
     """The revision of the durability record that this node last acted on: a node that came to
     know that it is out can acknowledge nothing by an older belief."""

@@ -5,6 +5,7 @@ Routes that change the cluster are in `operations`. docs/api.md lists all routes
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from http import HTTPStatus
 
 import msgspec
@@ -18,7 +19,6 @@ from primacy.cluster.control import diverged, durability
 from primacy.cluster.control.answers import Problem
 from primacy.cluster.control.history import (
     decisions_answer,
-    history_answer,
     read_decisions,
     read_history,
 )
@@ -36,15 +36,17 @@ from primacy.web.collector import FactCollector
 from primacy.web.exchange import (
     JSON,
     as_response,
+    check_filters,
     count_of,
     lag_of,
     mode_of,
     of_error,
     of_http_error,
     path_of,
+    wants_streaming,
 )
 from primacy.web.facts import Facts
-from primacy.web.health import PATHS, Check, judged
+from primacy.web.health import PATHS, REPLICA_CHECKS, Check, judged
 from primacy.web.openapi import (
     DECISIONS_DEFAULT,
     DECISIONS_MAX,
@@ -124,9 +126,13 @@ class Api:
 
     async def health(self, request: Request) -> Response:
         check = PATHS[path_of(request)]
+        check_filters(request, check)
+        streaming = check in REPLICA_CHECKS and wants_streaming(request)
         lag = lag_of(request)
         mode = mode_of(request)
-        verdict = judged(check, await self._facts_for(check), lag=lag, mode=mode)
+        verdict = judged(
+            check, await self._facts_for(check), lag=lag, mode=mode, streaming=streaming
+        )
         status = HTTPStatus.OK if verdict.is_ok else HTTPStatus.SERVICE_UNAVAILABLE
         if request.method != "GET":
             return Response(status_code=status)
@@ -145,7 +151,9 @@ class Api:
         clock = self._desk.clock
         async with self._measuring:
             if clock.now_s() >= self._metrics_until_s:
-                self._metrics = metrics.exposition(await self._look.all_facts())
+                facts = await self._look.all_facts()
+                count = len(self._desk.roster.data_nodes)
+                self._metrics = metrics.exposition(replace(facts, data_node_count=count))
                 self._metrics_until_s = clock.now_s() + METRICS_KEPT_S
             return Response(self._metrics, headers={"Content-Type": metrics.CONTENT_TYPE})
 
@@ -161,7 +169,7 @@ class Api:
 
     async def history(self, request: Request) -> Response:
         limit = count_of(request, "limit", default=HISTORY_DEFAULT, most=HISTORY_MAX)
-        return as_response(history_answer(await read_history(self._desk.store, limit=limit)))
+        return as_response(await read_history(self._desk.store, limit=limit))
 
     async def decisions(self, request: Request) -> Response:
         last = count_of(request, "last", default=DECISIONS_DEFAULT, most=DECISIONS_MAX)

@@ -21,7 +21,7 @@ from primacy.errors import (
     Unavailable,
     Withdrawn,
 )
-from primacy.web.health import Mode
+from primacy.web.health import FILTERS, REPLICA_CHECKS, Check, Mode
 from primacy.web.lag import LagMax, lag_max
 
 T = TypeVar("T")
@@ -152,6 +152,24 @@ def mode_of(request: Request) -> Mode:
             return "write"
         case other:
             raise Rejected(f"mode={other[:40]!r} is not valid", hint="Use apply or write.")
+
+
+def check_filters(request: Request, check: Check) -> None:
+    """Refuse filters that would be ignored, which would send clients to unintended nodes."""
+    for name in request.query_params:
+        is_tag = check is Check.HEALTH and name.startswith("tag_")
+        if is_tag or (check in REPLICA_CHECKS and name not in FILTERS):
+            raise Rejected(
+                f"the filter {name[:40]!r} is not supported",
+                hint=f"Replica checks accept {', '.join(FILTERS)}.",
+            )
+
+
+def wants_streaming(request: Request) -> bool:
+    state = request.query_params.get("replication_state")
+    if state not in (None, "streaming"):
+        raise Rejected("this replication_state is not supported", hint="Use streaming.")
+    return state is not None
 
 
 def count_of(request: Request, name: str, *, default: int, most: int) -> int:

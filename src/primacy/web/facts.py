@@ -56,6 +56,7 @@ class Facts:
     shown: AgentSnapshot | None = None
     """The agent's newest view; None before the first, and always on a witness."""
     shown_age_s: float = 0.0
+    data_node_count: int | None = None
     page: PageFacts = field(default_factory=PageFacts)
     store: StoreStatus | None = None
     """Of this node's member; None where it was not asked, or did not answer."""

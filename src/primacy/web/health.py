@@ -27,6 +27,7 @@ class Check(Enum):
     REPLICA = "this node is a running replica"
     READ_ONLY = "primary or replica"
     SYNC = "a replica of the sync set"
+    READ_ONLY_SYNC = "the primary, or a replica of the sync set"
     ASYNC = "a replica that is not in the sync set"
     HEALTH = "the database answers"
     LIVENESS = "the agent is responsive"
@@ -44,6 +45,9 @@ PATHS = {
     "/read-only": Check.READ_ONLY,
     "/synchronous": Check.SYNC,
     "/sync": Check.SYNC,
+    "/quorum": Check.SYNC,
+    "/read-only-sync": Check.READ_ONLY_SYNC,
+    "/read-only-quorum": Check.READ_ONLY_SYNC,
     "/asynchronous": Check.ASYNC,
     "/async": Check.ASYNC,
     "/health": Check.HEALTH,
@@ -51,6 +55,18 @@ PATHS = {
     "/readiness": Check.READINESS,
     "/router": Check.ROUTER,
 }
+
+REPLICA_CHECKS = (
+    Check.REPLICA,
+    Check.READ_ONLY,
+    Check.READ_ONLY_SYNC,
+    Check.SYNC,
+    Check.ASYNC,
+    Check.READINESS,
+)
+"""The checks that accept `FILTERS`."""
+
+FILTERS = ("lag", "mode", "replication_state")
 
 
 class HealthAnswer(Answer, frozen=True, kw_only=True):
@@ -77,9 +93,16 @@ class HealthAnswer(Answer, frozen=True, kw_only=True):
 
 
 def judged(
-    check: Check, facts: Facts, *, lag: LagMax | None = None, mode: Mode = "apply"
+    check: Check,
+    facts: Facts,
+    *,
+    lag: LagMax | None = None,
+    mode: Mode = "apply",
+    streaming: bool = False,
 ) -> HealthAnswer:
     reason = why_not(check, facts, lag=lag, mode=mode)
+    if streaming and not reason and not facts.is_primary:
+        reason = _not_following(facts)
     view = None if facts.shown is None else facts.shown.view
     age_s = facts.heartbeat_age_s
     return HealthAnswer(
@@ -107,9 +130,9 @@ def why_not(check: Check, facts: Facts, *, lag: LagMax | None, mode: Mode) -> st
             return _not_primary(facts)
         case Check.REPLICA:
             return _not_replica(facts) or _too_far_behind(facts, lag, mode)
-        case Check.READ_ONLY:
-            reason = _not_replica(facts) or _too_far_behind(facts, lag, mode)
-            return "" if facts.is_primary else reason
+        case Check.READ_ONLY | Check.READ_ONLY_SYNC:
+            as_replica = Check.REPLICA if check is Check.READ_ONLY else Check.SYNC
+            return "" if facts.is_primary else why_not(as_replica, facts, lag=lag, mode=mode)
         case Check.SYNC | Check.ASYNC:
             return _not_of_set(facts, is_wanted=check is Check.SYNC) or _too_far_behind(
                 facts, lag, mode

@@ -20,6 +20,7 @@ from primacy.web.facts import Facts
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
+CHANGE_KINDS = ("bootstrap", "failover", "switchover", "restart")
 PAGE_STATES = ("absent", "closed", "armed", "open")
 
 Sample = tuple[Sequence[str], float]
@@ -46,9 +47,18 @@ def families(facts: Facts) -> Iterator[Metric]:
     yield from _of_node(make, facts)
     yield from _of_process(make, facts)
     yield from _of_router(make, facts.router)
-    if facts.shown is not None:
-        yield from _of_view(make, facts.shown.view)
-        yield from _of_database(make, facts, facts.shown.view)
+    if facts.shown is None:
+        return
+    view = facts.shown.view
+    yield make.gauge(
+        "store_is_current",
+        "1 while the store has confirmed this node's view within the last lease period.",
+        float(view.is_store_current),
+    )
+    yield from _of_database(make, facts, view)
+    # Before the first read of the store, zeros would look like a counter reset.
+    if view.is_store_current or view.store.epoch:
+        yield from _of_view(make, view)
         yield from _of_history(make, facts.shown.history)
 
 
@@ -124,6 +134,7 @@ def _of_node(make: _Maker, facts: Facts) -> Iterator[Metric]:
         "Age of the agent's newest view of its node.",
         None if facts.shown is None else facts.shown_age_s,
     )
+    yield make.gauge("data_nodes", "Configured nodes that hold data.", facts.data_node_count)
     yield from _of_member(make, facts)
 
 
@@ -229,11 +240,6 @@ def _of_view(make: _Maker, view: View) -> Iterator[Metric]:
     yield make.gauge(
         "has_primary", "1 while there is a primary record.", float(store.primary is not None)
     )
-    yield make.gauge(
-        "store_is_current",
-        "1 while the store has confirmed this node's view within the last lease period.",
-        float(view.is_store_current),
-    )
     yield make.gauge("paused", "1 while failovers are paused.", float(store.pause is not None))
     yield make.gauge(
         "sync_set_size",
@@ -334,7 +340,7 @@ def _of_database(make: _Maker, facts: Facts, view: View) -> Iterator[Metric]:
 
 
 def _of_history(make: _Maker, history: Sequence[HistoryRecord]) -> Iterator[Metric]:
-    counts: dict[tuple[str], int] = {}
+    counts: dict[tuple[str], int] = {(kind,): 0 for kind in CHANGE_KINDS}
     step_counts: dict[tuple[str, str], int] = {}
     step_totals_s: dict[tuple[str, str], float] = {}
     for record in history:

@@ -32,7 +32,7 @@ from primacy.web.bodies import (
     ResumeBody,
     SwitchoverBody,
 )
-from primacy.web.health import PATHS, Check, HealthAnswer
+from primacy.web.health import FILTERS, PATHS, REPLICA_CHECKS, Check, HealthAnswer
 
 VERSION = "1"
 """Of the API: it grows with a change that an older client cannot bear."""
@@ -78,6 +78,12 @@ MODE: Tree = {
     "description": "Whether a transaction counts once it is applied, or once it is received.",
     "schema": {"type": "string", "enum": ["apply", "write"]},
 }
+REPLICATION_STATE: Tree = {
+    "name": "replication_state",
+    "in": "query",
+    "description": "Require that the replica is receiving and applying the log.",
+    "schema": {"type": "string", "enum": ["streaming"]},
+}
 REFUSALS = {
     "202": "The request was accepted, but its outcome is unknown. Check /history.",
     "400": "The request is invalid.",
@@ -92,7 +98,6 @@ REFUSALS = {
 }
 HEALTH_ANSWERS = {"200": "yes", "503": "no", "400": "unclear"}
 SILENT_ANSWERS = {"200": "silentYes", "503": "silentNo", "400": "silentUnclear"}
-LAGGING = (Check.REPLICA, Check.READ_ONLY, Check.SYNC, Check.ASYNC, Check.READINESS)
 
 
 def document() -> Tree:
@@ -129,7 +134,7 @@ def document() -> Tree:
         },
         "paths": paths,
         "components": {
-            "parameters": {"lag": LAG, "mode": MODE},
+            "parameters": {"lag": LAG, "mode": MODE, "replication_state": REPLICATION_STATE},
             "responses": _responses(),
             "schemas": _schemas(),
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
@@ -183,8 +188,8 @@ def _schemas() -> Tree:
 def _health(path: str, check: Check) -> Tree:
     name = path.strip("/").replace("-", "_") or "root"
     parameters: list[Json] = []
-    if check in LAGGING:
-        parameters = [{"$ref": f"#/components/parameters/{name}"} for name in ("lag", "mode")]
+    if check in REPLICA_CHECKS:
+        parameters = [{"$ref": f"#/components/parameters/{name}"} for name in FILTERS]
     return {
         method: {
             "operationId": f"{method}_{name}",

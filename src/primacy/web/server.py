@@ -23,11 +23,17 @@ from primacy.model import Address
 from primacy.runtime.loops import new_event_loop
 from primacy.telemetry import Event, Sink
 from primacy.web.connection_limits import LimitedProtocol
-from primacy.web.exchange import until_left
+from primacy.web.exchange import as_response, until_left
 from primacy.web.rate_limit import RateLimiter
 
 KEEP_ALIVE_S = 15
 """An idle connection is closed after this long: longer than a load balancer's check interval."""
+
+BROWSER_PATHS = ("/dashboard", "/lab")
+BROWSER_REQUESTS_PER_S = 25.0
+BROWSER_REQUESTS_MAX = 24
+"""Web pages have their own queue and only part of the connections, so health checks never wait
+behind them."""
 
 HEAD_BYTES_MAX = 16 * 1024
 STOP_WITHIN_S = 1.0
@@ -112,7 +118,7 @@ class _Life:
     async def _serve(self) -> None:
         with _listening(self._listen) as door:
             async with self._build() as app:
-                self._server = uvicorn.Server(_settings(Paced(app, RateLimiter(self._clock))))
+                self._server = uvicorn.Server(_settings(Paced(app, self._clock)))
                 self._server.should_exit = self._is_stopped
                 self._events(Event("api-open", {"listen": str(self._listen)}))
                 await self._server.serve(sockets=[door])
@@ -125,9 +131,11 @@ class Paced:
     again, and would else wait behind all that they gave up.
     """
 
-    def __init__(self, app: ASGIApp, pace: RateLimiter) -> None:
+    def __init__(self, app: ASGIApp, clock: Clock) -> None:
         self._app = app
-        self._pace = pace
+        self._pace = RateLimiter(clock)
+        self._browser_pace = RateLimiter(clock, per_s=BROWSER_REQUESTS_PER_S)
+        self._browser_requests = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         has_begun = False
@@ -137,26 +145,48 @@ class Paced:
             has_begun = True
             await send(message)
 
+        is_browser = scope["path"].startswith(BROWSER_PATHS)
+        if is_browser and self._browser_requests >= BROWSER_REQUESTS_MAX:
+            await _refusal(HTTPStatus.TOO_MANY_REQUESTS, "Close some pages.")(scope, receive, send)
+            return
+        pace = self._browser_pace if is_browser else self._pace
+        self._browser_requests += is_browser
         try:
-            if not (self._pace.has_line and _is_question(scope)):
-                await self._pace.turn()
-            elif not await self._is_awaited(receive):
+            if not (pace.has_line and _is_question(scope)):
+                await pace.turn()
+            elif not await self._is_awaited(pace, receive):
                 return
-            await self._app(scope, receive, sending)
+            await (_oversized(scope) or self._app)(scope, receive, sending)
         except asyncio.CancelledError:
             if not has_begun:
                 await _stopping(scope)(scope, receive, send)
             raise
+        finally:
+            self._browser_requests -= is_browser
 
-    async def _is_awaited(self, receive: Receive) -> bool:
+    async def _is_awaited(self, pace: RateLimiter, receive: Receive) -> bool:
         """When its turn has come; False as soon as nobody waits for the answer any more."""
         async with asyncio.TaskGroup() as tasks:
-            turn = tasks.create_task(self._pace.turn())
+            turn = tasks.create_task(pace.turn())
             leaving = tasks.create_task(until_left(receive))
             await asyncio.wait((turn, leaving), return_when=asyncio.FIRST_COMPLETED)
             turn.cancel()
             leaving.cancel()
         return not turn.cancelled()
+
+
+def _oversized(scope: Scope) -> Response | None:
+    """h11 limits only incomplete request heads, and accepts any that arrives in one read."""
+    size = len(scope["raw_path"]) + len(scope["query_string"])
+    size += sum(len(name) + len(value) + len(": \r\n") for name, value in scope["headers"])
+    if size <= HEAD_BYTES_MAX:
+        return None
+    hint = f"The URL and headers are limited to {HEAD_BYTES_MAX} bytes."
+    return _refusal(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, hint)
+
+
+def _refusal(status: HTTPStatus, hint: str) -> Response:
+    return as_response(Problem(error=status.phrase.lower(), hint=hint), status)
 
 
 def _is_question(scope: Scope) -> bool:

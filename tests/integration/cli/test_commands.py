@@ -92,6 +92,16 @@ def test_a_key_is_put_read_listed_and_removed(shop: ShopLike) -> None:
     assert (gone.code, gone.err) == (1, "primacy: there is no key colours/sky\n")
 
 
+def test_kv_list_is_complete_and_unambiguous(shop):
+    for number in range(6):
+        told(shop, Put(f"big/{number}", b"x" * 900_000))
+    told(shop, Put("big/a\n\x1b[31m", b"\xff"), Put("big/b", rb"\xff"))
+    items = shop.run("kv", "list", "big/", "--json").json()["items"]
+    assert [each.get("value_base64") for each in items] == [*[None] * 6, "/w==", None]
+    assert shop.run("kv", "list", "big/a").out == "big/a\\n\\x1b[31m\n"
+    told(shop, Delete("big/", is_prefix=True))
+
+
 def test_keys_of_the_agents_are_not_written_by_hand(shop: ShopLike) -> None:
     refused = shop.run("kv", "put", "cluster/epoch", "9")
     assert refused.code == 2

@@ -402,3 +402,17 @@ def test_a_taken_port_is_told_and_tried_again(tmp_path: Path) -> None:
         taken.close()
         until(lambda: "api-open" in late.names(), "it opens after all")
         assert late.ask("/openapi.json").status == 200
+
+
+def test_an_oversized_head_is_refused_when_it_arrives_in_one_piece(served):
+    assert served.ask("/status", headers={"X-Large": "x" * 17_000}).status == 431
+    assert served.ask("/status", headers={"X-Large": "x" * 15_000}).status == 200
+
+
+def test_patroni_quorum_paths_and_filters(served):
+    with open_page(served.page, left_s=600):
+        assert served.ask("/read-only-sync").status == 200
+        assert served.ask("/read-only-quorum?replication_state=streaming").status == 200
+        assert served.ask("/quorum").status == 503
+        assert served.ask("/read-only?tag_dc=x").status == 400
+        assert served.ask("/read-only?replication_state=x").status == 400

@@ -268,7 +268,7 @@ def test_a_file_that_cannot_be_read_ends_no_agent(tmp_path: Path, content: bytes
         hosts.paths[C].unlink()
         if content is not None:
             hosts.paths[C].write_bytes(content)
-        with pytest.raises(Conflict, match=r"refused by c: .* cannot be "):
+        with pytest.raises(Conflict, match=r"refused by c: .*(No such file|not valid UTF-8)"):
             await distribute(hosts.store, NODES, CHANGE, hosts.clock)
         hosts.paths[C].write_text(NEW)
         async with asyncio.timeout(WITHIN_S):

@@ -65,7 +65,7 @@ def test_a_history_row_counts_what_was_lost_and_where_it_was_saved() -> None:
     assert lost[4] == "7 (saved: /var/x.sql)"
     given_up = history_row(record(accepted_loss=(NodeId("a"),)))
     assert given_up[4] == "given up: a"
-    assert lost[6] == "sealing 0.10 s, promotion 0.25 s"
+    assert lost[7] == "sealing 0.10 s, promotion 0.25 s"
 
 
 def test_history_as_json_keeps_the_seconds_of_each_step() -> None:

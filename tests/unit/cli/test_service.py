@@ -216,3 +216,11 @@ def test_the_commands_name_programs_that_exist(config: Config, folder: Path) -> 
         sources = parsed(text)["Service"]["Environment"].removeprefix("PYTHONPATH=")
         module = words[words.index("-m") + 1].replace(".", "/")
         assert (Path(sources) / f"{module}.py").exists()
+
+
+@pytest.mark.parametrize("unit", [agent_unit, guard_unit])
+def test_units_wait_for_the_state_directory_to_be_mounted(config, folder, unit):
+    paths = replace(placed(config, folder), state_dir=Path("/mnt/my db/100%"))
+    assert parsed(unit(paths, ()))["Unit"]["RequiresMountsFor"] == '"/mnt/my db/100%%"'
+    with pytest.raises(Rejected, match="control character"):
+        unit(replace(paths, state_dir=Path("/mnt/a\nb")), ())

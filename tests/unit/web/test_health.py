@@ -261,3 +261,10 @@ def test_the_body_says_what_the_node_is() -> None:
     assert answer.is_in_sync_set
     assert answer.lease_left_s is None
     assert judged(Check.PRIMARY, primary()).lease_left_s == 2.1
+
+
+def test_streaming_filter_excludes_a_replica_that_receives_nothing():
+    idle = replica(shown=shown(engine=observation(replication=Replication())))
+    assert judged(Check.REPLICA, idle).is_ok
+    assert not judged(Check.REPLICA, idle, streaming=True).is_ok
+    assert judged(Check.READ_ONLY_SYNC, replica(), streaming=True).is_ok

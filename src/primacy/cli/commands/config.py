@@ -34,6 +34,7 @@ from primacy.config.changes import (
     needs_server_restart,
     refusals,
 )
+from primacy.config.loader import read_config_text
 from primacy.coordination.api import Put, Store, Txn, unchanged
 from primacy.daemon.config_sync import PREVIOUS, parsed
 from primacy.daemon.store_access import roster, singles_of, store_of
@@ -104,7 +105,7 @@ def apply(
     for each in shown:
         tell(each)
     try:
-        base = digest(path.read_text(encoding="utf-8"))
+        base = digest(read_config_text(path))
         if changed:
             run_to_end(_distribute(before, ConfigChange(text, base), tell))
             parts = _parts(needs_server_restart(changed))
@@ -130,15 +131,7 @@ def _line(line: str) -> None:
 
 def _accepted(file: Path, directory: Path) -> tuple[Config, str]:
     """Raises `ConfigRejected` with every mistake. Relative paths begin at `directory`."""
-    try:
-        raw = file.read_bytes()
-        text = raw.decode()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not text"
-        raise ConfigRejected(str(file), (Problem("file", "", str(reason)),)) from error
-    if len(raw) > TEXT_BYTES_MAX:
-        rule = f"longer than {TEXT_BYTES_MAX} bytes"
-        raise ConfigRejected(str(file), (Problem("file", "", rule),))
+    text = read_config_text(file, bytes_max=TEXT_BYTES_MAX)
     config, problems = parsed(text, directory)
     if config is None or problems:
         raise ConfigRejected(str(file), tuple(problems))
@@ -277,8 +270,8 @@ def _may_need_servers(config: Config, path: Path, running: Set[str]) -> bool:
     """By the file before, where that is what the agents run with. Else nobody can tell: yes."""
     place = path.resolve()
     try:
-        text = place.with_name(place.name + PREVIOUS).read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError):
+        text = read_config_text(place.with_name(place.name + PREVIOUS))
+    except ConfigRejected:
         return True
     before = parsed(text, config.directory)[0]
     if before is None or running != {digest(text)}:

@@ -1,11 +1,12 @@
 """`primacy diverged`: inspect saved unreplicated transactions. See docs/guides/diverged.md."""
 
+import sys
 from typing import Annotated
 
 import typer
 
 from primacy.cli.access import way_of
-from primacy.cli.format import console, say, say_json, table
+from primacy.cli.format import console, printable, say, say_json, table
 from primacy.cli.options import (
     ApiOption,
     ConfigOption,
@@ -74,7 +75,7 @@ def show_command(
         say_json(shown)
         return
     say(_facts(answer.facts))
-    say(answer.text)
+    say(printable(answer.text, keep="\n\t") if sys.stdout.isatty() else answer.text)
     if answer.more_lines:
         say(f"... {answer.more_lines} more lines beside {answer.facts.path}")
 

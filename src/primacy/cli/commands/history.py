@@ -1,10 +1,12 @@
 """`primacy history` and `primacy why`: past changes of primary and recent decisions."""
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Annotated
 
 import typer
 
-from primacy.cli.access import way_of
+from primacy.cli.access import ClusterAccess, way_of
 from primacy.cli.format import console, say, say_json, table
 from primacy.cli.options import (
     ApiOption,
@@ -21,11 +23,12 @@ from primacy.cluster.control.answers import (
     as_json,
 )
 from primacy.cluster.control.display import steps, when
+from primacy.errors import Unavailable
 
 WAIT = "Wait"
-"""The brain's name for: nothing to do but look again."""
+"""The action that is recorded while the planner has nothing to do."""
 
-HISTORY_COLUMNS = ("epoch", "when (UTC)", "kind", "primary", "lost", "reason", "steps")
+HISTORY_COLUMNS = ("epoch", "when (UTC)", "kind", "primary", "lost", "cause", "reason", "steps")
 
 
 def history(
@@ -39,7 +42,7 @@ def history(
     """List the changes of primary with their cause, step durations and any lost writes."""
 
     async def ask() -> HistoryAnswer:
-        async with way_of(config, api, token_file) as way:
+        async with way_of(config, api, token_file) as way, _explained(way):
             return await way.history(limit=limit)
 
     answer = run_to_end(ask())
@@ -63,7 +66,7 @@ def why(
     """Show each node's latest decision and the reason for it."""
 
     async def ask() -> DecisionsAnswer:
-        async with way_of(config, api, token_file) as way:
+        async with way_of(config, api, token_file) as way, _explained(way):
             return await way.decisions(last=last, node=node)
 
     answer = run_to_end(ask())
@@ -76,6 +79,18 @@ def why(
             say(decision_line(each))
         if not made:
             say(f"{name}: nothing decided yet")
+
+
+@asynccontextmanager
+async def _explained(way: ClusterAccess) -> AsyncIterator[None]:
+    """If the store cannot be read, report the cause that `status` finds."""
+    try:
+        yield
+    except Unavailable as error:
+        status = await way.status()
+        if status.store.has_majority:
+            raise
+        raise Unavailable(status.problems[0], hint="See `primacy status`.") from error
 
 
 def decision_line(decision: DecisionAnswer) -> str:
@@ -93,12 +108,15 @@ def history_row(record: EpochAnswer) -> list[str]:
         lost = f"{record.lost_count} (saved: {record.lost_path})"
     elif record.accepted_loss:
         lost = f"given up: {', '.join(record.accepted_loss)}"
+    elif record.may_have_lost:
+        lost = f"possible: {record.may_have_lost}"
     return [
         str(record.epoch),
         when(record.at_s),
         record.kind,
         record.node,
         lost,
+        record.cause or "-",
         record.reason,
         steps(record.steps_s),
     ]

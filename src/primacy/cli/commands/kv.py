@@ -3,11 +3,13 @@
 Keys under `cluster/` are managed by the agents and are read-only here.
 """
 
+import base64
+import sys
 from typing import Annotated
 
 import typer
 
-from primacy.cli.format import Json, complain, say, say_json
+from primacy.cli.format import Json, complain, printable, say, say_json
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.config import Config
 from primacy.coordination.api import (
@@ -19,6 +21,7 @@ from primacy.coordination.api import (
     Txn,
     TxnResult,
 )
+from primacy.coordination.pagination import read_all
 from primacy.daemon.store_access import store_of
 from primacy.errors import Rejected
 from primacy.model import Revision
@@ -42,7 +45,8 @@ def get(*, key: KeyArgument, config: ConfigOption = None, as_json: JsonOption = 
     if as_json:
         say_json(shown(item))
     else:
-        say(item.value.decode(errors="backslashreplace"))
+        text = item.value.decode(errors="backslashreplace")
+        say(printable(text, keep="\n\t") if sys.stdout.isatty() else text)
 
 
 @app.command(name="list")
@@ -58,9 +62,7 @@ def list_(
         say_json({"revision": found.revision, "items": [shown(each) for each in found.items]})
         return
     for item in found.items:
-        say(item.key)
-    if found.is_cut:
-        complain(f"only the first {len(found.items)} keys are shown")
+        say(printable(item.key))
 
 
 @app.command()
@@ -107,10 +109,13 @@ def watch(
 
 
 def shown(item: KeyValue) -> dict[str, Json]:
-    """A key for programs. A value that is no text is shown with backslashes."""
+    """A key as JSON. A value that is not UTF-8 also has its exact bytes in `value_base64`."""
+    text = item.value.decode(errors="backslashreplace")
+    is_text = text.encode() == item.value
     return {
         "key": item.key,
-        "value": item.value.decode(errors="backslashreplace"),
+        "value": text,
+        **({} if is_text else {"value_base64": base64.b64encode(item.value).decode()}),
         "create": item.create,
         "mod": item.mod,
         "version": item.version,
@@ -133,14 +138,14 @@ async def _watch(config: Config, prefix: str, start: Revision, *, is_json: bool)
                             is_compact=True,
                         )
                     elif after is None:
-                        say(f"{batch.revision} {change.key} removed")
+                        say(f"{batch.revision} {printable(change.key)} removed")
                     else:
-                        say(f"{batch.revision} {change.key} = {after['value']}")
+                        say(printable(f"{batch.revision} {change.key} = {after['value']}"))
 
 
 async def _range(config: Config, key: str, *, is_prefix: bool) -> RangeResult:
     async with store_of(config) as store:
-        return await store.range(key, is_prefix=is_prefix)
+        return await (read_all(store, key) if is_prefix else store.range(key))
 
 
 async def _txn(config: Config, txn: Txn) -> TxnResult:

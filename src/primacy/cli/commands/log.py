@@ -1,5 +1,6 @@
 """`primacy log`: verify, print and search a node's log files without changing them."""
 
+import sys
 from datetime import UTC, datetime
 from itertools import islice
 from pathlib import Path
@@ -8,7 +9,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from primacy.cli.format import Json, console, say, say_json, table
+from primacy.cli.format import Json, console, printable, say, say_json, table
 from primacy.cli.options import JsonOption
 from primacy.engines.sqlite.storage.images import DATA
 from primacy.engines.sqlite.storage.sql_text import sql_of
@@ -64,7 +65,7 @@ def dump_command(  # noqa: PLR0913  # The options of one command.
         else:
             say(f"{'-- ' if sql else ''}{record_line(each)}")
             for line in lines:
-                say(line)
+                say(printable(line, keep="\n\t") if sys.stdout.isatty() else line)
             if payload:
                 say(f"{'-- ' if sql else ''}    {each.payload.hex()}")
 

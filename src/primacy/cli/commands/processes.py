@@ -8,7 +8,7 @@ import typer
 from primacy.cli.format import complain
 from primacy.cli.options import ConfigOption, ConsensusOption, JsonOption, NodeOption, loaded
 from primacy.config import ENGINES, path_of, warnings
-from primacy.daemon.preflight import check_router, check_run, serves_http
+from primacy.daemon.preflight import check_router, check_run
 
 LauncherOption = Annotated[
     Path | None,
@@ -32,8 +32,6 @@ def run(
     check_run(found, node)
     for each in warnings(found):
         complain(f"note: {each}")
-    if found.api.enabled and not serves_http(found):
-        complain("note: no HTTP API and no metrics here: pip install 'primacy[http]'.")
     from primacy.daemon.agent import run_node
 
     run_node(found, node, path=path_of(config), launcher=launcher, is_json=as_json)

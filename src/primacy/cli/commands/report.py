@@ -27,7 +27,6 @@ from primacy.cluster.control.answers import Answer, as_json
 from primacy.cluster.control.display import when
 from primacy.cluster.control.history import (
     decisions_answer,
-    history_answer,
     read_decisions,
     read_history,
 )
@@ -37,9 +36,10 @@ from primacy.config import Config, path_of
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.programs import said_by
 from primacy.daemon.store_access import roster, singles_of, store_of
-from primacy.errors import PrimacyError, Unavailable
+from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.runtime.page import PageReader, boottime_ns
+from primacy.textfile import read_text
 
 TAIL_BYTES = 1 << 19
 """Of each log: the last half megabyte is a bad day."""
@@ -107,7 +107,7 @@ def secrets_of(config: Config) -> set[str]:
     known = {config.secret().hex(), *adapter_for(config).secrets(config)}
     known |= {each for each in config.hooks.role_changed if "://" in each}
     for path in _secret_files(config):
-        known |= set(secrets_in(_tail(path, SECRET_FILE_BYTES_MAX)))
+        known |= set(secrets_in(_user_file(path, SECRET_FILE_BYTES_MAX)))
     return known
 
 
@@ -137,7 +137,7 @@ async def of_cluster(config: Config) -> list[Piece]:
             decisions = await read_decisions(store, who, last=DECISIONS_MAX)
         except PrimacyError as error:
             return [*pieces, Piece("history.txt", f"not read within {READ_WITHIN_S} s: {error}")]
-        pieces.append(_shown("history.json", history_answer(past)))
+        pieces.append(_shown("history.json", past))
         pieces.append(_shown("decisions.json", decisions_answer(decisions)))
         return pieces
 
@@ -151,7 +151,7 @@ def _shown(name: str, answer: Answer) -> Piece:
 
 def of_host(config: Config, path: Path) -> list[Piece]:
     pieces = [
-        Piece("primacy.toml", _tail(path, TAIL_BYTES)),
+        Piece("primacy.toml", _user_file(path, TAIL_BYTES)),
         Piece("versions.txt", _versions(config)),
     ]
     pieces += [Piece(f"host{name}", _tail(Path(name), TAIL_BYTES)) for name in HOST_FACTS]
@@ -204,6 +204,14 @@ def _page(path: Path) -> str:
         reader.close()
     left_s = (page.deadline_ns - boottime_ns()) / 1e9 if page.deadline_ns else None
     return f"{page}\ndeadline in {left_s} s\n"
+
+
+def _user_file(path: Path, bytes_max: int) -> str:
+    """Decode a file as the agent does, so that redaction finds its secrets in any encoding."""
+    try:
+        return read_text(path)
+    except Rejected:
+        return _tail(path, bytes_max)
 
 
 def _tail(path: Path, bytes_max: int) -> str:

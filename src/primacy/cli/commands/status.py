@@ -9,7 +9,7 @@ from rich.live import Live
 from rich.text import Text
 
 from primacy.cli.access import way_of
-from primacy.cli.format import console, say_json, table
+from primacy.cli.format import console, printable, say_json, table
 from primacy.cli.options import (
     ApiOption,
     ConfigOption,
@@ -81,7 +81,7 @@ async def _watch(
 def drawn(answer: ClusterAnswer) -> Group:
     """The cluster for people."""
     parts: list[Text] = [Text(line) for line in headline(answer)]
-    notes = [Text(f"! {each}", style="bold yellow") for each in answer.problems]
+    notes = [Text(f"! {printable(each)}", style="bold yellow") for each in answer.problems]
     notes += [Text(f"note: {each}") for each in [*answer.notes, *cascades(answer)]]
     return Group(*parts, Text(), table(COLUMNS, rows(answer)), *([Text()] if notes else []), *notes)
 
@@ -108,6 +108,8 @@ def headline(answer: ClusterAnswer) -> list[str]:
     if last is not None:
         lost = f"; {last.lost_count} transactions lost" if last.lost_count else ""
         lines.append(f"last change: {when(last.at_s)} {last.kind} to {last.node}{lost}")
+        if last.cause:
+            lines.append(f"cause: {last.cause}")
     return lines
 
 
@@ -135,11 +137,11 @@ def rows(answer: ClusterAnswer) -> list[list[str]]:
 
 
 def _row(answer: ClusterAnswer, node: NodeAnswer, *, is_reachable: bool) -> list[str]:
-    is_replica = node.role == Role.REPLICA.value and node.state is not None
+    is_replica = node.role == Role.REPLICA.value and node.io_thread is not None
     store = "follower" if is_reachable else "-"
     return [
         node.node,
-        node.role,
+        "-" if node.role == Role.REPLICA.value and not is_replica else node.role,
         node.state or "-",
         node.health,
         str(node.epoch),

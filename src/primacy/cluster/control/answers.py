@@ -36,6 +36,7 @@ class NodeAnswer(Answer, frozen=True, kw_only=True):
     behind_transactions: int | None = None
     behind_bytes: int | None = None
     """Of the primary's log, not received here; not every engine says it."""
+    behind_s: float | None = None
     is_in_sync_set: bool = False
     suspicion: dict[str, float] = {}
     """phi of this node as each other one hears it; 8 and more: it has gone."""
@@ -166,6 +167,8 @@ class EpochAnswer(Answer, frozen=True, kw_only=True):
     accepted_loss: list[str]
     may_have_lost: str
     """Why acknowledged writes may be missing in it; empty: none are."""
+    cause: str = ""
+    """Why the previous epoch ended. Empty if that was not recorded."""
 
 
 class DecisionAnswer(Answer, frozen=True, kw_only=True):
@@ -249,7 +252,7 @@ class Problem(Answer, frozen=True, kw_only=True):
     hint: str
 
 
-def epoch_answer(record: HistoryRecord) -> EpochAnswer:
+def epoch_answer(record: HistoryRecord, cause: str = "") -> EpochAnswer:
     return EpochAnswer(
         epoch=record.epoch,
         node=record.node,
@@ -261,6 +264,7 @@ def epoch_answer(record: HistoryRecord) -> EpochAnswer:
         lost_path=record.lost_path,
         accepted_loss=list(record.accepted_loss),
         may_have_lost=record.may_have_lost,
+        cause=cause,
     )
 
 

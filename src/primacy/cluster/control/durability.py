@@ -230,7 +230,12 @@ def missing(standing: EffectivePolicy, policy: DurabilityPolicy) -> str:
 
 def policy_line(answer: PolicyAnswer) -> str:
     """For people: what is in force, and where it comes from."""
-    patience = f" after {answer.timeout_s:g} s" if answer.on_timeout == "degrade" else ""
+    fallback = "; writes wait if too few replicas acknowledge"
+    if not answer.acks:
+        fallback = "; replication is asynchronous"
+    elif answer.on_timeout == "degrade":
+        failover = "may lose writes" if answer.degrade_failover == "lossy" else "is refused"
+        fallback = f"; asynchronous after waiting {answer.timeout_s:g} s, then failover {failover}"
     source = (
         "as configured"
         if answer.source == "configuration"
@@ -238,10 +243,7 @@ def policy_line(answer: PolicyAnswer) -> str:
     )
     pending = "" if answer.is_in_force else f"; not in force yet: {answer.waits_for}"
     applied = " once applied" if answer.ack_on == "applied" else ""
-    return (
-        f"policy: acks {answer.acks}{applied}, {answer.on_timeout}{patience}, after degrading"
-        f" {answer.degrade_failover} ({source}){pending}"
-    )
+    return f"policy: acks {answer.acks}{applied}{fallback} ({source}){pending}"
 
 
 def _differences(record: DurabilityPolicy | None, configured: DurabilityPolicy) -> list[str]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
+from primacy.cluster.causes import CAUSES_PREFIX, EndReport, cause_of
 from primacy.cluster.control.answers import (
     DecisionsAnswer,
     HistoryAnswer,
@@ -21,11 +22,17 @@ from primacy.replication.records import (
 )
 
 
-async def read_history(store: Store, *, limit: int) -> list[HistoryRecord]:
+async def read_history(store: Store, *, limit: int) -> HistoryAnswer:
     """The newest epochs, oldest of them first."""
     found = await read_all(store, HISTORY_PREFIX)
     past = sorted((decoded(HistoryRecord, each.value) for each in found.items), key=_epoch)
-    return past[-limit:]
+    reports = [
+        decoded(EndReport, each.value) for each in (await read_all(store, CAUSES_PREFIX)).items
+    ]
+    pairs = list(zip([None, *past], past, strict=False))[-limit:]
+    return HistoryAnswer(
+        epochs=[epoch_answer(each, cause_of(each, before, reports)) for before, each in pairs]
+    )
 
 
 async def read_decisions(
@@ -45,10 +52,6 @@ def newest_decisions(decisions: Iterable[Decision], count: int) -> dict[NodeId, 
     for each in sorted(decisions, key=lambda decision: (decision.node, decision.number)):
         made.setdefault(each.node, []).append(each)
     return {node: of_node[-count:] for node, of_node in made.items()}
-
-
-def history_answer(past: Iterable[HistoryRecord]) -> HistoryAnswer:
-    return HistoryAnswer(epochs=[epoch_answer(each) for each in past])
 
 
 def decisions_answer(decisions: Mapping[NodeId, list[Decision]]) -> DecisionsAnswer:

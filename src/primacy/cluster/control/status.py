@@ -4,9 +4,7 @@ Tables and JSON use the same response. Without a majority, it shows one member's
 marks it as possibly stale.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import TypeVar
+from collections.abc import Iterable
 
 import msgspec
 
@@ -23,121 +21,22 @@ from primacy.cluster.control.answers import (
 from primacy.cluster.control.display import when
 from primacy.cluster.control.diverged import diverged_answer, diverged_line
 from primacy.cluster.control.durability import EffectivePolicy, policy_answer
+from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.failure_detector import CERTAIN_PHI
 from primacy.cluster.policy import layout_note
-from primacy.coordination.api import NO_LEASE, KeyValue, LeaseId, StoreStatus
-from primacy.errors import Rejected
-from primacy.model import Epoch, NodeId, Revision, Role
+from primacy.model import Epoch, NodeId, Role
 from primacy.replication.records import (
-    DIVERGED_PREFIX,
-    DURABILITY_KEY,
-    EPOCH_KEY,
-    FAILOVER_KEY,
-    HISTORY_PREFIX,
-    NODES_PREFIX,
-    PAUSE_KEY,
-    POLICY_KEY,
-    PRIMARY_KEY,
-    SWITCHOVER_KEY,
-    DivergedRecord,
-    DurabilityPolicy,
     DurabilityRecord,
-    FailoverRequest,
-    HistoryRecord,
     NodeStatus,
-    Pause,
-    PrimaryRecord,
-    SwitchoverRequest,
-    decoded,
 )
 from primacy.replication.topology import Hop
 
-R = TypeVar("R")
-
 NO_HEARTBEAT_AFTER_S = 5.0
 """An open primary writes one each second."""
+LAGGING_AFTER_S = 10.0
+"""A replica that is this far behind is reported as unhealthy."""
 STALE_AFTER_S = 15.0
 """A status older than this, on wall clocks, is marked: its agent publishes every few seconds."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ClusterStatus:
-    """The cluster as one reader saw it."""
-
-    cluster: str
-    members: tuple[NodeId, ...]
-    witnesses: frozenset[NodeId] = frozenset()
-    read_at_s: float = 0.0
-    """Wall time of the reader."""
-    has_majority: bool = True
-    source: NodeId | None = None
-    """Without a majority: the member whose own, perhaps old, copy this is."""
-    epoch: Epoch = Epoch(0)
-    primary: PrimaryRecord | None = None
-    primary_lease: LeaseId = NO_LEASE
-    durability: DurabilityRecord | None = None
-    configured: DurabilityPolicy | None = None
-    """The durability policy of the reader's file."""
-    policy: DurabilityPolicy | None = None
-    policy_mod: Revision = Revision(0)
-    """What an operator has set above it."""
-    diverged: tuple[DivergedRecord, ...] = ()
-    """Those that nobody has dismissed, oldest first."""
-    nodes: Mapping[NodeId, NodeStatus] = field(default_factory=dict)
-    stores: Mapping[NodeId, StoreStatus] = field(default_factory=dict)
-    """The members that answered."""
-    pause: Pause | None = None
-    switchover: SwitchoverRequest | None = None
-    failover: FailoverRequest | None = None
-    last: HistoryRecord | None = None
-    """How the newest epoch came about."""
-    former: NodeId | None = None
-    """The primary of the epoch before."""
-
-    @property
-    def leader(self) -> NodeId | None:
-        """The store's, as the member of the highest term has it."""
-        known = [each for each in self.stores.values() if each.leader is not None]
-        return max(known, key=lambda each: each.term).leader if known else None
-
-    @property
-    def lease_left_s(self) -> float | None:
-        """Of the primary's lease: the store's leader knows best, then the holder."""
-        if self.primary is None:
-            return None
-        for each in self.stores.values():
-            if each.node == each.leader and self.primary_lease in each.lease_left_s:
-                return each.lease_left_s[self.primary_lease]
-        status = self.nodes.get(self.primary.node)
-        return None if status is None else status.lease_left_s
-
-
-def picture_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus:
-    """`base` with what the cluster's keys say. Keys of no interest here are passed over."""
-    at = {item.key: item for item in items}
-    nodes = [_read(NodeStatus, item) for key, item in at.items() if key.startswith(NODES_PREFIX)]
-    past = sorted(
-        (_read(HistoryRecord, item) for key, item in at.items() if key.startswith(HISTORY_PREFIX)),
-        key=lambda each: each.epoch,
-    )
-    primary = at.get(PRIMARY_KEY)
-    epoch = at.get(EPOCH_KEY)
-    return replace(
-        base,
-        epoch=Epoch(0) if epoch is None else Epoch(_read(int, epoch)),
-        primary=None if primary is None else _read(PrimaryRecord, primary),
-        primary_lease=NO_LEASE if primary is None else primary.lease,
-        durability=_read_if(DurabilityRecord, at.get(DURABILITY_KEY)),
-        policy=_read_if(DurabilityPolicy, at.get(POLICY_KEY)),
-        policy_mod=at[POLICY_KEY].mod if POLICY_KEY in at else Revision(0),
-        diverged=_undismissed(items),
-        pause=_read_if(Pause, at.get(PAUSE_KEY)),
-        switchover=_read_if(SwitchoverRequest, at.get(SWITCHOVER_KEY)),
-        failover=_read_if(FailoverRequest, at.get(FAILOVER_KEY)),
-        nodes={each.node: each for each in nodes},
-        last=past[-1] if past else None,
-        former=past[-2].node if len(past) > 1 else None,
-    )
 
 
 def role(picture: ClusterStatus, node: NodeId) -> Role:
@@ -177,7 +76,7 @@ def health(picture: ClusterStatus, node: NodeId) -> str:
     """`ok`, or what is wrong, in words."""
     kind, status, store = role(picture, node), picture.nodes.get(node), picture.stores.get(node)
     if store is None:
-        return "its agent does not answer"
+        return "its disk is full" if is_reporting(picture, node) else "its agent does not answer"
     if store.excluded_reason is not None:
         return f"may not vote: {store.excluded_reason}"
     if kind is Role.WITNESS:
@@ -190,6 +89,16 @@ def health(picture: ClusterStatus, node: NodeId) -> str:
     if status.state != "running":
         return status.state
     return _primary_health(picture, status) if kind is Role.PRIMARY else _replica_health(status)
+
+
+def is_reporting(picture: ClusterStatus, node: NodeId) -> bool:
+    """Whether the node's last published status can be presented as its current state."""
+    status = picture.nodes.get(node)
+    if status is None:
+        return False
+    if node not in picture.stores:  # A full disk stops the store member, but not the agent.
+        return status.is_disk_full and _is_heard(picture, node)
+    return picture.read_at_s - status.wall_s <= STALE_AFTER_S or _is_heard(picture, node)
 
 
 def _is_heard(picture: ClusterStatus, node: NodeId) -> bool:
@@ -205,11 +114,7 @@ def problems(picture: ClusterStatus) -> list[str]:
     """What an operator should know first, most urgent first. Empty: all is well."""
     said: list[str] = []
     if not picture.has_majority:
-        shown = f". Below is what {picture.source} remembers, perhaps old" if picture.source else ""
-        said.append(
-            f"the store has no majority: {len(picture.stores)} of {len(picture.members)} members"
-            f" answer. Nothing can be decided or acknowledged{shown}"
-        )
+        said.append(_no_majority(picture))
     elif picture.primary is None:
         said.append(_no_primary(picture))
     if picture.pause is not None:
@@ -259,21 +164,34 @@ def notes(picture: ClusterStatus) -> list[str]:
     return [note] if note else []
 
 
+def _no_majority(picture: ClusterStatus) -> str:
+    missing = _names(node for node in picture.members if node not in picture.stores)
+    count = f"{len(picture.stores)} of {len(picture.members)} members answer"
+    if missing and picture.stores and not any(each.term for each in picture.stores.values()):
+        return f"a first start needs all nodes; waiting for {missing}"
+    if len(picture.stores) > len(picture.members) // 2:
+        cause = f"the store has no working leader, although {count}. Check the network between them"
+    else:
+        cause = f"the store has no majority: {count}. Start or reconnect {missing}"
+    source = f". The status is from {picture.source} and may be stale" if picture.source else ""
+    return cause + source
+
+
 def _no_primary(picture: ClusterStatus) -> str:
     record = picture.durability
     why = "`primacy why` shows what each node is waiting for"
+    waiting = {
+        each.doing: each.node
+        for each in picture.nodes.values()
+        if each.doing and is_reporting(picture, each.node)
+    }
+    why = "".join(f"{node}: {doing}. " for doing, node in waiting.items()) + why
     if record is None or not record.is_degraded:
         return f"there is no primary now. {why}"
     return (
         f"there is no primary now. {record.primary.node} was running without synchronous replicas,"
         f" so only it is known to have every write. {why}"
     )
-
-
-def _undismissed(items: Sequence[KeyValue]) -> tuple[DivergedRecord, ...]:
-    found = [_read(DivergedRecord, each) for each in items if each.key.startswith(DIVERGED_PREFIX)]
-    left = [each for each in found if not each.dismissed_wall_s]
-    return tuple(sorted(left, key=lambda each: (each.wall_s, each.ident)))
 
 
 def _policy_answer(picture: ClusterStatus) -> PolicyAnswer | None:
@@ -310,7 +228,7 @@ def answer_of(picture: ClusterStatus) -> ClusterAnswer:
         is_paused=picture.pause is not None,
         switchover=None if picture.switchover is None else picture.switchover.request_id,
         failover=None if picture.failover is None else picture.failover.request_id,
-        last_change=None if last is None else epoch_answer(last),
+        last_change=None if last is None else epoch_answer(last, picture.cause),
         problems=problems(picture),
         notes=notes(picture),
         nodes=[_node_answer(picture, node) for node in picture.members],
@@ -323,6 +241,7 @@ def _node_answer(picture: ClusterStatus, node: NodeId) -> NodeAnswer:
         node=node,
         role=role(picture, node).value,
         health=said,
+        state=None if node in picture.stores else "unreachable",
         is_healthy=said == "ok",
         behind_transactions=behind(picture, node),
         is_in_sync_set=is_in_sync_set(picture, node),
@@ -330,18 +249,29 @@ def _node_answer(picture: ClusterStatus, node: NodeId) -> NodeAnswer:
     )
     if status is None:
         return shown
-    return msgspec.structs.replace(
+    shown = msgspec.structs.replace(
         shown,
         epoch=status.received.epoch,
-        state=status.state,
         position=status.position_text or str(status.received),
         received=str(status.received),
         applied=str(status.applied),
+        diverged_count=sum(each.count for each in picture.diverged if each.node == node),
+        diverged_path=next((each.path for each in picture.diverged if each.node == node), ""),
+        reported_at_s=status.wall_s,
+    )
+    if not is_reporting(picture, node):
+        return msgspec.structs.replace(
+            shown, state=shown.state or "unknown", behind_transactions=None
+        )
+    return msgspec.structs.replace(
+        shown,
+        state=status.state,
         is_read_only=status.is_read_only,
         io_thread=status.is_receiving,
         sql_thread=status.is_applying,
         acknowledges=status.acknowledges,
         behind_bytes=None if shown.behind_transactions is None else status.lag_bytes,
+        behind_s=status.lag_s if shown.role == Role.REPLICA.value and picture.primary else None,
         upstream=status.upstream,
         path=[_hop_answer(each) for each in status.path],
         error=status.error,
@@ -350,10 +280,7 @@ def _node_answer(picture: ClusterStatus, node: NodeId) -> NodeAnswer:
         waiting_commits=status.waiting_commits,
         blocked_on=list(status.blocked_on),
         unexpected_clients=list(status.unexpected_clients),
-        diverged_count=sum(each.count for each in picture.diverged if each.node == node),
-        diverged_path=next((each.path for each in picture.diverged if each.node == node), ""),
         doing=status.doing,
-        reported_at_s=status.wall_s,
     )
 
 
@@ -399,10 +326,11 @@ def _primary_health(picture: ClusterStatus, status: NodeStatus) -> str:
         return f"blocked: {status.waiting_commits} writes wait for {waiting}"
     if status.is_disk_full:
         return "its disk is full"
+    blocker = f": {status.doing}" if status.doing else ""
     if status.is_read_only or picture.durability is None:
-        return "writes are disabled"
+        return f"writes are disabled{blocker}"
     if picture.durability.epoch != picture.epoch:
-        return "writes are not enabled yet"
+        return f"writes are not enabled yet{blocker}"
     silent_s = _heartbeat_age_s(picture, status)
     if silent_s >= NO_HEARTBEAT_AFTER_S:
         return f"has written no heartbeat for {silent_s:.0f} s: does a session lock its tables?"
@@ -430,7 +358,12 @@ def _replica_health(status: NodeStatus) -> str:
         return status.error
     if not status.is_receiving:
         return "not receiving the log"
-    return "ok" if status.is_applying else "not applying the log"
+    if not status.is_applying:
+        return "not applying the log"
+    if status.lag_s is not None and status.lag_s >= LAGGING_AFTER_S:
+        trend = "falling behind" if status.is_lag_growing else "catching up"
+        return f"{trend}: {status.lag_s:.0f} s behind the primary"
+    return "ok"
 
 
 def _unwell(picture: ClusterStatus) -> list[NodeId]:
@@ -439,17 +372,3 @@ def _unwell(picture: ClusterStatus) -> list[NodeId]:
 
 def _names(nodes: Iterable[str]) -> str:
     return ", ".join(nodes)
-
-
-def _read(kind: type[R], item: KeyValue) -> R:
-    try:
-        return decoded(kind, item.value)
-    except (msgspec.ValidationError, msgspec.DecodeError) as error:
-        raise Rejected(
-            f"the key {item.key} holds no {kind.__name__} that this version can read: {error}",
-            hint="Use the version of primacy that the cluster runs.",
-        ) from error
-
-
-def _read_if(kind: type[R], item: KeyValue | None) -> R | None:
-    return None if item is None else _read(kind, item)

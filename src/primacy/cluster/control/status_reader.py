@@ -5,8 +5,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from primacy.clock import Clock
+from primacy.cluster.causes import CAUSES_PREFIX
 from primacy.cluster.control.roster import Roster
-from primacy.cluster.control.status import ClusterStatus, picture_of
+from primacy.cluster.control.status_snapshot import ClusterStatus, picture_of
 from primacy.coordination.api import KeyValue, Store, StoreStatus
 from primacy.coordination.pagination import read_all
 from primacy.errors import OutcomeUnknown, Unavailable
@@ -33,7 +34,7 @@ READ_WITHIN_S = 4.0
 KEYS = (
     EPOCH_KEY, PRIMARY_KEY, DURABILITY_KEY, POLICY_KEY, PAUSE_KEY, SWITCHOVER_KEY, FAILOVER_KEY
 )  # fmt: skip
-PREFIXES = (NODES_PREFIX, HISTORY_PREFIX, DIVERGED_PREFIX)
+PREFIXES = (NODES_PREFIX, HISTORY_PREFIX, DIVERGED_PREFIX, CAUSES_PREFIX)
 
 
 async def read_items(store: Store, *, is_serializable: bool = False) -> list[KeyValue]:

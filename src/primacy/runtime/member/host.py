@@ -62,6 +62,10 @@ class HostedMachine(Protocol[M, E_contra, F_co]):
     def step(self, now_s: float, event: machine.Event[M] | E_contra) -> Sequence[F_co]: ...
 
 
+SLOW_SYNC_S = 0.25
+"""A log write that takes this long is logged, because it delays lease renewals."""
+
+
 @dataclass
 class HostCounts:
     """What an operator can see of a host; all since the start."""
@@ -214,6 +218,8 @@ class MachineHost(Generic[M, E, F]):
 
     def _on_durable(self, write_id: int) -> None:
         now_s, counts = self._clock.now_s(), self.counts
+        if self._asked and (waited_s := now_s - self._asked[0][1]) >= SLOW_SYNC_S:
+            self._sink(Event("store-sync-slow", {"took_s": waited_s}))
         while self._asked and self._asked[0][0] <= write_id:
             took_s = now_s - self._asked.popleft()[1]
             counts.log_writes += 1

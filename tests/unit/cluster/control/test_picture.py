@@ -9,16 +9,15 @@ import pytest
 from primacy.cli.commands.status import COLUMNS, headline, rows
 from primacy.cluster.control.answers import as_json
 from primacy.cluster.control.status import (
-    ClusterStatus,
     answer_of,
     behind,
     health,
     is_in_sync_set,
-    picture_of,
     problems,
     role,
     suspicion,
 )
+from primacy.cluster.control.status_snapshot import ClusterStatus, picture_of
 from primacy.coordination.api import KeyValue, LeaseId, StoreStatus
 from primacy.errors import Rejected
 from primacy.model import Epoch, Incarnation, Member, NodeId, Position, Revision, Role
@@ -172,7 +171,7 @@ def test_without_a_majority_the_picture_says_so_and_whose_memory_it_is() -> None
     picture = well(has_majority=False, source=A, stores={A: store(A)})
     said = problems(picture)
     assert said[0].startswith("the store has no majority: 1 of 3 members answer")
-    assert "what a remembers" in said[0]
+    assert "from a and may be stale" in said[0]
     assert as_json(answer_of(picture))["source"] == A
 
 
@@ -275,3 +274,29 @@ def test_the_position_shows_the_newest_epochs_only() -> None:
     table = rows(answer_of(well(nodes={A: primary(position_text=text), B: replica(B)})))
     shown = [row[COLUMNS.index("position")] for row in table]
     assert shown == ["..,a@3:47-62,c@4:63-97", "0-1-118", "-"]
+
+
+def test_a_dead_node_does_not_show_its_last_report_as_current():
+    nodes = {**well().nodes, C: replica(C, doing="primary of epoch 3")}
+    answer = answer_of(well(nodes=nodes, stores={A: store(A), B: store(B)}))
+    row = dict(zip(COLUMNS, rows(answer)[2], strict=True))
+    assert (row["role"], row["state"], row["io"], row["doing"]) == ("-", "unreachable", "-", "")
+    assert row["position"] == "0-1-118"
+
+
+def test_a_first_start_names_the_missing_node():
+    blank = {node: msgspec.structs.replace(store(node), term=0, leader=None) for node in (A, B)}
+    first = problems(well(has_majority=False, stores=blank))[0]
+    assert first == "a first start needs all nodes; waiting for c"
+
+
+def test_a_blocked_election_names_what_it_waits_for():
+    nodes = {A: primary(doing="primary of epoch 4"), B: replica(B, doing="waiting for a")}
+    first = problems(well(primary=None, nodes=nodes, stores={B: store(B), C: store(C)}))[0]
+    assert "b: waiting for a" in first
+    assert "primary of epoch 4" not in first
+
+
+def test_a_replica_that_falls_behind_is_a_problem():
+    nodes = {**well().nodes, C: replica(C, lag_s=44.0, is_lag_growing=True)}
+    assert problems(well(nodes=nodes)) == ["c: falling behind: 44 s behind the primary"]

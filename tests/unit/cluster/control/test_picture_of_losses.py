@@ -14,7 +14,8 @@ from tests.unit.cluster.control.test_picture import (
 )
 
 from primacy.cli.commands.status import headline
-from primacy.cluster.control.status import answer_of, picture_of, problems
+from primacy.cluster.control.status import answer_of, problems
+from primacy.cluster.control.status_snapshot import picture_of
 from primacy.model import Epoch, Member, Revision
 from primacy.replication.records import (
     DIVERGED_PREFIX,
@@ -106,7 +107,7 @@ def test_the_policy_in_force_is_shown_with_where_it_comes_from() -> None:
     own = msgspec.structs.replace(CONFIGURED, on_timeout="degrade", wall_s=NOW_S)
     fields = {"configured": CONFIGURED, "policy": own, "policy_mod": Revision(7)}
     line = " ".join(headline(answer_of(well(**fields))))
-    assert "degrade after 10 s" in line
+    assert "asynchronous after waiting 10 s" in line
     assert "not in force yet: a has not read it yet" in line
     acting = {A: primary(policy_revision=7), B: replica(B), C: replica(C)}
     taken = answer_of(well(**fields, nodes=acting)).policy

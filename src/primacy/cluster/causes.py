@@ -1,0 +1,128 @@
+"""Record why an epoch ended, for `primacy history`.
+
+Only the old primary knows why it stepped down, and it may be unable to report until long after
+the failover. It and its successor therefore each write a separate report, and readers join the
+reports with the history. No decision depends on them.
+"""
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Callable, Iterable
+
+import msgspec
+
+from primacy.clock import Clock
+from primacy.cluster.snapshot import SnapshotSlot
+from primacy.coordination.api import Put, Store, Txn, absent
+from primacy.errors import PrimacyError
+from primacy.model import Epoch, NodeId
+from primacy.replication.records import HistoryRecord, encoded, epoch_key
+from primacy.telemetry import Event, Sink
+
+CAUSES_PREFIX = "cluster/causes/"
+REPORTS_WAITING_MAX = 100
+DELAYS_KEPT = 500
+RETRY_AFTER_S = 1.0
+SETTLE_S = 0.06
+"""A stall is logged when it ends, which can be just after the lease loss that it caused."""
+
+DELAYS = {
+    "loop-stalled": ("late_s", "the event loop stalled for {:.1f} s"),
+    "store-sync-slow": ("took_s", "a disk sync of the store took {:.1f} s"),
+}
+
+
+class EndReport(msgspec.Struct, frozen=True, kw_only=True):
+    """What one node observed when an epoch ended."""
+
+    epoch: Epoch
+    node: NodeId
+    reason: str = ""
+    """Set by the epoch's primary, and empty in its successor's report."""
+    delays: tuple[str, ...] = ()
+
+
+class CauseRecorder:
+    """An event sink that passes events on and reports the end of each epoch to the store."""
+
+    def __init__(
+        self, node: NodeId, sink: Sink, *, snapshots: SnapshotSlot, clock: Clock, ttl_s: float
+    ) -> None:
+        self._node = node
+        self._sink = sink
+        self._snapshots = snapshots
+        self._clock = clock
+        self._ttl_s = ttl_s
+        self._recent: deque[tuple[float, Event]] = deque(maxlen=DELAYS_KEPT)
+        self._waiting: asyncio.Queue[tuple[float, Epoch, str]] = asyncio.Queue(REPORTS_WAITING_MAX)
+
+    def __call__(self, event: Event) -> None:
+        self._sink(event)
+        match event.name, event.fields:
+            case "loop-stalled" | "store-sync-slow" | "store-leader", _:
+                self._recent.append((self._clock.now_s(), event))
+            case "claimed", {"epoch": int(epoch)}:
+                self._report(epoch - 1, "")
+            case "gave-up", {"epoch": int(epoch), "reason": reason}:
+                self._report(epoch, f"stepped down: {reason}")
+            case "lease-lost", {"reason": reason}:
+                snapshot = self._snapshots.newest
+                if snapshot is not None and snapshot.view.lease is not None:
+                    self._report(snapshot.view.lease.epoch, f"lost its lease: {reason}")
+            case _:
+                pass
+
+    def _report(self, epoch: int, reason: str) -> None:
+        if epoch > 0:
+            with contextlib.suppress(asyncio.QueueFull):
+                self._waiting.put_nowait((self._clock.now_s(), Epoch(epoch), reason))
+
+    async def run(self, store: Store, is_enabled: Callable[[], bool]) -> None:
+        """Write reports until cancelled. Only a node's first report of an epoch is kept."""
+        while True:
+            at_s, epoch, reason = await self._waiting.get()
+            await self._clock.sleep(SETTLE_S)
+            delays = self._delays(since_s=at_s - 2 * self._ttl_s)
+            report = EndReport(epoch=epoch, node=self._node, reason=reason, delays=delays)
+            key = f"{epoch_key(CAUSES_PREFIX, epoch)}/{self._node}"
+            while is_enabled():
+                with contextlib.suppress(PrimacyError):
+                    await store.txn(Txn(compares=(absent(key),), then=(Put(key, encoded(report)),)))
+                    break
+                await self._clock.sleep(RETRY_AFTER_S)
+
+    def _delays(self, *, since_s: float) -> tuple[str, ...]:
+        recent = [(at_s, event) for at_s, event in self._recent if at_s >= since_s]
+        found = []
+        for name, (field, text) in DELAYS.items():
+            times = [float(event.fields[field] or 0) for _, event in recent if event.name == name]
+            # Stalls follow one another, whereas several writes can wait for the same sync.
+            lost_s = sum(times) if name == "loop-stalled" else max(times, default=0.0)
+            if lost_s >= self._ttl_s / 10:
+                found.append(text.format(lost_s))
+        leaders = [event.fields["leader"] for _, event in recent if event.name == "store-leader"]
+        if leaders:
+            outcome = f"elected {leaders[-1]} as its leader" if leaders[-1] else "had no leader"
+            found.append(f"the store {outcome}")
+        return tuple(found)
+
+
+def cause_of(
+    record: HistoryRecord, previous: HistoryRecord | None, reports: Iterable[EndReport]
+) -> str:
+    """Explain why the epoch before `record` ended. Empty if nothing was recorded."""
+    if record.kind == "switchover":
+        return "a switchover was requested"
+    if previous is None:
+        return ""
+    relevant = [each for each in reports if previous.epoch <= each.epoch < record.epoch]
+    parts = [f"{each.node} {each.reason}" for each in relevant if each.reason]
+    if relevant and not any(each.reason and each.epoch == previous.epoch for each in relevant):
+        parts.insert(
+            0,
+            f"{previous.node} stopped renewing its lease without reporting a reason"
+            " (its agent or host was down, frozen or unreachable)",
+        )
+    parts += [f"seen on {each.node}: {', '.join(each.delays)}" for each in relevant if each.delays]
+    return "; ".join(dict.fromkeys(parts))

@@ -1,0 +1,140 @@
+"""Decode the store's records into the snapshot from which `status` is computed."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TypeVar
+
+import msgspec
+
+from primacy.cluster.causes import CAUSES_PREFIX, EndReport, cause_of
+from primacy.coordination.api import NO_LEASE, KeyValue, LeaseId, StoreStatus
+from primacy.errors import Rejected
+from primacy.model import Epoch, NodeId, Revision
+from primacy.replication.records import (
+    DIVERGED_PREFIX,
+    DURABILITY_KEY,
+    EPOCH_KEY,
+    FAILOVER_KEY,
+    HISTORY_PREFIX,
+    NODES_PREFIX,
+    PAUSE_KEY,
+    POLICY_KEY,
+    PRIMARY_KEY,
+    SWITCHOVER_KEY,
+    DivergedRecord,
+    DurabilityPolicy,
+    DurabilityRecord,
+    FailoverRequest,
+    HistoryRecord,
+    NodeStatus,
+    Pause,
+    PrimaryRecord,
+    SwitchoverRequest,
+    decoded,
+)
+
+R = TypeVar("R")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterStatus:
+    """The cluster as one reader saw it."""
+
+    cluster: str
+    members: tuple[NodeId, ...]
+    witnesses: frozenset[NodeId] = frozenset()
+    read_at_s: float = 0.0
+    """Wall time of the reader."""
+    has_majority: bool = True
+    source: NodeId | None = None
+    """Without a majority: the member whose own, perhaps old, copy this is."""
+    epoch: Epoch = Epoch(0)
+    primary: PrimaryRecord | None = None
+    primary_lease: LeaseId = NO_LEASE
+    durability: DurabilityRecord | None = None
+    configured: DurabilityPolicy | None = None
+    """The durability policy of the reader's file."""
+    policy: DurabilityPolicy | None = None
+    policy_mod: Revision = Revision(0)
+    """What an operator has set above it."""
+    diverged: tuple[DivergedRecord, ...] = ()
+    """Those that nobody has dismissed, oldest first."""
+    nodes: Mapping[NodeId, NodeStatus] = field(default_factory=dict)
+    stores: Mapping[NodeId, StoreStatus] = field(default_factory=dict)
+    """The members that answered."""
+    pause: Pause | None = None
+    switchover: SwitchoverRequest | None = None
+    failover: FailoverRequest | None = None
+    last: HistoryRecord | None = None
+    """How the newest epoch came about."""
+    former: NodeId | None = None
+    """The primary of the epoch before."""
+    cause: str = ""
+    """Why that epoch ended."""
+
+    @property
+    def leader(self) -> NodeId | None:
+        """The store's, as the member of the highest term has it."""
+        known = [each for each in self.stores.values() if each.leader is not None]
+        return max(known, key=lambda each: each.term).leader if known else None
+
+    @property
+    def lease_left_s(self) -> float | None:
+        """Of the primary's lease: the store's leader knows best, then the holder."""
+        if self.primary is None:
+            return None
+        for each in self.stores.values():
+            if each.node == each.leader and self.primary_lease in each.lease_left_s:
+                return each.lease_left_s[self.primary_lease]
+        status = self.nodes.get(self.primary.node)
+        return None if status is None else status.lease_left_s
+
+
+def picture_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus:
+    """`base` with what the cluster's keys say. Keys of no interest here are passed over."""
+    at = {item.key: item for item in items}
+    nodes = [_read(NodeStatus, item) for key, item in at.items() if key.startswith(NODES_PREFIX)]
+    past = sorted(
+        (_read(HistoryRecord, item) for key, item in at.items() if key.startswith(HISTORY_PREFIX)),
+        key=lambda each: each.epoch,
+    )
+    reports = (_read(EndReport, item) for key, item in at.items() if key.startswith(CAUSES_PREFIX))
+    primary = at.get(PRIMARY_KEY)
+    epoch = at.get(EPOCH_KEY)
+    return replace(
+        base,
+        epoch=Epoch(0) if epoch is None else Epoch(_read(int, epoch)),
+        primary=None if primary is None else _read(PrimaryRecord, primary),
+        primary_lease=NO_LEASE if primary is None else primary.lease,
+        durability=_read_if(DurabilityRecord, at.get(DURABILITY_KEY)),
+        policy=_read_if(DurabilityPolicy, at.get(POLICY_KEY)),
+        policy_mod=at[POLICY_KEY].mod if POLICY_KEY in at else Revision(0),
+        diverged=_undismissed(items),
+        pause=_read_if(Pause, at.get(PAUSE_KEY)),
+        switchover=_read_if(SwitchoverRequest, at.get(SWITCHOVER_KEY)),
+        failover=_read_if(FailoverRequest, at.get(FAILOVER_KEY)),
+        nodes={each.node: each for each in nodes},
+        last=past[-1] if past else None,
+        cause=cause_of(past[-1], past[-2], reports) if len(past) > 1 else "",
+        former=past[-2].node if len(past) > 1 else None,
+    )
+
+
+def _undismissed(items: Sequence[KeyValue]) -> tuple[DivergedRecord, ...]:
+    found = [_read(DivergedRecord, each) for each in items if each.key.startswith(DIVERGED_PREFIX)]
+    left = [each for each in found if not each.dismissed_wall_s]
+    return tuple(sorted(left, key=lambda each: (each.wall_s, each.ident)))
+
+
+def _read(kind: type[R], item: KeyValue) -> R:
+    try:
+        return decoded(kind, item.value)
+    except (msgspec.ValidationError, msgspec.DecodeError) as error:
+        raise Rejected(
+            f"the key {item.key} holds no {kind.__name__} that this version can read: {error}",
+            hint="Use the version of primacy that the cluster runs.",
+        ) from error
+
+
+def _read_if(kind: type[R], item: KeyValue | None) -> R | None:
+    return None if item is None else _read(kind, item)

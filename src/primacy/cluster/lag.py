@@ -1,0 +1,37 @@
+"""Measure replication lag in seconds, for any engine and without comparing two hosts' clocks."""
+
+from collections import deque
+
+from primacy.cluster.view import View
+
+SAMPLES_MAX = 3600
+SAMPLE_EVERY_S = 1.0
+
+
+class LagMeter:
+    """Remembers when the primary reported each position that this node has not applied yet."""
+
+    def __init__(self) -> None:
+        self._epoch = 0
+        self._pending: deque[tuple[float, int, int]] = deque()
+        """The time, the primary's position, and this node's distance from it at that time."""
+
+    def measure(self, view: View, now_s: float) -> tuple[float, bool]:
+        """Return the age of the oldest unapplied position, and whether the gap has grown since."""
+        record, pending, applied = view.store.primary, self._pending, view.engine.applied.sequence
+        primary = None if record is None else view.store.nodes.get(record.node)
+        if primary is None or primary.node == view.node:
+            return 0.0, False
+        if self._epoch != view.store.epoch:
+            self._epoch = view.store.epoch
+            pending.clear()
+        while pending and pending[0][1] <= applied:
+            pending.popleft()
+        gap = primary.received.sequence - applied
+        is_due = not pending or now_s - pending[-1][0] >= SAMPLE_EVERY_S
+        if gap > 0 and is_due and len(pending) < SAMPLES_MAX:
+            pending.append((now_s, primary.received.sequence, gap))
+        if not pending:
+            return 0.0, False
+        seen_at_s, _, gap_then = pending[0]
+        return round(now_s - seen_at_s, 1), gap > gap_then

@@ -1,0 +1,112 @@
+"""Evaluate the alert rules with promtool, on the metrics that nodes actually export."""
+
+import json
+import subprocess
+from collections import defaultdict
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+from tests.unit.web import given
+from tests.unit.web.given import A, B, C
+
+from primacy.cluster.view import StoreView
+from primacy.engines.api import Replication, ServerState
+from primacy.model import Member
+from primacy.replication.records import Pause
+from primacy.web.facts import ProcessFacts
+from primacy.web.metrics import families
+
+pytestmark = pytest.mark.servers
+
+RULES = Path(__file__).parents[3] / "docs/alarms.yml"
+IN_SYNC = msgspec.structs.replace(
+    given.DURABILITY, members=(Member(B, given.LIFE), Member(C, given.LIFE))
+)
+DEGRADED = msgspec.structs.replace(IN_SYNC, acks=0, members=(), is_degraded=True)
+LOSS, FAILOVER = given.HISTORY
+HEALTHY_MINUTES = 3
+
+
+def node(name, *, history=(), records=(), view=(), **facts):
+    base = given.primary() if name == A else given.replica(node=name)
+    store = given.store_view(**{"durability": IN_SYNC, "nodes": {}, **dict(records)})
+    seen = replace(base.shown.view, **{"store": store, **dict(view)})
+    defaults = {"router": given.router(), "store": given.member(name), "data_node_count": 3}
+    return replace(base, shown=replace(base.shown, view=seen, history=history), **defaults | facts)
+
+
+def with_replica(**engine):
+    return [node(A), node(B, view={"engine": given.observation(**engine)})]
+
+
+def with_process(**counts):
+    return [node(A, process=ProcessFacts(**counts))]
+
+
+def assert_firing(tmp_path, scrapes, expected):
+    """`scrapes` lists the nodes' facts for each minute. Alerts are compared at the last one."""
+    series = defaultdict(lambda: ["stale"] * len(scrapes))
+    for minute, nodes in enumerate(scrapes):
+        series['up{job="primacy"}'][minute] = "1" if nodes else "0"
+        for sample in (
+            one for facts in nodes for family in families(facts) for one in family.samples
+        ):
+            labels = ",".join(f'{key}="{value}"' for key, value in sample.labels.items())
+            series[f"{sample.name}{{{labels}}}"][minute] = str(float(sample.value))
+    check = {
+        "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
+        "eval_time": f"{len(scrapes) - 1}m",
+        "exp_samples": [
+            {"labels": f'{{alertname="Primacy{name}"}}', "value": 1} for name in expected
+        ],
+    }
+    inputs = [{"series": name, "values": " ".join(values)} for name, values in series.items()]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}
+    file = tmp_path / "test.yml"
+    file.write_text(json.dumps({"rule_files": [str(RULES)], "tests": [test]}))
+    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+FAULTS = {  # The expected alerts, and the nodes' facts in minute n of the fault.
+    "": lambda n: [node(A), node(B), node(C)],
+    "AgentDown": lambda n: [],
+    "NoPrimary": lambda n: [node(B), node(C)],
+    "TwoPrimaries": lambda n: [node(A), node(B, page=given.OPEN)],
+    "WritesBlocked": lambda n: [node(A, view={"blocked_for_s": 20})],
+    "Degraded": lambda n: [node(A, records={"durability": DEGRADED})],
+    "NoSpareReplica": lambda n: [node(x, records={"durability": given.DURABILITY}) for x in (A, B)],
+    "ReplicaBroken": lambda n: with_replica(replication=Replication(error="duplicate key")),
+    "ReplicaLags": lambda n: with_replica(heartbeat_age_s=60),
+    "DatabaseDown": lambda n: with_replica(state=ServerState.STOPPED),
+    "DivergedTransactions": lambda n: [node(A, records={"nodes": given.store_view().nodes})],
+    "Failover": lambda n: [node(A, history=(FAILOVER,))],
+    "Failover TransactionsLost": lambda n: [node(A, history=(LOSS,))],
+    "Failover FailoversOften": lambda n: [node(A, history=(FAILOVER,) * n)],
+    "StoreNoMajority": lambda n: [node(A, view={"is_store_current": False})],
+    "StoreMemberExcluded": lambda n: [node(A, store=given.member(A, excluded_reason="wiped"))],
+    "StoreElections": lambda n: with_process(events={"store-leader": 5 * n}),
+    "ActionsFail": lambda n: with_process(events={"action-failed": 5 * n}),
+    "LoopStalls": lambda n: with_process(loop_stalls=10 * n),
+    "StoreDiskSlow": lambda n: with_process(log_writes=n, log_write_total_s=n),
+    "RouterDown": lambda n: [node(A, router=None)],
+    "RouterRefuses": lambda n: [node(A, router=given.router(refused=5 * n))],
+}
+
+
+@pytest.mark.parametrize("alerts", FAULTS)
+def test_a_fault_fires_exactly_its_alerts(tmp_path, alerts):
+    scrapes = [FAULTS[""](0)] * HEALTHY_MINUTES + [FAULTS[alerts](n) for n in range(1, 9)]
+    assert_firing(tmp_path, scrapes, alerts.split())
+
+
+def test_a_long_pause_fires(tmp_path):
+    assert_firing(tmp_path, [[node(A, records={"pause": Pause()})]] * 32, ["Paused"])
+
+
+def test_an_agent_restart_does_not_repeat_old_alerts(tmp_path):
+    running = [[node(A, history=(LOSS,))]] * HEALTHY_MINUTES
+    starting = [node(A, view={"store": StoreView(), "is_store_current": False})]
+    assert_firing(tmp_path, [*running, starting, *running], [])

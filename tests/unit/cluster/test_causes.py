@@ -1,0 +1,63 @@
+"""Agent events become the cause that `primacy history` shows."""
+
+import asyncio
+from dataclasses import replace
+
+from tests.unit.web.given import HISTORY, A, B, shown
+
+from primacy.clock import SystemClock
+from primacy.cluster.causes import CAUSES_PREFIX, CauseRecorder, cause_of
+from primacy.cluster.control.history import read_history
+from primacy.cluster.snapshot import SnapshotSlot
+from primacy.cluster.view import LeaseView
+from primacy.coordination.api import Put, Txn
+from primacy.coordination.memory import MemoryStore
+from primacy.replication.records import HISTORY_PREFIX, encoded, epoch_key
+from primacy.telemetry import Event, ignore
+
+
+async def cause_after(node, *events):
+    clock, slot = SystemClock(), SnapshotSlot()
+    slot.show(
+        replace(shown(), view=replace(shown().view, lease=LeaseView(lease=1, left_s=0, epoch=3)))
+    )
+    store = MemoryStore(clock)
+    for record in HISTORY:
+        await store.txn(Txn(then=(Put(epoch_key(HISTORY_PREFIX, record.epoch), encoded(record)),)))
+    recorder = CauseRecorder(node, ignore, snapshots=slot, clock=clock, ttl_s=30)
+    for event in events:
+        recorder(event)
+    async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(recorder.run(store, lambda: True))
+        while not (await store.range(CAUSES_PREFIX, is_prefix=True)).items:
+            await asyncio.sleep(0.01)
+        running.cancel()
+    return (await read_history(store, limit=1)).epochs[0].cause
+
+
+def test_a_lost_lease_is_reported_with_where_the_time_went():
+    events = [
+        Event("store-sync-slow", {"took_s": 9.0}),
+        Event("store-leader", {"leader": "c", "term": 2}),
+        Event("lease-lost", {"reason": "no renewal"}),
+        Event("loop-stalled", {"late_s": 20.0}),
+        Event("gave-up", {"epoch": 3, "reason": "the database exited"}),
+    ]
+    assert asyncio.run(cause_after(B, *events)) == (
+        "b lost its lease: no renewal; seen on b: the event loop stalled for 20.0 s,"
+        " a disk sync of the store took 9.0 s, the store elected c as its leader"
+    )
+
+
+def test_a_primary_that_steps_down_reports_its_reason():
+    event = Event("gave-up", {"epoch": 3, "reason": "the database exited"})
+    assert asyncio.run(cause_after(B, event)) == "b stepped down: the database exited"
+
+
+def test_the_successor_reports_a_primary_that_vanished():
+    cause = asyncio.run(cause_after(A, Event("claimed", {"epoch": 4})))
+    assert cause.startswith("b stopped renewing its lease without reporting")
+
+
+def test_no_cause_is_invented_for_an_earlier_release():
+    assert cause_of(HISTORY[1], HISTORY[0], []) == ""
