@@ -22,6 +22,7 @@ from primacy.consensus.machine import (
     ReadReady,
     Send,
 )
+from primacy.consensus.membership import Membership, membership_in
 from primacy.consensus.quorum import majority_of
 from primacy.consensus.raft.messages import AppendReply, Message, VoteReply, VoteRequest
 from primacy.consensus.raft.node import Raft, State
@@ -48,6 +49,9 @@ INVARIANTS = (
     Invariant("commit-monotonic", "member", "a commit index never falls", "Raft, figure 2"),
     Invariant("commit-follows-leader", "group", "no commit before a leader's", "Raft, 5.3"),
     Invariant("commit-has-majority", "group", "committed: durable on a majority", "Raft, 5.4.2"),
+    Invariant("configuration-follows-log", "member", "the newest one applies", "thesis, 4.1"),
+    Invariant("configurations-overlap", "group", "voters change by a joint step", "thesis, 4.3"),
+    Invariant("one-change-at-a-time", "leader", "the last change is committed", "thesis, 4.1"),
     Invariant("commit-by-own-term", "leader", "no older term is counted", "Raft, 5.4.2"),
     Invariant("durable-before-acknowledged", "member", "first the disk", "Raft, figure 2"),
     Invariant("durable-before-applied", "member", "no state ahead of its log", "Raft, 7"),
@@ -177,7 +181,10 @@ class RaftHistory:
     """Call `started` for each (re)start of a member and `observe` after each of its steps."""
 
     def __init__(self, voters: Collection[NodeId]) -> None:
-        self._majority = majority_of(len(voters))
+        self._initial = Membership(tuple(sorted(voters)))
+        self._configurations: dict[tuple[int, int], tuple[int, Membership]] = {}
+        """(index, term) -> the newest stored configuration up to that entry, and its index."""
+        self._incarnations: dict[_Disk, str] = {}
         self._watched: dict[NodeId, _Watched] = {}
         self._leader_of: dict[int, NodeId] = {}
         self._vote_of: dict[tuple[int, NodeId], NodeId] = {}
@@ -208,6 +215,7 @@ class RaftHistory:
         disk.snapshot = int(member.log.base_index)
         disk.put(entries)
         self._disks[member.node] = disk
+        self._incarnations[disk] = member.incarnation
         unanswered = [] if before is None else before.writes
         lost = None if earlier is None else disk.lacks_after(earlier, unanswered)
         detail = f"{member}: its disk answered for {lost} and has it no more"
@@ -247,6 +255,10 @@ class RaftHistory:
             watched.term, watched.vote = int(member.term), member.voted_for
         for effect in effects:
             self._on_effect(member, watched, effect)
+        if self._configurations:
+            expected, used = self._configuration_of(member), member.membership
+            if (expected.is_stored or used.is_stored) and used != expected:
+                raise InvariantBroken("configuration-follows-log", f"{member} uses {used}")
         if member.state is State.LEADER:
             self._on_leader(member, watched)
         if member.commit_index != watched.commit:
@@ -280,6 +292,8 @@ class RaftHistory:
     def _on_send(self, member: Raft, watched: _Watched, to: NodeId, message: Message) -> None:
         name = "durable-before-acknowledged"
         node = member.node
+        # A disk that joined later is a different voter, even under a name that has voted.
+        voter = NodeId(f"{node}#{member.incarnation}") if member.is_joined else node
         if isinstance(message, AppendReply):
             index = message.match_index
             term = member.log.term_at(index)
@@ -288,11 +302,11 @@ class RaftHistory:
                 if index and (disk is None or not disk.holds(index, term)):
                     raise InvariantBroken(name, f"{member} acknowledges {index}")
         elif isinstance(message, VoteReply) and message.is_granted:
-            self._vote(node, message.term, to)
+            self._vote(voter, message.term, to)
             holds = (watched.hard_term, watched.hard_vote) == (message.term, to)
             _require(name, holds or watched.hard_term > message.term, f"{member} votes for {to}")
         elif isinstance(message, VoteRequest):
-            self._vote(node, message.term, node)
+            self._vote(voter, message.term, node)
             holds = (watched.hard_term, watched.hard_vote) == (message.term, node)
             _require(name, holds or watched.hard_term > message.term, f"{member} campaigns")
 
@@ -316,7 +330,23 @@ class RaftHistory:
             value = (int(prev_term), entry.data)
             if self._entries.setdefault((entry.index, entry.term), value) != value:
                 raise InvariantBroken("log-matching", f"{member} at {entry.index}")
+            self._note_configuration(entry, prev_term)
             prev_term = entry.term
+
+    def _note_configuration(self, entry: Entry, prev_term: int) -> None:
+        index, old = self._configurations.get((entry.index - 1, prev_term), (0, self._initial))
+        new = membership_in(entry.data)
+        if new is not None:
+            detail = f"{new} at {entry.index} follows {old} at {index}"
+            _require("one-change-at-a-time", index <= self.commit_index, detail)
+            _require("configurations-overlap", old.voters == (new.outgoing or new.voters), detail)
+            self._configurations[entry.index, entry.term] = (entry.index, new)
+        elif index:
+            self._configurations[entry.index, entry.term] = (index, old)
+
+    def _configuration_of(self, member: Raft) -> Membership:
+        end = (member.last_index, member.log.last_term)
+        return self._configurations.get(end, (0, self._initial))[1]
 
     def _on_apply(self, member: Raft, watched: _Watched, entries: Sequence[Entry]) -> None:
         for entry in entries:
@@ -359,8 +389,14 @@ class RaftHistory:
         if term != member.term:
             raise InvariantBroken("commit-by-own-term", f"{member}: {index} of term {term}")
         disks = (*self._disks.items(), *self._replaced)
-        holders = {node for node, disk in disks if disk.holds(index, term)}
-        if len(holders) < self._majority:
+        group = self._configuration_of(member)
+        holders = {
+            node
+            for node, disk in disks
+            if disk.holds(index, term) and group.is_voter(node, self._incarnations.get(disk, ""))
+        }
+        halves = [half for half in (group.voters, group.outgoing) if half]
+        if any(len(holders.intersection(half)) < majority_of(len(half)) for half in halves):
             raise InvariantBroken("commit-has-majority", f"{member}: {index} on {sorted(holders)}")
         self._committed[member.term] = (index, int(term))
         self.commit_index = max(self.commit_index, index)

@@ -18,6 +18,7 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
+from primacy.consensus.membership import Membership
 from primacy.model import LogIndex, NodeId, Term
 
 M = TypeVar("M")
@@ -32,7 +33,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     data: bytes
 
 
-class HardState(msgspec.Struct, frozen=True, kw_only=True):
+class HardState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What must survive a crash besides the log."""
 
     term: Term = Term(0)
@@ -42,6 +43,8 @@ class HardState(msgspec.Struct, frozen=True, kw_only=True):
     lost its disk could vote twice."""
     logs_owed: dict[NodeId, tuple[Term, LogIndex]] = {}
     """Where the log of each peer ended that let this member in, until it has what they had."""
+    is_joined: bool = False
+    """This member joined a running group, so it takes its configuration only from the log."""
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,6 +115,8 @@ class SnapshotReceived(msgspec.Struct, frozen=True):
     sender: NodeId
     term: Term
     meta: SnapshotMeta
+    membership: Membership | None = None
+    """The configuration stored in the snapshot, if it has one."""
 
 
 # ---- effects --------------------------------------------------------------------------------

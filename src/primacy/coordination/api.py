@@ -13,6 +13,7 @@ from typing import NewType, Protocol
 
 import msgspec
 
+from primacy.consensus.membership import Membership
 from primacy.model import NodeId, Revision
 
 LeaseId = NewType("LeaseId", int)
@@ -166,6 +167,8 @@ class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):
     """By lease id, on the leader's clock. Empty on a follower."""
     excluded_reason: str | None = None
     """Why this member may not vote, where its peers refuse it."""
+    membership: Membership | None = None
+    """The last Raft configuration applied here. None until the members have been changed."""
 
 
 class Store(Protocol):

@@ -33,14 +33,25 @@ import math
 
 from primacy.consensus.machine import Excluded
 from primacy.consensus.raft.core import Core
-from primacy.consensus.raft.messages import Hello, HelloReply, Message, Refusal
+from primacy.consensus.raft.messages import (
+    Append,
+    Heartbeat,
+    Hello,
+    HelloReply,
+    Join,
+    Message,
+    PreVoteRequest,
+    Refusal,
+    TimeoutNow,
+    VoteRequest,
+)
 from primacy.model import NodeId
 
 
 class Admission:
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._unanswered = set() if core.is_admitted else set(core.peers)
+        self._unanswered = set() if core.is_admitted else set(core.membership.voters) - {core.node}
         self._excluders: set[NodeId] = set()
         self.hello_due_s = math.inf if core.is_admitted else core.now_s
 
@@ -57,7 +68,52 @@ class Admission:
         self.hello_due_s = core.now_s + core.timing.election_timeout_min_s
 
     def knows(self, sender: NodeId, message: Message) -> bool:
-        """Whether the message may be processed: it comes from the noted life of the sender."""
+        """Whether the message may be processed, judging by the disks of sender and receiver."""
+        core = self._core
+        if isinstance(message, Heartbeat) and message.to_incarnation:
+            return self._is_addressed_here(sender, message)
+        if isinstance(message, PreVoteRequest | VoteRequest) and message.is_reconfigured:
+            return core.is_admitted and core.excluded_by is None
+        if core.is_reconfigured:
+            return self._is_configured(sender, message)
+        is_peer = sender in core.peers or sender == core.leader
+        return is_peer and core.excluded_by is None and self._is_noted(sender, message)
+
+    def _is_addressed_here(self, sender: NodeId, message: Heartbeat) -> bool:
+        """A leader whose stored configuration names this disk admits it."""
+        core = self._core
+        if message.to_incarnation != core.incarnation:
+            if not core.is_admitted:
+                self.on_invite(sender)
+            return False
+        core.excluded_by = None
+        if not core.is_admitted:
+            core.join()
+            self._admit()
+        if not core.is_reconfigured and core.incarnations.get(sender) != message.incarnation:
+            core.note_incarnation(sender, message.incarnation)
+        return True
+
+    def _is_configured(self, sender: NodeId, message: Message) -> bool:
+        """Any leader is followed, since this member's configuration may be out of date. Votes and
+        acknowledgements count only from the disks that the configuration names."""
+        core = self._core
+        if isinstance(message, Append | TimeoutNow):
+            return True
+        if isinstance(message, Heartbeat):  # Without an address it may be for an earlier disk.
+            return not core.is_joined or message.commit_index == 0
+        known = core.membership.incarnations.get(sender)
+        if known not in (None, message.incarnation) and sender in core.membership.voters:
+            self._refuse(sender, known or "", message)
+        return known == message.incarnation and not isinstance(message, Hello)
+
+    def on_invite(self, sender: NodeId) -> None:
+        """A disk that founded a group and never saw it change may hold an unrelated log."""
+        core = self._core
+        if not core.is_admitted or core.is_reconfigured:
+            core.send(sender, Join(core.term, core.incarnation))
+
+    def _is_noted(self, sender: NodeId, message: Message) -> bool:
         core = self._core
         known = core.incarnations.get(sender)
         if known == message.incarnation:
@@ -67,17 +123,22 @@ class Admission:
                 return False
             # A later life replaces the one before: that has promised nothing to this member.
             core.note_incarnation(sender, message.incarnation)
-            self._unanswered.add(sender)
+            if sender in core.membership.voters:
+                self._unanswered.add(sender)
             return True
         if known is None:
             core.note_incarnation(sender, message.incarnation)
             return True
+        self._refuse(sender, known, message)
+        return False
+
+    def _refuse(self, sender: NodeId, known: str, message: Message) -> None:
+        core = self._core
         reason = (
             f"{sender} was {known[:6]} and now says {message.incarnation[:6]}: its disk was"
             " wiped, replaced or restored, and it may have voted before"
         )
         core.reply_soon(sender, Refusal(core.term, core.incarnation, message.incarnation, reason))
-        return False
 
     def on_hello(self, sender: NodeId, message: Hello) -> None:
         core = self._core
@@ -100,6 +161,8 @@ class Admission:
         core = self._core
         if message.refused_incarnation != core.incarnation:
             return  # It is about an earlier life.
+        if core.is_reconfigured or sender not in core.peers:
+            return  # The sender's configuration may be out of date.
         if sender not in self._excluders:
             self._excluders.add(sender)
             core.effects.append(Excluded(sender, message.reason))
@@ -114,5 +177,5 @@ class Admission:
         core.note_incarnation(core.node, core.incarnation)
         self.hello_due_s = math.inf
         core.draw_election_timeout()
-        if not core.peers:
+        if core.is_sole_voter:
             core.election_due_s = core.now_s

@@ -28,6 +28,7 @@ from primacy.consensus.machine import (
     Send,
     SnapshotMeta,
 )
+from primacy.consensus.membership import Membership, membership_in
 from primacy.consensus.raft.log import Log
 from primacy.consensus.raft.messages import Message
 from primacy.consensus.raft.progress import Progress
@@ -55,15 +56,17 @@ class Restored:
     entries: tuple[Entry, ...]
     snapshot: SnapshotMeta
     incarnation: str
+    membership: Membership | None = None
+    """The configuration stored in the snapshot, if it has one."""
 
 
 class Core:
     """The shared state. Its parts change it; nothing else does."""
 
-    def __init__(  # noqa: PLR0913, PLR0915 - all that a member is made of, once
+    def __init__(  # noqa: PLR0913 - all that a member is made of, once
         self,
         node: NodeId,
-        voters: Collection[NodeId],
+        initial: Membership,
         *,
         timing: Timing,
         limits: Limits,
@@ -72,9 +75,8 @@ class Core:
         now_s: float,
     ) -> None:
         self.node = node
-        self.voters = tuple(sorted(voters))
-        self.peers = tuple(peer for peer in self.voters if peer != node)
-        self.majority = len(self.voters) // 2 + 1
+        self.is_joined = restored.hard.is_joined
+        self._initial = Membership() if self.is_joined else initial
         self.timing = timing
         self.limits = limits
         self.chance = chance
@@ -96,6 +98,13 @@ class Core:
         self.election_timeout_s = timing.election_timeout_max_s
         self.progress: dict[NodeId, Progress] = {}
         """Of each peer, while this member leads."""
+        self.membership = restored.membership or self._initial
+        """The newest configuration in the log, committed or not."""
+        self.peers: tuple[NodeId, ...] = ()
+        self._memberships = [(self.commit_index, self.membership)]
+        """Configurations by log index, starting with a committed one."""
+        self._read_memberships(self.log.slice(self.commit_index + 1, self.log.last_index))
+        self._use_newest_membership()
         self.is_admitted = _was_admitted(node, restored)
         self.excluded_by: NodeId | None = None
         self.logs_owed = _owed_to(self.peers, restored)
@@ -103,6 +112,9 @@ class Core:
 
         self.effects: list[Effect[Message]] = []
         self._told: tuple[NodeId | None, Term] = (None, Term(0))
+        self._init_writes(restored)
+
+    def _init_writes(self, restored: Restored) -> None:
         self._is_hard_dirty = self._is_hard_outdated = False
         """Outdated: by what may wait until there is something else to write."""
         self._unsaved_from: int | None = None
@@ -168,6 +180,61 @@ class Core:
         self.election_timeout_s = low + (high - low) * self.chance()
         self.election_due_s = self.now_s + self.election_timeout_s
 
+    # ---- the configuration --------------------------------------------------------------
+
+    @property
+    def membership_index(self) -> LogIndex:
+        return self._memberships[-1][0]
+
+    @property
+    def is_reconfigured(self) -> bool:
+        """Whether the log, rather than the host, says who the members are."""
+        return self.is_joined or self.membership.is_stored
+
+    @property
+    def is_sole_voter(self) -> bool:
+        return self.membership.voters == (self.node,) and not self.membership.outgoing
+
+    @property
+    def may_campaign(self) -> bool:
+        """Until its removal is committed, a voter may be the only one with a log that can win."""
+        count = 2 if self.membership_index > self.commit_index else 1
+        newest = self._memberships[-count:]
+        return any(each.is_voter(self.node, self.incarnation) for _, each in newest)
+
+    def join(self) -> None:
+        """Forget the initial configuration: this blank member is entering a running group."""
+        self.is_joined = self._is_hard_dirty = True
+        self.logs_owed = {}
+        self._initial = Membership()
+        self._memberships = [(LogIndex(0), self._initial)]
+        self._use_newest_membership()
+
+    def _read_memberships(self, entries: Sequence[Entry]) -> None:
+        for entry in entries:
+            if (found := membership_in(entry.data)) is not None:
+                while len(self._memberships) > 1 and self._memberships[1][0] <= self.commit_index:
+                    del self._memberships[0]
+                self._memberships.append((entry.index, found))
+                self._use_newest_membership()
+
+    def _drop_memberships_from(self, index: int) -> None:
+        self._memberships = [each for each in self._memberships if each[0] < index]
+        self._use_newest_membership()
+
+    def _restore_membership(self, index: LogIndex, membership: Membership | None) -> None:
+        self._memberships = [(index, membership or self._initial)]
+        self._use_newest_membership()
+
+    def _use_newest_membership(self) -> None:
+        self.membership = self._memberships[-1][1]
+        self.peers = tuple(peer for peer in self.membership.members if peer != self.node)
+        if self.state is State.LEADER:
+            self.progress = {
+                peer: self.progress.get(peer) or Progress(self.log.last_index, self.now_s)
+                for peer in self.peers
+            }
+
     # ---- the log ------------------------------------------------------------------------
 
     def extend_log(self, entries: Sequence[Entry]) -> None:
@@ -180,14 +247,17 @@ class Core:
                 )
             self.log.truncate_from(first)
             self._void_stability_from(first)
+            self._drop_memberships_from(first)
         self.log.append(entries)
+        self._read_memberships(entries)
         if self._unsaved_from is None or first < self._unsaved_from:
             self._unsaved_from = first
         self.effects.append(Appended(tuple(entries)))
 
-    def install(self, snapshot: SnapshotMeta) -> None:
+    def install(self, snapshot: SnapshotMeta, membership: Membership | None) -> None:
         """The log restarts behind a snapshot that the host already holds durably."""
         self.log.restart_behind(snapshot)
+        self._restore_membership(snapshot.index, membership)
         self._entry_writes.clear()
         self.stable_index = self.commit_index = self.applied_index = snapshot.index
         self._unsaved_snapshot = snapshot
@@ -261,6 +331,7 @@ class Core:
                     voted_for=self.voted_for,
                     incarnations=dict(self.incarnations),
                     logs_owed=self.logs_owed,
+                    is_joined=self.is_joined,
                 )
             if self._is_hard_dirty:
                 self._hard_write_id = self._write_id

@@ -44,20 +44,23 @@ class Election:
     def pre_campaign(self) -> None:
         """Ask whether a campaign would be won, before anybody is disturbed by one."""
         core = self._core
-        if not self._is_up_to_date(core.log.last_term, core.log.last_index):
-            core.follow(core.term, None)  # New here: those who were before go first.
+        log = core.log
+        if not core.may_campaign or not self._is_up_to_date(log.last_term, log.last_index):
+            core.follow(core.term, None)  # A learner, or a new member that lacks the others' log.
             return
         core.state = State.PRE_CANDIDATE
         core.name_leader(None)
         core.draw_election_timeout()
         self._granted, self._refused = {core.node}, set()
-        if core.majority == 1:
+        if core.is_sole_voter:
             self._campaign(is_transfer=False)
             return
-        log = core.log
         for peer in core.peers:
             core.send(
-                peer, PreVoteRequest(core.term, core.incarnation, log.last_index, log.last_term)
+                peer,
+                PreVoteRequest(
+                    core.term, core.incarnation, log.last_index, log.last_term, core.is_reconfigured
+                ),
             )
 
     def _campaign(self, *, is_transfer: bool) -> None:
@@ -73,7 +76,12 @@ class Election:
             core.reply(
                 peer,
                 VoteRequest(
-                    core.term, core.incarnation, log.last_index, log.last_term, is_transfer
+                    core.term,
+                    core.incarnation,
+                    log.last_index,
+                    log.last_term,
+                    is_transfer,
+                    core.is_reconfigured,
                 ),
             )
 
@@ -89,7 +97,7 @@ class Election:
         if core.state is not State.PRE_CANDIDATE or message.for_term != core.term + 1:
             return
         (self._granted if message.is_granted else self._refused).add(sender)
-        if len(self._granted) >= core.majority:
+        if core.membership.is_quorum(self._granted):
             self._campaign(is_transfer=False)
         else:
             self._stand_back_if_refused()
@@ -103,7 +111,7 @@ class Election:
 
     def _lead_if_elected(self) -> None:
         core = self._core
-        if core.node in self._granted and len(self._granted) >= core.majority:
+        if core.node in self._granted and core.membership.is_quorum(self._granted):
             core.state = State.LEADER
             core.name_leader(core.node)
             core.election_due_s = math.inf
@@ -112,7 +120,7 @@ class Election:
 
     def _stand_back_if_refused(self) -> None:
         core = self._core
-        if core.state is not State.LEADER and len(self._refused) >= core.majority:
+        if core.state is not State.LEADER and core.membership.is_quorum(self._refused):
             core.follow(core.term, None)
 
     # ---- voter --------------------------------------------------------------------------
@@ -166,7 +174,7 @@ class Election:
     def transfer(self, to: NodeId) -> None:
         """Hand over to `to` once its log is whole; give up after one election timeout."""
         core = self._core
-        if core.state is not State.LEADER or to not in core.progress:
+        if core.state is not State.LEADER or to == core.node or to not in core.membership.voters:
             return
         self.transfer_to = to
         self._transfer_due_s = core.now_s + core.timing.election_timeout_max_s
@@ -184,14 +192,13 @@ class Election:
             core.send(to, TimeoutNow(core.term, core.incarnation))
 
     def leave_to_another(self) -> None:
-        """The own disk hangs: followers hear their leader and wait for it, and no write is ever
-        answered. Whoever has most of the log, and is there, campaigns at once."""
+        """Step down, and ask the responding voter with the longest log to campaign at once."""
         core = self._core
         heard_after_s = core.now_s - core.timing.election_timeout_min_s
         matches = {
             peer: progress.match_index
             for peer, progress in core.progress.items()
-            if progress.heard_at_s > heard_after_s
+            if progress.heard_at_s > heard_after_s and peer in core.membership.voters
         }
         if matches:
             best = max(matches, key=lambda peer: matches[peer])
@@ -199,5 +206,5 @@ class Election:
         core.follow(core.term, None)
 
     def on_timeout_now(self) -> None:
-        if self._core.state is not State.LEADER:
+        if self._core.state is not State.LEADER and self._core.may_campaign:
             self._campaign(is_transfer=True)

@@ -46,6 +46,8 @@ class PreVoteRequest(msgspec.Struct, frozen=True, tag=True, array_like=True):
     incarnation: str
     last_index: LogIndex
     last_term: Term
+    is_reconfigured: bool = False
+    """The candidate has a stored configuration, so it checks the voter's incarnation itself."""
 
 
 class PreVoteReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -66,6 +68,7 @@ class VoteRequest(msgspec.Struct, frozen=True, tag=True, array_like=True):
     last_index: LogIndex
     last_term: Term
     is_transfer: bool
+    is_reconfigured: bool = False
 
 
 class VoteReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -116,6 +119,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag=True, array_like=True):
     incarnation: str
     commit_index: LogIndex
     round: int
+    to_incarnation: str = ""
+    """The receiver's disk according to the stored configuration, if there is one."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -133,8 +138,24 @@ class TimeoutNow(msgspec.Struct, frozen=True, tag=True, array_like=True):
     incarnation: str
 
 
+class Invite(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The leader asks a node that is to be added for its incarnation."""
+
+    term: Term
+    incarnation: str
+
+
+class Join(msgspec.Struct, frozen=True, tag=True, array_like=True):
+    """The answer to `Invite`."""
+
+    term: Term
+    incarnation: str
+
+
 Message = (
-    Hello
+    Invite
+    | Join
+    | Hello
     | HelloReply
     | Refusal
     | PreVoteRequest

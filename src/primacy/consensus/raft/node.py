@@ -36,7 +36,7 @@ from primacy.consensus.machine import (
     Tick,
     TransferLeadership,
 )
-from primacy.consensus.quorum import heard_by_majority_s
+from primacy.consensus.membership import Membership, Target
 from primacy.consensus.raft.admission import Admission
 from primacy.consensus.raft.core import Core, Restored, State
 from primacy.consensus.raft.election import Election
@@ -49,6 +49,8 @@ from primacy.consensus.raft.messages import (
     HeartbeatReply,
     Hello,
     HelloReply,
+    Invite,
+    Join,
     Message,
     PreVoteReply,
     PreVoteRequest,
@@ -58,6 +60,7 @@ from primacy.consensus.raft.messages import (
     VoteRequest,
 )
 from primacy.consensus.raft.reads import Reads
+from primacy.consensus.raft.reconfiguration import Reconfiguration
 from primacy.consensus.raft.replication import Replication
 from primacy.consensus.raft.timing import Limits, Timing
 from primacy.errors import InvariantBroken
@@ -79,13 +82,15 @@ class Raft:
         now_s: float,
         *,
         limits: Limits | None = None,
+        learners: Collection[NodeId] = (),
     ) -> None:
-        """`chance` draws from [0, 1)."""
-        if node not in voters:
+        """`chance` draws from [0, 1). `voters` and `learners` are the initial configuration, which
+        applies only while the log and the snapshot hold none."""
+        if node not in voters and node not in learners:
             raise ValueError(f"{node} is not among the voters {sorted(voters)}")
         self._core = Core(
             node,
-            voters,
+            Membership(tuple(sorted(voters)), tuple(sorted(learners))),
             timing=timing,
             limits=limits or Limits(),
             restored=restored,
@@ -96,10 +101,11 @@ class Raft:
         self._replication = Replication(self._core)
         self._election = Election(self._core, self._replication)
         self._reads = Reads(self._core, self._replication)
+        self._reconfiguration = Reconfiguration(self._core, self._replication, self._election)
         self._quorum_due_s = math.inf
         if self._core.is_admitted:
             self._core.draw_election_timeout()
-            if not self._core.peers:
+            if self._core.is_sole_voter:
                 self._core.election_due_s = now_s  # There is nobody to wait for.
         self.wake_at_s = self._next_wake_s()
 
@@ -153,6 +159,24 @@ class Raft:
     def is_admitted(self) -> bool:
         """Whether this member takes part: not while a blank disk still asks its peers."""
         return self._core.is_admitted and self._core.excluded_by is None
+
+    @property
+    def incarnation(self) -> str:
+        return self._core.incarnation
+
+    @property
+    def membership(self) -> Membership:
+        """The configuration in effect here, which may not be committed yet."""
+        return self._core.membership
+
+    @property
+    def is_joined(self) -> bool:
+        """Whether this disk entered a running group instead of founding it."""
+        return self._core.is_joined
+
+    def set_target(self, target: Target | None) -> None:
+        """Name the members that this one, while it leads, moves the group towards."""
+        self._reconfiguration.target = target
 
     def step(self, now_s: float, event: Event[Message]) -> list[Effect[Message]]:
         core = self._core
@@ -227,10 +251,12 @@ class Raft:
         if not core.is_admitted:
             return
         if core.state is State.LEADER:
-            if core.peers and core.disk_silent_s >= core.timing.disk_silence_max_s:
+            if not core.is_sole_voter and core.disk_silent_s >= core.timing.disk_silence_max_s:
                 self._election.leave_to_another()
             elif core.now_s >= self._replication.heartbeat_due_s:
                 self._replication.heartbeat()
+            if core.state is State.LEADER:
+                self._reconfiguration.advance()
         elif core.now_s >= core.election_due_s:
             self._election.pre_campaign()
 
@@ -245,9 +271,9 @@ class Raft:
     def _check_quorum(self) -> None:
         """A leader that has heard no majority for so long may have been replaced: stand back."""
         core = self._core
-        moments_s = [progress.heard_at_s for progress in core.progress.values()]
-        moments_s.append(core.now_s)
-        self._quorum_due_s = heard_by_majority_s(moments_s) + core.timing.election_timeout_max_s
+        moments_s = {peer: progress.heard_at_s for peer, progress in core.progress.items()}
+        moments_s[core.node] = core.now_s
+        self._quorum_due_s = core.membership.reached(moments_s) + core.timing.election_timeout_max_s
         if core.now_s >= self._quorum_due_s:
             core.follow(core.term, None)
 
@@ -264,13 +290,10 @@ class Raft:
     # ---- messages -----------------------------------------------------------------------
 
     def _on_message(self, sender: NodeId, message: Message) -> None:
-        core = self._core
-        if sender not in core.peers:
-            return  # Not a voter of this group.
-        if isinstance(message, Refusal):
-            self._admission.on_refusal(sender, message)
+        if isinstance(message, Refusal | Invite | Join | Hello | HelloReply):
+            self._on_admission_message(sender, message)
             return
-        if core.excluded_by is not None or not self._admission.knows(sender, message):
+        if not self._admission.knows(sender, message):
             return
         match message:
             case Append() | Heartbeat():
@@ -281,12 +304,24 @@ class Raft:
                 self._on_candidate_message(sender, message)
             case PreVoteReply() | VoteReply() | TimeoutNow():
                 self._on_election_message(sender, message)
-            case Hello():
-                self._admission.on_hello(sender, message)
-            case HelloReply():
-                self._admission.on_hello_reply(sender, message)
             case _:
                 assert_never(message)
+
+    def _on_admission_message(
+        self, sender: NodeId, message: Refusal | Invite | Join | Hello | HelloReply
+    ) -> None:
+        admission, is_leader = self._admission, self._core.state is State.LEADER
+        match message:
+            case Refusal():
+                admission.on_refusal(sender, message)
+            case Invite():
+                admission.on_invite(sender)
+            case Join() if is_leader:
+                self._reconfiguration.on_join(sender, message.incarnation)
+            case HelloReply() if admission.knows(sender, message):
+                admission.on_hello_reply(sender, message)
+            case Hello() if admission.knows(sender, message):
+                admission.on_hello(sender, message)
 
     def _on_leader_message(self, sender: NodeId, message: Append | Heartbeat) -> None:
         core = self._core
@@ -367,7 +402,8 @@ class Raft:
                 if core.state is State.LEADER:
                     self._replication.on_snapshot_sent(event)
             case SnapshotReceived(sender, term):
-                if self.is_admitted and term >= core.term and sender in core.peers:
+                is_known = core.is_reconfigured or sender in (*core.peers, core.leader)
+                if self.is_admitted and term >= core.term and is_known:
                     self._follow(sender, term)
                     self._replication.on_snapshot(event)
             case _:

@@ -9,7 +9,6 @@ Does not  Rest on clocks or leases.
 """
 
 from primacy.consensus.machine import ReadReady, Refused
-from primacy.consensus.quorum import reached_by_majority
 from primacy.consensus.raft.core import Core, State
 from primacy.consensus.raft.replication import Replication
 from primacy.model import LogIndex, NodeId
@@ -44,9 +43,9 @@ class Reads:
             self._refuse_all()
             return
         if self._confirming:
-            rounds = [progress.round_answered for progress in core.progress.values()]
-            rounds.append(self._replication.round)
-            if reached_by_majority(rounds) >= self._round:
+            rounds = {peer: progress.round_answered for peer, progress in core.progress.items()}
+            rounds[core.node] = self._replication.round
+            if core.membership.reached(rounds) >= self._round:
                 core.effects += [ReadReady(read_id, self._index) for read_id in self._confirming]
                 self._confirming = []
         self._start()
@@ -59,7 +58,7 @@ class Reads:
             return
         self._confirming, self._waiting = self._waiting, []
         self._index = core.commit_index
-        if core.peers:
+        if not core.is_sole_voter:
             replication.heartbeat()
         self._round = replication.round
 

@@ -19,7 +19,7 @@ from primacy.consensus.machine import (
     SnapshotSaved,
     SnapshotSent,
 )
-from primacy.consensus.quorum import reached_by_majority
+from primacy.consensus.membership import Membership
 from primacy.consensus.raft.core import Core
 from primacy.consensus.raft.messages import Append, AppendRejected, AppendReply, Heartbeat
 from primacy.consensus.raft.progress import Pace, Progress
@@ -75,6 +75,12 @@ class Replication:
                 )
             )
 
+    def configure(self, membership: Membership) -> None:
+        """Append a configuration, which takes effect at once."""
+        core, data = self._core, membership.entry_data()
+        self.uncommitted_bytes += len(data)
+        self._append_own((Entry(core.term, LogIndex(core.log.last_index + 1), data),))
+
     def _append_own(self, entries: tuple[Entry, ...]) -> None:
         core = self._core
         core.extend_log(entries)
@@ -125,7 +131,8 @@ class Replication:
         self.round += 1
         for peer, progress in core.progress.items():
             commit_index = LogIndex(min(core.commit_index, progress.match_index))
-            core.send(peer, Heartbeat(core.term, core.incarnation, commit_index, self.round))
+            disk = core.membership.incarnations.get(peer, "")
+            core.send(peer, Heartbeat(core.term, core.incarnation, commit_index, self.round, disk))
         self.heartbeat_due_s = core.now_s + core.timing.heartbeat_s
 
     def on_heartbeat_reply(self, peer: NodeId, progress: Progress) -> None:
@@ -183,9 +190,9 @@ class Replication:
     def advance_commit(self) -> None:
         """Count what a majority holds durably; entries of older terms only along with own."""
         core = self._core
-        reached = [progress.match_index for progress in core.progress.values()]
-        reached.append(core.stable_index)
-        index = reached_by_majority(reached)
+        reached = {peer: progress.match_index for peer, progress in core.progress.items()}
+        reached[core.node] = core.stable_index
+        index = core.membership.reached(reached)
         if index <= core.commit_index or index < self.term_start_index:
             return
         newly = core.log.slice(core.commit_index + 1, index)
@@ -272,7 +279,7 @@ class Replication:
             if core.log.term_at(meta.index) == meta.term:
                 core.commit_to(meta.index)
             else:
-                core.install(meta)
+                core.install(meta, event.membership)
         self._acknowledge(event.sender, LogIndex(max(meta.index, core.commit_index)))
 
     def on_snapshot_saved(self, event: SnapshotSaved) -> None:

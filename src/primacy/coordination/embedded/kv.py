@@ -13,6 +13,7 @@ Source    The data model is etcd's v3 (revision, create, mod, version, lease).
 from collections.abc import Iterator
 from typing import Self, assert_never
 
+from primacy.consensus.membership import Membership, membership_in
 from primacy.coordination.api import (
     NO_LEASE,
     Delete,
@@ -84,11 +85,16 @@ class Kv:
         self.revision = Revision(0)
         self.index = LogIndex(0)
         """The last entry that was applied."""
+        self.membership: Membership | None = None
+        """The last Raft configuration that was applied, kept for snapshots."""
 
     def __len__(self) -> int:
         return len(self._keys)
 
     # ---- reading --------------------------------------------------------------------------
+
+    def get(self, key: str) -> KeyValue | None:
+        return self._keys.get(key)
 
     def range(self, op: Range) -> RangeResult:
         """The state as it stands; `problem_with_range` has been asked before."""
@@ -104,6 +110,9 @@ class Kv:
             )
         self.index = index
         if not data:
+            return Applied()
+        if (membership := membership_in(data)) is not None:
+            self.membership = membership
             return Applied()
         command = decoded(data)
         match command:
@@ -305,6 +314,7 @@ class Kv:
             keys=self._keys.frozen(),
             leases=tuple(self.leases),
             sessions=self._sessions.frozen(),
+            membership=self.membership,
         )
 
     @classmethod
@@ -322,6 +332,7 @@ class Kv:
         kv = cls(ttl_min_s=ttl_min_s)
         kv.index, kv.revision = whole.index, whole.revision
         kv.history = History(whole.revision)
+        kv.membership = whole.membership
         kv._keys, kv.leases, kv._sessions = whole.keys, whole.leases, whole.sessions
         return kv
 

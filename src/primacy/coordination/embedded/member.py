@@ -13,6 +13,8 @@ Does not  Write snapshots. `SnapshotDue` asks for one; `Install` hands one over,
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
+import msgspec
+
 from primacy.consensus.interface import Consensus
 from primacy.consensus.machine import (
     Accepted,
@@ -30,8 +32,10 @@ from primacy.consensus.machine import (
     SnapshotMeta,
     Tick,
 )
+from primacy.consensus.membership import Target
 from primacy.consensus.raft.core import Restored, State
 from primacy.consensus.raft.messages import Message
+from primacy.consensus.raft.node import Raft
 from primacy.coordination.api import LeaseId, StoreStatus
 from primacy.coordination.embedded.commands import (
     Answer,
@@ -63,6 +67,9 @@ from primacy.coordination.embedded.requests import (
 )
 from primacy.errors import InvariantBroken
 from primacy.model import LogIndex, NodeId, Term
+
+TARGET_KEY = "cluster/membership/target"
+"""Holds the `Target` that the Raft leader moves the store's members towards."""
 
 REQUESTS_MAX = 10_000
 """Requests that one member holds unanswered. Past it a request is refused at once."""
@@ -161,6 +168,7 @@ class StoreMember:
 
     def status(self, now_s: float) -> StoreStatus:
         left_s = self._stamps.left_s(now_s) if self.is_ready_leader else {}
+        excluded = None if self._raft.is_admitted else self._excluded
         return StoreStatus(
             node=self._node,
             leader=self._raft.leader,
@@ -169,7 +177,8 @@ class StoreMember:
             applied_index=self.kv.index,
             revision=self.kv.revision,
             lease_left_s=dict(left_s),
-            excluded_reason=None if self._excluded is None else self._excluded.reason,
+            excluded_reason=None if excluded is None else excluded.reason,
+            membership=self.kv.membership,
         )
 
     def freeze(self) -> tuple[SnapshotMeta, Iterator[bytes]]:
@@ -186,6 +195,8 @@ class StoreMember:
                 if len(self._writes) + len(self._renewals) >= BATCH_MAX:
                     self._flush()
             case Tick():
+                if isinstance(self._raft, Raft):
+                    self._raft.set_target(self._target())
                 self._drive(event)
                 self._flush()
             case _:
@@ -216,6 +227,13 @@ class StoreMember:
         held, self._held = self._held, []
         self._apply(held)
         return self._finished()
+
+    def _target(self) -> Target | None:
+        item = self.kv.get(TARGET_KEY) if self.is_ready_leader else None
+        try:
+            return None if item is None else msgspec.msgpack.decode(item.value, type=Target)
+        except msgspec.DecodeError:
+            return None
 
     def _finished(self) -> list[MemberEffect]:
         effects, self._effects = self._effects, []

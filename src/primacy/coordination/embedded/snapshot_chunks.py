@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from primacy.consensus.membership import Membership
 from primacy.coordination.api import NO_LEASE, KeyValue
 from primacy.coordination.embedded.keyspace import KeySpace
 from primacy.coordination.embedded.leases import LeaseRecord, LeaseTable
@@ -17,17 +18,19 @@ from primacy.errors import Corrupt
 from primacy.model import LogIndex, Revision
 
 FORMAT = 1
-"""Raised when a piece changes; a member refuses what it does not know."""
+FORMAT_WITH_MEMBERSHIP = 2
+"""Written once the members have changed, so that a release that would ignore them refuses it."""
 
 PIECE_ITEMS_MAX = 1000
 PIECE_BYTES_MAX = 256 << 10
 """A piece ends at whichever comes first: a millisecond or two of encoding."""
 
 
-class Head(msgspec.Struct, frozen=True, tag=True):
+class Head(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
     format: int
     index: LogIndex
     revision: Revision
+    membership: Membership | None = None
 
 
 class Keys(msgspec.Struct, frozen=True, tag=True):
@@ -63,10 +66,12 @@ def pieces_of(
     keys: Iterator[KeyValue],
     leases: tuple[LeaseRecord, ...],
     sessions: Iterator[SessionRecord],
+    membership: Membership | None = None,
 ) -> Iterator[bytes]:
     """Takes values that nobody changes any more; encodes each piece when it is asked for."""
     keys_count = sessions_count = 0
-    yield _ENCODER.encode(Head(FORMAT, index, revision))
+    version = FORMAT if membership is None else FORMAT_WITH_MEMBERSHIP
+    yield _ENCODER.encode(Head(version, index, revision, membership))
     for items in _grouped(keys):
         keys_count += len(items)
         yield _ENCODER.encode(Keys(items))
@@ -76,6 +81,14 @@ def pieces_of(
         sessions_count += record.is_first
         yield _ENCODER.encode(SessionPiece((record,)))
     yield _ENCODER.encode(Tail(keys_count, len(leases), sessions_count))
+
+
+def membership_of(first_piece: bytes) -> Membership | None:
+    """The Raft configuration that a snapshot stores, if any."""
+    try:
+        return msgspec.msgpack.decode(first_piece, type=Head).membership
+    except msgspec.DecodeError as error:
+        raise _corrupt(f"its first piece cannot be read: {error}") from error
 
 
 def _grouped(keys: Iterator[KeyValue]) -> Iterator[tuple[KeyValue, ...]]:
@@ -99,6 +112,7 @@ class Whole(msgspec.Struct, frozen=True):
     keys: KeySpace
     leases: LeaseTable
     sessions: Sessions
+    membership: Membership | None
 
 
 class Restorer:
@@ -116,8 +130,8 @@ class Restorer:
         piece = self._next(data)
         match piece:
             case Head():
-                if piece.format != FORMAT:
-                    raise _corrupt(f"it has format {piece.format}, this version reads {FORMAT}")
+                if piece.format not in (FORMAT, FORMAT_WITH_MEMBERSHIP):
+                    raise _corrupt(f"it has format {piece.format}, which this release cannot read")
                 self._head = piece
             case Keys(items):
                 self._keys.load(items)
@@ -151,7 +165,12 @@ class Restorer:
                 raise _corrupt(f"key {item.key!r} hangs on lease {item.lease}, which is not there")
             self._leases.attach(item.lease, item.key)
         return Whole(
-            self._head.index, self._head.revision, self._keys, self._leases, self._sessions
+            self._head.index,
+            self._head.revision,
+            self._keys,
+            self._leases,
+            self._sessions,
+            self._head.membership,
         )
 
 

@@ -30,6 +30,7 @@ from primacy.consensus.machine import (
     SnapshotSaved,
     Tick,
 )
+from primacy.consensus.membership import Membership
 from primacy.errors import Rejected, Unavailable
 from primacy.model import NodeId, Term
 from primacy.net.tcp import TcpTransport
@@ -94,9 +95,10 @@ class MachineHost(Generic[M, E, F]):
         clock: Clock,
         on_effect: Callable[[F], None],
         sink: Sink = telemetry.ignore,
+        membership_of: Callable[[bytes], Membership | None] | None = None,
     ) -> None:
         """`on_effect` is called, between two steps at the earliest, with every effect that is not
-        Send, Persist or SendSnapshot."""
+        Send, Persist or SendSnapshot. `membership_of` reads the first piece of a snapshot."""
         self.counts = HostCounts()
         self.stalls = StallMeter(sink=sink)
         self._hosted = hosted
@@ -115,7 +117,9 @@ class MachineHost(Generic[M, E, F]):
         self._asked: deque[tuple[int, float]] = deque()
         """Writes under way, in order: their id, and when they were asked for."""
         self._sender = SnapshotSender(storage.snapshots, self._send_piece, sink=sink)
-        self._receiver = SnapshotReceiver(storage.snapshots, self._send_receipt, sink=sink)
+        self._receiver = SnapshotReceiver(
+            storage.snapshots, self._send_receipt, sink=sink, membership_of=membership_of
+        )
 
     async def run(self) -> None:
         """Until cancelled, or until the disk fails."""

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from primacy.consensus.machine import SnapshotMeta, SnapshotReceived, SnapshotSent
+from primacy.consensus.membership import Membership
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import LogIndex, NodeId, Term
 from primacy.runtime.member.snapshots import SnapshotFile, SnapshotStore
@@ -98,8 +99,14 @@ class SnapshotReceiver:
     """Files that are arriving; one from a peer at a time."""
 
     def __init__(
-        self, snapshots: SnapshotStore, send: Callable[[NodeId, Receipt], None], *, sink: Sink
+        self,
+        snapshots: SnapshotStore,
+        send: Callable[[NodeId, Receipt], None],
+        *,
+        sink: Sink,
+        membership_of: Callable[[bytes], Membership | None] | None = None,
     ) -> None:
+        self._membership_of = membership_of
         self._snapshots = snapshots
         self._send = send
         self._sink = sink
@@ -115,6 +122,7 @@ class SnapshotReceiver:
         self._busy.add(sender)
         try:
             is_whole = await asyncio.to_thread(self._take, sender, piece)
+            membership = await asyncio.to_thread(self._membership, piece) if is_whole else None
         except (PrimacyError, OSError) as error:
             self._sink(Event("snapshot-not-received", {"sender": sender, "why": str(error)}))
             await asyncio.to_thread(self._abandon, sender)
@@ -125,7 +133,12 @@ class SnapshotReceiver:
         self._send(sender, Receipt(piece.transfer, piece.offset + len(piece.data), is_ok=True))
         if not is_whole:
             return None
-        return SnapshotReceived(sender, piece.term, _meta(piece))
+        return SnapshotReceived(sender, piece.term, _meta(piece), membership)
+
+    def _membership(self, piece: Piece) -> Membership | None:
+        if self._membership_of is None:
+            return None
+        return self._membership_of(next(self._snapshots.load(_meta(piece)), b""))
 
     def _take(self, sender: NodeId, piece: Piece) -> bool:
         """In a thread. Whether the file is whole and durable now."""

@@ -1,0 +1,109 @@
+"""The leader's side of a membership change, by joint consensus.
+
+    store the initial configuration -> invite -> add as learner -> joint -> new configuration
+
+A configuration takes effect when it is appended. The leader appends the next one only after the
+previous one and an entry of its own term are committed. It enters joint consensus only when the
+new voters have caught up and a majority of them is responding. A leader that has removed itself
+hands over once the removal is committed.
+"""
+
+from collections.abc import Iterable
+
+from primacy.consensus.membership import Membership, Target
+from primacy.consensus.raft.core import Core
+from primacy.consensus.raft.election import Election
+from primacy.consensus.raft.messages import Invite
+from primacy.consensus.raft.replication import Replication
+from primacy.model import NodeId
+
+
+class Reconfiguration:
+    """Moves the configuration towards `target`. Call its methods only on a leader."""
+
+    def __init__(self, core: Core, replication: Replication, election: Election) -> None:
+        self._core = core
+        self._replication = replication
+        self._election = election
+        self._due_s = 0.0
+        self._caught_up_index = 0
+        """The commit index one heartbeat ago. A learner that has it counts as caught up."""
+        self.target: Target | None = None
+
+    def advance(self) -> None:
+        """Take the next step, if one is possible. Acts at most once per heartbeat interval."""
+        core, current = self._core, self._core.membership
+        if core.now_s < self._due_s or not self._may_change():
+            return
+        self._due_s = core.now_s + core.timing.heartbeat_s
+        if current.outgoing:
+            self._append(current.voters, current.learners)
+        elif core.node not in current.voters:
+            self._election.leave_to_another()
+        elif self.target is not None:
+            self._approach(self.target)
+        self._caught_up_index = core.commit_index
+
+    def on_join(self, sender: NodeId, incarnation: str) -> None:
+        """Add an invited node as a learner. A learner that has lost its disk is dropped first."""
+        current = self._core.membership
+        if not self._is_settled():
+            return
+        if sender in self._missing():
+            self._append(current.voters, (*current.learners, sender), new={sender: incarnation})
+        elif sender in current.learners and current.incarnations[sender] != incarnation:
+            self._append(current.voters, set(current.learners) - {sender})
+
+    def _may_change(self) -> bool:
+        core = self._core
+        needed = max(core.membership_index, self._replication.term_start_index)
+        return core.commit_index >= needed and self._election.transfer_to is None
+
+    def _is_settled(self) -> bool:
+        current = self._core.membership
+        is_member = self._core.node in current.voters
+        return current.is_stored and not current.outgoing and is_member and self._may_change()
+
+    def _missing(self) -> list[NodeId]:
+        wanted = () if self.target is None else (*self.target.voters, *self.target.learners)
+        return sorted(set(wanted) - set(self._core.membership.members))
+
+    def _approach(self, target: Target) -> None:
+        core, current = self._core, self._core.membership
+        if not current.is_stored:
+            known = core.incarnations | {core.node: core.incarnation}
+            self._append(current.voters, known.keys() & current.learners, new=known)
+            return
+        for node in self._missing():
+            core.send(node, Invite(core.term, core.incarnation))
+        wanted = {*target.voters, *target.learners}
+        if not wanted.issuperset(current.learners):
+            self._append(current.voters, wanted.intersection(current.learners))
+        elif set(target.voters) != set(current.voters) and self._are_ready(target.voters):
+            learners = wanted.intersection(current.members).difference(target.voters)
+            self._append(target.voters, learners, outgoing=current.voters)
+
+    def _are_ready(self, voters: tuple[NodeId, ...]) -> bool:
+        core = self._core
+        needed = max(self._caught_up_index, core.membership_index)
+        since_s = core.now_s - core.timing.election_timeout_min_s
+        ready = {core.node} | {
+            peer
+            for peer, progress in core.progress.items()
+            if progress.match_index >= needed and progress.heard_at_s >= since_s
+        }
+        promoted = set(voters) - set(core.membership.voters)
+        return promoted <= ready and Membership(voters).is_quorum(ready)
+
+    def _append(
+        self,
+        voters: Iterable[NodeId],
+        learners: Iterable[NodeId],
+        *,
+        outgoing: tuple[NodeId, ...] = (),
+        new: dict[NodeId, str] | None = None,
+    ) -> None:
+        names = Membership(tuple(sorted(set(voters))), tuple(sorted(learners)), outgoing)
+        known = self._core.membership.incarnations | (new or {})
+        disks = {node: known.get(node, "unknown") for node in names.members}
+        self._replication.configure(Membership(names.voters, names.learners, outgoing, disks))
