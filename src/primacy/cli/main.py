@@ -48,6 +48,8 @@ COMMANDS = {
     "restart": "restart",
     "report": "report",
     "config": "config",
+    "node": "node",
+    "recover": "recover",
     "jobs": "jobs",
     "kv": "kv",
     "log": "log",

@@ -147,6 +147,11 @@ class Agent:
             )
             tasks.create_task(self._think(), name="agent-think")
 
+    def set_policy(self, policy: Policy) -> None:
+        """Plan with another node list from now on."""
+        self._policy = policy
+        self._wake.set()
+
     # ---- look
 
     async def _watch(self) -> None:

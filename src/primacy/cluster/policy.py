@@ -29,6 +29,8 @@ class Policy:
     priority: Mapping[NodeId, int] = field(default_factory=dict)
     """Higher goes first among equally advanced nodes. Absent means 0."""
     never_promote: frozenset[NodeId] = frozenset()
+    passive: frozenset[NodeId] = frozenset()
+    """Nodes kept out of the sync set: non-voters, and nodes that are joining or leaving."""
     upstreams: Mapping[NodeId, NodeId] = field(default_factory=dict)
     """Of the cascade: replica -> the replica from which it gets the log."""
     preferred: frozenset[NodeId] = frozenset()
@@ -73,16 +75,17 @@ class Policy:
         """Whose acknowledgements may count. A node that is never promoted would bar all others
         from a write that it alone holds, so it counts only where the policy needs it; sooner than
         that one of the cascade does."""
+        active = tuple(node for node in self.data_nodes if node not in self.passive)
         for left_out in (self.never_promote | self.upstreams.keys(), self.never_promote):
-            able = tuple(node for node in self.data_nodes if node not in left_out)
+            able = tuple(node for node in active if node not in left_out)
             if len(able) > self.acks:
                 return able
-        return self.data_nodes
+        return active
 
     def weight(self, node: NodeId) -> int:
         """Among equally advanced nodes the highest goes first; those of the cascade go last."""
         site = PREFERRED_SITE_WEIGHT if node in self.preferred else 0
-        below = 2 * PREFERRED_SITE_WEIGHT if node in self.upstreams else 0
+        below = 2 * PREFERRED_SITE_WEIGHT if node in self.upstreams or node in self.passive else 0
         return site + self.priority.get(node, 0) - below
 
     @property

@@ -56,7 +56,10 @@ def ack_nodes(view: View, policy: Policy) -> tuple[NodeId, ...]:
     ]
     if len(able) >= policy.acks:
         return policy.ack_nodes
-    may_help = {*policy.ack_nodes, *(policy.upstreams.keys() - policy.never_promote)}
+    may_help = {
+        *policy.ack_nodes,
+        *(policy.upstreams.keys() - policy.never_promote - policy.passive),
+    }
     return tuple(node for node in policy.data_nodes if node in may_help)
 
 

@@ -69,16 +69,34 @@ def changes(before: Config, after: Config) -> list[Changed]:
     ]
 
 
-def refusals(before: Config, after: Config) -> list[Problem]:
-    """Every change that a running cluster does not take over, and why."""
+def is_moved(before: Config, after: Config, node: str) -> bool:
+    """Whether a node that both files name has to listen somewhere else."""
+    old, new = ((c.node(node).host, c.node(node).listen, c.ports(node)) for c in (before, after))
+    return old != new
+
+
+def _is_node_change(key: str, before: Config, after: Config) -> bool:
+    if not key.startswith("nodes."):
+        return key == "cluster.nodes_version"
+    _, name, field = key.split(".", 2)
+    is_kept = name in before.nodes and name in after.nodes
+    return not is_kept or field not in ("state_dir", "database")
+
+
+def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> list[Problem]:
+    """The changes that a running cluster cannot apply. `allow_nodes` is for `primacy node`."""
     found = [
         Problem(
             each.key,
             each.after,
-            "is not changed under a running cluster. Stop it, and change the file on every host",
+            "cannot be changed this way on a running cluster. Start from the current file and use"
+            " `primacy node`"
+            if _is_node_change(each.key, before, after)
+            else "cannot be changed on a running cluster. Stop it and edit the file on every host",
         )
         for each in changes(before, after)
-        if not TAKEN_OVER.fullmatch(each.key)
+        if not (allow_nodes and _is_node_change(each.key, before, after))
+        and not TAKEN_OVER.fullmatch(each.key)
     ]
     found += [
         Problem(each.key, each.after, "makes the server load or run something: only by hand")

@@ -39,4 +39,5 @@ class NodeMap(Mapping[NodeId, V]):
 
 def adopt_nodes(config: Config, newer: Config) -> None:
     """Give `config` the nodes of `newer`, and the durability settings that depend on them."""
-    vars(config).update(nodes=newer.nodes, durability=newer.durability)
+    cluster = config.cluster.model_copy(update={"nodes_version": newer.cluster.nodes_version})
+    vars(config).update(cluster=cluster, nodes=newer.nodes, durability=newer.durability)

@@ -8,7 +8,7 @@ from pathlib import Path
 from primacy.cluster.policy import layout_note
 from primacy.config.engines import ENGINE_KEYS, ENGINES, ENGINES_PLANNED, foreign_doors
 from primacy.config.problems import Problem
-from primacy.config.sections import Config
+from primacy.config.sections import NODES_MAX, Config
 from primacy.replication.topology import way_up
 
 OWNED_SETTINGS = frozenset(
@@ -59,7 +59,7 @@ def _engine_problems(config: Config) -> Iterator[Problem]:
         rule = f"this version has: {', '.join(ENGINES)}.{planned}"
         yield Problem("cluster.engine", repr(name), rule)
         return
-    why = engine.acks_problem(acks, replica_count=len(config.data_nodes) - 1)
+    why = engine.acks_problem(acks, replica_count=len(config.active_nodes) - 1)
     if why and config.data_nodes:
         yield Problem("durability.acks", repr(acks), why)
     if ack_on not in engine.ack_on:
@@ -117,6 +117,7 @@ def _node_problems(config: Config) -> Iterator[Problem]:
         yield Problem("nodes", "", "no node has a database: every one is a witness")
     elif all(config.nodes[name].never_promote for name in config.data_nodes):
         yield Problem("nodes", "", "every data node has never_promote, so none can be primary")
+    yield from _voter_problems(config)
     yield from _site_problems(config)
     yield from _cascade_problems(config)
     taken: dict[tuple[str, Path], str] = {}
@@ -126,6 +127,16 @@ def _node_problems(config: Config) -> Iterator[Problem]:
         if other != name:
             rule = f"{other} on the same host has the same directory"
             yield Problem(f"nodes.{name}.state_dir", repr(str(place)), rule)
+
+
+def _voter_problems(config: Config) -> Iterator[Problem]:
+    if len(config.voters) > NODES_MAX:
+        rule = f"at most {NODES_MAX} nodes can vote; set voter = false for the others"
+        yield Problem("nodes", "", rule)
+    for name, node in config.nodes.items():
+        if not node.voter and (not node.database or config.cluster.consensus != "raft"):
+            rule = 'a non-voter needs a database and consensus = "raft"'
+            yield Problem(f"nodes.{name}.voter", "false", rule)
 
 
 def _site_problems(config: Config) -> Iterator[Problem]:
@@ -205,7 +216,7 @@ def _limit_problems(config: Config) -> Iterator[Problem]:
 
 def warnings(config: Config) -> list[str]:
     """What is allowed and will surprise somebody one day."""
-    voters = len(config.members)
+    voters = len(config.voters)
     said: list[str] = []
     if voters < 3:
         said.append(
@@ -219,7 +230,7 @@ def warnings(config: Config) -> list[str]:
 
 
 def _durability_warnings(config: Config) -> Iterator[str]:
-    data, acks = len(config.data_nodes), config.acks
+    data, acks = len(config.active_nodes), config.acks
     is_strict = acks != 0 and config.durability.on_timeout == "block"
     if note := layout_note(data, acks=acks, on_timeout=config.durability.on_timeout):
         yield f"{note}."

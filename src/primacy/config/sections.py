@@ -3,6 +3,7 @@
 The docstrings of the fields become the configuration reference.
 """
 
+import hmac
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -24,6 +25,8 @@ LEASE_TTL_FLOOR_S = 1.0
 """Below it the store's own election no longer fits into the lease (heartbeat ttl/20)."""
 LEASE_TTL_MAX_S = 60.0
 NODES_MAX = 9
+"""Voters. Non-voting replicas count only towards `MEMBERS_MAX`."""
+MEMBERS_MAX = 32
 
 PROFILES: Mapping[str, float] = {"default": 3.0, "fast": 1.0}
 """Profile -> lease_ttl_s."""
@@ -75,6 +78,10 @@ class Cluster(Section):
     """Switch over to the preferred site once the cluster has been stable for a minute."""
     insecure: bool = False
     """Allow listening on non-loopback addresses without TLS."""
+    id: Annotated[str, Field(pattern=r"^[0-9a-f]{0,32}$")] = ""
+    """Set by `primacy recover`. Nodes with another id are kept out."""
+    nodes_version: Annotated[int, Field(ge=0)] = 0
+    """Raised by `primacy node`, so that a node that was down can tell that its file is outdated."""
     secret_file: str = "primacy.secret"
     """File with the secret that the nodes share: 32 bytes in hex, readable only by its owner."""
 
@@ -225,6 +232,10 @@ class Node(Section):
     """Among equally advanced replicas, the one with the highest priority is promoted."""
     never_promote: bool = False
     """Never make this node primary. It acknowledges writes only when too few others can."""
+    voter: bool = True
+    """Set to false for a read replica that never votes, acknowledges or becomes primary."""
+    passive: bool = False
+    """Set by `primacy node` while the node joins or leaves. It does not acknowledge writes."""
     upstream: Annotated[str, Field(max_length=32)] = ""
     """For a cascading replica, the node to replicate from instead of the primary."""
     base_port: Annotated[int, Field(ge=1, le=65536 - PORTS_PER_NODE)] | None = None
@@ -253,6 +264,8 @@ class Node(Section):
 
     @model_validator(mode="after")
     def _derive_ports(self) -> "Node":
+        if not self.voter:
+            self.__dict__["never_promote"] = True
         if self.base_port is not None:
             for offset, key in enumerate(PORT_OFFSETS):
                 if key not in self.model_fields_set:
@@ -303,7 +316,7 @@ class Config(Section):
     api: Api = Api()
     tls: TlsSection = TlsSection()
     hooks: Hooks = Hooks()
-    nodes: Annotated[dict[str, Node], Field(min_length=1, max_length=NODES_MAX)]
+    nodes: Annotated[dict[str, Node], Field(min_length=1, max_length=MEMBERS_MAX)]
     directory: Path = Field(default=Path(), exclude=True)
     """The directory of the configuration file, for relative paths. It is not a key."""
 
@@ -314,7 +327,7 @@ class Config(Section):
 
     @property
     def members(self) -> tuple[NodeId, ...]:
-        """All nodes, by name; each votes."""
+        """All nodes, sorted by name."""
         return tuple(NodeId(name) for name in sorted(self.nodes))
 
     @property
@@ -322,9 +335,18 @@ class Config(Section):
         return tuple(name for name in self.members if self.nodes[name].database)
 
     @property
+    def voters(self) -> tuple[NodeId, ...]:
+        return tuple(name for name in self.members if self.nodes[name].voter)
+
+    @property
+    def active_nodes(self) -> tuple[NodeId, ...]:
+        """The data nodes that count for durability."""
+        return tuple(n for n in self.voters if self.nodes[n].database and not self.nodes[n].passive)
+
+    @property
     def acks(self) -> int:
         """`durability.acks` as a number, for the data nodes that there are."""
-        return acks_of(self.durability.acks, data_node_count=len(self.data_nodes))
+        return acks_of(self.durability.acks, data_node_count=len(self.active_nodes))
 
     @property
     def upstreams(self) -> Mapping[NodeId, NodeId]:
@@ -412,6 +434,13 @@ class Config(Section):
         return token_in(path)
 
     def secret(self) -> bytes:
+        """The secret bound to the cluster id, which keeps out nodes from before a recovery."""
+        secret = self.base_secret()
+        return (
+            hmac.digest(secret, self.cluster.id.encode(), "sha256") if self.cluster.id else secret
+        )
+
+    def base_secret(self) -> bytes:
         """What the members share. Raises `ConfigRejected` where it cannot be used."""
         problems = list(secret_problems(self.secret_path))
         if problems:

@@ -20,12 +20,13 @@ from primacy.config import Config
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.server import StoreServer
 from primacy.daemon.adapter import adapter_for
-from primacy.daemon.agent_wiring import agent_of, hooks_of, store_server
+from primacy.daemon.agent_wiring import agent_of, hooks_of, policy, store_server
 from primacy.daemon.components import Components, store_client
 from primacy.daemon.config_sync import ConfigSync
 from primacy.daemon.feature_sync import sync_feature_level
 from primacy.daemon.job_resumer import resume_jobs
 from primacy.daemon.lifecycle import ProcessLifecycle, event_sink, pid_file, until_signal
+from primacy.daemon.membership.follower import NodeFollower, removal_file, stop_services
 from primacy.daemon.router_supervisor import RouterSupervisor
 from primacy.daemon.witness import WitnessTasks
 from primacy.engines.layout import Layout
@@ -36,6 +37,7 @@ from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.files import DiskFull, make_open_folder
 from primacy.runtime.page import reset_page
 from primacy.runtime.priority import raise_priority
+from primacy.runtime.stderr import tell
 from primacy.telemetry import Counted, Event
 
 SWITCH_INTERVAL_S = 0.001
@@ -44,6 +46,9 @@ loop waits for it. Python's own 5 ms add up over the steps of one renewal."""
 
 STORE_AGAIN_AFTER_S = 1.0
 """A member of the store whose disk was full looks for space after this long."""
+
+EXIT_REMOVED = 78
+"""The service unit does not restart an agent that exits with this status."""
 
 AGENT_FILES = 4096
 """Open at once: the store's clients (1000) and peers, its log, the HTTP API, a copy for a clone."""
@@ -65,13 +70,28 @@ def run_node(
     FeatureGate(config.state_dir(node)).check_supported()
     if node in config.data_nodes and not Layout(config.state_dir(node)).guard.exists():
         reset_page(adapter_for(config).page(config, name))  # It outlives a removed state directory.
+    _exit_if_removed(config, node)
     make_open_folder(run_dir)
     with pid_file(run_dir / "agent.pid"):
         loops.run(until_signal(lambda: _node(parts, life), life))
+    _exit_if_removed(config, node)
+    if life.is_leaving:
+        loops.run(stop_services(config, node))
     sys.stderr.flush()
     if life.is_to_begin_again:
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     os._exit(0)  # All is closed: the interpreter's own end would only keep the next agent waiting.
+
+
+def _exit_if_removed(config: Config, node: str) -> None:
+    marker = removal_file(config, node)
+    if marker.exists():
+        loops.run(stop_services(config, node))
+        tell(
+            f"primacy: {marker.read_text()}. To use this host again, move {config.state_dir(node)}"
+            " away and add it with `primacy node add`."
+        )
+        sys.exit(EXIT_REMOVED)
 
 
 async def _node(parts: Components, life: ProcessLifecycle) -> None:
@@ -90,10 +110,14 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
         files = ConfigSync(
             parts.path, parts.node, life.name, store=store, clock=parts.clock, events=parts.events
         )
+        nodes = NodeFollower(parts, life, store, server)
+        files.follow = nodes.follow
+        tasks.create_task(nodes.run(), name="nodes")
         tasks.create_task(files.run(), name="config-keeper")
         tasks.create_task(sync_feature_level(parts, store, life.name), name="feature-level")
         tasks.create_task(resume_jobs(parts, store), name="jobs")
         keeper = RouterSupervisor(parts)
+        nodes.on_change.append(lambda: tasks.create_task(keeper.check_adopted()))
         tasks.create_task(keeper.run(), name="router-keeper")
         if parts.node in parts.config.data_nodes:
             hooks = hooks_of(parts)
@@ -101,6 +125,7 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
                 agent_of(parts, store, window, hooks, life=life.name, restart=life.begin_again)
             )
             tasks.create_task(causes.run(store, lambda: gate.allows(Level.V2)), name="causes")
+            nodes.on_change.append(lambda: agent.set_policy(policy(parts.config)))
             tasks.create_task(hooks.run(), name="hooks")
             tasks.create_task(agent.run(), name="agent")
         else:

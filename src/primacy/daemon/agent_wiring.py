@@ -10,6 +10,7 @@ from primacy.cluster.policy import Policy
 from primacy.cluster.primary_lease import PrimaryLease
 from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config import ENGINES, Config
+from primacy.config.live import NodeMap
 from primacy.consensus.raft.node import Timing
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.server import StoreServer, StoreSettings
@@ -36,6 +37,7 @@ def policy(config: Config) -> Policy:
         never_promote=frozenset(name for name in data_nodes if config.node(name).never_promote),
         join_lag_max=engine.distance(defaults.join_lag_max),
         handover_lag_max=engine.distance(defaults.handover_lag_max),
+        passive=frozenset(data_nodes) - frozenset(config.active_nodes),
         upstreams=config.upstreams,
         preferred=frozenset(config.preferred_nodes),
         return_to_preferred=config.cluster.return_to_preferred,
@@ -47,7 +49,9 @@ def store_server(parts: Components, *, on_leader: Callable[[NodeId], None]) -> S
     settings = StoreSettings(
         cluster=config.cluster.name,
         node=node,
-        members={name: config.node(name).peer for name in config.members},
+        members=NodeMap(config, lambda each: each.peer),
+        non_voters=frozenset(config.members) - frozenset(config.voters),
+        cluster_id=config.cluster.id,
         door=config.node(node).store,
         directory=config.state_dir(node) / "store",
         timing=Timing.for_lease(config.lease_ttl_s),

@@ -7,6 +7,7 @@ from pathlib import Path
 from primacy.clock import Clock
 from primacy.config import Config
 from primacy.config.changes import digest
+from primacy.config.live import NodeMap
 from primacy.coordination.embedded.client import ATTEMPT_S, StoreClient
 from primacy.model import NodeId
 from primacy.telemetry import Sink
@@ -48,11 +49,12 @@ def chance() -> random.Random:
 def store_client(config: Config, clock: Clock, *, near: NodeId) -> StoreClient:
     """Of an agent or a router on the host of `near`."""
     return StoreClient(
-        {name: config.node(name).store for name in config.members},
+        NodeMap(config, lambda each: each.store),
         clock,
         chance(),
         attempt_s=min(ATTEMPT_S, config.lease_ttl_s / ATTEMPTS_PER_LEASE),
         near=near,
+        cluster_id=config.cluster.id,
     )
 
 

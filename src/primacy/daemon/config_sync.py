@@ -18,14 +18,15 @@ import os
 import shutil
 import threading
 import tomllib
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 
 import msgspec
 
 from primacy.clock import Clock
 from primacy.config import Config, Problem, parse
-from primacy.config.changes import digest, refusals
+from primacy.config.changes import digest, is_moved, refusals
+from primacy.config.live import adopt_nodes
 from primacy.coordination.api import Put, Store, Txn
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import NodeId, Revision
@@ -45,6 +46,7 @@ from primacy.textfile import read_text
 AGAIN_AFTER_S = 1.0
 LOOK_AGAIN_AFTER_S = 2.0
 """While this host has not taken a change over."""
+FILE_POLL_S = 0.5
 PREVIOUS = ".previous"
 LOCK_TRIES, LOCK_PAUSE_S = 100, 0.02
 """A node has the folder for some milliseconds, and there are few on one machine."""
@@ -65,6 +67,8 @@ class ConfigSync:
         self._events = events
         self._running = _digest_at(path)
         self._said: ConfigSeen | None = None
+        self.follow: Callable[[ConfigRecord], Awaitable[bool]] | None = None
+        """Applies a change of nodes, and says whether the agent now runs with the stored file."""
 
     async def run(self) -> None:
         while True:
@@ -96,6 +100,8 @@ class ConfigSync:
     async def _consider(self, record: ConfigRecord) -> str:
         """Takes it over; or says why not."""
         try:
+            if self.follow is not None and await self.follow(record):
+                self._running = record.digest
             is_new, problem = await asyncio.to_thread(take_over, self._path, record)
         except OSError as error:
             is_new, problem = False, f"{self._path} cannot be written: {error.strerror}"
@@ -154,19 +160,47 @@ def _take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
         return False, error.what
     if digest(here) == record.digest:
         return False, ""
-    if digest(here) != record.base:
+    before, after = parsed(here, path.parent)[0], parsed(record.text, path.parent)
+    has_nodes = before is not None and is_node_change(before, record)
+    if digest(here) != record.base and not has_nodes:
         return False, (
             f"{path} is not the file that the change was made from: it is left alone. Compare it"
             " with the others' and apply again"
         )
-    before, after = parsed(here, path.parent)[0], parsed(record.text, path.parent)
     problems = after[1]
     if before is not None and after[0] is not None:
-        problems += refusals(before, after[0])
+        problems += refusals(before, after[0], allow_nodes=has_nodes)
     if before is None or after[0] is None or problems or digest(record.text) != record.digest:
         return False, "; ".join(map(str, problems)) or "the text or the file cannot be read"
-    _replace(path, record.text)
+    replace_config(path, record.text)
     return True, ""
+
+
+def is_node_change(config: Config, record: ConfigRecord) -> bool:
+    """Whether the stored file has a newer node list than `config`."""
+    stored = parsed(record.text, config.directory)[0]
+    return stored is not None and stored.cluster.nodes_version > config.cluster.nodes_version
+
+
+async def adopted_node_changes(
+    config: Config, path: Path, node: NodeId, clock: Clock
+) -> AsyncIterator[None]:
+    """For processes beside the agent: adopt each newer node list in the file, then yield."""
+    seen = ""
+    while True:
+        newer = None
+        with contextlib.suppress(PrimacyError):
+            text = await asyncio.to_thread(read_text, path)
+            seen, newer = text, None if text == seen else parsed(text, config.directory)[0]
+        if (
+            newer is not None
+            and newer.cluster.nodes_version > config.cluster.nodes_version
+            and node in newer.nodes
+            and not is_moved(config, newer, node)
+        ):
+            adopt_nodes(config, newer)
+            yield
+        await clock.sleep(FILE_POLL_S)
 
 
 def parsed(text: str, directory: Path) -> tuple[Config | None, list[Problem]]:
@@ -184,7 +218,7 @@ def _digest_at(path: Path) -> str:
         return ""
 
 
-def _replace(path: Path, text: str) -> None:
+def replace_config(path: Path, text: str) -> None:
     """Whole or not at all, with the mode and owner of the one before, which stays beside it. Where
     `path` is a link, whoever set it looks at the file that it leads to."""
     path = path.resolve()

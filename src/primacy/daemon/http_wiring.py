@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 
 from starlette.types import ASGIApp
 
@@ -12,6 +13,7 @@ from primacy.coordination.embedded.server import StoreServer
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.agent_wiring import policy
 from primacy.daemon.components import Components, router_socket
+from primacy.daemon.http_reload import following_nodes
 from primacy.daemon.store_access import roster, singles_of, store_of
 from primacy.telemetry import Counted
 from primacy.web.access import Access
@@ -53,7 +55,9 @@ def api_server(
                 events=parts.events,
             ).application()
 
-    return ApiServer(listen, build, clock=parts.clock, events=parts.events)
+    return ApiServer(
+        listen, partial(following_nodes, config, build), clock=parts.clock, events=parts.events
+    )
 
 
 def node_of(parts: Components) -> Node:

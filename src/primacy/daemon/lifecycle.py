@@ -35,6 +35,8 @@ class ProcessLifecycle:
     def __init__(self) -> None:
         self.name = secrets.token_hex(4)
         self.is_to_begin_again = False
+        self.is_leaving = False
+        """The node was removed or moved, so its database and router must stop with the agent."""
         self._end: Callable[[], object] = lambda: None
         self._slow: asyncio.Task[None] | None = None
 

@@ -16,6 +16,7 @@ from primacy.daemon.components import (
     router_socket,
     store_client,
 )
+from primacy.daemon.config_sync import adopted_node_changes
 from primacy.daemon.lifecycle import event_sink, is_noted, pid_file, until_signal
 from primacy.model import NodeId
 from primacy.routing.lazy_page import LazyPage
@@ -57,9 +58,20 @@ async def _router(parts: Components, *, is_noted: bool) -> None:
         router = router_of(parts, store, connections_max=connections_max)
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         tasks.create_task(_tell(parts, router))
+        tasks.create_task(_follow_nodes(parts, router))
         if not is_noted:
             tasks.create_task(_note_in_the_end(parts))
         await router.run()
+
+
+async def _follow_nodes(parts: Components, router: Router) -> None:
+    config = parts.config
+    async for _ in adopted_node_changes(config, parts.path, parts.node, parts.clock):
+        router.set_nodes(
+            {name: config.node(name).database_door for name in config.data_nodes},
+            {name: config.node(name).peer_router for name in config.members},
+        )
+        await _note_in_the_end(parts)
 
 
 async def _tell(parts: Components, router: Router) -> None:

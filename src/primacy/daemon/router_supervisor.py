@@ -17,6 +17,8 @@ from primacy.telemetry import Event
 SOURCES = str(Path(primacy.__file__).resolve().parent.parent)
 """Where this very version of the program stands: a router of another one is not started."""
 
+ADOPTED_WITHIN_S = 5.0
+
 ROUTER_AGAIN_AFTER_S = 0.5
 """A router that exits is started again after this long."""
 
@@ -39,6 +41,13 @@ class RouterSupervisor:
                 watched.close()
                 self._parts.events(Event("router-exited", {"node": self._parts.node}))
             await self._parts.clock.sleep(ROUTER_AGAIN_AFTER_S)
+
+    async def check_adopted(self) -> None:
+        """After a change of nodes, restart a router of an earlier release, which cannot follow."""
+        nodes = self._parts.config.nodes
+        await self._parts.clock.sleep(ADOPTED_WITHIN_S)
+        if self._parts.config.nodes is nodes and (watched := self._running()) is not None:
+            watched.close()
 
     def _running(self) -> Watched | None:
         """Only a router of this node: whatever else has the number by now is left alone. One that

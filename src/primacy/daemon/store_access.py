@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from primacy.clock import SystemClock
 from primacy.cluster.control.roster import Roster
 from primacy.config import Config
+from primacy.config.live import NodeMap
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.guarantees import DeclaredStore
@@ -21,7 +22,8 @@ def roster(config: Config) -> Roster:
         members=config.members,
         data_nodes=config.data_nodes,
         never_promote=frozenset(name for name in config.members if config.node(name).never_promote),
-        cascaded=frozenset(config.upstreams),
+        cascaded=frozenset({*config.upstreams, *set(config.data_nodes) - set(config.active_nodes)}),
+        non_voters=frozenset(config.members) - frozenset(config.voters),
         durability=configured_durability(config),
     )
 
@@ -41,7 +43,7 @@ def configured_durability(config: Config) -> DurabilityPolicy:
 @asynccontextmanager
 async def store_of(config: Config) -> AsyncIterator[DeclaredStore]:
     """The store, by whichever member leads it."""
-    addresses = {name: config.node(name).store for name in config.members}
+    addresses = NodeMap(config, lambda each: each.store)
     async with StoreClient(addresses, SystemClock(), random.Random()) as client:
         yield client
 

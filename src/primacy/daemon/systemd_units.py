@@ -106,6 +106,7 @@ Type=exec
 ExecStart={_command(placed.python, arguments)}
 Environment={_quoted(f"PYTHONPATH={placed.sources}")}
 Restart=always
+RestartPreventExitStatus=78
 RestartSec=100ms
 KillMode=mixed
 TimeoutStopSec=15

@@ -27,6 +27,7 @@ from primacy.local.options import ClusterOptions
 from primacy.local.processes import kill_all, send
 from primacy.local.readiness import cluster_problems, primary_problems, read_view
 from primacy.local.relay_network import RelayNetwork
+from primacy.local.resize import resize
 from primacy.local.setup import prepared
 from primacy.model import NodeId
 from primacy.runtime.files import replace_file
@@ -118,6 +119,15 @@ class Cluster:
         self._changed()
         if wait:
             self.wait_until_ready()
+
+    def resize(self, nodes: int | None) -> None:
+        """Add or remove nodes, while the cluster runs, until it has this many."""
+        if nodes is None or nodes == len(self.nodes):
+            return
+        if isinstance(self.processes.network, RelayNetwork):
+            raise Rejected("this cluster cannot be resized", hint="Start it with partitions=False.")
+        run_blocking(resize(self.processes, nodes, report=self._progress, timeout_s=self.timeout_s))
+        self.start()
 
     def kill(self, node: str | None = None) -> str:
         """Crash all processes of a node, by default the primary. Return its name."""
@@ -280,6 +290,7 @@ def local_cluster(
         cluster = Cluster(processes, timeout_s=timeout_s)
         stack.callback(cluster.close)
         cluster.start()
+        cluster.resize(wanted.nodes)
         yield cluster
 
 

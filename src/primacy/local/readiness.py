@@ -37,7 +37,8 @@ def cluster_problems(
     """Say why `nodes` are not all in sync and listening. Reports before `since_s` are ignored."""
     data_nodes = [name for name in config.data_nodes if name in nodes]
     is_synchronous = view.durability is not None and view.durability.acks > 0
-    in_sync = [name for name in data_nodes if is_synchronous and name not in config.upstreams]
+    direct = set(config.active_nodes) - set(config.upstreams)
+    in_sync = [name for name in data_nodes if is_synchronous and name in direct]
     return (
         primary_problems(view, nodes, since_s)
         or health_problems(view, data_nodes, in_sync)

@@ -71,8 +71,6 @@ def _create(directory: Path, options: ClusterOptions) -> Config:
 def _reopen(directory: Path, options: ClusterOptions) -> Config:
     config = load(directory / CONFIG_NAME)
     differences = _differences(config.model_dump(), options.requested())
-    if options.nodes not in (None, len(config.nodes)):
-        differences.append(f"{len(config.nodes)} nodes")
     if differences:
         raise Rejected(
             f"the cluster in {directory} already exists with {', '.join(differences)}",

@@ -297,7 +297,7 @@ def shown(message: Message | SnapshotUnderWay) -> str:
     fields = {
         name: getattr(message, name)
         for name in getattr(message, "__struct_fields__", ("term", "meta"))
-        if name not in ("incarnation", "reason")
+        if name not in ("incarnation", "reason", "is_reconfigured") and getattr(message, name) != ""
     }
     if "entries" in fields:
         fields["entries"] = [f"{entry.index}:{entry.term}" for entry in fields["entries"]]

@@ -16,7 +16,9 @@ from primacy.coordination.jobs import Job, Jobs, Step
 from primacy.daemon.store_access import store_of
 from primacy.errors import Rejected
 
-JOB_KINDS: dict[str, str] = {}
+JOB_KINDS: dict[str, str] = {
+    "node": "primacy.daemon.membership.steps",
+}
 """For each kind of job, the module whose `job_steps(config, store, job)` returns its steps."""
 
 JobArgument = Annotated[str, typer.Argument(metavar="ID", help="The job's id.")]

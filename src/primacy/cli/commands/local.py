@@ -38,7 +38,10 @@ EngineOption = Annotated[
     str | None,
     typer.Option(help=f"Database engine: {', '.join(ENGINES)}.", show_default=DEFAULT_ENGINE),
 ]
-NodesOption = Annotated[int | None, typer.Option(help="Number of nodes.", show_default="3")]
+NodesOption = Annotated[
+    int | None,
+    typer.Option(help="Number of nodes. An existing cluster grows or shrinks.", show_default="3"),
+]
 SetOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -86,6 +89,7 @@ def up(
         raise
     finally:
         os.close(lock)
+    cluster.resize(options.nodes)
     if as_json:
         say_json(cluster.describe())
     else:

@@ -104,7 +104,11 @@ def secrets_of(config: Config) -> set[str]:
     """Every secret that this host can know of: the cluster's, what is derived from it, the content
     of each file that the configuration names as one or a node keeps as one, and the addresses that
     hooks call: of many a chat, whoever knows the address may write there."""
-    known = {config.secret().hex(), *adapter_for(config).secrets(config)}
+    known = {
+        config.secret().hex(),
+        config.base_secret().hex(),
+        *adapter_for(config).secrets(config),
+    }
     known |= {each for each in config.hooks.role_changed if "://" in each}
     for path in _secret_files(config):
         known |= set(secrets_in(_user_file(path, SECRET_FILE_BYTES_MAX)))

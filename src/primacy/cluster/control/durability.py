@@ -87,10 +87,10 @@ async def set_policy(
         raise Rejected(
             "nothing to set", hint="Name acks, ack_on, on_timeout, timeout_s or degrade_failover."
         )
-    wish = resolved(wish, capabilities, desk.roster.data_nodes)
+    wish = resolved(wish, capabilities, desk.roster.voting_data_nodes)
     standing, configured = await read_standing(desk.store), _configured(desk)
     record = merged(standing.policy or configured, wish, wall_s=desk.clock.wall_s())
-    problems = policy_problems(record, capabilities, desk.roster.data_nodes)
+    problems = policy_problems(record, capabilities, desk.roster.voting_data_nodes)
     if problems:
         raise Rejected("; ".join(problems), hint="Nothing was changed.")
     await _write(desk.store, standing, Put(POLICY_KEY, encoded(record)))

@@ -150,7 +150,7 @@ class _Roll:
                 f"cannot start the restart: {'; '.join(ill)}",
                 hint="Fix these problems first. See `primacy status`.",
             )
-        left = len(self.desk.roster.data_nodes) - 2
+        left = len(self.desk.roster.voting_data_nodes) - 2
         acks = 0 if view.durability is None else view.durability.acks
         if "restart-database" in self.parts and acks > left:
             raise Conflict(
@@ -185,7 +185,8 @@ class _Roll:
     async def store_goes_on_without(self, node: NodeId) -> None:
         """An agent that has just begun is no voter at once, and a witness may be down. Without a
         majority the primary would lose its lease."""
-        singles, clock = self.desk.singles, self.desk.clock
+        non_voters, clock = self.desk.roster.non_voters, self.desk.clock
+        singles = {name: each for name, each in self.desk.singles.items() if name not in non_voters}
         deadline_s = clock.now_s() + self.timeout_s
         while away := await _missed_without(node, singles):
             if clock.now_s() >= deadline_s:

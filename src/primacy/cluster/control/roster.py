@@ -20,6 +20,12 @@ class Roster:
     durability: DurabilityPolicy | None = None
     """What the file says, resolved to numbers."""
 
+    non_voters: frozenset[NodeId] = frozenset()
+
+    @property
+    def voting_data_nodes(self) -> tuple[NodeId, ...]:
+        return tuple(node for node in self.data_nodes if node not in self.non_voters)
+
     @property
     def witnesses(self) -> frozenset[NodeId]:
         return frozenset(self.members) - frozenset(self.data_nodes)

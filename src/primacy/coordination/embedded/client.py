@@ -10,6 +10,7 @@ Does not  Cache: every read asks a member.
 
 import asyncio
 import random
+from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
 from contextlib import aclosing, asynccontextmanager
 from types import TracebackType
@@ -25,7 +26,7 @@ from primacy.coordination.api import (
     TxnResult,
     WatchBatch,
 )
-from primacy.coordination.embedded.client_pool import InTurn, WatchConnections
+from primacy.coordination.embedded.client_pool import InTurn, WatchConnections, address_of
 from primacy.coordination.embedded.commands import (
     Answer,
     Body,
@@ -121,7 +122,7 @@ class _Attempts:
 class StoreClient:
     """Use it as an async context manager; share it among all tasks of a loop."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the options are keywords with defaults.
         self,
         addresses: Mapping[NodeId, Address],
         clock: Clock,
@@ -130,25 +131,30 @@ class StoreClient:
         within_s: float = WITHIN_S,
         attempt_s: float = ATTEMPT_S,
         near: NodeId | None = None,
+        cluster_id: str | None = None,
     ) -> None:
         """`chance` spreads retries and watches over the members; nothing else rests on it. Watches
         begin at `near`, the member on this host: no network can silence that one unnoticed."""
         if not addresses:
             raise Rejected("a store client was given no address", hint="Name at least one member.")
-        self._addresses = dict(addresses)
+        self._addresses = addresses  # Not copied: the members may change.
+        self._cluster_id = cluster_id
         self._clock = clock
         self._chance = chance
         self._within_s = within_s
         self._attempt_s = attempt_s
-        self._nodes = list(addresses)
         self._near = near
         self._leader = chance.choice(self._nodes)
         self._connections: dict[NodeId, Connection] = {}
-        self._connecting = {node: InTurn() for node in addresses}
+        self._connecting: dict[NodeId, InTurn] = defaultdict(InTurn)
         self._watching = WatchConnections(self._addresses, within_s=CONNECT_S)
         self._session: _Session | None = None
         self._opening = InTurn()
         self._writes = asyncio.Semaphore(WRITES_MAX)
+
+    @property
+    def _nodes(self) -> list[NodeId]:
+        return list(self._addresses)
 
     @property
     def guarantees(self) -> frozenset[Guarantee]:
@@ -183,7 +189,7 @@ class StoreClient:
     async def range(
         self, key: str, *, is_prefix: bool = False, is_serializable: bool = False
     ) -> RangeResult:
-        body = Read(Range(key, is_prefix), is_serializable)
+        body = Read(Range(key, is_prefix), is_serializable, self._cluster_id)
         answer = await (self._ask_any(body) if is_serializable else self._ask_leader(body))
         if isinstance(answer, RangeResult):
             return answer
@@ -322,7 +328,7 @@ class StoreClient:
     async def _opened(self) -> _Session:
         async with self._opening.turn():
             if self._session is None:
-                answer = await self._ask_leader(OpenSession())
+                answer = await self._ask_leader(OpenSession(self._cluster_id))
                 if not isinstance(answer, SessionOpened):
                     raise _surprise(answer)
                 self._session = _Session(answer.session)
@@ -384,7 +390,7 @@ class StoreClient:
             if connection is None or connection.is_lost:
                 within_s = min(CONNECT_S, self._attempt_s)
                 was_leader = node == self._leader
-                connection = await connected(self._addresses[node], within_s=within_s)
+                connection = await connected(address_of(self._addresses, node), within_s=within_s)
                 if was_leader and node != self._leader:  # See `led_by`.
                     connection.close()
                     raise Unavailable(f"{node} no longer leads the store", hint="Ask the leader.")
@@ -403,7 +409,8 @@ class StoreClient:
             self._leader = self._after(failed)
 
     def _after(self, node: NodeId) -> NodeId:
-        return self._nodes[(self._nodes.index(node) + 1) % len(self._nodes)]
+        nodes = self._nodes
+        return nodes[(nodes.index(node) + 1) % len(nodes)] if node in nodes else nodes[0]
 
     def _attempts(self) -> "_Attempts":
         return _Attempts(self._clock, self._delays_s(), self._within_s)

@@ -5,13 +5,20 @@ leave none for those who renew a lease, were each of its watches to have one.
 """
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
 from primacy.coordination.embedded.connection import Connection, connected
 from primacy.errors import PrimacyError, Unavailable
 from primacy.model import Address, NodeId
+
+
+def address_of(addresses: Mapping[NodeId, Address], node: NodeId) -> Address:
+    address = addresses.get(node)
+    if address is None:
+        raise Unavailable(f"{node} is not a member of the store", hint="Ask another member.")
+    return address
 
 
 class InTurn:
@@ -41,7 +48,7 @@ class WatchConnections:
     def __init__(self, addresses: Mapping[NodeId, Address], *, within_s: float) -> None:
         self._addresses = addresses
         self._within_s = within_s
-        self._opening = {node: InTurn() for node in addresses}
+        self._opening: dict[NodeId, InTurn] = defaultdict(InTurn)
         self._shared: dict[NodeId, Connection] = {}
         self._watch_counts: Counter[Connection] = Counter()
 
@@ -66,5 +73,5 @@ class WatchConnections:
             return connection
 
     async def _opened(self, node: NodeId, *, is_shared: bool = False) -> Connection:
-        address = self._addresses[node]
+        address = address_of(self._addresses, node)
         return await connected(address, within_s=self._within_s, is_shared=is_shared)

@@ -61,8 +61,11 @@ Body = Commit | Grant | Revoke
 """What takes effect once, however often it is sent."""
 
 
-class OpenSession(msgspec.Struct, frozen=True, tag=True):
-    """Register a client. Sent twice it opens two; the one that nobody uses is evicted."""
+class OpenSession(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
+    """Register a client. If it is sent twice, the unused session is evicted eventually."""
+
+    cluster_id: str | None = None
+    """If given, a member with another cluster id refuses the session."""
 
 
 class Write(msgspec.Struct, frozen=True, tag=True):

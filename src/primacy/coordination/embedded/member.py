@@ -102,6 +102,11 @@ UNKNOWN = Failure(
     "the lead was lost before the entry was applied",
     "Send it again under the same session and sequence.",
 )
+OTHER_CLUSTER = Failure(
+    Refusal.UNAVAILABLE,
+    "this member has a different cluster.id",
+    "The cluster was recovered or restored. Use its current configuration file.",
+)
 BUSY = Failure(
     Refusal.UNAVAILABLE, f"{REQUESTS_MAX} requests wait already", "Retry a little later."
 )
@@ -110,7 +115,7 @@ BUSY = Failure(
 class StoreMember:
     """`step(now_s, event) -> effects`, and `wake_at_s`: a machine like Raft, and Raft inside it."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the parts of a member.
         self,
         node: NodeId,
         raft: Consensus,
@@ -119,6 +124,7 @@ class StoreMember:
         restored: Restored,
         now_s: float,
         limits: MemberLimits = MemberLimits(),
+        cluster_id: str = "",
     ) -> None:
         """`kv` is the state of `restored.snapshot`; `raft` was built from the same `restored`."""
         if kv.index != restored.snapshot.index:
@@ -130,6 +136,7 @@ class StoreMember:
         self._node = node
         self._raft = raft
         self._limits = limits
+        self._cluster_id = cluster_id
         unapplied = [entry for entry in restored.entries if entry.index > kv.index]
         self._stamps = LeaseStamps(now_s, kv.leases, unapplied)
         self._now_s = now_s
@@ -270,6 +277,11 @@ class StoreMember:
         match request.body:
             case ReadStatus():
                 return None
+            case Read(cluster_id=wanted) | OpenSession(cluster_id=wanted) if wanted not in (
+                None,
+                self._cluster_id,
+            ):
+                return OTHER_CLUSTER
             case Read(op, is_serializable):
                 problem = problem_with_range(op)
                 if problem is not None or is_serializable:

@@ -25,6 +25,8 @@ class Read(msgspec.Struct, frozen=True, tag=True):
     op: Range
     is_serializable: bool = False
     """Answer from what is applied here, however old; needs no leader."""
+    cluster_id: str | None = None
+    """If given, a member with another cluster id refuses the read."""
 
 
 class RenewLease(msgspec.Struct, frozen=True, tag=True):

@@ -10,7 +10,8 @@ Assumes   Its directory belongs to this node alone; the others' addresses are th
 import asyncio
 import random
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -43,7 +44,7 @@ from primacy.coordination.embedded.requests import (
     Reply,
     SnapshotDue,
 )
-from primacy.coordination.embedded.snapshot_chunks import Restorer
+from primacy.coordination.embedded.snapshot_chunks import Restorer, membership_of
 from primacy.model import Address, NodeId
 from primacy.net.tcp import TcpTransport
 from primacy.runtime.member.host import HostCounts, MachineHost
@@ -68,6 +69,9 @@ class StoreSettings:
     directory: Path
     timing: Timing
     consensus: Algorithm = "raft"
+    non_voters: frozenset[NodeId] = frozenset()
+    cluster_id: str = ""
+    """Distinguishes a recovered cluster from the one of the same name that it came from."""
     limits: MemberLimits = field(default_factory=MemberLimits)
     ttl_min_s: float = LEASE_TTL_MIN_S
     """The same on all members; lower than the default only in tests."""
@@ -101,6 +105,9 @@ class StoreServer:
         self._door: StoreListener | None = None
         self._snapshots: SnapshotStore | None = None
         self._installs: asyncio.Queue[SnapshotMeta] = asyncio.Queue()
+        self._transport: TcpTransport | None = None
+        self.incarnation = ""
+        """The id of this member's disk, known once `is_open` is set."""
         self.is_open = asyncio.Event()
         """Set when both doors listen. Whether the store has a leader is another matter."""
 
@@ -117,6 +124,14 @@ class StoreServer:
     def stalls(self) -> StallMeter | None:
         """How late this event loop is; None before the start."""
         return self._host.stalls if self._host is not None else None
+
+    def update_peers(self) -> None:
+        """Call after the mapping `settings.members` has changed."""
+        if self._transport is not None:
+            self._transport.set_peers(self._peers())
+
+    def _peers(self) -> dict[NodeId, Address]:
+        return {n: a for n, a in self._settings.members.items() if n != self._settings.node}
 
     def transfer_leadership(self, to: NodeId) -> None:
         """Ask this member, if it leads, to hand the lead to `to`. Nothing is promised."""
@@ -138,12 +153,12 @@ class StoreServer:
         with storage:
             self._snapshots = storage.snapshots
             kv = await asyncio.to_thread(self._restored_state, storage.restored)
-            peers = {n: a for n, a in settings.members.items() if n != settings.node}
+            self.incarnation = storage.identity.incarnation
             transport = TcpTransport(
                 settings.node,
-                cluster=settings.cluster,
+                cluster=f"{settings.cluster}/{settings.cluster_id}".rstrip("/"),
                 listen=settings.members[settings.node],
-                peers=peers,
+                peers=self._peers(),
                 clock=self._clock,
                 chance=self._chance,
                 sink=self._events,
@@ -157,6 +172,7 @@ class StoreServer:
                 decode=msgspec.msgpack.Decoder(_MESSAGE_TYPES[settings.consensus]).decode,
                 clock=self._clock,
                 on_effect=self._on_effect,
+                membership_of=membership_of,
                 sink=self._events,
             )
             door = StoreListener(
@@ -168,6 +184,16 @@ class StoreServer:
                 tasks.create_task(door.run(), name="store-door")
                 tasks.create_task(self._install_received(), name="store-install")
                 self.is_open.set()
+                await self._lend_transport(transport)
+
+    async def _lend_transport(self, transport: TcpTransport) -> None:
+        """Let `update_peers` use the transport for as long as it is open."""
+        self._transport = transport
+        try:
+            self.update_peers()
+            await asyncio.Event().wait()
+        finally:
+            self._transport = None
 
     def _restored_state(self, restored: Restored) -> Kv:
         """Blocks: at the start there is nobody to hold up."""
@@ -185,16 +211,23 @@ class StoreServer:
 
     def _assembled(self, restored: Restored, kv: Kv) -> StoreMember:
         settings, now_s = self._settings, self._clock.now_s()
-        raft = (MultiPaxos if settings.consensus == "paxos" else Raft)(
+        new_raft = partial(Raft, learners=settings.non_voters)
+        raft = (MultiPaxos if settings.consensus == "paxos" else new_raft)(
             settings.node,
-            tuple(settings.members),
+            tuple(name for name in settings.members if name not in settings.non_voters),
             settings.timing,
-            restored,
+            replace(restored, membership=kv.membership),
             self._chance.random,
             now_s,
         )
         return StoreMember(
-            settings.node, raft, kv, restored=restored, now_s=now_s, limits=settings.limits
+            settings.node,
+            raft,
+            kv,
+            restored=restored,
+            now_s=now_s,
+            limits=settings.limits,
+            cluster_id=settings.cluster_id,
         )
 
     # ---- what the member says ---------------------------------------------------------------

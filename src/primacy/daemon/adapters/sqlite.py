@@ -10,6 +10,7 @@ from urllib.parse import quote
 import apsw
 
 from primacy.config import Config, Problem
+from primacy.config.live import NodeMap
 from primacy.daemon.adapter import HEALTH_SHARE, EngineContext
 from primacy.driver.target import SCHEME
 from primacy.engines.api import Engine, ServerState
@@ -88,13 +89,13 @@ def sqlite_settings(config: Config, node: NodeId) -> SqliteSettings:
 
 
 def _settings(config: Config, node: NodeId, *, secret: bytes) -> SqliteSettings:
-    nodes, sqlite = {name: config.node(name) for name in config.data_nodes}, config.sqlite
+    sqlite = config.sqlite
     return SqliteSettings(
         cluster=config.cluster.name,
         node=node,
-        doors={name: each.database_door for name, each in nodes.items()},
-        pull_doors={name: each.pull for name, each in nodes.items()},
-        clone_doors={name: each.clone for name, each in nodes.items()},
+        doors=NodeMap(config, lambda each: each.database_door, data_only=True),
+        pull_doors=NodeMap(config, lambda each: each.pull, data_only=True),
+        clone_doors=NodeMap(config, lambda each: each.clone, data_only=True),
         state_dir=config.state_dir(node),
         cluster_secret=secret,
         database=sqlite.database,

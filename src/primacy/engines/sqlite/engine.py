@@ -347,11 +347,9 @@ class SqliteEngine:
         return await self._server.do(control.Marker())
 
     async def exclude(self, node: NodeId) -> None:
-        self._settings.check_peer(node)
         await self._server.do(control.Exclude(node=node))
 
     async def admit(self, node: NodeId) -> None:
-        self._settings.check_peer(node)
         await self._server.do(control.Admit(node=node))
 
     async def cut_strangers(self, accounts: Collection[str]) -> frozenset[str]:

@@ -1,0 +1,214 @@
+"""`primacy node`: list, add, remove, replace and move the nodes of a running cluster."""
+
+import shutil
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from primacy.cli.commands.jobs import print_result
+from primacy.cli.commands.redaction import REMOVED, Redactor
+from primacy.cli.format import complain, console, say, say_json, table
+from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.cluster import features
+from primacy.config import Config, path_of, warnings
+from primacy.config.sections import PORT_OFFSETS, PORTS_PER_NODE
+from primacy.daemon.membership.change import NodeChange, Table, checked
+from primacy.daemon.membership.records import reachable_members
+from primacy.daemon.membership.request import change_nodes, refresh_file
+from primacy.daemon.store_access import store_of
+from primacy.errors import Rejected
+from primacy.local.setup import is_local
+from primacy.security import bundles
+
+TIMEOUT_S = 3600.0
+
+app = typer.Typer(help="Add, remove, replace and move nodes.", no_args_is_help=True)
+
+AcksOption = Annotated[
+    str | None, typer.Option(help="Also set durability.acks: a number, quorum or all.")
+]
+BasePortOption = Annotated[
+    int | None,
+    typer.Option(min=1, max=65535, help=f"First of the node's {PORTS_PER_NODE} ports."),
+]
+TimeoutOption = Annotated[
+    float,
+    typer.Option("--timeout", min=1, help="Seconds to wait before leaving the job to the cluster."),
+]
+NoWaitOption = Annotated[
+    bool, typer.Option("--no-wait", help="Return at once. Follow the job with `primacy jobs`.")
+]
+
+
+@app.command("list")
+def list_nodes(*, config: ConfigOption = None, is_json: JsonOption = False) -> None:
+    """Show each node's address, its vote and the feature level that it supports."""
+    found = run_to_end(_described(loaded(config), path_of(config)))
+    if is_json:
+        say_json(found)
+        return
+    rows = [[str(value) for value in node.values()] for node in found["nodes"]]
+    console().print(table(("node", "host", "membership", "state", "feature level"), rows))
+    say(f"The cluster is at feature level {found['feature_level']}.")
+
+
+@app.command()
+def add(  # noqa: PLR0913 - one parameter per option.
+    nodes: Annotated[list[str], typer.Argument(metavar="NAME=HOST...", help="The new nodes.")],
+    *,
+    non_voter: Annotated[
+        bool, typer.Option("--non-voter", help="Add read replicas that do not vote.")
+    ] = False,
+    witness: Annotated[bool, typer.Option("--witness", help="Add voters without data.")] = False,
+    site: Annotated[str, typer.Option(help="The nodes' location.")] = "",
+    listen: Annotated[str, typer.Option(help="Address to bind, if it is not HOST.")] = "",
+    base_port: BasePortOption = None,
+    acks: AcksOption = None,
+    no_wait: NoWaitOption = False,
+    timeout_s: TimeoutOption = TIMEOUT_S,
+    config: ConfigOption = None,
+    is_json: JsonOption = False,
+) -> None:
+    """Add nodes. Writes a bundle for each, then waits until it has started and caught up."""
+    shared: Table = {key: value for key, value in (("site", site), ("listen", listen)) if value}
+    shared |= {
+        key: False for key, is_off in (("voter", non_voter), ("database", witness)) if is_off
+    }
+    tables = {name: given | shared for name, given in _tables(nodes, needs_host=True).items()}
+    _assign_ports(loaded(config), tables, base_port)
+    change = NodeChange(action="add", nodes=tables, acks=_acks(acks))
+    _run(config, change, None if no_wait else timeout_s, is_json=is_json)
+
+
+@app.command()
+def remove(
+    nodes: Annotated[list[str], typer.Argument(metavar="NAME...", help="The nodes to remove.")],
+    *,
+    acks: AcksOption = None,
+    no_wait: NoWaitOption = False,
+    timeout_s: TimeoutOption = TIMEOUT_S,
+    config: ConfigOption = None,
+    is_json: JsonOption = False,
+) -> None:
+    """Remove nodes, running or not. A primary is switched over first. Their data is kept."""
+    change = NodeChange(action="remove", nodes={name: {} for name in nodes}, acks=_acks(acks))
+    _run(config, change, None if no_wait else timeout_s, is_json=is_json)
+
+
+@app.command()
+def replace(
+    node: Annotated[str, typer.Argument(metavar="NAME[=HOST]", help="The node, and a new host.")],
+    *,
+    no_wait: NoWaitOption = False,
+    timeout_s: TimeoutOption = TIMEOUT_S,
+    config: ConfigOption = None,
+    is_json: JsonOption = False,
+) -> None:
+    """Let a node whose disk is lost rejoin under the same name with an empty one."""
+    change = NodeChange(action="replace", nodes=_tables([node], needs_host=False))
+    _run(config, change, None if no_wait else timeout_s, is_json=is_json)
+
+
+@app.command()
+def address(
+    node: Annotated[str, typer.Argument(metavar="NAME=HOST", help="The node and its new host.")],
+    *,
+    base_port: BasePortOption = None,
+    no_wait: NoWaitOption = False,
+    timeout_s: TimeoutOption = TIMEOUT_S,
+    config: ConfigOption = None,
+    is_json: JsonOption = False,
+) -> None:
+    """Change the address of a node that keeps its data. Only that node restarts."""
+    ports = {} if base_port is None else dict.fromkeys(PORT_OFFSETS) | {"base_port": base_port}
+    tables = {name: given | ports for name, given in _tables([node], needs_host=True).items()}
+    change = NodeChange(action="address", nodes=tables)
+    _run(config, change, None if no_wait else timeout_s, is_json=is_json)
+
+
+def _tables(arguments: list[str], *, needs_host: bool) -> dict[str, Table]:
+    tables: dict[str, Table] = {}
+    for argument in arguments:
+        name, equals, host = argument.partition("=")
+        if not name or not argument.isprintable() or (not host and (equals or needs_host)):
+            raise Rejected(f"{argument!r} is not NAME=HOST", hint="For example: d=10.0.0.4")
+        if name in tables:
+            raise Rejected(f"node {name} is given twice", hint="Name each node once.")
+        tables[name] = {"host": host} if host else {}
+    return tables
+
+
+def _assign_ports(config: Config, tables: dict[str, Table], base_port: int | None) -> None:
+    """Give a node that shares its host with another one the ports above those in use there."""
+    highest: dict[str, int] = {}
+    for name in config.nodes.keys() - tables.keys():
+        node = config.nodes[name]
+        ports = [*config.ports(name).values(), (node.base_port or 0) + PORTS_PER_NODE - 1]
+        if base_port is None:
+            highest[node.host] = max(highest.get(node.host, 0), *ports)
+    for each in tables.values():
+        first = highest[each["host"]] + 1 if each["host"] in highest else base_port
+        if first is not None:
+            each["base_port"] = first
+            highest[each["host"]] = first + PORTS_PER_NODE - 1
+
+
+def _acks(text: str | None) -> int | str | None:
+    return int(text) if text is not None and text.isdecimal() and len(text) < 4 else text
+
+
+def _run(given: Path | None, change: NodeChange, timeout_s: float | None, *, is_json: bool) -> None:
+    path, before = path_of(given), loaded(given)
+    show = complain if is_json else say
+
+    def prepare(change: NodeChange) -> None:
+        if REMOVED in Redactor(()).text(change.text):
+            raise Rejected(
+                f"{path} seems to contain a secret, and would be distributed through the store",
+                hint="Move the secret into a file of its own.",
+            )
+        if change.action != "remove":
+            for name in change.nodes:
+                show(_write_bundle(change, name, before.directory))
+
+    job = run_to_end(change_nodes(path, change, prepare=prepare, report=show, timeout_s=timeout_s))
+    print_result(job, is_json=is_json)
+    if job.is_finished:
+        for warning in warnings(loaded(given)):
+            complain(f"note: {warning}")
+
+
+def _write_bundle(change: NodeChange, name: str, directory: Path) -> str:
+    """Write the files that the node needs, and return what the operator has to do with them."""
+    text = change.first_text(change.text)
+    config = checked(text, directory)
+    if config.tls.mode != "off" and (directory / bundles.CA_KEY_FILE).exists():
+        bundles.issue_node(config, name)
+    if is_local(directory):
+        return f"If {name} is not running, start it with `primacy up` in another terminal."
+    shutil.rmtree(directory / bundles.BUNDLES / name, ignore_errors=True)
+    bundle = bundles.write_bundle(config, text, name)
+    return f"Copy {bundle} to {config.node(name).host} and run there: primacy run --node {name}"
+
+
+async def _described(config: Config, path: Path) -> dict[str, Any]:
+    async with store_of(config) as store:
+        await refresh_file(store, config, path)
+        stored = (await store.status()).membership
+        voters, members = (stored or config).voters, (stored or config).members
+        levels = await features.node_levels(store, config.members)
+        reachable = await reachable_members(config)
+        roles = {n: "learner" if n in config.voters else "non-voter" for n in members}
+        roles |= dict.fromkeys(voters, "voter")
+        nodes = [
+            {
+                "name": name,
+                "host": config.nodes[name].host,
+                "membership": roles.get(name, "none"),
+                "state": "up" if name in reachable else "down",
+                "feature_level": levels[name],
+            }
+            for name in config.members
+        ]
+        return {"feature_level": await features.cluster_level(store), "nodes": nodes}

@@ -1,0 +1,90 @@
+"""A requested change of nodes, and the configuration files that it leads to."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+import tomlkit
+
+from primacy.config import Config, ConfigRejected
+from primacy.daemon.config_sync import parsed
+
+JOB_KIND = JOB_GROUP = "node"
+REMOVED_PREFIX = "cluster/membership/removed/"
+"""Followed by the incarnation of a store directory that must stay out. The value is the reason."""
+
+Table = dict[str, Any]
+Action = Literal["add", "remove", "replace", "address"]
+
+
+class NodeChange(msgspec.Struct, frozen=True, kw_only=True):
+    """The parameters of a node job."""
+
+    action: Action
+    nodes: dict[str, Table]
+    """The nodes concerned, each with the keys to set in its table."""
+    acks: int | str | None = None
+    """A new value for `durability.acks`."""
+    text: str = ""
+    """The configuration file at the start."""
+
+    @property
+    def title(self) -> str:
+        verb = "Change the address of" if self.action == "address" else self.action.capitalize()
+        return f"{verb} {', '.join(self.nodes)}"
+
+    def first_text(self, text: str) -> str:
+        """The file while the change is under way: nodes that come or go are passive."""
+        if self.action not in ("add", "remove"):
+            return edited(text, self.nodes)
+        tables = {name: table | {"passive": True} for name, table in self.nodes.items()}
+        return edited(text, tables, acks=self.acks if self.action == "remove" else None)
+
+    def final_text(self, text: str) -> str:
+        """The file when the change is complete, given the one from `first_text`."""
+        if self.action == "remove":
+            return edited(text, dict.fromkeys(self.nodes))
+        return self.active_text(text, acks=self.acks) if self.action == "add" else text
+
+    def active_text(self, text: str, *, acks: int | str | None) -> str:
+        return edited(text, {name: {"passive": None} for name in self.nodes}, acks=acks)
+
+
+def edited(text: str, nodes: Mapping[str, Table | None], *, acks: int | str | None = None) -> str:
+    """Update node tables, keeping comments. None deletes a node or a key.
+
+    `cluster.nodes_version` is raised if anything changed, so repeating an edit has no effect.
+    """
+    document: Any = tomlkit.parse(text)
+    before = document.unwrap()
+    for name, table in nodes.items():
+        if table is None:
+            document["nodes"].pop(name, None)
+        elif name not in document["nodes"]:
+            document["nodes"][name] = table
+        else:
+            update_table(document["nodes"][name], table)
+    if acks is not None:
+        document.setdefault("durability", {})["acks"] = acks
+    if document.unwrap() == before:
+        return text
+    document["cluster"]["nodes_version"] = before["cluster"].get("nodes_version", 0) + 1
+    return tomlkit.dumps(document)
+
+
+def update_table(table: Any, values: Table) -> None:
+    """Set keys of a TOML table. None deletes a key."""
+    for key, value in values.items():
+        if value is None:
+            table.pop(key, None)
+        else:
+            table[key] = value
+
+
+def checked(text: str, directory: Path) -> Config:
+    """Parse a changed file, or raise `ConfigRejected`."""
+    config, problems = parsed(text, directory)
+    if config is None or problems:
+        raise ConfigRejected("the configuration after this change", tuple(problems))
+    return config

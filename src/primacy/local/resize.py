@@ -1,0 +1,73 @@
+"""Grow or shrink a running local cluster, with the job that `primacy node` uses."""
+
+import secrets
+from pathlib import Path
+
+from primacy.config import Config, load
+from primacy.coordination.jobs import Report
+from primacy.daemon.membership.change import NodeChange, checked
+from primacy.daemon.membership.request import change_nodes
+from primacy.local.nodes import LocalCluster
+from primacy.local.options import NODE_NAMES
+from primacy.model import NodeId
+from primacy.security.bundles import issue_node
+
+
+async def resize(processes: LocalCluster, count: int, *, report: Report, timeout_s: float) -> None:
+    """Add the next free names or remove the last ones. Removed nodes' data is moved aside."""
+    config = load(processes.config_path)
+    if count > len(config.nodes):
+        await _grow(processes, config, count, report, timeout_s)
+    elif count < len(config.nodes):
+        names = config.members[count:]
+        change = NodeChange(
+            action="remove",
+            nodes={name: {} for name in names},
+            acks=0 if count == 1 and config.durability.acks == 1 else None,
+        )
+        await change_nodes(
+            processes.config_path,
+            change,
+            prepare=lambda _: None,
+            report=report,
+            timeout_s=timeout_s,
+        )
+        await processes.shut_down(names)
+        processes.reload()
+        for name in names:
+            _move_aside(config.state_dir(name))
+
+
+async def _grow(
+    processes: LocalCluster, config: Config, count: int, report: Report, timeout_s: float
+) -> None:
+    names = [name for name in NODE_NAMES if name not in config.nodes][: count - len(config.nodes)]
+
+    def prepare(change: NodeChange) -> None:
+        grown = checked(change.first_text(change.text), config.directory)
+        for name in names:
+            _move_aside(grown.state_dir(name))
+            if grown.tls.mode != "off":
+                issue_node(grown, name)
+
+    def start_announced(line: str) -> None:
+        report(line)
+        processes.check_agents()
+        processes.reload()
+        for name in map(NodeId, names):
+            if name in processes.nodes:
+                processes.start(name)
+
+    change = NodeChange(
+        action="add",
+        nodes={name: processes.new_node_table(name) for name in names},
+        acks=1 if len(config.nodes) == 1 and config.durability.acks == 0 else None,
+    )
+    await change_nodes(
+        processes.config_path, change, prepare=prepare, report=start_announced, timeout_s=timeout_s
+    )
+
+
+def _move_aside(state_dir: Path) -> None:
+    if state_dir.exists():
+        state_dir.rename(state_dir.with_name(f"{state_dir.name}.removed-{secrets.token_hex(3)}"))
