@@ -168,7 +168,7 @@ def test_all_mistakes_are_reported_together() -> None:
         colour = "red"
         [cluster]
         name = "Shop!"
-        engine = "postgresql"
+        engine = "oracle"
         lease_ttl_s = 0.2
         [durability]
         acks = "some"

@@ -187,7 +187,8 @@ class Executor:
         try:
             await guardian.close(action.epoch, keep_deadline=True)
             await self._engine.demote()
-            await guardian.close(action.epoch)  # Read-only for certain: it may live on.
+            if self._engine.guardian is not None:  # An engine may demote by stopping.
+                await guardian.close(action.epoch)  # Read-only for certain: it may live on.
         except Conflict as refusal:
             self._events(Event("demotion-refused", {"reason": refusal.what}))
             await self._engine.kill()

@@ -10,7 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from primacy.engines.api import Capabilities
-from primacy.engines.capabilities import MARIADB, SQLITE
+from primacy.engines.capabilities import MARIADB, POSTGRESQL, SQLITE
+from primacy.engines.postgresql.parameters import NEEDS_RESTART, RUNS_CODE
 from primacy.errors import Rejected
 
 
@@ -53,6 +54,18 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         changeable_keys=r"(?!(server|install_db|backup|binlog|client|user)$)\w+|settings\.[\w-]+",
         restart_keys=r"innodb_buffer_pool_mb|settings\..*",
     ),
+    "postgresql": EngineKeys(
+        capabilities=POSTGRESQL,
+        section="postgresql",
+        doors=("database_port",),
+        adapter="primacy.daemon.adapters.postgresql:PostgresAdapter",
+        demo="primacy.demo.postgresql:PostgresDemo",
+        demo_client="primacy.demo.postgresql_client:PostgresClient",
+        driver="psycopg",
+        requirement="primacy[postgresql]",
+        changeable_keys=rf"hba|clone_mb_s|settings\.(?!{RUNS_CODE}$).+",
+        restart_keys=rf"settings\.({NEEDS_RESTART})",
+    ),
     "sqlite": EngineKeys(
         capabilities=SQLITE,
         section="sqlite",
@@ -73,7 +86,7 @@ ENGINES: Mapping[str, Capabilities] = {
 }
 """The capabilities of each engine, by name."""
 
-ENGINES_PLANNED: tuple[str, ...] = ("postgresql",)
+ENGINES_PLANNED: tuple[str, ...] = ()
 
 MEMBER_DOORS = ("peer_port", "store_port", "api_port")
 ROUTER_DOORS = ("rw_port", "ro_port", "peer_router_port")

@@ -100,7 +100,7 @@ def _problem(loc: tuple[int | str, ...], kind: str, message: str, value: object)
     place = [str(each) for each in loc if not str(each).startswith(("literal[", "constrained-"))]
     if loc[:2] == ("durability", "acks"):
         place, message = place[:2], "must be a whole number >= 0, 'quorum' or 'all'"
-    elif loc[1:2] == ("settings",):
+    elif loc[1:2] == ("settings",) and len(loc) > 2:
         place, message = place[:3], "must be a text, a whole number, true or false"
     key = ".".join(place)
     match kind:

@@ -14,6 +14,7 @@ from pydantic import Field, model_validator
 from primacy.cluster.policy import AcksWord, acks_of
 from primacy.config.base import Section
 from primacy.config.engines import door_keys
+from primacy.config.postgresql import Postgresql
 from primacy.config.problems import ConfigRejected, Problem
 from primacy.config.secret import secret_problems, token_in, token_problems
 from primacy.model import Address, NodeId
@@ -312,6 +313,7 @@ class Config(Section):
     durability: Durability = Durability()
     router: Router = Router()
     mariadb: MariaDb = MariaDb()
+    postgresql: Postgresql = Postgresql()
     sqlite: Sqlite = Sqlite()
     api: Api = Api()
     tls: TlsSection = TlsSection()

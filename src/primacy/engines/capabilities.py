@@ -16,3 +16,13 @@ SQLITE = Capabilities(
     alternative="",
     cascades=True,
 )
+
+POSTGRESQL = Capabilities(
+    name="postgresql",
+    acks_max=None,
+    ack_on=frozenset({"received", "applied"}),
+    alternative="",
+    cascades=True,
+    position_unit="bytes",
+    accepts_proxy_header=False,
+)

@@ -1,0 +1,136 @@
+"""The adapter of the PostgreSQL engine: its settings, programs and host checks."""
+
+import re
+import subprocess
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from primacy.config import Config, Problem
+from primacy.config.live import NodeMap
+from primacy.daemon.adapter import HEALTH_SHARE, EngineContext
+from primacy.daemon.programs import PROGRAM_WITHIN_S, said_by
+from primacy.engines.api import Engine, ServerState
+from primacy.engines.postgresql.config_file import render_parameters
+from primacy.engines.postgresql.parameters import DEFAULTS
+from primacy.engines.postgresql.programs import find_bin_dir
+from primacy.engines.postgresql.settings import AGENT_ROLE, PostgresSettings, node_role
+from primacy.errors import Rejected
+from primacy.model import NodeId
+from primacy.routing.postgresql import error_response
+from primacy.routing.refusals import Refusal
+
+
+class PostgresAdapter:
+    """Implements `EngineAdapter` for PostgreSQL."""
+
+    server_unit = "postgresql.service"
+    log_files = ("postgresql.conf", "pg_hba.conf")
+
+    def words(self, refusal: Refusal, message: str) -> bytes:
+        return error_response(refusal, message)
+
+    def page(self, config: Config, node: NodeId) -> Path:
+        return _without_credentials(config, node).page
+
+    @asynccontextmanager
+    async def engine(
+        self, config: Config, node: NodeId, around: EngineContext
+    ) -> AsyncIterator[Engine]:
+        from primacy.engines.postgresql.engine import PostgresEngine
+
+        settings = replace(postgres_settings(config, node), launcher=around.launcher)
+        engine = PostgresEngine(settings, around.clock, around.events)
+        async with engine.serve():
+            yield engine
+
+    def url(self, config: Config, *, user: str, is_read: bool) -> str:
+        node = config.node(config.members[0])
+        address = node.ro if is_read else node.rw
+        raise Rejected(
+            "`primacy sql` works only with the SQLite engine",
+            hint=f"Use PostgreSQL's client: psql -h {address.host} -p {address.port}",
+        )
+
+    def program_problems(self, config: Config) -> Iterator[Problem]:
+        settings = _without_credentials(config, config.data_nodes[0])
+        try:
+            find_bin_dir(settings.bin_dir)
+            owner = settings.owner
+        except Rejected as error:
+            yield Problem("postgresql", "", str(error))
+            return
+        if owner is not None and owner[0] == 0:
+            yield Problem("postgresql.user", repr(settings.unix_user), "must not be root")
+
+    def setting_problems(self, config: Config) -> Iterator[Problem]:
+        """Have the server program check the parameters, if it is installed on this host."""
+        settings = _without_credentials(config, config.data_nodes[0])
+        if not settings.parameters or any(self.program_problems(config)):
+            return
+        with tempfile.TemporaryDirectory() as folder:
+            text = render_parameters({**DEFAULTS, **settings.parameters})
+            Path(folder, "postgresql.conf").write_text(text, encoding="utf-8")
+            done = subprocess.run(
+                [find_bin_dir(settings.bin_dir) / "postgres", "-C", "port", "-D", folder],
+                capture_output=True,
+                encoding="utf-8",
+                errors="replace",
+                env={},
+                timeout=PROGRAM_WITHIN_S,
+                check=False,
+            )
+        if done.returncode != 0:
+            reasons = re.findall(r"(?:LOG|HINT): +(.*?)(?: in file .*)?$", done.stderr, re.M)
+            yield Problem("postgresql.settings", "", "; ".join(reasons) or done.stderr.strip())
+
+    def data_problems(self, config: Config, node: NodeId) -> Iterator[Problem]:
+        state, reason = _without_credentials(config, node).data_directory().state()
+        if state is ServerState.FOREIGN:
+            rule = f"{reason}. Move it away or choose another directory"
+            yield Problem(f"nodes.{node}.state_dir", repr(str(config.state_dir(node))), rule)
+
+    def unix_user(self, config: Config) -> str:
+        return config.postgresql.user
+
+    def versions(self, config: Config) -> list[str]:
+        try:
+            programs = find_bin_dir(_without_credentials(config, config.data_nodes[0]).bin_dir)
+        except Rejected as error:
+            return [error.what]
+        return [f"server {said_by(str(programs / 'postgres'), '--version')}"]
+
+    def secrets(self, config: Config) -> set[str]:
+        settings = replace(
+            _without_credentials(config, config.data_nodes[0]), secret=config.secret()
+        )
+        roles = (AGENT_ROLE, *map(node_role, config.data_nodes))
+        in_rules = re.findall(r'(?:passwd|secrets)=("[^"]+"|\S+)', "\n".join(settings.hba))
+        return {*map(settings.password, roles), *(each.strip('"') for each in in_rules)}
+
+
+def postgres_settings(config: Config, node: NodeId) -> PostgresSettings:
+    settings = _without_credentials(config, node)
+    return replace(settings, secret=config.secret(), network=config.network(node))
+
+
+def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
+    section = config.postgresql
+    return PostgresSettings(
+        cluster=config.cluster.name,
+        node=node,
+        peers=NodeMap(config, lambda each: each.database_door, data_only=True),
+        upstreams=NodeMap(config, lambda each: each.upstream, data_only=True),
+        state_dir=config.state_dir(node),
+        secret=b"",
+        bin_dir=section.bin_dir and str(config.directory / section.bin_dir),
+        unix_user=section.user,
+        superuser=section.superuser,
+        initdb_options=section.initdb_options,
+        parameters=section.settings,
+        hba=section.hba,
+        clone_mb_s=section.clone_mb_s,
+        health_s=HEALTH_SHARE * config.lease_ttl_s,
+    )

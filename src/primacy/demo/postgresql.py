@@ -1,0 +1,93 @@
+"""The demo's table, user, checksums and injected faults on PostgreSQL."""
+
+import secrets
+import signal
+from collections.abc import Collection
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, ClassVar
+
+import tomlkit
+
+from primacy.config import load
+from primacy.demo.postgresql_client import TABLE
+from primacy.demo.writers import WritersSpec, at_doors
+from primacy.errors import Unavailable
+from primacy.local.engines.postgresql import SETTINGS, superuser
+from primacy.local.nodes import LocalCluster, there
+from primacy.model import NodeId
+
+USER = "demo"
+
+
+class PostgresDemo:
+    """Implements `DemoDatabase`."""
+
+    settings: ClassVar[str] = tomlkit.dumps(SETTINGS)
+    answers_by_page: ClassVar[bool] = False
+    bears_room: ClassVar[bool] = False
+
+    def __init__(self, cluster: LocalCluster) -> None:
+        self._cluster = cluster
+        self.password = secrets.token_hex(16)
+
+    def prepare(self, primary: NodeId) -> None:
+        if not self._query(primary, f"SELECT 1 FROM pg_roles WHERE rolname = '{USER}'"):
+            self._query(
+                primary,
+                f"CREATE ROLE {USER} LOGIN PASSWORD '{self.password}';"
+                f"CREATE TABLE {TABLE} (id bigint PRIMARY KEY, door text, sent_s float8);"
+                f"GRANT SELECT, INSERT ON {TABLE} TO {USER}",
+            )
+
+    def writers(self) -> WritersSpec:
+        nodes = list(self._cluster.nodes.values())
+        return WritersSpec(
+            engine="postgresql",
+            nodes=tuple(sorted(node.name for node in nodes if not node.is_witness)),
+            writers=at_doors(nodes),
+            user=USER,
+            password=self.password,
+            ledger=str(self._cluster.root / "ledger"),
+        )
+
+    def rows(self, node: NodeId) -> set[int]:
+        return {row for (row,) in self._query(node, f"SELECT id FROM {TABLE}")}
+
+    def checksums(self) -> dict[NodeId, tuple[int, int]]:
+        query = f"SELECT count(*), coalesce(abs(sum(hashtext(t::text))), 0) FROM {TABLE} t"
+        return {node: self._query(node, query)[0] for node in self._cluster.nodes}
+
+    def block_applier(self, node: NodeId) -> ExitStack:
+        def resume() -> None:
+            with suppress(Unavailable):
+                self._query(node, "SELECT pg_wal_replay_resume()")
+
+        self._query(node, "SELECT pg_wal_replay_pause()")
+        held = ExitStack()
+        held.callback(resume)
+        return held
+
+    def put_in_the_way(self, node: NodeId, rows: Collection[int]) -> None:  # noqa: ARG002 # See below.
+        """A standby cannot be written to, so make the table's file unusable for replay instead."""
+        ((path,),) = self._query(node, f"SELECT pg_relation_filepath('{TABLE}')")
+        (self.data_directory(node) / "pgdata" / path).chmod(0)
+        self._cluster.signal_part(node, "database", signal.SIGKILL)
+
+    def keep_down(self, node: NodeId) -> ExitStack:
+        """The server refuses to start on a data directory that other users may enter."""
+        pgdata = self.data_directory(node) / "pgdata"
+        with there(pgdata):
+            pgdata.chmod(0o701)
+        held = ExitStack()
+        held.enter_context(suppress(FileNotFoundError))
+        held.callback(pgdata.chmod, 0o700)
+        return held
+
+    def data_directory(self, node: NodeId) -> Path:
+        return self._cluster.nodes[node].state_dir / "data"
+
+    def _query(self, node: NodeId, statement: str) -> list[Any]:
+        with superuser(load(self._cluster.config_path), node) as connection:
+            cursor = connection.execute(statement)
+            return cursor.fetchall() if cursor.description else []

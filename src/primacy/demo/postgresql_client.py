@@ -1,0 +1,67 @@
+"""The demo writers' client for PostgreSQL, using psycopg."""
+
+import select
+from typing import Any
+
+import psycopg
+
+from primacy.demo.writers import CONNECT_TIMEOUT_S, READ_TIMEOUT_S, WriterSpec, WritersSpec
+from primacy.errors import Unavailable
+
+TABLE = "public.demo_writes"
+
+
+class PostgresClient:
+    """Implements `writers.Client` with one connection in autocommit mode."""
+
+    def __init__(self, spec: WriterSpec, whole: WritersSpec) -> None:
+        self._spec = spec
+        self._whole = whole
+        self._connection: psycopg.Connection[Any] | None = None
+        self.node = ""
+
+    def connect(self) -> None:
+        if self._connection is not None:
+            return
+        try:
+            self._connection = psycopg.connect(
+                host=self._spec.host,
+                port=self._spec.port,
+                user=self._whole.user,
+                password=self._whole.password,
+                dbname="postgres",
+                gssencmode="disable",
+                connect_timeout=int(CONNECT_TIMEOUT_S),
+            )
+        except psycopg.Error as error:
+            raise Unavailable(f"cannot connect: {error}", hint="Try again.") from error
+        self.node = self._value("SHOW primacy.node")
+
+    def insert(self, row: int, door: str, sent_s: float) -> None:
+        self._value(f"INSERT INTO {TABLE} VALUES ($1, $2, $3) RETURNING id", row, door, sent_s)
+
+    def close(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+
+    def _value(self, statement: str, *values: object) -> str:
+        """Use libpq directly, because psycopg has no timeout for a frozen server."""
+        if self._connection is None:
+            raise Unavailable("there is no connection", hint="Connect first.")
+        libpq, value = self._connection.pgconn, b""
+        try:
+            libpq.send_query_params(statement.encode(), [str(each).encode() for each in values])
+            while True:
+                while libpq.is_busy():
+                    if not select.select([libpq.socket], [], [], READ_TIMEOUT_S)[0]:
+                        raise TimeoutError("the server did not answer")
+                    libpq.consume_input()
+                if (result := libpq.get_result()) is None:
+                    return value.decode()
+                if result.status != psycopg.pq.ExecStatus.TUPLES_OK:
+                    raise psycopg.OperationalError(result.get_error_message())
+                value = result.get_value(0, 0) or b""
+        except (psycopg.Error, OSError) as error:
+            self.close()
+            raise Unavailable(f"the statement failed: {error}", hint="Try again.") from error

@@ -1,0 +1,176 @@
+"""Saves the WAL that a node has beyond the cluster's history, and removes it with pg_rewind."""
+
+import hashlib
+import re
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from primacy.engines.api import Branch, Diverged
+from primacy.engines.postgresql.config_file import Role
+from primacy.engines.postgresql.connection import peer_pool
+from primacy.engines.postgresql.server import START_S, Server
+from primacy.engines.postgresql.standby import Standby, read_upstream
+from primacy.engines.postgresql.timelines import History, format_lsn, segment_name
+from primacy.errors import Conflict, Corrupt, Unavailable
+from primacy.model import Epoch, NodeId
+from primacy.runtime.files import sync_file
+from primacy.runtime.threads import to_its_end
+
+RELATIONS_MAX = 1000
+LISTING_NAME = "records.txt"
+RECOVER_S = 600.0
+REWIND_READS_TIMELINE_VERSION = 16
+"""Earlier versions of pg_rewind take a server's timeline from its last checkpoint only."""
+
+_RECORD = re.compile(r"rmgr: (\w+) .*?tx: +(\d+), lsn: (\S+), prev \S+ desc: (\w+)(.*)")
+_TABLES = """
+SELECT array_agg(format('%%I.%%s', current_database(), oid::regclass)) FROM pg_class
+WHERE pg_relation_filenode(oid) = ANY(%s::oid[]) AND relkind IN ('r', 'm')
+  AND relnamespace::regnamespace::text NOT IN ('pg_catalog', 'primacy')
+"""
+
+
+@dataclass(slots=True)
+class Tally:
+    """Counts the transactions in the output of pg_waldump."""
+
+    commits: int = 0
+    own_commits: int = 0
+    relations: set[tuple[int, int]] = field(default_factory=set)
+    """The database and file number of each changed table."""
+    _own: set[str] = field(default_factory=set)
+
+    def add(self, line: str) -> None:
+        if not (found := _RECORD.match(line)):
+            return
+        manager, xid, _, kind, detail = found.groups()
+        if manager == "LogicalMessage" and 'prefix "primacy"' in detail:
+            self._own.add(xid)
+        elif manager == "Transaction" and kind in ("COMMIT", "COMMIT_PREPARED", "PREPARE"):
+            self.commits += 1
+            self.own_commits += xid in self._own
+            self._own.discard(xid)
+        elif manager.startswith("Heap") and xid != "0" and len(self.relations) < RELATIONS_MAX:
+            pairs = re.findall(r"rel \d+/(\d+)/(\d+)", detail)
+            self.relations.update((int(database), int(file)) for database, file in pairs)
+
+
+async def save_diverged(server: Server, branches: Sequence[Branch]) -> Diverged:
+    """Compare a stopped node's WAL with the newest primary's history, and save what differs."""
+    wal, newest = server.wal, max(branches, key=lambda each: each.epoch, default=None)
+    try:
+        ours = wal.history()
+        if newest is None or ours.timeline == wal.base + newest.epoch:
+            return Diverged()
+        end, timeline = await wal.end(), wal.base + newest.epoch
+    except (Corrupt, Unavailable) as error:
+        return Diverged(is_certain=False, obstacle=error.what)
+    with peer_pool(server.settings, newest.node) as sql:
+        state = await read_upstream(sql, timeline)
+    if not state.history:
+        raise Unavailable(f"{newest.node} has not begun epoch {newest.epoch}", hint="Try again.")
+    theirs = History.parse(timeline, state.history)
+    fork = ours.fork_from(theirs, end)
+    if fork is None or state.system != wal.system_identifier:
+        return Diverged()
+    epoch = Epoch(min(each for each, _ in set(theirs.starts) - set(ours.starts)) - wal.base)
+    digest = hashlib.sha256(f"{ours.timeline} {fork} {end}".encode()).hexdigest()[:8]
+    ident = f"{server.settings.node}-{epoch}-{digest}"
+    listing = server.layout.diverged / ident / LISTING_NAME
+    tally, is_complete = await _save(server, ours, range(fork, end), state.segment_bytes, listing)
+    return Diverged(
+        ident=ident,
+        epoch=epoch,
+        # WAL without any commit has to be rewound too, so it counts as one internal transaction.
+        count=tally.commits or 1,
+        own_count=tally.own_commits if tally.commits else int(is_complete),
+        first=format_lsn(fork),
+        last=format_lsn(end),
+        tables=await _table_names(server, newest.node, tally.relations),
+        path=str(listing),
+        is_certain=is_complete,
+        parts_at=fork + 1,
+        obstacle="" if is_complete else "the WAL at the point of divergence has been recycled",
+    )
+
+
+async def _save(
+    server: Server, history: History, span: range, size: int, listing: Path
+) -> tuple[Tally, bool]:
+    """List the records in `span`, and copy their segments if they hold a client's commit."""
+    tally, is_complete, segments = Tally(), True, list[Path]()
+    ends = [start for _, start in history.starts[1:]] + [span.stop]
+    listing.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with listing.open("w", encoding="utf-8") as file:
+
+        def record(line: str) -> None:
+            if line.startswith("rmgr:"):
+                file.write(line)
+                tally.add(line)
+
+        for (timeline, start), end in zip(history.starts, ends, strict=True):
+            first, last = max(start, span.start), min(end, span.stop)
+            if first >= last:
+                continue
+            paths = {
+                max(lsn, first): server.wal.directory / segment_name(timeline, lsn, size)
+                for lsn in range(first - first % size, last, size)
+            }
+            present = {lsn: path for lsn, path in paths.items() if path.exists()}
+            is_complete &= present == paths
+            segments += present.values()
+            await server.wal.dump(timeline, min(present, default=first), size, on_line=record)
+    await to_its_end(sync_file, listing)
+    if tally.commits > tally.own_commits or not is_complete:
+        for path in segments:
+            copy = listing.with_name(path.name)
+            await to_its_end(shutil.copyfile, path, copy)
+            await to_its_end(sync_file, copy)
+    return tally, is_complete
+
+
+async def _table_names(
+    server: Server, primary: NodeId, relations: set[tuple[int, int]]
+) -> tuple[str, ...]:
+    """Look the changed files up on the primary. Tables that it does not have are left out."""
+    names: list[str] = []
+    for oid in {database for database, _ in relations}:
+        with suppress(Unavailable), peer_pool(server.settings, primary) as sql:
+            if name := await sql.value("SELECT datname FROM pg_database WHERE oid = %s::oid", oid):
+                files = [file for database, file in relations if database == oid]
+                with peer_pool(server.settings, primary, name) as inside:
+                    names += await inside.value(_TABLES, files) or ()
+    return tuple(sorted(names))
+
+
+async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch) -> None:
+    """Rewind a running standby to the primary's history, and leave it running and detached."""
+    pgdata, seals = server.layout.pgdata, server.seals
+    await standby.drain()
+    with peer_pool(server.settings, primary) as sql:
+        await sql.value("CHECKPOINT", within_s=START_S)
+    # With no restartpoint left to make, the shutdown records the true end of replay, which is as
+    # far as pg_rewind looks for changed blocks.
+    await server.sql.value("CHECKPOINT", within_s=START_S)
+    checkpointed = await server.sql.value("SELECT timeline_id FROM pg_control_checkpoint()")
+    is_known = checkpointed == server.wal.history().timeline
+    if not is_known and server.version < REWIND_READS_TIMELINE_VERSION:
+        raise Conflict("its last timeline has no checkpoint", hint="The node will be copied.")
+    await server.stop()
+    await to_its_end(seals.tear, epoch)
+    output = await server.programs.run(
+        "pg_rewind", "-D", pgdata, "--no-ensure-shutdown", server=("--source-server", primary)
+    )
+    if "no rewind required" in output:
+        raise Conflict("pg_rewind did not find the diverged WAL", hint="The node will be copied.")
+    try:
+        await server.start(Role(upstream=primary, is_repairing=True), within_s=RECOVER_S)
+        end = await standby.detach()
+    except BaseException:
+        await server.kill()
+        raise
+    await to_its_end(seals.stand_at, server.wal.position(end))
+    await to_its_end(seals.mended)

@@ -1,0 +1,246 @@
+"""The `Engine` implementation for PostgreSQL. `primacy.engines.api` documents its methods."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+
+from primacy.clock import Clock
+from primacy.engines.api import Branch, Diverged, Guardian, Observation, ProgressSink, ServerState
+from primacy.engines.capabilities import POSTGRESQL
+from primacy.engines.postgresql import diverged
+from primacy.engines.postgresql.maintenance import Maintenance
+from primacy.engines.postgresql.observer import Observer
+from primacy.engines.postgresql.primary import Primary
+from primacy.engines.postgresql.provisioning import Fill, Provisioner
+from primacy.engines.postgresql.server import Server
+from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.postgresql.standby import Standby, Target
+from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
+from primacy.model import ORIGIN, Epoch, NodeId
+from primacy.replication.pull.acks import AckOn
+from primacy.runtime.threads import to_its_end
+from primacy.telemetry import Event, Sink
+
+REPAIR_EVERY_S = 0.5
+MAINTAIN_EVERY_S = 1.0
+
+
+class PostgresEngine:
+    """One PostgreSQL server on this host. Use it inside `serve`, from one event loop."""
+
+    capabilities = POSTGRESQL
+
+    def __init__(self, settings: PostgresSettings, clock: Clock, events: Sink) -> None:
+        self.server = server = Server(settings, clock)
+        self._settings, self._events, self._seals = settings, events, server.seals
+        self._directory = settings.data_directory()
+        self._primary, self._standby = Primary(server), Standby(server)
+        self._provisioner = Provisioner(server, self._directory)
+        self._observer = Observer(server, self._standby, self._directory)
+
+    @asynccontextmanager
+    async def serve(self) -> AsyncIterator[None]:
+        """Run the background tasks. Leaving the context does not stop the server."""
+        upkeep = Maintenance(self.server, self._primary)
+        work = [
+            self._repeat(self._standby.repair, REPAIR_EVERY_S),
+            self._repeat(upkeep.run_once, MAINTAIN_EVERY_S),
+            self._repeat(upkeep.checkpoint_new_timeline, MAINTAIN_EVERY_S),
+        ]
+        if files := self._settings.tls_files:
+            work.append(files.keep_current(self._reload, self.server.clock, self._events))
+        tasks = [asyncio.get_running_loop().create_task(each) for each in work]
+        try:
+            yield
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+            self.server.sql.close()
+
+    async def _repeat(self, step: Callable[[], Awaitable[None]], every_s: float) -> None:
+        reported = ""
+        while True:
+            await self.server.clock.sleep(every_s)
+            try:
+                if self.server.process.is_alive() and not self.server.is_starting:
+                    await step()
+            except (PrimacyError, OSError) as error:
+                if str(error) != reported:
+                    reported = str(error)
+                    self._events(Event("postgresql-upkeep-failed", {"reason": reported}))
+
+    async def _reload(self) -> None:
+        if self.server.process.is_alive():
+            await self.server.configure()
+
+    @property
+    def guardian(self) -> Guardian | None:
+        return self.server.process.guarded
+
+    async def attach(self) -> bool:
+        await to_its_end(self._directory.restore_old)
+        mark = self._directory.mark()
+        if mark is not None and self._directory.state()[0] is ServerState.STOPPED:
+            await to_its_end(self._seals.bind, mark.incarnation, stands_at=ORIGIN)
+        if not await self.server.attach():
+            return False
+        self._standby.resume()
+        with suppress(PrimacyError, OSError):  # A hung server or a full disk shows in `observe`.
+            await to_its_end(self.server.make_directories)
+            async with asyncio.timeout(self._settings.health_s):
+                await self.server.configure(holds_commits=False)
+        return True
+
+    async def observe(self) -> Observation:
+        return await self._observer.observe()
+
+    async def initialise(self, fill: Fill | None = None) -> None:
+        """Create an empty database, or start the cluster from the data that `fill` provides."""
+        await self._provisioner.initialise(fill)
+
+    async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
+        await self._provisioner.clone(donor, progress)
+
+    async def start(self, *, as_primary: bool) -> None:  # noqa: ARG002  # Only `rewind` removes WAL.
+        state, why = self._directory.state()
+        if state is not ServerState.STOPPED:
+            raise Conflict(why, hint="Initialise or clone the node first.")
+        self._seals.refuse_torn()
+        if not self.server.process.is_alive():
+            self._standby.target = None
+        await self.server.start()
+        self._observer.liveness.heard()
+
+    async def stop(self) -> None:
+        # A primary's shutdown checkpoint would be WAL that its successor does not have.
+        await (self.server.kill() if self.server.role.is_primary else self.server.stop())
+
+    async def kill(self) -> None:
+        await self.server.kill()
+
+    async def forget_old_data(self) -> None:
+        await to_its_end(self._directory.forget_old)
+
+    async def salvage(self) -> None:
+        """Do nothing: recovery replays all received WAL by itself."""
+
+    async def seal(self, epoch: Epoch) -> Observation:
+        server = self.server
+        self._directory.check_is(ServerState.STOPPED)
+        await to_its_end(self._seals.seal, epoch)
+        self._standby.target = None
+        end = await self._detach_if_promotable()
+        if end is None:
+            await server.kill()
+            end = await server.wal.end()
+        received = server.wal.position(end)
+        await to_its_end(self._seals.publish, received)
+        return replace(await self.observe(), received=received)
+
+    async def _detach_if_promotable(self) -> int | None:
+        """Return the end of the WAL, or None if the server has to be stopped to be sealed."""
+        server, health_s = self.server, self._settings.health_s
+        with suppress(Unavailable, Conflict, OSError):
+            answers = await self._observer.liveness.answers(lambda: server.sample(health_s))
+            if answers and not server.role.is_primary:
+                end = await self._standby.detach()
+                # A standby that targets a timeline without having reached it would write a wrong
+                # history file when promoted. The next start removes that timeline's files.
+                return None if server.wal.later_files(end) else end
+        return None
+
+    async def follow(
+        self, primary: NodeId, epoch: Epoch, *, acknowledge: bool, upstream: NodeId | None = None
+    ) -> None:
+        source = upstream or primary
+        for node in (primary, source):
+            self._settings.peer(node)
+        if acknowledge and source != primary:
+            raise Rejected("a cascading replica cannot acknowledge", hint="Follow the primary.")
+        self.server.require_running()
+        self._seals.check_not_refused(epoch)
+        if self.server.role.is_primary:
+            await self.demote()
+            await self.start(as_primary=True)
+        await to_its_end(self._seals.follow, epoch)
+        await to_its_end(self._seals.forget_lead, published=self._seals.notes.published)
+        await self._standby.follow(
+            Target(
+                upstream=source,
+                epoch=epoch,
+                acknowledges=acknowledge,
+                is_cascaded=source != primary,
+            )
+        )
+
+    async def drain(self) -> None:
+        self.server.require_running()
+        if not self.server.role.is_primary:
+            await self._standby.drain()
+
+    async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:
+        if self.server.process.is_alive():
+            raise Conflict("the server is running", hint="Stop it before reading its WAL.")
+        await self.server.kill()
+        return await diverged.save_diverged(self.server, branches)
+
+    async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
+        if not found.is_reversible:
+            raise Conflict(found.obstacle or "there is nothing to rewind", hint="Clone the node.")
+        self._seals.check_not_refused(epoch)
+        await diverged.rewind(self.server, self._standby, primary, epoch)
+
+    async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
+        """The first record of the epoch's timeline serves as its epoch row."""
+        server = self.server
+        self._seals.check_may_lead(epoch, primary, self._settings.node)
+        if (await server.sample()).in_recovery:
+            await to_its_end(self._seals.lead, epoch)
+            await self.drain()
+            await self._primary.promote(epoch)
+        timeline, start = server.wal.history().starts[-1]
+        if timeline != server.wal.base + epoch:
+            await server.kill()
+            raise Conflict(
+                f"timeline {timeline} does not belong to epoch {epoch}",
+                hint="The server was stopped and will restart as a standby.",
+            )
+        await to_its_end(self._seals.leads_already_from, epoch, start + 1)
+        return start + 1
+
+    async def set_acks(self, acks: int, *, may_release: bool = False) -> None:
+        await self._primary.set_acks(acks, may_release=may_release)
+
+    async def set_ack_on(self, ack_on: AckOn) -> None:
+        await self.server.configure(ack_on=ack_on)
+
+    async def open_doors(self) -> None:
+        await self._primary.open()
+
+    async def close_doors(self) -> int:
+        return await self._primary.close()
+
+    async def write_marker(self) -> int:
+        return await self._primary.write_marker()
+
+    async def exclude(self, node: NodeId) -> None:
+        await self._primary.exclude(node)
+
+    async def admit(self, node: NodeId) -> None:
+        await self.server.configure(excluded=self.server.role.excluded - {node})
+
+    async def cut_strangers(self, accounts: Collection[str]) -> frozenset[str]:
+        return await self._primary.lock_out(accounts)
+
+    async def demote(self) -> None:
+        """Stop a closed primary, because PostgreSQL can become a standby only by a restart."""
+        self.server.require_running()
+        if self.server.role.is_open:
+            raise Conflict("the server still accepts writes", hint="Close or kill it first.")
+        if self.server.role.is_primary:
+            await self.server.kill()
+
+    async def beat(self) -> None:
+        await self._primary.beat()

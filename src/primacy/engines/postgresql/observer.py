@@ -1,0 +1,131 @@
+"""Turns samples of a PostgreSQL server into the observations that the planner reads."""
+
+from collections import Counter
+from dataclasses import replace
+
+from primacy.engines.api import Observation, Replication, Sending, ServerState
+from primacy.engines.directory import DataDirectory, Mark
+from primacy.engines.liveness import LivenessTracker
+from primacy.engines.postgresql.config_file import standby_name
+from primacy.engines.postgresql.sample import Sample
+from primacy.engines.postgresql.server import Server
+from primacy.engines.postgresql.settings import node_role
+from primacy.engines.postgresql.standby import Standby
+from primacy.engines.postgresql.timelines import format_lsn
+from primacy.engines.probe import look
+from primacy.engines.seals import of_a_silent_server
+from primacy.errors import Unavailable
+
+FULL_BYTES = 20 << 20
+"""With less free space, the server cannot create its next WAL segment."""
+DISK_STALL_MIN_S = 3.0
+
+
+class Observer:
+    """Observes one node, and remembers what is needed to tell progress from a stall."""
+
+    def __init__(self, server: Server, standby: Standby, directory: DataDirectory[Mark]) -> None:
+        self._server = server
+        self._standby = standby
+        self._directory = directory
+        self.liveness = LivenessTracker(server.clock, health_s=server.settings.health_s)
+        self._oldest_commit: tuple[str, ...] = ()
+        self._waits_at = 0
+        self._flushed, self._flushed_at_s = 0, server.clock.now_s()
+
+    async def observe(self) -> Observation:
+        seen = await look(
+            self._directory.state(),
+            self._server.process,
+            ask=self._from_server,
+            silent=self.from_files,
+            watching=self.liveness,
+            is_starting=lambda: self._server.is_starting,
+        )
+        return replace(seen, is_disk_full=self._directory.is_full(full_bytes=FULL_BYTES))
+
+    def from_files(self, state: ServerState, why: str) -> Observation:
+        mark, notes = self._directory.mark(), self._server.seals.notes
+        seen = of_a_silent_server(
+            notes,
+            state,
+            why,
+            incarnation=mark.incarnation if mark else None,
+            has_old_data=self._directory.has_old_data,
+        )
+        may_acknowledge = self._server.process.is_alive() and self._server.role.acknowledges
+        replication = Replication(acknowledges=may_acknowledge)
+        return replace(seen, starts=notes.starts, replication=replication)
+
+    async def _from_server(self) -> Observation:
+        server = self._server
+        while True:  # An LSN must be read together with the history that it belongs to.
+            history = server.wal.history()
+            sample = await server.sample(server.settings.health_s)
+            if history == server.wal.history():
+                break
+        self._check_disk(sample)
+        applied = sample.replayed if sample.in_recovery else sample.flushed
+        is_still = sample.in_recovery and (server.is_detached or sample.role.is_primary)
+        received = max(applied, server.wal_end, 0 if is_still else sample.flushed)
+        return replace(
+            self.from_files(ServerState.RUNNING, ""),
+            is_read_only=not sample.role.is_open and (sample.in_recovery or sample.role.is_primary),
+            received=server.wal.position(received, history),
+            applied=server.wal.position(applied, history),
+            position_text=f"{format_lsn(applied)} (timeline {history.timeline_at(applied)})",
+            replication=self._replication(sample),
+            sending=self._sending(sample),
+            heartbeat=sample.heartbeat,
+            heartbeat_age_s=self.liveness.heartbeat_age_s(sample.heartbeat),
+        )
+
+    def _check_disk(self, sample: Sample) -> None:
+        """A server whose disk hangs still answers queries."""
+        now_s = self._server.clock.now_s()
+        if not sample.is_syncing or sample.flushed != self._flushed:
+            self._flushed, self._flushed_at_s = sample.flushed, now_s
+        if now_s - self._flushed_at_s > max(self._server.settings.health_s, DISK_STALL_MIN_S):
+            raise Unavailable("writes to the WAL do not complete", hint="Check the disk.")
+
+    def _replication(self, sample: Sample) -> Replication:
+        target, receiver = self._standby.target, sample.receiver
+        seen = Replication(
+            is_applying=sample.in_recovery and sample.startup.wait != "RecoveryPause",
+            acknowledges=sample.role.acknowledges or sample.is_acknowledging,
+        )
+        if target is None:
+            return seen
+        return replace(
+            seen,
+            upstream=target.upstream,
+            is_receiving=sample.is_streaming or self._standby.is_reconnecting,
+            acknowledges=seen.acknowledges or target.acknowledges,
+            lag_bytes=max(0, receiver.upstream_end - sample.flushed) if receiver else None,
+            error=target.error,
+            is_diverged=target.is_diverged,
+            is_purged=target.is_purged,
+        )
+
+    def _sending(self, sample: Sample) -> Sending:
+        role, others = sample.role, self._server.settings.others
+        nodes = {node_role(node): node for node in others}
+        names = {standby_name(node, role.epoch) for node in others}
+        connections = Counter(nodes[each.user] for each in sample.senders if each.user in nodes)
+        acknowledging = [each for each in sample.senders if each.name.lower() in names]
+        if sample.waiting[:1] != self._oldest_commit:
+            # The server does not report a waiting commit's LSN. The end of the WAL at the time
+            # when the commit was first seen shows progress just as well.
+            self._oldest_commit, self._waits_at = sample.waiting[:1], sample.flushed
+        return Sending(
+            acks=role.acks,
+            ack_on=role.ack_on,
+            repeats_acks=True,
+            receivers=frozenset(connections),
+            connections=connections,
+            strangers=frozenset(each.user for each in acknowledging if each.user not in nodes),
+            acknowledging_count=len(acknowledging),
+            excluded=role.excluded,
+            waiting_commits=len(sample.waiting),
+            waits_at=self._waits_at if sample.waiting else 0,
+        )

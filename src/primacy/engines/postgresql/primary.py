@@ -1,0 +1,159 @@
+"""The primary role: promotion, opening and closing for writes, and synchronous replication.
+
+PostgreSQL has no read-only switch that clients cannot override. A closed primary instead refuses
+client logins, has no client sessions, and has no standby that could acknowledge a commit.
+"""
+
+import asyncio
+import signal
+from collections.abc import Collection
+from contextlib import suppress
+
+from primacy.engines.postgresql import catalog
+from primacy.engines.postgresql.config_file import SLOT_SYNC_VERSION, write_owned
+from primacy.engines.postgresql.connection import APPLICATION, QUERY_S
+from primacy.engines.postgresql.server import POLL_FIRST_S, Server
+from primacy.engines.postgresql.settings import AGENT_ROLE, NODE_PREFIX, node_role
+from primacy.errors import Conflict, Rejected, Unavailable
+from primacy.model import Epoch, NodeId
+from primacy.runtime.threads import to_its_end
+
+PROMOTE_S = 120.0
+CLOSE_S = 2.0
+"""How long waiting commits may delay a switchover before it is refused."""
+
+_WRITERS = (
+    "(backend_type = 'autovacuum worker' OR backend_type = 'client backend'"
+    f" AND usename <> '{AGENT_ROLE}' AND NOT starts_with(usename, '{NODE_PREFIX}')"
+    f" AND NOT (application_name = '{APPLICATION}' AND client_port = -1))"
+)
+
+
+class Primary:
+    """The operations of a node that holds the lease."""
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+        self._sql = server.sql
+        self._settings = server.settings
+        self._is_closing = False
+        self._beating = asyncio.Lock()
+
+    async def promote(self, epoch: Epoch) -> None:
+        """Promote a detached, fully replayed standby to the epoch's timeline, closed for writes."""
+        server = self._server
+        timeline = server.wal.base + epoch
+        await server.configure(is_primary=True, epoch=epoch)
+        if not server.lacks_snapshot:
+            await self._disconnect(_WRITERS)
+            slots = self.wanted_slots
+            await catalog.create_slots(self._sql, sorted(slots))
+            if server.version >= SLOT_SYNC_VERSION:
+                await server.configure(slots=slots)
+        await to_its_end(server.wal.fill_histories, timeline)
+        write_owned(server.layout.pgdata / "promote", "", self._settings.owner)
+        server.signal(signal.SIGUSR1)
+        await server.until(lambda sample: not sample.in_recovery, "finish promotion", PROMOTE_S)
+
+    @property
+    def wanted_slots(self) -> frozenset[str]:
+        return frozenset(map(node_role, self._settings.direct_standbys))
+
+    async def set_acks(self, acks: int, *, may_release: bool) -> None:
+        server, most = self._server, len(self._settings.others)
+        if not 0 <= acks <= most:
+            raise Rejected(f"acks = {acks} is out of range", hint=f"Use 0 to {most}.")
+        sample = await server.sample()
+        if acks < sample.role.acks and sample.waiting and not may_release:
+            raise Conflict(
+                "lowering acks would release waiting commits", hint="Record the change first."
+            )
+        try:
+            if sample.role.is_open and acks and not sample.role.acks:
+                await self._hold_commits()
+        except BaseException:
+            await server.configure(holds_commits=False)
+            raise
+        await server.configure(acks=acks, holds_commits=False)
+        if sample.role.is_open:
+            await self.write_marker()  # Waiting commits are reconsidered at the next reply.
+
+    async def _hold_commits(self) -> None:
+        """Return once a commit has been seen to wait.
+
+        Backends learn that replication is synchronous from the checkpointer, which may process a
+        reload much later than they do.
+        """
+        server = self._server
+        await server.configure(holds_commits=True)
+        statement = f"{catalog.MARKER}, set_config('synchronous_commit', 'on', true)"
+
+        async def commit_repeatedly() -> None:
+            while True:
+                with suppress(Unavailable):
+                    await self._sql.value(statement)
+                await server.clock.sleep(POLL_FIRST_S)
+
+        probe = asyncio.get_running_loop().create_task(commit_repeatedly())
+        try:
+            await server.until(lambda sample: sample.waiting, "enable synchronous replication")
+        finally:
+            probe.cancel()
+            await asyncio.wait([probe])
+
+    async def open(self) -> None:
+        if (await self._server.sample()).in_recovery:
+            raise Conflict("the server is a standby", hint="Begin an epoch first.")
+        await self._server.configure(is_open=True)
+
+    async def close(self) -> int:
+        """End all client sessions and return the LSN that covers every acknowledged commit."""
+        server = self._server
+        self._is_closing = True
+        try:
+            sample = await server.sample()
+            if sample.role.is_open:
+                waiting = set(sample.waiting)
+                await server.until(
+                    lambda now: waiting.isdisjoint(now.waiting) and not self._beating.locked(),
+                    "finish the commits that wait for standbys",
+                    CLOSE_S,
+                )
+            await server.configure(is_open=False)
+            await self._disconnect(_WRITERS)
+            # Commits with synchronous_commit = off may not have been flushed yet.
+            await self._sql.value(
+                f"{catalog.MARKER} WHERE pg_current_wal_insert_lsn() > pg_current_wal_flush_lsn()"
+            )
+            return (await server.sample()).flushed
+        finally:
+            self._is_closing = False
+
+    async def write_marker(self) -> int:
+        self._server.require_running()
+        return int(await self._sql.value(catalog.MARKER))
+
+    async def beat(self) -> None:
+        async with self._beating:
+            role = self._server.role
+            if self._is_closing or not role.is_open:
+                raise Conflict("the server is closed for writes", hint="Wait until it opens.")
+            level = "remote_apply" if role.ack_on == "applied" else "on"
+            await self._sql.value(catalog.HEARTBEAT, level, within_s=None)
+
+    async def exclude(self, node: NodeId) -> None:
+        await self._server.configure(excluded=self._server.role.excluded | {node})
+        await self._disconnect("usename = %s", node_role(node))
+
+    async def lock_out(self, roles: Collection[str]) -> frozenset[str]:
+        await self._server.configure(locked_roles=self._server.role.locked_roles | set(roles))
+        await self._disconnect("backend_type = 'walsender' AND usename = ANY(%s)", list(roles))
+        return frozenset(roles)
+
+    async def _disconnect(self, condition: str, *values: object) -> None:
+        clock = self._server.clock
+        deadline_s = clock.now_s() + QUERY_S
+        while count := await catalog.disconnect(self._sql, condition, *values):
+            if clock.now_s() > deadline_s:
+                raise Unavailable(f"{count} session(s) did not end", hint="Check pg_stat_activity.")
+            await clock.sleep(POLL_FIRST_S)

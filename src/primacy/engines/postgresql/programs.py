@@ -1,0 +1,137 @@
+"""Finds PostgreSQL's programs and runs them as the server's user."""
+
+import asyncio
+import os
+import re
+import shutil
+import signal
+import subprocess
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+from primacy.engines.postgresql.config_file import conninfo
+from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.process import SEARCH_PATH
+from primacy.errors import Rejected, Unavailable
+from primacy.model import NodeId
+
+PROGRAMS = ("postgres", "initdb", "pg_basebackup", "pg_controldata", "pg_rewind", "pg_waldump")
+INSTALL = "On Debian: apt-get install --no-install-recommends postgresql"
+VERSION_MIN = 15
+OUTPUT_CHARS_MAX = 16_384
+
+
+def find_bin_dir(configured: str = "", *, pgdata: Path | None = None) -> Path:
+    """Return the directory of the server programs, or raise `Rejected`.
+
+    Unless one is configured, prefer the packaged version that matches `pgdata`, then the one on
+    PATH, then the newest packaged version.
+    """
+    places = [Path(configured)]
+    if not configured:
+        packaged = {
+            int(re.sub(r"\D", "", path.parent.name.partition(".")[0])): path
+            for pattern in ("lib/postgresql/[0-9]*/bin", "pgsql-[0-9]*/bin")
+            for path in Path("/usr").glob(pattern)
+        }
+        places = [packaged[version] for version in sorted(packaged, reverse=True)]
+        if on_path := shutil.which("postgres"):
+            places.insert(0, Path(on_path).resolve().parent)
+        if pgdata is not None and (matching := packaged.get(data_version(pgdata))):
+            places.insert(0, matching)
+    for place in places:
+        if all((place / name).exists() for name in PROGRAMS):
+            return place
+    raise Rejected(
+        f"PostgreSQL's server programs were not found{f' in {configured}' if configured else ''}",
+        hint=f"Install them or set postgresql.bin_dir. {INSTALL}",
+    )
+
+
+def data_version(pgdata: Path) -> int:
+    """Return the major version of a data directory, or 0 if there is none."""
+    try:
+        return int((pgdata / "PG_VERSION").read_text())
+    except (OSError, ValueError):
+        return 0
+
+
+class Programs:
+    """The programs of one installation. Cancelling a call kills the program and waits for it."""
+
+    def __init__(self, settings: PostgresSettings) -> None:
+        self._settings = settings
+
+    def path(self, name: str) -> str:
+        return str(find_bin_dir(self._settings.bin_dir, pgdata=self._settings.layout.pgdata) / name)
+
+    async def run(
+        self,
+        name: str,
+        *arguments: str | Path,
+        server: tuple[str, NodeId] | None = None,
+        stdin: IO[bytes] | None = None,
+        on_line: Callable[[str], None] | None = None,
+        tolerated: tuple[str, ...] = (),
+    ) -> str:
+        """Run a program and return the end of its output.
+
+        `server` is an option and the node whose connection string it takes. `on_line` is called
+        in another thread. A failure raises `Unavailable` unless the output has a `tolerated` text.
+        """
+        environment = {"PATH": SEARCH_PATH, "LC_ALL": "C.UTF-8"}
+        if server is not None:
+            login = self._settings.login(server[1])
+            environment["PGPASSWORD"] = login.pop("password")
+            arguments = (*arguments, server[0], conninfo(login))
+        process = self._spawn([self.path(name), *map(str, arguments)], environment, stdin)
+        reading = asyncio.get_running_loop().run_in_executor(None, _read, process, on_line)
+        try:
+            output = await asyncio.shield(reading)
+        except BaseException:
+            with suppress(ProcessLookupError):
+                if process.returncode is None:
+                    os.killpg(process.pid, signal.SIGKILL)
+            await asyncio.wait([reading])
+            raise
+        if process.returncode != 0 and not any(text in output for text in tolerated):
+            last = " ".join(output.strip().splitlines()[-4:])
+            raise Unavailable(f"{name} failed: {last}", hint="Check the server logs.")
+        return output
+
+    async def control_data(self, pgdata: Path) -> dict[str, str]:
+        """Return the fields of the control file, by their labels in pg_controldata."""
+        lines = (await self.run("pg_controldata", pgdata)).splitlines()
+        return {label: value.strip() for label, _, value in (n.partition(":") for n in lines)}
+
+    def _spawn(
+        self, argv: list[str], environment: dict[str, str], stdin: IO[bytes] | None
+    ) -> "subprocess.Popen[str]":
+        """uvloop's own subprocesses cannot change their user."""
+        user, group = self._settings.owner or (None, None)
+        return subprocess.Popen(
+            argv,
+            stdin=stdin or subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            encoding="utf-8",
+            errors="replace",
+            env=environment,
+            cwd="/",
+            user=user,
+            group=group,
+            extra_groups=None if user is None else [],
+            start_new_session=True,
+        )
+
+
+def _read(process: "subprocess.Popen[str]", on_line: Callable[[str], None] | None) -> str:
+    tail = ""
+    with process:
+        for line in process.stdout or ():
+            tail = (tail + line)[-OUTPUT_CHARS_MAX:]
+            if on_line is not None:
+                on_line(line)
+    return tail

@@ -1,0 +1,106 @@
+"""Creates a node's data directory: with initdb, from given files, or with pg_basebackup."""
+
+import asyncio
+import os
+import re
+import tempfile
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from primacy.engines.api import Progress, ProgressSink, ServerState
+from primacy.engines.directory import DataDirectory, Mark, new_incarnation
+from primacy.engines.postgresql import catalog
+from primacy.engines.postgresql.config_file import Role, remove_overrides, write_files
+from primacy.engines.postgresql.programs import VERSION_MIN, data_version
+from primacy.engines.postgresql.server import Server
+from primacy.engines.postgresql.wal import BASE_NAME
+from primacy.errors import Rejected
+from primacy.model import ORIGIN, NodeId
+from primacy.runtime.files import replace_file
+from primacy.runtime.threads import to_its_end
+
+Fill = Callable[[Path], Awaitable[object]]
+"""Fills an empty directory with a stopped primary's data, synced and owned by the server's user."""
+
+_INITDB = ("--encoding=UTF8", "--locale=C.UTF-8", "--data-checksums", "--auth=reject")
+
+
+class Provisioner:
+    """Builds a data directory in `incoming` and then puts it in place atomically."""
+
+    def __init__(self, server: Server, directory: DataDirectory[Mark]) -> None:
+        self._server = server
+        self._settings = server.settings
+        self._directory = directory
+
+    async def initialise(self, fill: Fill | None) -> None:
+        """Create the first data directory of a cluster. Its timeline becomes that of epoch 0."""
+        if self._directory.state()[0] is ServerState.STOPPED:
+            return
+        self._directory.check_is(ServerState.ABSENT)
+        settings, programs = self._settings, self._server.programs
+        pgdata = await to_its_end(self._make_incoming)
+        if fill is None:
+            user = f"--username={settings.superuser}"
+            await programs.run("initdb", *_INITDB, *settings.initdb_options, user, "-D", pgdata)
+        else:
+            await fill(pgdata)
+        if (version := data_version(pgdata)) < VERSION_MIN:
+            raise Rejected(
+                f"PostgreSQL {version} is not supported", hint=f"Use {VERSION_MIN} or later."
+            )
+        await to_its_end(remove_overrides, settings, pgdata)
+        await to_its_end(write_files, settings, Role(), version)
+        with tempfile.TemporaryFile() as script:
+            script.writelines(f"{s}\n".encode() for s in catalog.bootstrap_statements(settings))
+            script.seek(0)
+            await programs.run(
+                *("postgres", "--single", "-D", pgdata),
+                f"--config-file={settings.layout.config_file}",
+                *("--exit-on-error=on", "--synchronous-commit=local", "postgres"),
+                stdin=script,
+            )
+        base = (await programs.control_data(pgdata))["Latest checkpoint's TimeLineID"]
+        await to_its_end(replace_file, pgdata / BASE_NAME, [base.encode()], owner=settings.owner)
+        await to_its_end(self._adopt)
+
+    async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
+        server, settings = self._server, self._settings
+        if donor not in settings.others:
+            raise Rejected(f"{donor} is not another data node", hint="Choose a different donor.")
+        if self._directory.state()[0] is ServerState.FOREIGN:
+            self._directory.check_is(ServerState.STOPPED)
+        loop = asyncio.get_running_loop()
+
+        def report(line: str) -> None:
+            if found := re.match(r"\s*(\d+)/(\d+) kB", line):
+                step = Progress(f"copying from {donor}", int(found[1]) << 10, int(found[2]) << 10)
+                loop.call_soon_threadsafe(progress, step)
+
+        pgdata = await to_its_end(self._make_incoming)
+        options = ["--wal-method=stream", "--checkpoint=fast", "--progress", "--no-manifest", "-w"]
+        if settings.clone_mb_s:
+            options.append(f"--max-rate={settings.clone_mb_s}M")
+        await server.programs.run(
+            "pg_basebackup", "-D", pgdata, *options, server=("--dbname", donor), on_line=report
+        )
+        await server.kill()
+        await to_its_end(self._adopt)
+        await to_its_end(server.seals.stand_at, server.wal.position(await server.wal.end()))
+
+    def _make_incoming(self) -> Path:
+        self._server.make_directories()
+        incoming = self._directory.clear_incoming()
+        incoming.chmod(0o711)
+        pgdata = incoming / self._server.layout.pgdata.name
+        pgdata.mkdir(mode=0o700)
+        if owner := self._settings.owner:
+            os.chown(pgdata, *owner)
+        return pgdata
+
+    def _adopt(self) -> None:
+        own, incarnation = self._directory, new_incarnation()
+        own.adopt(
+            Mark(engine=own.engine, cluster=own.cluster, node=own.node, incarnation=incarnation)
+        )
+        self._server.seals.bind(incarnation, stands_at=ORIGIN)

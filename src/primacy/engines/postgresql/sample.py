@@ -1,0 +1,73 @@
+"""The query that reads a server's replication state, and its result."""
+
+import msgspec
+
+from primacy.engines.postgresql.config_file import Role
+
+QUERY = """
+WITH activity AS MATERIALIZED (SELECT * FROM pg_stat_get_activity(NULL))
+SELECT json_strip_nulls(json_build_object(
+  'role', current_setting('primacy.role')::json,
+  'in_recovery', pg_is_in_recovery(),
+  'replayed', pg_last_wal_replay_lsn() - '0/0',
+  'flushed', CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn()
+             ELSE pg_current_wal_flush_lsn() END - '0/0',
+  'heartbeat', (SELECT number FROM primacy.heartbeat),
+  'startup', (SELECT json_build_object('pid', pid, 'wait', wait_event)
+              FROM activity WHERE backend_type = 'startup'),
+  'receiver', (SELECT json_build_object('pid', pid, 'status', status, 'conninfo', conninfo,
+                 'upstream_end', latest_end_lsn - '0/0') FROM pg_stat_wal_receiver),
+  'senders', (SELECT json_agg(json_build_object(
+                'user', pg_get_userbyid(usesysid), 'name', application_name))
+              FROM activity JOIN pg_stat_get_wal_senders() s USING (pid)
+              WHERE s.state IN ('catchup', 'streaming')),
+  'waiting', (SELECT json_agg(concat(pid, ' ', backend_xid, ' ', query_start) ORDER BY query_start)
+              FROM activity WHERE wait_event = 'SyncRep'),
+  'is_syncing', EXISTS (SELECT FROM activity WHERE lower(wait_event) IN ('walsync', 'walwrite'))
+))::text
+"""
+
+
+class Startup(msgspec.Struct, frozen=True):
+    """The process that replays WAL."""
+
+    pid: int = 0
+    wait: str = ""
+
+
+class Receiver(msgspec.Struct, frozen=True):
+    pid: int
+    status: str = ""
+    conninfo: str = ""
+    upstream_end: int = 0
+
+
+class Sender(msgspec.Struct, frozen=True):
+    user: str = ""
+    name: str = ""
+
+
+class Sample(msgspec.Struct, frozen=True, kw_only=True):
+    """A server's state at one moment. LSNs are 0 where the server reports none."""
+
+    role: Role
+    in_recovery: bool = True
+    replayed: int = 0
+    flushed: int = 0
+    """The end of durable WAL, which may be in the middle of a record."""
+    heartbeat: int = 0
+    startup: Startup = Startup()
+    receiver: Receiver | None = None
+    senders: tuple[Sender, ...] = ()
+    waiting: tuple[str, ...] = ()
+    """An identifier for each commit that waits for standbys, oldest first."""
+    is_syncing: bool = False
+    """Some process is waiting for WAL to reach the disk."""
+
+    @property
+    def is_streaming(self) -> bool:
+        return self.receiver is not None and self.receiver.status == "streaming"
+
+    @property
+    def is_acknowledging(self) -> bool:
+        return self.receiver is not None and ":ack:" in self.receiver.conninfo

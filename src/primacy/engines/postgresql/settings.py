@@ -1,0 +1,154 @@
+"""The settings, file locations and account names of one PostgreSQL node."""
+
+import hashlib
+import hmac
+import os
+import pwd
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from primacy.engines.directory import DataDirectory, Mark
+from primacy.engines.layout import Layout
+from primacy.engines.tls_files import ServerTlsFiles
+from primacy.errors import Rejected
+from primacy.model import Address, NodeId
+from primacy.net.network import Network
+
+AGENT_ROLE = "primacy_agent"
+"""The superuser with which agents copy, rewind and inspect each other's servers."""
+NODE_PREFIX = "primacy_node_"
+DEFAULT_HBA = ("host all all all scram-sha-256",)
+
+
+def node_role(node: str) -> str:
+    """Return the name of a node's replication role, which is also the name of its slot."""
+    return NODE_PREFIX + node.replace("-", "_")
+
+
+@dataclass(frozen=True, slots=True)
+class PostgresLayout(Layout):
+    """PGDATA is a subdirectory of `data`, so that pg_rewind cannot overwrite `primacy.json`."""
+
+    @property
+    def pgdata(self) -> Path:
+        return self.data / "pgdata"
+
+    @property
+    def sockets(self) -> Path:
+        return self.run / "postgresql"
+
+    @property
+    def config_file(self) -> Path:
+        return self.root / "postgresql.conf"
+
+    @property
+    def hba_file(self) -> Path:
+        return self.root / "pg_hba.conf"
+
+    @property
+    def log(self) -> Path:
+        return self.guard / "server.out"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PostgresSettings:
+    """Everything that the engine needs from the configuration."""
+
+    cluster: str
+    node: NodeId
+    peers: Mapping[NodeId, Address]
+    """The database address of every data node, including this one. It may change at run time."""
+    state_dir: Path
+    secret: bytes = field(repr=False)
+    upstreams: Mapping[NodeId, str] = field(default_factory=dict)
+    """The replica from which each node normally streams. Empty or absent means the primary."""
+    bin_dir: str = ""
+    unix_user: str = "postgres"
+    superuser: str = "postgres"
+    initdb_options: Sequence[str] = ()
+    parameters: Mapping[str, str | int | float | bool] = field(default_factory=dict)
+    hba: Sequence[str] = DEFAULT_HBA
+    clone_mb_s: int = 0
+    network: Network = field(default_factory=Network)
+    launcher: Path | None = None
+    health_s: float = 2.0
+    """How long the server may take to answer before it counts as hung."""
+
+    @property
+    def layout(self) -> PostgresLayout:
+        return PostgresLayout(self.state_dir.absolute())
+
+    @property
+    def tag(self) -> str:
+        """A name that is unique on this host. It is in the title of every server process."""
+        return f"{self.node}-{hashlib.sha256(bytes(self.layout.root)).hexdigest()[:12]}"
+
+    @property
+    def page(self) -> Path:
+        digest = hashlib.sha256(bytes(self.layout.root)).hexdigest()[:8]
+        return Path("/dev/shm") / f"primacy-{self.cluster}-{self.node}-{digest}.page"
+
+    @property
+    def others(self) -> list[NodeId]:
+        return [node for node in self.peers if node != self.node]
+
+    @property
+    def direct_standbys(self) -> list[NodeId]:
+        return [node for node in self.others if not self.upstreams.get(node)]
+
+    @property
+    def owner(self) -> tuple[int, int] | None:
+        """The server's user and group IDs, or None if it runs as the same user as primacy."""
+        if os.geteuid() != 0:
+            return None
+        try:
+            account = pwd.getpwnam(self.unix_user)
+        except KeyError:
+            raise Rejected(
+                f"the user {self.unix_user!r} does not exist on this host",
+                hint="Create it, or set postgresql.user.",
+            ) from None
+        return account.pw_uid, account.pw_gid
+
+    @property
+    def tls_files(self) -> ServerTlsFiles | None:
+        tls = self.network.tls
+        return None if tls is None else ServerTlsFiles(tls, self.layout.root, self.owner)
+
+    def data_directory(self) -> DataDirectory[Mark]:
+        return DataDirectory(
+            self.layout, cluster=self.cluster, node=self.node, engine="postgresql", marks=Mark
+        )
+
+    def peer(self, node: NodeId) -> Address:
+        if node not in self.peers:
+            raise Rejected(
+                f"{node} is not a data node", hint=f"The data nodes are {', '.join(self.peers)}."
+            )
+        return self.peers[node]
+
+    def password(self, role: str) -> str:
+        """Derive the password of one of primacy's roles from the cluster secret."""
+        return hmac.new(self.secret, f"postgresql {role}".encode(), "sha256").hexdigest()
+
+    def login(self, node: NodeId, role: str = AGENT_ROLE) -> dict[str, str]:
+        """Return the libpq parameters for another node's server."""
+        address, files = self.peer(node), self.tls_files
+        found = {
+            "host": address.host,
+            "port": str(address.port),
+            "user": role,
+            "password": self.password(role),
+            "dbname": "postgres",
+            "sslmode": "disable",
+            "gssencmode": "disable",
+            "connect_timeout": "10",
+            "keepalives_idle": "5",
+            "keepalives_interval": "2",
+            "tcp_user_timeout": "15000",
+        }
+        if files is not None and self.network.client_tls is not None:
+            found |= {"sslmode": "verify-full", "sslrootcert": str(files.ca)}
+            found |= {"sslcert": str(files.pem), "sslkey": str(files.pem)}
+        return found

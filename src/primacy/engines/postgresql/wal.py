@@ -1,0 +1,147 @@
+"""Reads a data directory's WAL from its files, whether or not the server is running."""
+
+import re
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+from primacy.engines.postgresql.config_file import write_owned
+from primacy.engines.postgresql.programs import Programs
+from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.postgresql.timelines import (
+    History,
+    format_lsn,
+    history_name,
+    parse_lsn,
+    segment_name,
+)
+from primacy.errors import Corrupt, Unavailable
+from primacy.model import ORIGIN, Epoch, Position
+from primacy.runtime.files import sync_file
+from primacy.runtime.threads import to_its_end
+
+BASE_NAME = "primacy_base_timeline"
+"""A file in PGDATA with the timeline of epoch 0. Copies of the directory inherit it."""
+
+_SEGMENT = re.compile(r"[0-9A-F]{24}")
+_END_OF_WAL = ("error in WAL record at", "could not find a valid record after")
+
+
+class Wal:
+    """The `pg_wal` directory of one node."""
+
+    def __init__(self, settings: PostgresSettings, programs: Programs) -> None:
+        self._settings = settings
+        self._programs = programs
+        self._pgdata = settings.layout.pgdata
+        self.directory = self._pgdata / "pg_wal"
+
+    @property
+    def base(self) -> int:
+        try:
+            return int((self._pgdata / BASE_NAME).read_text())
+        except (OSError, ValueError) as error:
+            raise _damaged(error) from error
+
+    @property
+    def system_identifier(self) -> str:
+        """The first field of the control file, which all copies of a database share."""
+        control = (self._pgdata / "global" / "pg_control").read_bytes()
+        return str(int.from_bytes(control[:8], sys.byteorder, signed=True))
+
+    def history(self) -> History:
+        """Return the history of the newest timeline that has a segment here."""
+        try:
+            names = (path.name for path in self.directory.iterdir())
+            timeline = max(int(name[:8], 16) for name in names if _SEGMENT.fullmatch(name))
+            text = "" if timeline == 1 else (self.directory / history_name(timeline)).read_text()
+            return History.parse(timeline, text)
+        except (OSError, ValueError) as error:
+            raise _damaged(error) from error
+
+    def position(self, end: int, history: History | None = None) -> Position:
+        epoch = (history or self.history()).timeline_at(end) - self.base
+        return Position(Epoch(epoch), end) if epoch > 0 else ORIGIN
+
+    async def end(self, *, known: int = 0) -> int:
+        """Return the end of the last complete record, and make the WAL durable up to there.
+
+        Nothing may be writing WAL. `known` is the end of some record, where reading can begin.
+        """
+        control = await self._programs.control_data(self._pgdata)
+        size = int(control["Bytes per WAL segment"])
+        first = known or self._backup_start() or parse_lsn(control["Latest checkpoint location"])
+        for timeline, start in reversed(self.history().starts):
+            report = await self.dump(timeline, max(first, start), size, "--stats")
+            if found := re.search(r"WAL statistics between \S+ and (\S+):", report):
+                end = parse_lsn(found[1])
+                await to_its_end(sync_file, self.directory / segment_name(timeline, end - 1, size))
+                return end
+            if start <= first:
+                break
+        if not known:
+            raise Unavailable(
+                f"the checkpoint at {format_lsn(first)} is not in {self.directory}",
+                hint="Rebuild the node with `primacy reinit`.",
+            )
+        return known
+
+    def segments(self, timeline: int, start: int, size: int) -> list[Path]:
+        """Return the consecutive segment files from the one that holds `start`."""
+        found = []
+        while (path := self.directory / segment_name(timeline, start, size)).exists():
+            found.append(path)
+            start += size
+        return found
+
+    async def dump(
+        self,
+        timeline: int,
+        start: int,
+        size: int,
+        *options: str,
+        on_line: Callable[[str], None] | None = None,
+    ) -> str:
+        """Run pg_waldump from `start` to the end of one timeline."""
+        files = self.segments(timeline, start, size)
+        if not files or _is_blank(files[0]):
+            return ""
+        arguments = (*options, "--start", format_lsn(start), str(files[0]), str(files[-1]))
+        return await self._programs.run(
+            "pg_waldump", *arguments, on_line=on_line, tolerated=_END_OF_WAL
+        )
+
+    def later_files(self, end: int) -> list[Path]:
+        """Return the files of timelines that this node has seen but holds no record of."""
+        own = f"{self.history().timeline_at(end):08X}"
+        paths = self.directory.glob("[0-9A-F]" * 8 + "*")
+        return sorted((path for path in paths if path.name[:8] > own), reverse=True)
+
+    def fill_histories(self, below: int) -> None:
+        """Create the missing history files of all timelines before `below`.
+
+        A promotion takes the first ID that has no file, and a standby asks its upstream for the
+        file of every ID in between. Timelines that are not ancestors get empty files.
+        """
+        history = self.history()
+        for timeline in range(2, below):
+            path = self.directory / history_name(timeline)
+            if not path.exists():
+                write_owned(path, history.file_text(timeline), self._settings.owner)
+
+    def _backup_start(self) -> int:
+        label = self._pgdata / "backup_label"
+        text = label.read_text() if label.exists() else ""
+        found = re.search(r"CHECKPOINT LOCATION: (\S+)", text)
+        return parse_lsn(found[1]) if found else 0
+
+
+def _is_blank(segment: Path) -> bool:
+    with segment.open("rb") as file:
+        return not any(file.read(2))
+
+
+def _damaged(error: Exception) -> Corrupt:
+    return Corrupt(
+        f"the WAL directory cannot be read: {error}", hint="Rebuild the node with `primacy reinit`."
+    )

@@ -1,0 +1,72 @@
+"""Connections to a local PostgreSQL cluster, with a user and a database for the application."""
+
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+from primacy.config import Config
+from primacy.daemon.adapters.postgresql import postgres_settings
+from primacy.engines.postgresql.config_file import conninfo
+from primacy.errors import Unavailable
+from primacy.local.engines import DATABASE, USER, password
+from primacy.local.forwarder import stable_address
+from primacy.model import NodeId
+
+if TYPE_CHECKING:
+    import psycopg
+
+SETTINGS = {
+    "postgresql": {
+        "initdb_options": ["--wal-segsize=1"],
+        # With mmap, a cluster that is killed and deleted leaves nothing behind in /dev/shm.
+        "settings": {"shared_buffers": "32MB", "dynamic_shared_memory_type": "mmap"},
+    }
+}
+TIMEOUT_S = 10
+
+
+def url(config: Config, *, is_read: bool) -> str:
+    address, tls = stable_address(config, is_read=is_read), config.admin_tls()
+    query = f"?sslmode=verify-full&sslrootcert={quote(str(tls.ca_file))}" if tls else ""
+    return f"postgresql://{USER}:{password(config)}@{address}/{DATABASE}{query}"
+
+
+@contextmanager
+def superuser(
+    config: Config, node: str, database: str = "postgres"
+) -> Iterator["psycopg.Connection[tuple[Any, ...]]"]:
+    """Connect to a node over its Unix socket. Database errors are raised as `Unavailable`."""
+    import psycopg
+
+    from primacy.engines.postgresql.connection import socket_login
+
+    try:
+        with (
+            socket_login(postgres_settings(config, NodeId(node))) as login,
+            psycopg.connect(
+                conninfo(login), dbname=database, autocommit=True, connect_timeout=TIMEOUT_S
+            ) as connection,
+        ):
+            yield connection
+    except (psycopg.Error, OSError) as error:
+        raise Unavailable(f"PostgreSQL on {node}: {error}", hint="See its log.") from error
+
+
+def prepare(config: Config, primary: str) -> None:
+    import psycopg
+    from psycopg.sql import SQL, Identifier
+
+    with superuser(config, primary) as admin:
+        if not admin.execute("SELECT FROM pg_roles WHERE rolname = %s", [USER]).rowcount:
+            create = SQL("CREATE ROLE {} LOGIN CREATEDB PASSWORD {}")
+            admin.execute(create.format(Identifier(USER), password(config)))
+        if not admin.execute("SELECT FROM pg_database WHERE datname = %s", [DATABASE]).rowcount:
+            admin.execute(f"CREATE DATABASE {DATABASE} OWNER {USER}")
+        for is_read in (False, True):
+            psycopg.connect(url(config, is_read=is_read), connect_timeout=TIMEOUT_S).close()
+
+
+def shell(config: Config) -> str:
+    return f"psql {shlex.quote(url(config, is_read=False))}"
