@@ -189,7 +189,7 @@ def test_all_mistakes_are_reported_together() -> None:
         "nodes.b.peer_port",
         "nodes.c.host",
     } <= set(found)
-    assert "It is planned" in found["cluster.engine"]
+    assert "postgresql" in found["cluster.engine"]
 
 
 def test_doors_beyond_loopback_are_refused_without_the_word() -> None:
