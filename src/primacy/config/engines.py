@@ -76,7 +76,7 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         demo_client="primacy.demo.sqlite_client:SqliteClient",
         driver="apsw",
         requirement="apsw",
-        changeable_keys=r"(?!(database|users_file)$)\w+",
+        changeable_keys=r"(?!(database|users_file|user)$)\w+",
         restart_keys=r"(?!clone_mb_s$)\w+",
     ),
 }

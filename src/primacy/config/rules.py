@@ -96,12 +96,14 @@ def _address_problems(config: Config) -> Iterator[Problem]:
             if other != full:
                 yield Problem(full, str(port), f"{node.host}:{port} is already used by {other}")
     beyond = [str(name) for name in config.members if not is_loopback(config.nodes[name].host)]
+    listens = {node.listen for node in config.nodes.values() if node.listen}
+    beyond += [f"listen = {each}" for each in sorted(listens) if not is_loopback(each)]
     if config.api.enabled and config.api.listen and not is_loopback(config.api.listen):
         beyond.append(f"api.listen {config.api.listen}")
-    if beyond and not config.cluster.insecure:
+    if beyond and not config.cluster.insecure and config.tls.mode != "require":
         rule = (
-            f"{', '.join(beyond)} would listen beyond loopback, and TLS is not in this version."
-            " On a network that you trust, set insecure = true"
+            f"{', '.join(beyond)} would listen beyond loopback without requiring TLS."
+            ' Set tls.mode = "require" or, on a network that you trust, set insecure = true'
         )
         yield Problem("cluster.insecure", "false", rule)
 
@@ -257,6 +259,8 @@ def _durability_warnings(config: Config) -> Iterator[str]:
 
 
 def _door_warnings(config: Config) -> Iterator[str]:
+    if config.tls.mode == "require":
+        return
     users_key = ENGINE_KEYS[config.cluster.engine].users_key
     open_at = [name for name in config.data_nodes if not is_loopback(config.nodes[name].host)]
     if users_key and open_at and config.users_path is None:
@@ -267,7 +271,7 @@ def _door_warnings(config: Config) -> Iterator[str]:
         if asked_at:
             yield (f"no api.token_file: the HTTP API of {', '.join(asked_at)} is read-only.")
     if any(not is_loopback(node.host) for node in config.nodes.values()):
-        yield "insecure = true: traffic between hosts is not encrypted yet. Use a private LAN."
+        yield "insecure = true: traffic between hosts is not encrypted. Use a private network."
 
 
 def _is_api_on_loopback(config: Config, name: str) -> bool:

@@ -154,6 +154,9 @@ class Sqlite(Section):
     """Log changed rows, statements, or (`mixed`) the shorter of the two when both are safe."""
     users_file: str = ""
     """File of SQL users, readable only by its owner. Without it, clients need no password."""
+    user: str = ""
+    """The Unix user of the server when the agent runs as root. `auto`, which `primacy init`
+    writes, means `primacy` if that user exists and `nobody` otherwise."""
     connections_max: Annotated[int, Field(ge=1, le=100_000)] = 1000
     """Client connections per node."""
     readers: Annotated[int, Field(ge=1, le=64)] = 8

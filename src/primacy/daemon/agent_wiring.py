@@ -54,6 +54,8 @@ def store_server(parts: Components, *, on_leader: Callable[[NodeId], None]) -> S
         cluster_id=config.cluster.id,
         door=config.node(node).store,
         directory=config.state_dir(node) / "store",
+        network=config.network(node),
+        secret=config.secret(),
         timing=Timing.for_lease(config.lease_ttl_s),
         consensus=config.cluster.consensus,
     )

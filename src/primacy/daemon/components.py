@@ -55,6 +55,7 @@ def store_client(config: Config, clock: Clock, *, near: NodeId) -> StoreClient:
         attempt_s=min(ATTEMPT_S, config.lease_ttl_s / ATTEMPTS_PER_LEASE),
         near=near,
         cluster_id=config.cluster.id,
+        tls=config.network(near).client_tls,
     )
 
 
@@ -67,7 +68,7 @@ def router_digest(config: Config) -> str:
     clients their connections. So neither what only the brain reads is in it, nor a default, such
     as that of a key that a later release knows."""
     shown = config.model_dump_json(
-        include={"router", "nodes", "cluster"},
+        include={"router", "tls", "nodes", "cluster"},
         exclude={"nodes": {"__all__": OF_THE_BRAIN}, "cluster": OF_THE_BRAIN},
         exclude_defaults=True,
     )

@@ -52,7 +52,7 @@ def check_router(config: Config, node: str) -> None:
 
 
 def _port_problems(config: Config, node: str, keys: Collection[str]) -> Iterator[Problem]:
-    host = config.node(node).host
+    host = config.node(node).listen or config.node(node).host
     for key, port in config.ports(node).items():
         if key in keys:
             yield from _port_problem(f"nodes.{node}.{key}", host, port)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from primacy.clock import SystemClock
 from primacy.config import ENGINES, Config
+from primacy.config.live import NodeMap
 from primacy.coordination.api import Store
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.components import (
@@ -58,19 +59,15 @@ async def _router(parts: Components, *, is_noted: bool) -> None:
         router = router_of(parts, store, connections_max=connections_max)
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         tasks.create_task(_tell(parts, router))
-        tasks.create_task(_follow_nodes(parts, router))
+        tasks.create_task(_follow_nodes(parts))
         if not is_noted:
             tasks.create_task(_note_in_the_end(parts))
         await router.run()
 
 
-async def _follow_nodes(parts: Components, router: Router) -> None:
+async def _follow_nodes(parts: Components) -> None:
     config = parts.config
     async for _ in adopted_node_changes(config, parts.path, parts.node, parts.clock):
-        router.set_nodes(
-            {name: config.node(name).database_door for name in config.data_nodes},
-            {name: config.node(name).peer_router for name in config.members},
-        )
         await _note_in_the_end(parts)
 
 
@@ -109,8 +106,10 @@ def router_of(parts: Components, store: Store, *, connections_max: int) -> Route
     own, engine = config.node(node), ENGINES[config.cluster.engine]
     settings = RouterSettings(
         node=node,
-        databases={name: config.node(name).database_door for name in config.data_nodes},
-        peer_doors={name: config.node(name).peer_router for name in config.members},
+        databases=NodeMap(config, lambda each: each.database_door, data_only=True),
+        peer_doors=NodeMap(config, lambda each: each.peer_router),
+        network=config.network(node),
+        secret=config.secret(),
         rw=own.rw,
         ro=own.ro,
         peer=own.peer_router,

@@ -44,7 +44,9 @@ def configured_durability(config: Config) -> DurabilityPolicy:
 async def store_of(config: Config) -> AsyncIterator[DeclaredStore]:
     """The store, by whichever member leads it."""
     addresses = NodeMap(config, lambda each: each.store)
-    async with StoreClient(addresses, SystemClock(), random.Random()) as client:
+    async with StoreClient(
+        addresses, SystemClock(), random.Random(), tls=config.admin_tls()
+    ) as client:
         yield client
 
 
@@ -54,6 +56,11 @@ async def singles_of(config: Config) -> AsyncIterator[Mapping[NodeId, Store]]:
     async with AsyncExitStack() as stack:
         singles: dict[NodeId, Store] = {}
         for name in config.members:
-            client = StoreClient({name: config.node(name).store}, SystemClock(), random.Random())
+            client = StoreClient(
+                {name: config.node(name).store},
+                SystemClock(),
+                random.Random(),
+                tls=config.admin_tls(),
+            )
             singles[name] = await stack.enter_async_context(client)
         yield singles

@@ -7,12 +7,14 @@ from typing import Any, Literal, Self, TypeVar
 
 from primacy.driver.attributes import ConnectionAttributes, CursorAttributes
 from primacy.driver.connection import monotonic_s, nonce
-from primacy.driver.effects import Close, Connect, Effect, Pause, Receive, Send, Steps
+from primacy.driver.effects import Close, Connect, Effect, Pause, Receive, Send, StartTls, Steps
 from primacy.driver.parameters import Given
 from primacy.driver.rows import RowFactory
 from primacy.driver.scripts import bound, statements_in
 from primacy.driver.session import Session
 from primacy.driver.target import Target, target_of
+from primacy.net.tls import TlsSession
+from primacy.net.tls_transport import start_tls
 from primacy.sqlwire.protocol import Access, Value
 
 T = TypeVar("T")
@@ -105,6 +107,12 @@ class AsyncRunner:
                 async with asyncio.timeout(within_s):
                     transport, stream = await loop.create_connection(_Stream, host.host, host.port)
                 self._transport, self._stream = transport, stream
+            case StartTls(tls, within_s):
+                transport, stream = self._connected()
+                stream.take()  # Plain bytes must not pass for encrypted ones.
+                async with asyncio.timeout(within_s):
+                    session = TlsSession(tls, is_server=False)
+                    self._transport = await start_tls(transport, session, stream)
             case Send(data, within_s):
                 transport, stream = self._connected()
                 transport.write(data)

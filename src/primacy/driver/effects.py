@@ -12,10 +12,16 @@ from collections.abc import Generator
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from primacy.model import Address
+from primacy.net.tls import Tls
 
 
 class Connect(NamedTuple):
     host: Address
+    within_s: float
+
+
+class StartTls(NamedTuple):
+    tls: Tls
     within_s: float
 
 
@@ -36,6 +42,6 @@ class Pause(NamedTuple):
     seconds: float
 
 
-Effect: TypeAlias = Connect | Send | Receive | Close | Pause
+Effect: TypeAlias = Connect | StartTls | Send | Receive | Close | Pause
 T = TypeVar("T")
 Steps: TypeAlias = Generator[Effect, bytes, T]

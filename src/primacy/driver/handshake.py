@@ -4,10 +4,13 @@ from collections.abc import Callable
 
 from primacy.driver.channel import Channel, Clock, Lost
 from primacy.driver.discovery import HostSelector
-from primacy.driver.effects import Close, Connect, Pause, Steps
-from primacy.driver.exceptions import ProgrammingError, Unavailable, raised_by
+from primacy.driver.effects import Close, Connect, Pause, StartTls, Steps
+from primacy.driver.exceptions import InterfaceError, ProgrammingError, Unavailable, raised_by
 from primacy.driver.target import Target, Wanted, address_of
+from primacy.errors import Rejected
 from primacy.model import Address
+from primacy.net.tls import Tls
+from primacy.net.versions import Versions
 from primacy.sqlwire.protocol import (
     PROTOCOL_VERSION,
     Branch,
@@ -20,7 +23,9 @@ from primacy.sqlwire.protocol import (
     Welcome,
     said_at_login,
 )
-from primacy.sqlwire.scram import proof_of
+from primacy.sqlwire.scram import proof_of, saslprep
+
+VERSIONS = Versions("SQL", 1, PROTOCOL_VERSION)
 
 ATTEMPT_S = 2.0
 """For one of several hosts, and for a leader that was named. A single one, a router perhaps, gets
@@ -34,6 +39,7 @@ class Connector:
         self._target = target
         self._now_s = now_s
         self._nonce = nonce
+        self._password = saslprep(target.password)
         self._last_good: Address | None = None
         self._finder = HostSelector(target.hosts)
 
@@ -79,6 +85,10 @@ class Connector:
         try:
             yield Connect(host, min(ATTEMPT_S, within_s))
             greeting = yield from line.expect(Greeting, deadline_s=until_s)
+            if self._target.tls is not None and isinstance(greeting, Greeting):
+                yield from _start_tls(greeting, self._target.tls, within_s)
+                line = Channel(self._now_s)  # Nothing received before the handshake is trusted.
+                greeting = yield from line.expect(Greeting, deadline_s=until_s)
             why = self._not_wanted(greeting, is_choosy=is_choosy)
             if not why and isinstance(greeting, Greeting):
                 why = yield from self._log_in(line, greeting, deadline_s=until_s)
@@ -96,8 +106,10 @@ class Connector:
         """Why not; empty: it will do."""
         if isinstance(greeting, Failure):
             return greeting.what
-        if greeting.version != PROTOCOL_VERSION:
-            return f"it speaks version {greeting.version}, this driver version {PROTOCOL_VERSION}"
+        try:
+            VERSIONS.agree(greeting.version, greeting.newest)
+        except Rejected as error:
+            return error.what
         is_primary = greeting.role is ServerRole.PRIMARY
         match self._target.wanted:
             case Wanted.PRIMARY if not is_primary:
@@ -111,21 +123,27 @@ class Connector:
 
     def _log_in(self, line: Channel, greeting: Greeting, *, deadline_s: float) -> Steps[str]:
         target = self._target
-        login = Login(PROTOCOL_VERSION, target.database, target.user, self._nonce())
+        login = Login(
+            VERSIONS.agree(greeting.version, greeting.newest),
+            target.database,
+            target.user,
+            self._nonce(),
+        )
         yield from line.send(login, deadline_s=deadline_s)
         signature = b""
-        if greeting.needs_login:
-            challenge = yield from line.expect(Challenge, deadline_s=deadline_s)
-            if isinstance(challenge, Failure):
-                return self._refused(challenge)
+        welcome = yield from line.receive(deadline_s=deadline_s)
+        if isinstance(challenge := welcome, Challenge):
             said = said_at_login(greeting, login, challenge)
             proof, signature = proof_of(
-                target.password, salt=challenge.salt, iterations=challenge.iterations, said=said
+                self._password, salt=challenge.salt, iterations=challenge.iterations, said=said
             )
             yield from line.send(Proof(proof), deadline_s=deadline_s)
-        welcome = yield from line.expect(Welcome, deadline_s=deadline_s)
+            welcome = yield from line.receive(deadline_s=deadline_s)
         if isinstance(welcome, Failure):
             return self._refused(welcome)
+        is_proof_missing = greeting.needs_login and not signature and not target.tls_cert
+        if is_proof_missing or not isinstance(welcome, Welcome):
+            raise Lost(f"the server sent {type(welcome).__name__} out of turn")
         if welcome.signature != signature:
             raise ProgrammingError(
                 f"{greeting.node} does not know the password that it asks for",
@@ -136,5 +154,16 @@ class Connector:
 
     def _refused(self, failure: Failure) -> str:
         if failure.branch is Branch.REJECTED:
-            raise raised_by(failure)
+            if self._password == self._target.password:
+                raise raised_by(failure)
+            self._password = self._target.password  # Release 0.1 stored it without normalising.
         return failure.what
+
+
+def _start_tls(greeting: Greeting, tls: Tls, within_s: float) -> Steps[None]:
+    if not greeting.offers_tls:
+        raise Lost("the server does not offer TLS")
+    try:
+        yield StartTls(tls, within_s)
+    except Rejected as error:
+        raise InterfaceError(error.what, hint=error.hint) from error

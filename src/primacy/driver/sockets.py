@@ -9,7 +9,8 @@ import time
 from inspect import GEN_CLOSED, getgeneratorstate
 from typing import TypeVar
 
-from primacy.driver.effects import Close, Connect, Effect, Pause, Receive, Send, Steps
+from primacy.driver.effects import Close, Connect, Effect, Pause, Receive, Send, StartTls, Steps
+from primacy.net.tls import Tls, TlsSession
 
 T = TypeVar("T")
 
@@ -40,6 +41,9 @@ class BlockingRunner:
         """Whose connection it is. One that is forked from it has a copy, and would read answers
         that are not its own."""
         self._sending = threading.Lock()
+        """Also guards the TLS session."""
+        self._tls: TlsSession | None = None
+        self._unread = b""
 
     def run(self, steps: Steps[T]) -> T:
         """To the end. What interrupts it closes the connection first: the core hears of it."""
@@ -91,11 +95,13 @@ class BlockingRunner:
 
     def _send_if_open(self, data: bytes) -> None:
         with contextlib.suppress(OSError):
-            if self._socket is not None and self._process == os.getpid():
-                self._socket.sendall(data)
+            tls, sock = self._tls, self._socket
+            if sock is not None and self._process == os.getpid():
+                sock.sendall(tls.encrypt(data) if tls else data)
 
     def close(self) -> None:
         sock, self._socket = self._socket, None
+        self._tls = None
         if sock is not None:
             sock.close()
 
@@ -106,11 +112,13 @@ class BlockingRunner:
                 self._socket = socket.create_connection((host.host, host.port), within_s)
                 self._process = os.getpid()
                 _set_options(self._socket)
+            case StartTls(tls, within_s):
+                self._start_tls(tls, within_s)
             case Send(data, within_s):
                 with self._sending:
                     sock = self._connected()
                     sock.settimeout(within_s)
-                    sock.sendall(data)
+                    sock.sendall(self._tls.encrypt(data) if self._tls else data)
             case Receive(within_s):
                 return self._receive(within_s)
             case Close():
@@ -119,7 +127,28 @@ class BlockingRunner:
                 time.sleep(seconds)  # noqa: TID251 - the edge: this is where the core's time passes.
         return b""
 
+    def _start_tls(self, tls: Tls, within_s: float) -> None:
+        with self._sending:
+            self._tls = session = TlsSession(tls, is_server=False)
+            data = b""
+            while True:
+                self._unread = session.decrypt(data)
+                self._connected().sendall(session.output())
+                if session.is_established:
+                    return
+                if not (data := self._read(within_s)):
+                    raise ConnectionResetError("closed during the TLS handshake")
+
     def _receive(self, within_s: float) -> bytes:
+        if (session := self._tls) is None:
+            return self._read(within_s)
+        plain, self._unread = self._unread, b""
+        while not plain and not session.is_closed and (data := self._read(within_s)):
+            with self._sending:
+                plain = session.decrypt(data)
+        return plain
+
+    def _read(self, within_s: float) -> bytes:
         sock = self._connected()
         if within_s > 0:
             sock.settimeout(within_s)
@@ -142,7 +171,7 @@ class BlockingRunner:
 def _within_s(effect: Effect) -> float:
     """How long it may take: sooner no socket is timed out."""
     match effect:
-        case Connect(_, within_s) | Send(_, within_s) | Receive(within_s):
+        case Connect(_, within_s) | StartTls(_, within_s) | Send(_, within_s) | Receive(within_s):
             return within_s
         case Close() | Pause():
             return math.inf

@@ -7,6 +7,7 @@ from urllib.parse import parse_qsl, unquote
 
 from primacy.driver.exceptions import InterfaceError
 from primacy.model import Address
+from primacy.net.tls import Tls
 
 SCHEME = "primacy"
 DEFAULT_PORT = 3307
@@ -39,6 +40,19 @@ class Target:
     """For each call, retries included."""
     fresh_ms: int | None = None
     """Reads on a replica: at most so far behind the primary."""
+    tls_ca: str = ""
+    """The CA certificate file. Setting it makes TLS mandatory."""
+    tls_cert: str = ""
+    """An administrator's certificate, to log in without a user and password."""
+    tls_key: str = ""
+    tls_server_name: str = ""
+    """A host name for which the server's certificate must also be valid."""
+
+    @property
+    def tls(self) -> Tls | None:
+        if not self.tls_ca:
+            return None
+        return Tls(self.tls_ca, self.tls_cert, self.tls_key, server_name=self.tls_server_name)
 
     def __str__(self) -> str:
         """Without the password."""
@@ -86,12 +100,19 @@ def _checked(told: dict[str, object]) -> Target:
         names = ", ".join(each.value for each in Wanted)
         raise _bad(f"target = {wanted!r}", f"It is one of {names}.") from error
     fresh_ms = told.get("fresh_ms")
+    tls = {key: str(told.get(key) or "") for key in known if key.startswith("tls_")}
+    if not tls["tls_ca"] and any(told.get(key) is not None for key in tls):
+        raise _bad("TLS needs the option tls_ca", "Set it to the path of the cluster's ca.crt.")
     return Target(
         hosts=hosts,
         database=str(told["database"]),
         user=str(told["user"]),
         password=str(told["password"]),
         wanted=chosen,
+        tls_ca=tls["tls_ca"],
+        tls_cert=tls["tls_cert"],
+        tls_key=tls["tls_key"],
+        tls_server_name=tls["tls_server_name"],
         connect_timeout_s=_seconds(told, "connect_timeout_s", 10.0),
         timeout_s=_seconds(told, "timeout_s", 30.0),
         fresh_ms=None if fresh_ms is None else _milliseconds(fresh_ms),

@@ -1,37 +1,106 @@
-"""The router's PROXY header (version 2) in front of a client's first byte: who the client is. Pure.
-
-Does not  Decide anything by it: it is shown, no account is bound to an address.
-"""
+"""Version 2 of HAProxy's PROXY protocol, which passes a client's address on to a server."""
 
 import struct
-from ipaddress import IPv4Address, IPv6Address
+from collections.abc import Mapping
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from primacy.errors import Corrupt
+from primacy.model import Address
 
 SIGNATURE = b"\r\n\r\n\x00\r\nQUIT\n"
-_HEAD = struct.Struct("!12sBBH")
 BODY_BYTES_MAX = 512
+
+_HEAD = struct.Struct("!12sBBH")
+_FIELD = struct.Struct("!BH")
+_PROXY_COMMAND = 0x21
+_TCP4, _TCP6 = 0x11, 0x21
+
+
+@dataclass(frozen=True, slots=True)
+class Ends:
+    """The numeric addresses of the client and of the port that it connected to."""
+
+    client: tuple[str, int]
+    door: tuple[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class ProxyHeader:
+    ends: Ends | None
+    """None if the connection is not proxied TCP, such as a load balancer's health check."""
+    fields: Mapping[int, bytes]
+    byte_count: int
+
+
+def encode_header(ends: Ends, fields: Mapping[int, bytes]) -> bytes:
+    client, door = _address(ends.client[0]), _address(ends.door[0])
+    if client.version != door.version:
+        client, door = _as_v6(client), _as_v6(door)
+    body = client.packed + door.packed + struct.pack("!HH", ends.client[1], ends.door[1])
+    body += b"".join(_FIELD.pack(kind, len(value)) + value for kind, value in fields.items())
+    family = _TCP4 if client.version == 4 else _TCP6
+    return _HEAD.pack(SIGNATURE, _PROXY_COMMAND, family, len(body)) + body
+
+
+def decode_header(data: bytes) -> ProxyHeader | None:
+    """Return the header that `data` begins with, or None if it is incomplete. Raises `Corrupt`."""
+    if not _may_be_header(data):
+        raise bad_header("the signature is missing")
+    if len(data) < _HEAD.size:
+        return None
+    _, command, family, size = _HEAD.unpack_from(data)
+    if command >> 4 != 2:
+        raise bad_header(f"it has version {command >> 4}")
+    if size > BODY_BYTES_MAX:
+        raise bad_header(f"{size} bytes are more than {BODY_BYTES_MAX}")
+    end = _HEAD.size + size
+    if len(data) < end:
+        return None
+    if command != _PROXY_COMMAND or family not in (_TCP4, _TCP6):
+        return ProxyHeader(None, {}, end)
+    layout = struct.Struct("!4s4sHH" if family == _TCP4 else "!16s16sHH")
+    if size < layout.size:
+        raise bad_header("its addresses are cut short")
+    client, door, client_port, door_port = layout.unpack_from(data, _HEAD.size)
+    fields, rest = {}, data[_HEAD.size + layout.size : end]
+    while len(rest) >= _FIELD.size:
+        kind, length = _FIELD.unpack_from(rest)
+        fields[kind], rest = rest[_FIELD.size :][:length], rest[_FIELD.size + length :]
+    return ProxyHeader(Ends((_text(client), client_port), (_text(door), door_port)), fields, end)
 
 
 def header_in(data: bytes) -> tuple[str, int] | None:
-    """The client's address and how many bytes the header takes: empty and 0 where there is none.
-    None: it may be one, and is not complete. `Corrupt`: it is a broken one."""
-    if data[: len(SIGNATURE)] != SIGNATURE[: len(data)]:
+    """Return the client's address and the size of an optional header; None if it is incomplete."""
+    if not _may_be_header(data):
         return "", 0
-    if len(data) < _HEAD.size:
+    header = decode_header(data)
+    if header is None:
         return None
-    _, version, family, size = _HEAD.unpack_from(data)
-    if version >> 4 != 2 or size > BODY_BYTES_MAX:
-        raise Corrupt("a PROXY header that is not of version 2", hint="Check the router.")
-    if len(data) < _HEAD.size + size:
-        return None
-    body = data[_HEAD.size : _HEAD.size + size]
-    return _address(family, body), _HEAD.size + size
+    return str(Address(*header.ends.client)) if header.ends else "", header.byte_count
 
 
-def _address(family: int, body: bytes) -> str:
-    if family >> 4 == 1 and len(body) >= 12:
-        return f"{IPv4Address(body[:4])}:{struct.unpack_from('!H', body, 8)[0]}"
-    if family >> 4 == 2 and len(body) >= 36:
-        return f"[{IPv6Address(body[:16])}]:{struct.unpack_from('!H', body, 32)[0]}"
-    return ""
+def bad_header(reason: str) -> Corrupt:
+    return Corrupt(
+        f"not a PROXY header of version 2: {reason}", hint="Check what connects to this port."
+    )
+
+
+def _may_be_header(data: bytes) -> bool:
+    return SIGNATURE.startswith(data[: len(SIGNATURE)])
+
+
+def _text(packed: bytes) -> str:
+    address = ip_address(packed)
+    mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
+    return f"::ffff:{mapped}" if mapped else str(address)
+
+
+def _address(text: str) -> IPv4Address | IPv6Address:
+    """Parse an address without its scope, turning an IPv4-mapped one back into IPv4."""
+    found = ip_address(text.split("%", 1)[0])
+    return (found.ipv4_mapped or found) if isinstance(found, IPv6Address) else found
+
+
+def _as_v6(address: IPv4Address | IPv6Address) -> IPv6Address:
+    return address if isinstance(address, IPv6Address) else IPv6Address(f"::ffff:{address}")

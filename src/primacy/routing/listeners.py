@@ -12,9 +12,11 @@ from enum import Enum
 
 from primacy.errors import Rejected
 from primacy.model import Address
-from primacy.net.bind import listening
+from primacy.net.network import Admit
+from primacy.net.proxy import Ends
+from primacy.net.tls_transport import identity_of
 from primacy.routing.pipe import ClientSide
-from primacy.routing.proxyprotocol import Ends, decode
+from primacy.routing.proxyprotocol import Header, decode
 from primacy.routing.refusals import Refusal
 from primacy.routing.route import Intent
 from primacy.routing.session import Arrival, Outcome, Session, SessionContext
@@ -22,8 +24,6 @@ from primacy.telemetry import Event, Sink
 
 HEADER_TIMEOUT_S = 2.0
 """A peer router sends its header with the first packet."""
-
-BACKLOG = 1024
 
 
 class PortKind(Enum):
@@ -98,12 +98,13 @@ class Listeners:
 
     async def open(self, door: PortKind, where: Address, stack: AsyncExitStack) -> Address:
         """Where it listens in the end: port 0 asks for any. `Rejected` where it cannot."""
-        loop = asyncio.get_running_loop()
-        hint = "Choose another address or port in the configuration file."
-        with listening(where, door=f"the {door.value} door", hint=hint):
-            server = await loop.create_server(
-                lambda: _Entrance(self, door).side, where.host, where.port, backlog=BACKLOG
-            )
+        server = await self._around.network.listen(
+            where,
+            lambda: _Entrance(self, door).side,
+            name=door.value,
+            admit=Admit.NODES if door is PortKind.PEER else Admit.UNWRAPPED,
+            events=self._events,
+        )
         stack.callback(server.close)
         port = server.sockets[0].getsockname()[1]
         return Address(where.host, port)
@@ -122,9 +123,14 @@ class Listeners:
         self._tasks.create_task(self._serve(session))
         return session
 
-    def is_welcome(self, door: PortKind, side: ClientSide) -> bool:
-        """Whether the host at the other end may use this door."""
-        if door is not PortKind.PEER or self._is_peer(ends_of(side).client[0]):
+    def is_router(self, side: ClientSide, header: Header) -> bool:
+        """Whether the sender has a node's certificate or knows the cluster secret.
+
+        A router of release 0.1 shows neither, and is recognised by its source address.
+        """
+        if identity_of(side.transport) is not None or header.proves(self._around.secret):
+            return True
+        if self._is_peer(ends_of(side).client[0]):
             return True
         self._events(Event("router-stranger", {"host": ends_of(side).client[0]}))
         return False
@@ -197,9 +203,6 @@ class _Entrance:
             self._enter(Arrival(Intent(self._door.value), ends, None))
             return
         if self._timer is None:
-            if not self._doors.is_welcome(self._door, self.side):
-                self._refuse("its host is none of the cluster's")
-                return
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(HEADER_TIMEOUT_S, self._refuse, "no header came in time")
         early = self.side.early
@@ -216,6 +219,9 @@ class _Entrance:
             return
         if header.forwarded is None:
             self._refuse("the header does not come from a router")
+            return
+        if not self._doors.is_router(self.side, header):
+            self._refuse("the sender is not a router of this cluster")
             return
         del early[: header.byte_count]
         self._enter(Arrival(header.forwarded.intent, header.ends, header.forwarded))

@@ -9,6 +9,7 @@ Assumes: `permits` reads the deadline page of this host's database, where it has
 """
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
@@ -19,6 +20,7 @@ from primacy.coordination.api import Store
 from primacy.coordination.pagination import read_all
 from primacy.errors import Compacted, PrimacyError
 from primacy.model import Address, NodeId
+from primacy.net.network import PLAIN, Network
 from primacy.replication.records import PREFIX, PRIMARY_KEY
 from primacy.routing.listeners import ListenerLimits, Listeners, PortKind
 from primacy.routing.refusals import RefusalEncoder
@@ -43,9 +45,9 @@ class RouterSettings:
     """What the configuration says of one router. Ports of 0 ask for any that is free."""
 
     node: NodeId
-    databases: dict[NodeId, Address]
+    databases: Mapping[NodeId, Address]
     """Of every data node; only this host's own is connected to."""
-    peer_doors: dict[NodeId, Address]
+    peer_doors: Mapping[NodeId, Address]
     """Of every node's router, this one's own included."""
     rw: Address
     ro: Address
@@ -56,6 +58,9 @@ class RouterSettings:
     """How a refusal is said, in the databases' protocol."""
     hold_s: float = 10.0
     send_proxy_header: bool = True
+    network: Network = PLAIN
+    secret: bytes = field(default=b"", repr=False)
+    """The cluster secret, by which routers recognise each other without TLS."""
     limits: ListenerLimits = field(default_factory=ListenerLimits)
 
 
@@ -136,20 +141,6 @@ class Router:
             self.listening.set()
             await asyncio.Event().wait()
 
-    def set_nodes(
-        self, databases: dict[NodeId, Address], peer_doors: dict[NodeId, Address]
-    ) -> None:
-        """Replace the nodes' addresses. Open connections are not affected."""
-        settings = self._settings
-        for known, new in (
-            (settings.databases, {**databases}),
-            (settings.peer_doors, {**peer_doors}),
-        ):
-            known.clear()  # In place, because the sessions share these dictionaries.
-            known.update(new)
-        self._peer_hosts = {n: hosts for n, hosts in self._peer_hosts.items() if n in peer_doors}
-        self._stranger_came.set()
-
     def status(self) -> RouterStatus:
         view, now_s, doors = self._view, self._clock.boottime_s(), self._doors
         counts = doors.counts_now if doors is not None else None
@@ -178,6 +169,8 @@ class Router:
             hold_s=settings.hold_s,
             send_proxy_header=settings.send_proxy_header,
             words=settings.words,
+            network=settings.network,
+            secret=settings.secret,
             databases=settings.databases,
             peer_doors=settings.peer_doors,
             permits=self._permits,
@@ -210,7 +203,7 @@ class Router:
         return not self._permits.permits(epoch)
 
     def _is_peer(self, host: str) -> bool:
-        is_known = any(host in known for known in self._peer_hosts.values())
+        is_known = any(host in self._peer_hosts.get(each, ()) for each in self._settings.peer_doors)
         if not is_known:
             self._stranger_came.set()
         return is_known

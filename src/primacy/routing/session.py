@@ -9,14 +9,16 @@ tried without its knowledge. From then on the connection lives and dies with tha
 """
 
 import asyncio
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Protocol, assert_never
 
 from primacy.clock import Clock
 from primacy.model import Address, Epoch, NodeId
+from primacy.net.network import PLAIN, Network
+from primacy.net.proxy import Ends
 from primacy.routing.pipe import ClientSide, ServerSide, Why
-from primacy.routing.proxyprotocol import Ends, Forwarded, encode
+from primacy.routing.proxyprotocol import Forwarded, encode
 from primacy.routing.refusals import Refusal, RefusalEncoder
 from primacy.routing.route import (
     Destination,
@@ -61,8 +63,10 @@ class SessionContext:
     hold_s: float
     send_proxy_header: bool
     words: RefusalEncoder
-    databases: dict[NodeId, Address]
-    peer_doors: dict[NodeId, Address]
+    network: Network
+    secret: bytes = field(repr=False)
+    databases: Mapping[NodeId, Address]
+    peer_doors: Mapping[NodeId, Address]
     permits: Permits
     await_page: Callable[[], None]
     """A session waits for the page to open: it is to be reviewed then."""
@@ -232,10 +236,10 @@ class Session:
             self._trouble = f"{found.node} is not in this router's configuration"
             return
         self._trouble = f"{found.node} closed the connection before it answered"
-        loop = asyncio.get_running_loop()
+        network = self._around.network if isinstance(found, ToPeer) else PLAIN
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                await loop.create_connection(lambda: server, address.host, address.port)
+                await network.connect(address, server)
         except TimeoutError:
             self._trouble = f"{found.node} ({address}) does not accept connections"
         except OSError as error:
@@ -250,7 +254,8 @@ class Session:
     def _address_of(self, found: Destination) -> Address | None:
         match found:
             case ToDatabase(node, _):
-                return self._around.databases.get(node)
+                address = self._around.databases.get(node)
+                return None if address is None else self._around.network.local(address)
             case ToPeer(node, _):
                 return self._around.peer_doors.get(node)
             case _:
@@ -264,7 +269,7 @@ class Session:
                 return encode(ends) if self._around.send_proxy_header else b""
             case ToPeer(_, epoch):
                 intent = Intent.RO if epoch is None else Intent.RW
-                return encode(ends, Forwarded(intent, epoch or Epoch(0)))
+                return encode(ends, Forwarded(intent, epoch or Epoch(0)), self._around.secret)
             case _:
                 assert_never(found)
 

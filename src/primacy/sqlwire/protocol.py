@@ -104,7 +104,7 @@ class Kind(Enum):
 # ---- from the server, before the login ----------------------------------------------------------
 
 
-class Greeting(msgspec.Struct, frozen=True, array_like=True, tag="greeting"):
+class Greeting(msgspec.Struct, omit_defaults=True, frozen=True, array_like=True, tag="greeting"):
     version: int
     cluster: str
     database: str
@@ -116,6 +116,10 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True, tag="greeting"):
     """Where the primary's door is, as HOST:PORT, where that is known; else empty."""
     nonce: bytes
     needs_login: bool
+    offers_tls: bool = False
+    """The client may answer with a TLS handshake, after which the server greets it again."""
+    newest: int = PROTOCOL_VERSION
+    """The server speaks the versions from `version` to this one; the client's `Login` chooses."""
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):

@@ -11,6 +11,8 @@ import binascii
 import hashlib
 import hmac
 import re
+import stringprep
+import unicodedata
 from dataclasses import dataclass
 
 from primacy.errors import Rejected
@@ -42,8 +44,20 @@ class Verifier:
         return f"{_SCHEME}${self.iterations}:{salt}${stored}:{server}"
 
 
+def saslprep(password: str) -> str:
+    """Map and normalise a password as in RFC 4013, so that equal text gives equal bytes.
+
+    As in PostgreSQL, characters that the RFC prohibits do not make a password invalid.
+    """
+    mapped = "".join(
+        " " if stringprep.in_table_c12(each) else "" if stringprep.in_table_b1(each) else each
+        for each in password
+    )
+    return unicodedata.ucd_3_2_0.normalize("NFKC", mapped) or password
+
+
 def verifier_of(password: str, *, salt: bytes, iterations: int = ITERATIONS) -> Verifier:
-    salted = _salted(password, salt, iterations)
+    salted = _salted(saslprep(password), salt, iterations)
     stored_key = hashlib.sha256(_mac(salted, b"Client Key")).digest()
     return Verifier(salt, iterations, stored_key, _mac(salted, b"Server Key"))
 
@@ -55,7 +69,7 @@ def verifiers_in(text: str, *, source: str) -> dict[str, Verifier]:
         words = line.split("#", 1)[0].split()
         if not words:
             continue
-        verifier = _parsed(words[1]) if len(words) == 2 else None
+        verifier = parse_verifier(words[1]) if len(words) == 2 else None
         if verifier is None:
             raise Rejected(
                 f"{source}, line {number}: not a name and a {_SCHEME} verifier",
@@ -74,10 +88,10 @@ def unknown_user(user: str, *, secret: bytes) -> Verifier:
 
 def proof_of(password: str, *, salt: bytes, iterations: int, said: bytes) -> tuple[bytes, bytes]:
     """The client's proof, and the signature that the true server answers with."""
-    if not 1 <= iterations <= ITERATIONS_MAX:
+    if not ITERATIONS <= iterations <= ITERATIONS_MAX:
         raise Rejected(
-            f"the server asks for {iterations} iterations, at most {ITERATIONS_MAX} are done",
-            hint="Is it the right server? Make the user's verifier again.",
+            f"the server asks for {iterations} iterations, not {ITERATIONS} to {ITERATIONS_MAX}",
+            hint="Check the server's address, or set the user's password again.",
         )
     salted = _salted(password, salt, iterations)
     client_key = _mac(salted, b"Client Key")
@@ -105,7 +119,7 @@ def _mac(key: bytes, text: bytes) -> bytes:
     return hmac.digest(key, text, "sha256")
 
 
-def _parsed(text: str) -> Verifier | None:
+def parse_verifier(text: str) -> Verifier | None:
     found = re.fullmatch(rf"{_SCHEME}\$(\d{{1,6}}):([^$:]+)\$([^$:]+):([^$:]+)", text)
     if found is None:
         return None

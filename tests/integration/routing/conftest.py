@@ -24,6 +24,7 @@ from primacy.coordination.api import (
 from primacy.coordination.memory import MemoryStore
 from primacy.errors import Unavailable
 from primacy.model import Address, Epoch, Incarnation, Member, NodeId, Position, Revision
+from primacy.net.proxy import SIGNATURE
 from primacy.replication.records import (
     DURABILITY_KEY,
     NODES_PREFIX,
@@ -37,7 +38,7 @@ from primacy.replication.records import (
 from primacy.routing import listeners, route, session
 from primacy.routing.listeners import ListenerLimits, PortKind
 from primacy.routing.mysql import error_packet
-from primacy.routing.proxyprotocol import SIGNATURE, Header, decode
+from primacy.routing.proxyprotocol import Header, decode
 from primacy.routing.route import RoutePolicy
 from primacy.routing.router import Router, RouterSettings
 from primacy.telemetry import Event

@@ -45,7 +45,7 @@ from primacy.coordination.embedded.commands import (
     StatusRead,
     Write,
 )
-from primacy.coordination.embedded.connection import BEHIND, Connection, connected
+from primacy.coordination.embedded.connection import BEHIND, Connection, Credentials, connected
 from primacy.coordination.embedded.failures import raised_by
 from primacy.coordination.embedded.protocol import WatchKeys
 from primacy.coordination.embedded.requests import Read, ReadStatus, RenewLease, RequestBody
@@ -59,6 +59,7 @@ from primacy.errors import (
     Unavailable,
 )
 from primacy.model import Address, NodeId, Revision
+from primacy.net.tls import Tls
 
 WITHIN_S = 5.0
 """How long a call looks for an answer: longer than any election of the store."""
@@ -132,6 +133,7 @@ class StoreClient:
         attempt_s: float = ATTEMPT_S,
         near: NodeId | None = None,
         cluster_id: str | None = None,
+        tls: Tls | None = None,
     ) -> None:
         """`chance` spreads retries and watches over the members; nothing else rests on it. Watches
         begin at `near`, the member on this host: no network can silence that one unnoticed."""
@@ -147,7 +149,10 @@ class StoreClient:
         self._leader = chance.choice(self._nodes)
         self._connections: dict[NodeId, Connection] = {}
         self._connecting: dict[NodeId, InTurn] = defaultdict(InTurn)
-        self._watching = WatchConnections(self._addresses, within_s=CONNECT_S)
+        self._credentials = Credentials(tls)
+        self._watching = WatchConnections(
+            self._addresses, within_s=CONNECT_S, credentials=self._credentials
+        )
         self._session: _Session | None = None
         self._opening = InTurn()
         self._writes = asyncio.Semaphore(WRITES_MAX)
@@ -390,7 +395,11 @@ class StoreClient:
             if connection is None or connection.is_lost:
                 within_s = min(CONNECT_S, self._attempt_s)
                 was_leader = node == self._leader
-                connection = await connected(address_of(self._addresses, node), within_s=within_s)
+                connection = await connected(
+                    address_of(self._addresses, node),
+                    within_s=within_s,
+                    credentials=self._credentials,
+                )
                 if was_leader and node != self._leader:  # See `led_by`.
                     connection.close()
                     raise Unavailable(f"{node} no longer leads the store", hint="Ask the leader.")

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
-from primacy.coordination.embedded.connection import Connection, connected
+from primacy.coordination.embedded.connection import Connection, Credentials, connected
 from primacy.errors import PrimacyError, Unavailable
 from primacy.model import Address, NodeId
 
@@ -45,7 +45,10 @@ class InTurn:
 class WatchConnections:
     """One to each member for all watches whose readers keep up, open as long as there are any."""
 
-    def __init__(self, addresses: Mapping[NodeId, Address], *, within_s: float) -> None:
+    def __init__(
+        self, addresses: Mapping[NodeId, Address], *, within_s: float, credentials: Credentials
+    ) -> None:
+        self._credentials = credentials
         self._addresses = addresses
         self._within_s = within_s
         self._opening: dict[NodeId, InTurn] = defaultdict(InTurn)
@@ -74,4 +77,6 @@ class WatchConnections:
 
     async def _opened(self, node: NodeId, *, is_shared: bool = False) -> Connection:
         address = address_of(self._addresses, node)
-        return await connected(address, within_s=self._within_s, is_shared=is_shared)
+        return await connected(
+            address, within_s=self._within_s, is_shared=is_shared, credentials=self._credentials
+        )

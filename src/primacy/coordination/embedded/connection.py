@@ -1,14 +1,17 @@
 """The client's end of one connection to one member. Requests are futures, watches are queues."""
 
 import asyncio
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import AsyncGenerator
 from typing import cast
 
+from primacy.coordination.embedded.access import ids_used
 from primacy.coordination.embedded.commands import Answer, Failure, Refusal
 from primacy.coordination.embedded.protocol import (
     SILENCE_MAX_S,
+    VERSIONS,
     CancelWatch,
+    Negotiate,
     Request,
     Response,
     Watched,
@@ -19,7 +22,9 @@ from primacy.coordination.embedded.protocol import (
 from primacy.coordination.embedded.requests import RequestBody
 from primacy.errors import Corrupt, OutcomeUnknown, Unavailable
 from primacy.model import Address
+from primacy.net.network import connect
 from primacy.net.tcp import set_options
+from primacy.net.tls import Tls
 from primacy.wire import FrameDecoder, encode_frame
 
 WATCH_QUEUE_MAX = 256
@@ -27,6 +32,30 @@ WATCH_QUEUE_MAX = 256
 watch has it for itself; where it shares the socket with others, it is ended with `BEHIND`."""
 
 BEHIND = Failure(Refusal.UNAVAILABLE, "its reader is behind", "Watch on a connection of its own.")
+
+
+TICKETS_MAX = 65_536
+
+
+class Credentials:
+    """What the connections of one client share: its TLS files, and a user's tickets."""
+
+    def __init__(self, tls: Tls | None = None) -> None:
+        self.tls = tls
+        self._tickets: OrderedDict[int, str] = OrderedDict()
+
+    def keep(self, tickets: dict[int, str]) -> None:
+        self._tickets.update(tickets)
+        while len(self._tickets) > TICKETS_MAX:
+            self._tickets.popitem(last=False)
+
+    def tickets_for(self, body: object) -> dict[int, str]:
+        if not self._tickets:
+            return {}
+        found = {each: self._tickets[each] for each in ids_used(body) if each in self._tickets}
+        for each in found:
+            self._tickets.move_to_end(each)
+        return found
 
 
 class _Watch:
@@ -44,9 +73,11 @@ class _Watch:
 class Connection(asyncio.Protocol):
     """Use `connected`. It is over for good when `is_lost`."""
 
-    def __init__(self, *, is_shared: bool = False) -> None:
+    def __init__(self, *, is_shared: bool = False, credentials: Credentials | None = None) -> None:
         """`is_shared`: by watches, none of which may hold up the others."""
         self._is_shared = is_shared
+        self._credentials = credentials or Credentials()
+        self.version = VERSIONS.oldest
         self._transport: asyncio.Transport | None = None
         self._reader = FrameDecoder()
         self._waiting: dict[int, asyncio.Future[Answer]] = {}
@@ -61,6 +92,9 @@ class Connection(asyncio.Protocol):
         transport = cast(asyncio.Transport, transport)  # uvloop's is one only in kind.
         self._transport = transport
         set_options(transport)
+        if VERSIONS.newest > 1:
+            offer = Request(0, Negotiate(VERSIONS.oldest, VERSIONS.newest))
+            transport.write(encode_frame(payload_of(offer)))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_lost = True
@@ -86,7 +120,11 @@ class Connection(asyncio.Protocol):
 
     def _on_response(self, response: Response) -> None:
         watch = self._watches.get(response.number)
+        if response.tickets:
+            self._credentials.keep(response.tickets)
         match response.body:
+            case Negotiate(version):
+                self.version = version
             case Watched() | Failure() as body if watch is not None:
                 watch.tell(body)
                 if len(watch.told) >= WATCH_QUEUE_MAX:
@@ -161,18 +199,24 @@ class Connection(asyncio.Protocol):
         if self._transport is None or self.is_lost:
             raise Unavailable("the connection to the member is lost", hint="Retry.")
         self._last_number += 1
-        self._transport.write(encode_frame(payload_of(Request(self._last_number, body))))
+        request = Request(self._last_number, body, self._credentials.tickets_for(body))
+        self._transport.write(encode_frame(payload_of(request)))
         return self._last_number
 
 
-async def connected(address: Address, *, within_s: float, is_shared: bool = False) -> Connection:
+async def connected(
+    address: Address,
+    *,
+    within_s: float,
+    is_shared: bool = False,
+    credentials: Credentials | None = None,
+) -> Connection:
     """`Unavailable` where nobody listens, or not in time."""
-    loop = asyncio.get_running_loop()
+    connection = Connection(is_shared=is_shared, credentials=credentials)
+    tls = credentials.tls if credentials else None
     try:
-        async with asyncio.timeout(within_s):
-            _, connection = await loop.create_connection(
-                lambda: Connection(is_shared=is_shared), address.host, address.port
-            )
+        async with asyncio.timeout(within_s * (2 if tls else 1)):  # TLS adds a round trip.
+            await connect(address, connection, tls)
     except (OSError, TimeoutError) as error:
         raise Unavailable(
             f"no member of the store answers at {address} ({type(error).__name__}: {error})",

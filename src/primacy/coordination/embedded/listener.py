@@ -9,18 +9,22 @@ Does not  Decide anything. Encrypt or authenticate: it listens where it is told 
 """
 
 import asyncio
+import secrets
 from collections.abc import Callable
 from types import TracebackType
 from typing import cast
 
 from primacy.clock import Clock
 from primacy.coordination.api import WatchBatch
-from primacy.coordination.embedded.commands import Failure, Refusal
+from primacy.coordination.embedded.access import NO_CERTIFICATE, UserAccess
+from primacy.coordination.embedded.commands import Failure, Refusal, rejected
 from primacy.coordination.embedded.keyspace import matches
 from primacy.coordination.embedded.member import BUSY, StoreMember
 from primacy.coordination.embedded.protocol import (
     PROGRESS_S,
+    VERSIONS,
     CancelWatch,
+    Negotiate,
     Request,
     Response,
     Watched,
@@ -29,16 +33,20 @@ from primacy.coordination.embedded.protocol import (
     request_in,
 )
 from primacy.coordination.embedded.requests import ClientRequest, Reply
-from primacy.errors import Compacted, Corrupt
+from primacy.errors import Compacted, Corrupt, Rejected
 from primacy.model import Address, Revision
-from primacy.net.bind import listening
+from primacy.net.network import PLAIN, Admit, Network
 from primacy.net.tcp import set_options
+from primacy.net.tls import Kind
+from primacy.net.tls_transport import identity_of
 from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder, encode_frame
 
 CONNECTIONS_MAX = 1000
 """Of one member. Past it the one that has been idle for longest makes room: its client comes back
 when it has something to ask. Where none is idle the newcomer is refused."""
+
+ANONYMOUS_S = 2.0
 
 WATCHES_MAX = 4000
 """Of one member. Past it a newcomer is refused and tries another member."""
@@ -77,6 +85,8 @@ class Connection(asyncio.Protocol):
         self.watches: dict[int, _Watch] = {}
         self.outstanding_count = 0
         self.is_writable = True
+        self.user: UserAccess | None = None
+        """None for a client with all rights."""
 
     @property
     def is_idle(self) -> bool:
@@ -87,7 +97,12 @@ class Connection(asyncio.Protocol):
         transport = cast(asyncio.Transport, transport)  # uvloop's is one only in kind.
         self._transport = transport
         set_options(transport)
-        if not self._door.admit(self):
+        holder = identity_of(transport)
+        if holder is not None and holder.kind is Kind.USER:
+            self.user = self._door.access_of(holder.name)
+        if holder is None and self._door.network.requires_tls:
+            transport.set_protocol(_Anonymous(transport))
+        elif not self._door.admit(self):
             transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -128,10 +143,25 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
 
+class _Anonymous(asyncio.Protocol):
+    """Tells a client without a certificate why it is refused. It takes no connection slot."""
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self._transport = transport
+        self._timer = asyncio.get_running_loop().call_later(ANONYMOUS_S, transport.abort)
+
+    def data_received(self, _data: bytes) -> None:
+        self._transport.write(encode_frame(payload_of(Response(1, NO_CERTIFICATE))))
+        self._transport.close()
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        self._timer.cancel()
+
+
 class StoreListener:
     """Hands requests to the member through `post`, and takes its replies in `on_reply`."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - keyword options
         self,
         member: StoreMember,
         address: Address,
@@ -139,7 +169,11 @@ class StoreListener:
         *,
         post: Callable[[ClientRequest], bool],
         events: Sink,
+        network: Network = PLAIN,
+        secret: bytes = b"",
     ) -> None:
+        self.network = network
+        self._secret = secret or secrets.token_bytes(32)
         self._member = member
         self._address = address
         self._clock = clock
@@ -155,11 +189,13 @@ class StoreListener:
 
     async def __aenter__(self) -> "StoreListener":
         """Listens. `Rejected` where the address is taken."""
-        loop = asyncio.get_running_loop()
-        with listening(self._address):
-            self._server = await loop.create_server(
-                lambda: Connection(self), self._address.host, self._address.port
-            )
+        self._server = await self.network.listen(
+            self._address,
+            lambda: Connection(self),
+            name="store",
+            admit=Admit.CLIENTS,
+            events=self._events,
+        )
         return self
 
     async def __aexit__(
@@ -187,7 +223,8 @@ class StoreListener:
             return  # Its connection has gone.
         connection, number = asked
         connection.outstanding_count -= 1
-        connection.send(Response(number, reply.body))
+        tickets = connection.user.tickets_for(reply.body) if connection.user else {}
+        connection.send(Response(number, reply.body, tickets))
 
     def on_changes(self, batch: WatchBatch) -> None:
         for connection in self._connections:
@@ -200,6 +237,10 @@ class StoreListener:
             self.catch_up(connection)
 
     # ---- connections -----------------------------------------------------------------------
+
+    def access_of(self, user: str) -> UserAccess:
+        # A snapshot replaces `kv`, so it is looked up for each request.
+        return UserAccess(user, self._secret, lambda op: self._member.kv.range(op))
 
     def admit(self, connection: Connection) -> bool:
         if len(self._connections) >= CONNECTIONS_MAX:
@@ -225,7 +266,19 @@ class StoreListener:
         if connection in self._connections:
             del self._connections[connection]
             self._connections[connection] = None
+        if connection.user and (refusal := connection.user.refusal(request)):
+            connection.send(Response(request.number, self._if_current(refusal)))
+        else:
+            self._dispatch(connection, request)
+
+    def _if_current(self, refusal: Failure) -> Failure:
+        """A member without a leader may not know the user's grants yet; the client asks another."""
+        return refusal if self._member.raft.leader is not None else Failure(Refusal.NOT_LEADER)
+
+    def _dispatch(self, connection: Connection, request: Request) -> None:
         match request.body:
+            case Negotiate():
+                connection.send(Response(request.number, _negotiate(request.body)))
             case WatchKeys():
                 self._begin_watch(connection, request.number, request.body)
             case CancelWatch(number):
@@ -301,6 +354,12 @@ class StoreListener:
             self._send(connection, watch, WatchBatch(batch.revision, ()))
 
     def _send(self, connection: Connection, watch: _Watch, batch: WatchBatch) -> None:
+        if connection.user is not None:  # A watch must not outlive its grant.
+            asked = WatchKeys(watch.key, watch.is_prefix, watch.next_revision)
+            if refusal := connection.user.refusal(Request(watch.number, asked)):
+                connection.watches.pop(watch.number, None)
+                connection.send(Response(watch.number, refusal))
+                return
         watch.told_revision = batch.revision
         connection.send(Response(watch.number, Watched(batch)))
 
@@ -322,3 +381,11 @@ class StoreListener:
                     self._catch_up_watch(connection, watch)
                     if watch.number in connection.watches:
                         self._tell_how_far(connection, watch)
+
+
+def _negotiate(offer: Negotiate) -> Negotiate | Failure:
+    try:
+        version = VERSIONS.agree(offer.oldest, offer.newest)
+    except Rejected as error:
+        return rejected(error.what, error.hint)
+    return Negotiate(version, version)

@@ -13,6 +13,9 @@ from primacy.coordination.embedded.commands import Answer, OpenSession, Write, r
 from primacy.coordination.embedded.requests import Read, ReadStatus, RenewLease
 from primacy.errors import Corrupt, Rejected
 from primacy.model import Revision
+from primacy.net.versions import Versions
+
+VERSIONS = Versions("store", 1, 1)
 
 PROGRESS_S = 0.2
 """A watch hears this often that nothing happened."""
@@ -36,18 +39,28 @@ class CancelWatch(msgspec.Struct, frozen=True, tag=True):
     number: int
 
 
+class Negotiate(msgspec.Struct, frozen=True, tag=True):
+    """The versions that a client speaks, or in an answer the one chosen. The default is 1."""
+
+    oldest: int
+    newest: int
+
+
 class Watched(msgspec.Struct, frozen=True, tag=True):
     batch: WatchBatch
 
 
-class Request(msgspec.Struct, frozen=True, array_like=True):
+class Request(msgspec.Struct, omit_defaults=True, frozen=True, array_like=True):
     number: int
-    body: Read | RenewLease | ReadStatus | OpenSession | Write | WatchKeys | CancelWatch
+    body: Read | RenewLease | ReadStatus | OpenSession | Write | WatchKeys | CancelWatch | Negotiate
+    tickets: dict[int, str] = {}
+    """Proofs that a user owns the sessions and leases in the request; see `access`."""
 
 
-class Response(msgspec.Struct, frozen=True, array_like=True):
+class Response(msgspec.Struct, omit_defaults=True, frozen=True, array_like=True):
     number: int
-    body: Answer | Watched
+    body: Answer | Watched | Negotiate
+    tickets: dict[int, str] = {}
 
 
 class _Numbered(msgspec.Struct, frozen=True, array_like=True):

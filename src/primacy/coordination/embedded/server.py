@@ -46,6 +46,7 @@ from primacy.coordination.embedded.requests import (
 )
 from primacy.coordination.embedded.snapshot_chunks import Restorer, membership_of
 from primacy.model import Address, NodeId
+from primacy.net.network import PLAIN, Network
 from primacy.net.tcp import TcpTransport
 from primacy.runtime.member.host import HostCounts, MachineHost
 from primacy.runtime.member.snapshots import SnapshotStore
@@ -72,6 +73,9 @@ class StoreSettings:
     non_voters: frozenset[NodeId] = frozenset()
     cluster_id: str = ""
     """Distinguishes a recovered cluster from the one of the same name that it came from."""
+    network: Network = PLAIN
+    secret: bytes = field(default=b"", repr=False)
+    """The cluster secret, which signs the tickets of store users."""
     limits: MemberLimits = field(default_factory=MemberLimits)
     ttl_min_s: float = LEASE_TTL_MIN_S
     """The same on all members; lower than the default only in tests."""
@@ -159,6 +163,7 @@ class StoreServer:
                 cluster=f"{settings.cluster}/{settings.cluster_id}".rstrip("/"),
                 listen=settings.members[settings.node],
                 peers=self._peers(),
+                network=settings.network,
                 clock=self._clock,
                 chance=self._chance,
                 sink=self._events,
@@ -176,7 +181,13 @@ class StoreServer:
                 sink=self._events,
             )
             door = StoreListener(
-                member, settings.door, self._clock, post=host.post, events=self._events
+                member,
+                settings.door,
+                self._clock,
+                post=host.post,
+                network=settings.network,
+                secret=settings.secret,
+                events=self._events,
             )
             self._member, self._host, self._door = member, host, door
             async with door, transport, asyncio.TaskGroup() as tasks:

@@ -1,11 +1,13 @@
 """The adapter of the SQLite engine: its settings, users file and host checks."""
 
+import asyncio
+import os
 import stat
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import apsw
 
@@ -15,6 +17,7 @@ from primacy.daemon.adapter import HEALTH_SHARE, EngineContext
 from primacy.driver.target import SCHEME
 from primacy.engines.api import Engine, ServerState
 from primacy.engines.sqlite.directory import Directory
+from primacy.engines.sqlite.privileges import account_for
 from primacy.engines.sqlite.server.spec import Limits
 from primacy.engines.sqlite.settings import SqliteSettings, Timing
 from primacy.engines.sqlite.storage.connection import Logging
@@ -23,6 +26,7 @@ from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.routing.refusals import Refusal
 from primacy.routing.sqlprotocol import failure_frame
+from primacy.telemetry import Event
 
 LIBRARY_MIN = (3, 50)
 """Of SQLite: the oldest release that the storage core is tested with."""
@@ -51,14 +55,25 @@ class SqliteAdapter:
 
         settings = replace(sqlite_settings(config, node), launcher=around.launcher)
         engine = SqliteEngine(settings, around.clock, around.events)
-        async with engine.serve():
+        if os.geteuid() == 0 and settings.account is None:
+            around.events(Event("server-runs-as-root", {"node": node, "setting": "sqlite.user"}))
+        async with engine.serve(), AsyncExitStack() as stack:
+            if (files := settings.tls_files) is not None:
+                tasks = await stack.enter_async_context(asyncio.TaskGroup())
+                copying = files.keep_current(None, around.clock, around.events)
+                stack.callback(tasks.create_task(copying).cancel)
             yield engine
 
     def url(self, config: Config, *, user: str, is_read: bool) -> str:
         nodes = [config.node(name) for name in config.members]
         doors = ",".join(str(each.ro if is_read else each.rw) for each in nodes)
         login = f"{quote(user, safe='')}@" if user else ""
-        target = "?target=replica" if is_read else ""
+        options = {"target": "replica" if is_read else ""}
+        if (tls := config.admin_tls()) is not None:
+            options["tls_ca"] = tls.ca_file
+            options |= {} if user else {"tls_cert": tls.cert_file, "tls_key": tls.key_file}
+        query = urlencode({key: value for key, value in options.items() if value}, safe="/")
+        target = f"?{query}" if query else ""
         return f"{SCHEME}://{login}{doors}/{config.sqlite.database}{target}"
 
     def program_problems(self, config: Config) -> Iterator[Problem]:
@@ -113,6 +128,8 @@ def _settings(config: Config, node: NodeId, *, secret: bytes) -> SqliteSettings:
             reserve_bytes=sqlite.reserve_mb << 20,
         ),
         users_path=config.users_path,
+        network=config.network(node),
+        account=account_for(sqlite.user, config.state_dir(node)),
         clone_from_primary_mb_s=sqlite.clone_mb_s,
         timing=Timing(health_s=min(Timing().health_s, HEALTH_SHARE * config.lease_ttl_s)),
     )

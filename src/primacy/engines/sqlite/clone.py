@@ -57,7 +57,9 @@ class CloneServer:
         """The door is open inside. `Rejected` where its port is taken."""
         node = self._settings.node
         address = self._settings.clone_doors[node]
-        async with clone_listener(address, self._give, node=node, events=self._events):
+        async with clone_listener(
+            address, self._give, node=node, events=self._events, network=self._settings.network
+        ):
             sweeping = asyncio.get_running_loop().create_task(self._copies.keep_sweeping())
             try:
                 yield
@@ -174,6 +176,7 @@ def ends_of(settings: SqliteSettings) -> Ends:
         cluster=settings.cluster,
         node=settings.node,
         secret=settings.cluster_secret,
+        network=settings.network,
         peer_s=settings.timing.peer_s,
         silence_s=settings.timing.clone_silence_s,
     )

@@ -3,6 +3,7 @@
 The server starts idle: it neither truncates nor applies its log until it is given a role.
 """
 
+import os
 import sys
 from pathlib import Path
 
@@ -16,11 +17,16 @@ from primacy.engines.process import OUTPUT_NAME, ServerProcess
 from primacy.engines.seals import Seals
 from primacy.engines.sqlite.client import ControlClient
 from primacy.engines.sqlite.directory import Directory
+from primacy.engines.sqlite.privileges import Account, give_directory
 from primacy.engines.sqlite.server.spec import PullSpec, Spec
 from primacy.engines.sqlite.settings import SqliteSettings
+from primacy.engines.sqlite.users import CHANGES_FILE
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch
+from primacy.net.network import Network
+from primacy.net.tls import Tls
 from primacy.runtime.features import declare_process
+from primacy.runtime.files import new_file, replace_file
 from primacy.runtime.threads import to_its_end
 
 WORDS_BYTES_MAX = 4096
@@ -120,13 +126,18 @@ class Lifecycle:
         ):
             if not path.exists() or path.read_bytes() != content:
                 replace_durably(path, content)
+        if settings.tls_files is not None:
+            settings.tls_files.install()
+        if settings.account is not None:
+            _give_files(settings, settings.account)
         keep_short(self._output)
 
     def _write_pid(self) -> None:
         guarded = self._process.guarded
         if guarded is not None:
             text = f"{guarded.database.name.pid}\n"
-            self._settings.layout.pid_file.write_text(text, encoding="ascii")
+            with os.fdopen(new_file(self._settings.layout.pid_file, mode=0o644), "w") as file:
+                file.write(text)
 
     @property
     def _output(self) -> Path:
@@ -160,10 +171,43 @@ def spec_of(settings: SqliteSettings) -> Spec:
         database=settings.database,
         host=own.host,
         port=own.port,
-        users_path="" if settings.users_path is None else str(settings.users_path),
+        users_path=str(_users_path(settings) or ""),
+        user_changes_path=str(layout.root / CHANGES_FILE),
+        network=_server_network(settings),
+        account=settings.account,
         page_path=str(settings.page),
         pull=PullSpec(host=pull.host, port=pull.port, secret_path=str(layout.secret)),
         control_path=str(layout.control),
         logging=settings.logging,
         limits=settings.limits,
     )
+
+
+def _users_path(settings: SqliteSettings) -> Path | None:
+    """A server with an account of its own reads a copy of the users file."""
+    is_copied = settings.users_path and settings.account
+    return settings.layout.secrets / "users" if is_copied else settings.users_path
+
+
+def _server_network(settings: SqliteSettings) -> Network:
+    files = settings.tls_files
+    tls = None if files is None else Tls(str(files.ca), str(files.pem), cluster=settings.cluster)
+    return msgspec.structs.replace(settings.network, tls=tls)
+
+
+def _give_files(settings: SqliteSettings, account: Account) -> None:
+    """Let the server's account use what the agent has written as root."""
+    layout, users = settings.layout, _users_path(settings)
+    if users and settings.users_path:
+        content = settings.users_path.read_bytes()
+        if not users.exists() or users.read_bytes() != content:
+            replace_file(users, [content])
+    for folder in (layout.data, layout.copies):
+        give_directory(folder, account)
+    for path in (layout.secret, layout.root / CHANGES_FILE, users):
+        if path is not None and path.exists():
+            os.chown(path, *account.owner)
+    layout.secrets.chmod(0o711)
+    os.chown(layout.run, -1, account.gid)
+    layout.run.chmod(0o1775)  # The server may add its socket, but not replace the agent's files.
+    layout.control.unlink(missing_ok=True)

@@ -12,10 +12,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from primacy.engines.layout import Layout
+from primacy.engines.sqlite.privileges import Account
 from primacy.engines.sqlite.server.spec import Limits
 from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
+from primacy.engines.tls_files import ServerTlsFiles
 from primacy.errors import Rejected
 from primacy.model import Address, NodeId
+from primacy.net.network import PLAIN, Network
 
 SHARED_MEMORY = Path("/dev/shm")
 
@@ -89,6 +92,9 @@ class SqliteSettings:
     limits: Limits = field(default_factory=Limits)
     users_path: Path | None = None
     """Who may connect; None: everybody who reaches the door."""
+    network: Network = PLAIN
+    account: Account | None = None
+    """The Unix account of the server. None: the agent's."""
     launcher: Path | None = None
     """The socket of the host's launcher, which then starts the guards; None: the agent does."""
     page_path: Path | None = None
@@ -120,6 +126,11 @@ class SqliteSettings:
             return self.page_path
         tag = hashlib.sha256(str(self.state_dir.absolute()).encode()).hexdigest()[:8]
         return SHARED_MEMORY / f"primacy-{self.cluster}-{self.node}-{tag}.page"
+
+    @property
+    def tls_files(self) -> ServerTlsFiles | None:
+        tls, owner = self.network.tls, self.account.owner if self.account else None
+        return None if tls is None else ServerTlsFiles(tls, self.state_dir, owner)
 
     def check_peer(self, node: NodeId) -> None:
         """`Rejected` for a node that has no database."""

@@ -1,19 +1,77 @@
-"""The users file, who may connect: read by the server at its start, and by who checks it before."""
+"""The users of a SQLite server.
+
+They come from the users file, which is read at startup, and from the changes made with
+`primacy user`, which the agent writes to a second file and which take precedence.
+"""
 
 from pathlib import Path
+from typing import NamedTuple
 
-from primacy.errors import Rejected
-from primacy.sqlwire.scram import Verifier, verifiers_in
+import msgspec
+
+from primacy.sqlwire.scram import Verifier, parse_verifier, verifiers_in
+from primacy.textfile import read_stream
 
 USERS_BYTES_MAX = 1 << 20
+CHANGES_FILE = "secrets/users.json"
+"""Below the node's state directory."""
+
+
+class UserEntry(msgspec.Struct, frozen=True):
+    verifier: str
+    is_read_only: bool = False
+
+
+class UserChanges(msgspec.Struct, frozen=True):
+    """All changes made with `primacy user`. A removed user has the entry None."""
+
+    version: int = 0
+    users: dict[str, UserEntry | None] = {}
+
+
+class User(NamedTuple):
+    verifier: Verifier
+    is_read_only: bool = False
 
 
 def users_in(path: Path) -> dict[str, Verifier]:
-    """`Rejected` says which line is wrong; `OSError` where it cannot be read."""
+    """Read a users file. Raises `OSError`, or `Rejected` with the line that is wrong."""
     with path.open("rb") as file:
-        raw = file.read(USERS_BYTES_MAX + 1)
-    if len(raw) > USERS_BYTES_MAX:
-        raise Rejected(
-            f"{path.name} is larger than {USERS_BYTES_MAX} bytes", hint="Name another file."
-        )
-    return verifiers_in(raw.decode(errors="replace"), source=path.name)
+        text = read_stream(file, path.name, bytes_max=USERS_BYTES_MAX)
+    return verifiers_in(text, source=path.name)
+
+
+def read_changes(path: Path) -> UserChanges:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=UserChanges)
+    except FileNotFoundError:
+        return UserChanges()
+
+
+def merged(from_file: dict[str, Verifier], changes: UserChanges) -> dict[str, User]:
+    users = {name: User(each) for name, each in from_file.items() if name not in changes.users}
+    for name, entry in changes.users.items():
+        if entry is not None and (verifier := parse_verifier(entry.verifier)):
+            users[name] = User(verifier, entry.is_read_only)
+    return users
+
+
+class UserTable:
+    """The current users of a running server."""
+
+    def __init__(self, from_file: dict[str, Verifier], changes_path: str) -> None:
+        self._from_file = from_file
+        self._path = Path(changes_path) if changes_path else None
+        self._stamp: object = None
+        self.users = merged(from_file, UserChanges())
+        self.reload()
+
+    def reload(self) -> bool:
+        """Read the changes if their file was replaced, and return whether it was."""
+        if self._path is None or not self._path.exists():
+            return False
+        found = self._path.stat()
+        if self._stamp == (stamp := (found.st_ino, found.st_ctime_ns)):
+            return False
+        self.users, self._stamp = merged(self._from_file, read_changes(self._path)), stamp
+        return True

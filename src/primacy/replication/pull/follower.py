@@ -27,6 +27,7 @@ from primacy import telemetry
 from primacy.clock import Clock
 from primacy.errors import Conflict
 from primacy.model import Address, Epoch, NodeId
+from primacy.net.network import PLAIN, Network
 from primacy.net.proofs import NONCE_BYTES
 from primacy.replication.log.record import ORIGIN_POINT, Point
 from primacy.replication.pull.backoff import Backoff
@@ -111,10 +112,12 @@ class Receiver:
         on_reign: Callable[[SourceEpoch], None],
         events: Sink = telemetry.ignore,
         limits: PullLimits | None = None,
+        network: Network = PLAIN,
     ) -> None:
         """`on_durable`: an applier may take what is up to there. `on_reign`: this log is a prefix
         of the history of that epoch, and came by that path: a door may serve it."""
         self._log = log
+        self._network = network
         self._clock = clock
         self._chance = chance
         self._growth = growth
@@ -281,7 +284,7 @@ class Receiver:
             on_news=self._on_news,
         )
         try:
-            return await self._pull.run(target.address.host, target.address.port)
+            return await self._pull.run(target.address, self._network)
         finally:
             self._pull.silence()
             self._pull = None

@@ -8,6 +8,7 @@ import asyncio
 from typing import Protocol, cast
 
 from primacy.errors import Corrupt
+from primacy.net.network import peer_address
 from primacy.net.tcp import set_options
 from primacy.replication.pull.messages import STRANGER_BYTES_MAX
 from primacy.wire import FrameDecoder
@@ -69,8 +70,7 @@ class Link(asyncio.Protocol):
     @property
     def peer(self) -> str:
         """Host and port of the other end, for people."""
-        name = self._transport.get_extra_info("peername") if self._transport else None
-        return f"{name[0]}:{name[1]}" if name else "unknown"
+        return peer_address(self._transport) if self._transport else "unknown"
 
     def allow(self, size_max: int) -> None:
         self._decoder.allow(size_max)

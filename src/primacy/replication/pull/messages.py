@@ -21,11 +21,13 @@ import msgspec
 from primacy.errors import Corrupt
 from primacy.model import Epoch, Incarnation, Member, NodeId
 from primacy.net.proofs import proof_of
+from primacy.net.versions import Versions
 from primacy.replication.log.record import Point, header_at, length_at
 from primacy.replication.topology import Hop
 from primacy.wire import encode_frame
 
 PROTOCOL = 1
+VERSIONS = Versions("pull", PROTOCOL, PROTOCOL)
 
 MESSAGE, RECORDS = b"\x00", b"\x01"
 
@@ -64,10 +66,12 @@ PASSING = frozenset(
 """Refusals that end by themselves as a cluster moves on: worth asking again soon."""
 
 
-class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
+class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="hello"):
     """Who asks, in which of its lives, whom it believes to follow, and how far its log goes."""
 
     protocol: int
+    newest: int = 1
+    """The receiver speaks the versions from `protocol` to this one."""
     log_version: int
     """The newest version of records that it can read."""
     cluster: str
@@ -84,12 +88,13 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
         return Member(self.node, self.incarnation)
 
 
-class Challenge(msgspec.Struct, frozen=True, kw_only=True, tag="challenge"):
+class Challenge(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="challenge"):
     """The source's own nonce, and its proof: what it says from here on can be believed."""
 
     node: NodeId
     nonce: str
     proof: str
+    version: int = 1
 
 
 class Proof(msgspec.Struct, frozen=True, kw_only=True, tag="proof"):

@@ -26,7 +26,7 @@ from primacy.replication.log.record import Point
 from primacy.replication.pull.divergence import Search
 from primacy.replication.pull.limits import PullLimits
 from primacy.replication.pull.messages import (
-    PROTOCOL,
+    VERSIONS,
     AskPoints,
     Beat,
     Challenge,
@@ -239,7 +239,8 @@ class ReceiverSession:
         """`point` is the durable end of the own log."""
         self.state = SessionState.GREETING
         self.hello = Hello(
-            protocol=PROTOCOL,
+            protocol=VERSIONS.oldest,
+            newest=VERSIONS.newest,
             log_version=following.log_version,
             cluster=following.cluster,
             node=following.node,

@@ -21,7 +21,7 @@ from primacy import telemetry
 from primacy.clock import Clock
 from primacy.errors import Conflict, Corrupt, PrimacyError
 from primacy.model import Address, Epoch, Member, NodeId
-from primacy.net.bind import listening
+from primacy.net.network import PLAIN, Network
 from primacy.net.proofs import NONCE_BYTES
 from primacy.replication.log.reader import Purged, damage_in
 from primacy.replication.log.record import Point
@@ -102,7 +102,9 @@ class PullServer:
         on_report: OnReport,
         events: Sink = telemetry.ignore,
         limits: PullLimits | None = None,
+        network: Network = PLAIN,
     ) -> None:
+        self._network = network
         self.counts = ServerCounts()
         self.awaits_applied = False
         """Whoever owns the door counts what receivers have applied, and waits for it."""
@@ -129,11 +131,9 @@ class PullServer:
 
     async def __aenter__(self) -> "PullServer":
         """Listens. `Rejected` where the address is taken."""
-        loop = asyncio.get_running_loop()
-        with listening(self._listen, door="the pull door"):
-            self._server = await loop.create_server(
-                lambda: Link(self), self._listen.host, self._listen.port
-            )
+        self._server = await self._network.listen(
+            self._listen, lambda: Link(self), name="pull", events=self._events
+        )
         await self._tasks.__aenter__()
         self._releasing = self._tasks.create_task(
             self._kept.release_overdue(self._held, self._clock), name="pull-release"

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import assert_never
 
+from primacy.errors import Rejected
 from primacy.model import Epoch, Member, NodeId
 from primacy.net.proofs import is_proof
 from primacy.replication.log.record import Point
@@ -28,7 +29,7 @@ from primacy.replication.pull.limits import PullLimits
 from primacy.replication.pull.messages import (
     PATH_MAX,
     POINTS_MAX,
-    PROTOCOL,
+    VERSIONS,
     AskPoints,
     Challenge,
     FromReceiver,
@@ -293,12 +294,10 @@ class SourceSession:
 
     def _on_hello(self, hello: Hello) -> Sequence[SourceEffect]:
         own = self._identity
-        if hello.protocol != PROTOCOL:
-            return self.end(
-                f"{hello.node} speaks version {hello.protocol} of the pull protocol, {own.node} "
-                f"speaks {PROTOCOL}: run the same release on both",
-                Refusal.VERSION,
-            )
+        try:
+            version = VERSIONS.agree(hello.protocol, hello.newest)
+        except Rejected as error:
+            return self.end(f"{own.node} refuses {hello.node}: {error.what}", Refusal.VERSION)
         if hello.cluster != own.cluster:
             return self.end(
                 f"{hello.node} is of cluster {hello.cluster!r}, {own.node} of {own.cluster!r}",
@@ -307,7 +306,7 @@ class SourceSession:
         self.hello = hello
         self.state = SourceState.PROVING
         proof = source_proof(own.secret, hello, own.node, self._nonce)
-        self._challenge = Challenge(node=own.node, nonce=self._nonce, proof=proof)
+        self._challenge = Challenge(node=own.node, nonce=self._nonce, proof=proof, version=version)
         return [Say(self._challenge)]
 
     def _on_proof(self, message: Proof) -> Sequence[SourceEffect]:

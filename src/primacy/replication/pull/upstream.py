@@ -14,6 +14,8 @@ from typing import Protocol, TypeVar, assert_never
 
 from primacy.clock import Clock
 from primacy.errors import Conflict, Corrupt, InvariantBroken, Rejected
+from primacy.model import Address
+from primacy.net.network import Network
 from primacy.replication.log.record import Point
 from primacy.replication.pull.limits import PullLimits
 from primacy.replication.pull.link import Link
@@ -149,13 +151,13 @@ class UpstreamConnection:
         """Appended, and not offered yet."""
         self._is_storing = False
 
-    async def run(self, host: str, port: int) -> Ending:
+    async def run(self, address: Address, network: Network) -> Ending:
         """Connect, and go on until the session ends. Raises what the own disk raises."""
         try:
             async with asyncio.timeout(self._limits.connect_s):
-                await self._loop.create_connection(lambda: Link(self), host, port)
+                await network.connect(address, Link(self))
         except (OSError, TimeoutError) as error:
-            return Lost(f"{host}:{port} cannot be reached: {str(error) or 'no answer'}")
+            return Lost(f"{address} cannot be reached: {str(error) or 'no answer'}")
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from primacy.clock import SystemClock
+from primacy.engines.sqlite.privileges import drop_privileges
 from primacy.engines.sqlite.server.process import SqliteServer
 from primacy.engines.sqlite.server.spec import Spec, read_spec
 from primacy.errors import PrimacyError, Rejected
@@ -30,7 +31,10 @@ def main(arguments: list[str]) -> int:
         return _explained("one argument is needed: the server's JSON file", EXIT_REJECTED)
     try:
         sys.setswitchinterval(SWITCH_INTERVAL_S)
-        why = loops.run(serve(read_spec(Path(arguments[0]))))
+        spec = read_spec(Path(arguments[0]))
+        if spec.account is not None:
+            drop_privileges(spec.account, Path(spec.page_path))
+        why = loops.run(serve(spec))
     except Rejected as error:
         return _explained(str(error), EXIT_REJECTED)
     except (PrimacyError, OSError) as error:

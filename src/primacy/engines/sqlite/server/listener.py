@@ -11,13 +11,19 @@ from collections.abc import Callable, Mapping
 from types import TracebackType
 from typing import cast
 
+import msgspec
+
 from primacy.engines.sqlite.server.session import Session, SessionContext
 from primacy.engines.sqlite.server.spec import Spec
+from primacy.engines.sqlite.users import User, UserTable
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import Address
-from primacy.net.bind import listening
+from primacy.net.network import Admit, peer_address
 from primacy.net.proxy import header_in
 from primacy.net.tcp import set_options
+from primacy.net.tls import SNIFF_BYTES, Kind, TlsSession, is_client_hello
+from primacy.net.tls_transport import TlsTransport, identity_of
+from primacy.net.versions import Versions
 from primacy.sqlwire.protocol import (
     LOGIN_BYTES_MAX,
     NONCE_BYTES,
@@ -40,6 +46,10 @@ from primacy.sqlwire.protocol import (
 from primacy.sqlwire.scram import Verifier, signature_for, unknown_user
 from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder
+
+VERSIONS = Versions("SQL", 1, PROTOCOL_VERSION)
+
+USERS_CHECK_S = 0.25
 
 WRITE_BUFFER_MAX = 1 << 20
 """Of one connection that does not read: then none of its requests is looked at."""
@@ -64,6 +74,8 @@ class Connection(asyncio.Protocol):
         self._session: Session | None = None
         self._patience: asyncio.TimerHandle | None = None
         self.client = ""
+        self._user: User | None = None
+        self._is_proxied = False
 
     # ---- asyncio ---------------------------------------------------------------------------
 
@@ -72,14 +84,12 @@ class Connection(asyncio.Protocol):
         self._transport = transport
         set_options(transport, silent_peer_ms=CLIENT_SILENT_MS)
         transport.set_write_buffer_limits(high=WRITE_BUFFER_MAX)
-        peer = transport.get_extra_info("peername")
-        self.client = f"{peer[0]}:{peer[1]}" if peer else ""
+        self.client = peer_address(transport)
         refusal = self._door.admit(self)
         if refusal:
             self._refuse(Branch.UNAVAILABLE, refusal, "Try again later, or raise connections_max.")
             return
-        self._greeting = self._door.greeting()
-        self._say(self._greeting)
+        self._greet()
         loop = asyncio.get_running_loop()
         self._patience = loop.call_later(self._door.login_s, self._on_silence)
 
@@ -142,13 +152,48 @@ class Connection(asyncio.Protocol):
         if self._head is None:
             return data
         self._head += data
-        found = header_in(self._head)
-        if found is None:
+        if not self._is_proxied:
+            found = header_in(self._head)
+            if found is None:
+                return b""
+            self.client = found[0] or self.client
+            self._head, self._is_proxied = self._head[found[1] :], True
+        if len(self._head) < SNIFF_BYTES:
             return b""
-        client, size = found
-        self.client = client or self.client
-        rest, self._head = self._head[size:], None
-        return rest
+        rest, self._head = self._head, None
+        tls = self._door.network.tls
+        if tls is None or self._transport is None or not is_client_hello(rest):
+            return rest
+        session = TlsSession(tls, is_server=True)
+        TlsTransport(session, self._on_tls, self._on_tls_failure).take_over(self._transport, rest)
+        return b""
+
+    def _on_tls(self, transport: TlsTransport) -> None:
+        transport.set_protocol(self)
+        self._transport = transport
+        self._greet()
+
+    def _on_tls_failure(self, error: Exception) -> None:
+        self._door.note("sql-client-refused", self.client, str(error))
+        self.connection_lost(error)
+
+    @property
+    def _lacks_tls(self) -> bool:
+        return self._door.network.requires_tls and not isinstance(self._transport, TlsTransport)
+
+    def _greet(self) -> None:
+        greeting = self._door.greeting()
+        if self._lacks_tls:  # The role makes the client log in and learn that it needs TLS.
+            greeting = msgspec.structs.replace(
+                greeting, cluster="", database="", epoch=0, leader="", role=ServerRole.PRIMARY
+            )
+        self._greeting = greeting
+        self._say(greeting)
+
+    def check_user(self) -> None:
+        """Close the connection if its user was removed, or its password or rights changed."""
+        if self._login and self._user and self._door.users.get(self._login.user) != self._user:
+            self.cut(f"user {self._login.user} was changed or removed")
 
     def _check_size(self, size: int) -> None:
         if self._session is None and size > LOGIN_BYTES_MAX:
@@ -172,9 +217,12 @@ class Connection(asyncio.Protocol):
 
     def _on_login(self, login: Login) -> None:
         self._login = login
+        if self._lacks_tls:
+            raise Rejected("this server requires TLS", hint="Add ?tls_ca=PATH/ca.crt to the URL.")
         self._door.check_login(login)
         verifier = self._door.verifier_of(login.user)
-        if verifier is None:
+        holder = identity_of(self._transport) if self._transport else None
+        if verifier is None or (holder and holder.kind is not Kind.USER and not login.user):
             self._welcome(b"")
             return
         self._challenge = Challenge(verifier.salt, verifier.iterations)
@@ -197,14 +245,16 @@ class Connection(asyncio.Protocol):
         if signature is None:
             raise Rejected(
                 f"wrong user or password for {login.user!r}",
-                hint="Check both; users are lines of the server's users file.",
+                hint="Check both; `primacy user list` shows the users.",
             )
+        self._user = self._door.users[login.user]
         self._welcome(signature)
 
     def _welcome(self, signature: bytes) -> None:
         if self._patience is not None:
             self._patience.cancel()
-        self._session = Session(self, self._door.around)
+        is_read_only = self._user is not None and self._user.is_read_only
+        self._session = Session(self, self._door.around, is_read_only=is_read_only)
         self._say(Welcome(signature))
 
     def _on_silence(self) -> None:
@@ -241,7 +291,10 @@ class SqlListener:
         self.login_s = spec.limits.login_s
         self.refused_count = 0
         self._spec = spec
-        self._users = users
+        self.network = spec.network
+        self._needs_login = users is not None or spec.network.requires_tls
+        self._table = UserTable(dict(users or {}), spec.user_changes_path)
+        self._users_timer: asyncio.TimerHandle | None = None
         self._nonce = nonce
         self._events = events
         self._secret = hashlib.sha256(nonce(NONCE_BYTES)).digest()
@@ -267,7 +320,7 @@ class SqlListener:
         state = self.around.state
         is_open = state.role is ServerRole.PRIMARY and state.may_answer()
         return Greeting(
-            PROTOCOL_VERSION,
+            VERSIONS.oldest,
             self._spec.cluster,
             self._spec.database,
             self._spec.node,
@@ -275,15 +328,12 @@ class SqlListener:
             ServerRole.PRIMARY if is_open else ServerRole.REPLICA,
             state.leader,
             self._nonce(NONCE_BYTES),
-            self._users is not None,
+            self._needs_login,
+            self.network.tls is not None,
         )
 
     def check_login(self, login: Login) -> None:
-        if login.version != PROTOCOL_VERSION:
-            raise Rejected(
-                f"the client speaks version {login.version}, this server {PROTOCOL_VERSION}",
-                hint="Run the same release on both ends.",
-            )
+        VERSIONS.agree(login.version)
         if login.database not in ("", self._spec.database):
             raise Rejected(
                 f"there is no database {login.database!r} here",
@@ -292,9 +342,23 @@ class SqlListener:
 
     def verifier_of(self, user: str) -> Verifier | None:
         """None: no login is needed. Of an unknown user one that nothing fits."""
-        if self._users is None:
-            return None
-        return self._users.get(user) or unknown_user(user, secret=self._secret)
+        self._reload_users()
+        if user in self.users:
+            return self.users[user].verifier
+        return unknown_user(user, secret=self._secret) if self._needs_login else None
+
+    @property
+    def users(self) -> Mapping[str, User]:
+        return self._table.users
+
+    def _reload_users(self) -> None:
+        if self._table.reload():
+            for connection in self._connections.copy():
+                connection.check_user()
+
+    def _watch_users(self) -> None:
+        self._users_timer = asyncio.get_running_loop().call_later(USERS_CHECK_S, self._watch_users)
+        self._reload_users()
 
     def note(self, name: str, client: str, why: str) -> None:
         self.refused_count += name == "sql-client-refused"
@@ -305,12 +369,11 @@ class SqlListener:
             connection.end(branch, what, hint)
 
     async def __aenter__(self) -> "SqlListener":
-        loop = asyncio.get_running_loop()
         address = Address(self._spec.host, self._spec.port)
-        with listening(address):
-            self._server = await loop.create_server(
-                lambda: Connection(self), address.host, address.port, backlog=1024
-            )
+        self._server = await self.network.listen(
+            address, lambda: Connection(self), name="SQL", admit=Admit.UNWRAPPED
+        )
+        self._watch_users()
         return self
 
     async def __aexit__(
@@ -319,6 +382,8 @@ class SqlListener:
         _error: BaseException | None,
         _trace: TracebackType | None,
     ) -> None:
+        if self._users_timer is not None:
+            self._users_timer.cancel()
         if self._server is not None:
             self._server.close()
         self.end_all(Branch.UNAVAILABLE, "the server stops", "Connect again.")

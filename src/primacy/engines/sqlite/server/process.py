@@ -154,6 +154,7 @@ class SqliteServer:
             identity,
             log,
             listen=Address(pull.host, pull.port),
+            network=self.spec.network,
             clock=self._clock,
             on_report=roles.report,
             events=self._events,

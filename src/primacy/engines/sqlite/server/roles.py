@@ -439,6 +439,7 @@ class Roles:
 
         receiver = Receiver(
             self.log,
+            network=self._spec.network,
             clock=self._clock,
             chance=random.Random(secrets.randbits(64)),
             growth=door,

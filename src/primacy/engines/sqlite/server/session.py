@@ -83,7 +83,10 @@ class _In(Enum):
 class Session:
     """Owned by the event loop."""
 
-    def __init__(self, client: Client, around: SessionContext) -> None:
+    def __init__(
+        self, client: Client, around: SessionContext, *, is_read_only: bool = False
+    ) -> None:
+        self._is_read_only = is_read_only
         self._client = client
         self._around = around
         self._pending: deque[Request] = deque()
@@ -229,6 +232,8 @@ class Session:
         self._submit(run)
 
     def _submit(self, request: Run | End) -> None:
+        if self._is_read_only:
+            raise Rejected("this user is read-only", hint="Connect as a user that may write.")
         state = self._around.state
         pipeline = self._pipeline if self._is_in is _In.WRITE else state.pipeline
         if pipeline is None or not state.may_answer():

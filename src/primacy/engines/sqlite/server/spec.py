@@ -4,8 +4,10 @@ from pathlib import Path
 
 import msgspec
 
+from primacy.engines.sqlite.privileges import Account
 from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
 from primacy.errors import Rejected
+from primacy.net.network import PLAIN, Network
 
 SPEC_BYTES_MAX = 64 << 10
 
@@ -61,6 +63,11 @@ class Spec(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     """HOST:PORT of the primary's door, where it is another and known: clients are told."""
     users_path: str = ""
     """Who may connect (`scram.py`). Empty: everybody who reaches the port."""
+    user_changes_path: str = ""
+    """The changes made with `primacy user`. The server follows this file while it runs."""
+    network: Network = PLAIN
+    account: Account | None = None
+    """The Unix account that a server started as root changes to."""
     page_path: str = ""
     """The deadline page. Empty: there is no guard, and nothing is withheld."""
     pull: PullSpec | None = None
