@@ -58,6 +58,8 @@ COMMANDS = {
     "sql": "sql",
     "demo": "processes",
     "sim": "simulate",
+    "lab": "lab",
+    "compare": "lab",
 }
 """Of each command: the module that has it, as its group `app` or as a function of the same name.
 `primacy --help` shows the functions in this order, then the groups."""

@@ -45,7 +45,7 @@ def phi_of(silent_s: float, *, mean_s: float, spread_s: float) -> float:
     return PHI_MAX if tail < 10.0**-PHI_MAX else max(0.0, -math.log10(tail))
 
 
-class _Peer:
+class Arrivals:
     """One peer's arrivals: times on the detector's own clock."""
 
     def __init__(self, heard_at_s: float) -> None:
@@ -93,7 +93,7 @@ class FailureDetector:
         """The last arrival of anything."""
         self._counted_s = 0.0
         """Up to then: time without the pauses of the store."""
-        self._peers: dict[NodeId, _Peer] = {}
+        self._peers: dict[NodeId, Arrivals] = {}
 
     def arrived(self, now_s: float) -> None:
         """The store has said something, about whomever."""
@@ -105,7 +105,7 @@ class FailureDetector:
         self.arrived(now_s)
         peer = self._peers.get(node)
         if peer is None:
-            self._peers[node] = _Peer(self._counted_s)
+            self._peers[node] = Arrivals(self._counted_s)
         else:
             peer.hear(self._counted_s)
 

@@ -47,6 +47,7 @@ from primacy.web.exchange import (
 )
 from primacy.web.facts import Facts
 from primacy.web.health import PATHS, REPLICA_CHECKS, Check, judged
+from primacy.web.lab.routes import lab_routes
 from primacy.web.openapi import (
     DECISIONS_DEFAULT,
     DECISIONS_MAX,
@@ -100,6 +101,7 @@ class Api:
                 Exception: self._of_bug,
             },
         )
+        application.router.routes += lab_routes()
         application.router.redirect_slashes = False  # A redirect would go where Host says.
         return application
 

@@ -9,17 +9,18 @@ Does not  Stop what the command left behind in a session of its own.
 """
 
 import asyncio
-import ctypes
 import os
 import shutil
 import signal
 import socket
 from collections.abc import Coroutine
 from contextlib import AbstractAsyncContextManager
-from typing import Annotated, Any, Protocol
+from typing import Annotated, Any, Literal, Protocol
 
 import typer
 
+from primacy.cli import child
+from primacy.cli.commands.peer_election import USAGE, Participant, parse_peers
 from primacy.cli.format import complain, complain_json
 from primacy.cli.options import ConfigOption, JsonOption, loaded
 from primacy.clock import Clock, SystemClock
@@ -35,12 +36,12 @@ TERM_SHARE = 0.35
 KILL_SHARE = 0.05
 """Of the ttl left: time for the kernel to end what did not stop by itself."""
 
-PR_SET_PDEATHSIG = 1
 EXIT_TERMINATED = 128 + signal.SIGTERM
-TOKEN_VARIABLE = "PRIMACY_TOKEN"
 
-TtlOption = Annotated[float, typer.Option("--ttl", min=1.0, max=3600.0, help="Seconds of lease.")]
-CommandArgument = Annotated[list[str], typer.Argument(help="After --, the command.")]
+TtlOption = Annotated[
+    float, typer.Option("--ttl", min=1.0, max=3600.0, help="Length of the lease in seconds.")
+]
+CommandArgument = Annotated[list[str], typer.Argument(help="The command to run, after --.")]
 
 
 class Held(Protocol):
@@ -59,15 +60,16 @@ def lock(  # noqa: PLR0913 - the command line: one for each option
     command: CommandArgument,
     ttl_s: TtlOption = 5.0,
     within_s: Annotated[
-        float, typer.Option("--within", min=0.0, help="Seconds to wait for the lock; 0: for ever.")
+        float,
+        typer.Option("--within", min=0.0, help="Seconds to wait for the lock; 0 is no limit."),
     ] = 0.0,
     no_wait: Annotated[
-        bool, typer.Option("--no-wait", "-n", help="Exit with 1 where somebody else holds it.")
+        bool, typer.Option("--no-wait", "-n", help="Exit with code 1 if the lock is taken.")
     ] = False,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Run COMMAND while holding the lock NAME; once, then give it up."""
+    """Acquire the lock NAME, run COMMAND, and release the lock."""
     found = loaded(config)
     _check_program(command)
     waits_s = 0.0 if no_wait else within_s or None
@@ -75,28 +77,61 @@ def lock(  # noqa: PLR0913 - the command line: one for each option
     raise typer.Exit(_run(work))
 
 
-def elect(
+def elect(  # noqa: PLR0913 - one for each option
     *,
-    name: Annotated[str, typer.Argument(help="The election's name.")],
-    command: CommandArgument,
+    arguments: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="[NAME] -- COMMAND...",
+            help="The election's name (omitted with --algorithm), then the command to run.",
+        ),
+    ],
     ttl_s: TtlOption = 5.0,
+    algorithm: Annotated[
+        Literal["bully", "ring"] | None,
+        typer.Option(help="Elect among --peers with no store. A partition can give two leaders."),
+    ] = None,
+    node_id: Annotated[
+        int | None, typer.Option("--id", help="This process's id in --peers. The highest wins.")
+    ] = None,
+    peers: Annotated[
+        list[str] | None, typer.Option(help="All participants, as ID=HOST:PORT,ID=HOST:PORT,...")
+    ] = None,
+    timeout_s: Annotated[
+        float,
+        typer.Option("--timeout", help="With --algorithm: seconds of silence before an election."),
+    ] = 2.0,
+    is_insecure: Annotated[
+        bool, typer.Option("--insecure", help="Allow --peers on non-loopback addresses.")
+    ] = False,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Run COMMAND on one host at a time: where NAME is won. Lost, it is stopped, and stands again.
+    """Run COMMAND on the host that wins an election.
 
-    Ends when the command ends by itself, with its exit code.
+    If this host loses the leadership, the command is stopped and the host campaigns again. When
+    the command exits, primacy exits with its code.
     """
-    found = loaded(config)
-    _check_program(command)
-    raise typer.Exit(_run(_elected(found, name, command, ttl_s=ttl_s, is_json=as_json)))
+    if algorithm is None and node_id is None and not peers:
+        name, *command = arguments
+        _check_program(command)
+        work = _elected(loaded(config), name, command, ttl_s=ttl_s, is_json=as_json)
+    elif algorithm is None or node_id is None or not peers:
+        raise Rejected("--algorithm, --id and --peers must be given together", hint=USAGE)
+    else:
+        _check_program(arguments)
+        addresses = parse_peers(",".join(peers), is_insecure=is_insecure)
+        work = Participant(algorithm, node_id, addresses, timeout_s, as_json).run(arguments)
+    raise typer.Exit(_run(work))
 
 
 def _check_program(command: list[str]) -> None:
     """Before anything is taken: a lock is not held for a command that cannot be run."""
+    if not command:
+        raise Rejected("no command was given", hint="Write: primacy elect NAME -- COMMAND")
     if shutil.which(command[0]) is None:
         raise Rejected(
-            f"{command[0]} is no program that can be run", hint="Check its path and its mode."
+            f"{command[0]} is not an executable program", hint="Check its path and permissions."
         )
 
 
@@ -117,7 +152,7 @@ async def _locked(
     is_json: bool,
 ) -> int:
     """Waits for the lock for ever where `waits_s` is None, and not at all where it is 0."""
-    _end_on_sigterm()
+    child.cancel_on_sigterm()
     clock = SystemClock()
     async with store_of(config) as store:
         lock = Lock(store, name, clock=clock, ttl_s=ttl_s, is_patient=waits_s != 0.0)
@@ -138,7 +173,7 @@ async def _locked(
 async def _elected(
     config: Config, name: str, command: list[str], *, ttl_s: float, is_json: bool
 ) -> int:
-    _end_on_sigterm()
+    child.cancel_on_sigterm()
     clock = SystemClock()
     value = f"{socket.gethostname()}:{os.getpid()}".encode()
     async with store_of(config) as store:
@@ -149,12 +184,12 @@ async def _elected(
                     _tell(f"election {name} is won", office, is_json=is_json)
                     code = await run_while_held(office, command, ttl_s=ttl_s, clock=clock)
             except (LeaseLost, Unavailable) as error:
-                complain(f"{error} Standing again.")
+                complain(f"{error} Retrying.")
                 await clock.sleep(ttl_s / 4)  # Not a tight loop while the store is away.
                 continue
             if code is not None:
                 return code
-            complain(f"election {name} is lost and the command stopped. Standing again.")
+            complain(f"lost election {name} and stopped the command. Campaigning again.")
 
 
 async def run_while_held(
@@ -164,7 +199,7 @@ async def run_while_held(
 
     Cancelled: the command is stopped first, then the cancellation goes on.
     """
-    process = await _started(command, held.token)
+    process = await child.start(command, held.token)
 
     def left_s(share: float) -> float:
         return held.deadline_boottime_s - clock.boottime_s() - share * ttl_s
@@ -174,64 +209,18 @@ async def run_while_held(
             while left_s(TERM_SHARE) > 0:
                 try:
                     async with asyncio.timeout(left_s(TERM_SHARE)):
-                        return _code(await process.wait())
+                        return child.exit_code(await process.wait())
                 except TimeoutError:
                     continue  # The deadline has moved meanwhile, or it is time to stop.
     except LeaseLost:
         if process.returncode is not None:
-            return _code(process.returncode)  # It ended by itself while this host stood still.
+            return child.exit_code(
+                process.returncode
+            )  # It ended by itself while this host stood still.
         # Else it is stopped below: for a lease that has ended there is no time left.
     finally:
-        await _stopped(process, within_s=max(0.0, left_s(KILL_SHARE)))
+        await child.stop(process, within_s=max(0.0, left_s(KILL_SHARE)))
     return None
-
-
-async def _started(command: list[str], token: Revision) -> asyncio.subprocess.Process:
-    libc = ctypes.CDLL(None, use_errno=True)
-
-    def die_with_parent() -> None:
-        libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-
-    return await asyncio.create_subprocess_exec(
-        "env",
-        f"{TOKEN_VARIABLE}={token}",
-        *command,
-        start_new_session=True,
-        preexec_fn=die_with_parent,
-    )
-
-
-async def _stopped(process: asyncio.subprocess.Process, *, within_s: float) -> None:
-    """SIGTERM to the command and whatever it started, SIGKILL to what is left after `within_s`."""
-    if process.returncode is not None:
-        return
-    _signal(process, signal.SIGTERM)
-    try:
-        async with asyncio.timeout(within_s):
-            await process.wait()
-    except TimeoutError:
-        pass  # It did not stop by itself.
-    finally:
-        _signal(process, signal.SIGKILL)
-        await process.wait()
-
-
-def _signal(process: asyncio.subprocess.Process, number: signal.Signals) -> None:
-    try:
-        os.killpg(process.pid, number)
-    except ProcessLookupError:
-        return  # All of them have ended, which is what was wanted.
-
-
-def _end_on_sigterm() -> None:
-    task = asyncio.current_task()
-    if task is not None:
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-
-
-def _code(returned: int) -> int:
-    """As a shell says it: 128 and the signal's number for a command that was killed."""
-    return returned if returned >= 0 else 128 - returned
 
 
 def _tell(what: str, held: Held, *, is_json: bool) -> None:

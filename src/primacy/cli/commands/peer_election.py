@@ -1,0 +1,97 @@
+"""`primacy elect --algorithm bully|ring`: run a command on the leader of a store-less election."""
+
+import asyncio
+import re
+from collections import deque
+from dataclasses import dataclass
+from typing import Literal
+
+from primacy.cli import child
+from primacy.cli.format import complain, complain_json
+from primacy.config.rules import is_loopback
+from primacy.coordination.peer_election import (
+    PEERS_MAX,
+    PeerElection,
+    parse_address,
+    peer_election,
+)
+from primacy.errors import Rejected
+from primacy.telemetry import Event
+
+USAGE = "For example: --algorithm bully --id 1 --peers 1=127.0.0.1:7001,2=127.0.0.1:7002"
+
+
+def parse_peers(text: str, *, is_insecure: bool) -> dict[int, str]:
+    """Parse a list of ID=HOST:PORT. An item without an id takes its position, counted from 1."""
+    peers: dict[int, str] = {}
+    for position, item in enumerate(text.replace(",", " ").split(), 1):
+        number, separator, address = item.rpartition("=")
+        if separator and not re.fullmatch(r"[0-9]{1,9}", number):
+            raise Rejected(f"peer id {number[:40]!r} is not a number of 1 to 9 digits", hint=USAGE)
+        peer_id = int(number or position)
+        if peer_id in peers:
+            raise Rejected(f"peer id {peer_id} is listed twice", hint=USAGE)
+        if not is_loopback(parse_address(address).host) and not is_insecure:
+            raise Rejected(
+                f"{address} is not a loopback address, and election traffic is not authenticated",
+                hint="Pass --insecure if only trusted hosts can reach the ports.",
+            )
+        peers[peer_id] = address
+    return peers
+
+
+@dataclass(frozen=True, slots=True)
+class Participant:
+    """One process's part in the election."""
+
+    algorithm: Literal["bully", "ring"]
+    node_id: int
+    peers: dict[int, str]
+    timeout_s: float
+    is_json: bool
+
+    async def run(self, command: list[str]) -> int:
+        """Run `command` whenever this process leads, and return its exit code when it exits."""
+        child.cancel_on_sigterm()
+        reported: deque[str] = deque(maxlen=PEERS_MAX)
+
+        def warn(event: Event) -> None:
+            why = str(event.fields.get("why"))
+            if event.name == "connection-refused" and why not in reported:
+                reported.append(why)
+                self._print(f"refused a peer ({why}). Use the same --algorithm and ids everywhere")
+
+        joined = peer_election(
+            self.algorithm, self.node_id, self.peers, timeout_s=self.timeout_s, events=warn
+        )
+        async with joined as election, asyncio.TaskGroup() as tasks:
+            reporting = tasks.create_task(self._report(election))
+            while (code := await self._lead_once(election, command)) is None:
+                self._print("no longer the leader; the command was stopped")
+            reporting.cancel()
+            return code
+
+    async def _lead_once(self, election: PeerElection, command: list[str]) -> int | None:
+        await election.elected()
+        process = await child.start(command, token=None)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                waits = [tasks.create_task(process.wait()), tasks.create_task(election.deposed())]
+                await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+                for wait in waits:
+                    wait.cancel()
+            return None if process.returncode is None else child.exit_code(process.returncode)
+        finally:
+            await child.stop(process, within_s=self.timeout_s)
+
+    async def _report(self, election: PeerElection) -> None:
+        async for leader in election.changes():
+            own = " (this process)" if leader == self.node_id else ""
+            text = "waiting for a leader" if leader is None else f"the leader is {leader}{own}"
+            self._print(text, leader=leader)
+
+    def _print(self, detail: str, **fields: int | None) -> None:
+        if self.is_json:
+            complain_json({"detail": detail, "id": self.node_id, **fields})
+        else:
+            complain(detail)

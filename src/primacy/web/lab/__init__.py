@@ -1,0 +1,1 @@
+"""The election lab page and its routes. The model is `primacy.sim.lab`."""
