@@ -207,7 +207,7 @@ def test_a_cascade_leaves_as_many_direct_as_must_acknowledge() -> None:
     circle = _below(_below(FOUR, "n3", "n4"), "n4", "n3")
     assert "n3 < n4 < n3" in mistakes(circle)["nodes.n3.upstream"]
     mariadb = _below(FOUR, "n4", "n2").replace('"sqlite"', '"mariadb"')
-    assert "or use sqlite" in mistakes(mariadb)["nodes.n4.upstream"]
+    assert accepted(mariadb).upstreams == {"n4": "n2"}
 
 
 def test_a_witness_gets_no_log_and_an_upstream_is_taken_over_by_a_running_cluster() -> None:

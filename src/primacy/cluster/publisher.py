@@ -184,6 +184,7 @@ def status_of(view: View, acting: Acting) -> NodeStatus:
         blocked_on=tuple(each.node for each in durability.members)
         if waiting and durability
         else (),
+        warnings=engine.warnings,
         unexpected_clients=view.unexpected_clients,
         wall_s=view.wall_s,
     )

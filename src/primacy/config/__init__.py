@@ -23,9 +23,9 @@ from primacy.config.loader import (
     parse,
     path_of,
 )
+from primacy.config.mariadb import OWNED_SETTINGS, MariaDb
 from primacy.config.problems import ConfigRejected, Problem
 from primacy.config.rules import (
-    OWNED_SETTINGS,
     is_loopback,
     warnings,
 )
@@ -39,7 +39,6 @@ from primacy.config.sections import (
     Cluster,
     Config,
     Durability,
-    MariaDb,
     Node,
     Router,
     Sqlite,

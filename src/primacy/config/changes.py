@@ -12,8 +12,8 @@ from dataclasses import dataclass
 
 from primacy.config.engines import ENGINE_KEYS
 from primacy.config.problems import Problem
-from primacy.config.rules import is_one_of
 from primacy.config.sections import Config
+from primacy.engines.mariadb.option_names import is_one_of
 
 LEASE_FACTOR_MAX = 3.0
 """While the cluster rolls, old and new agents elect the store's leader together: a heartbeat of the

@@ -52,7 +52,7 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         driver="pymysql",
         requirement="primacy[mariadb]",
         changeable_keys=r"(?!(server|install_db|backup|binlog|client|user)$)\w+|settings\.[\w-]+",
-        restart_keys=r"innodb_buffer_pool_mb|settings\..*",
+        restart_keys=r"innodb_buffer_pool_mb|binlog_format|settings\..*",
     ),
     "postgresql": EngineKeys(
         capabilities=POSTGRESQL,

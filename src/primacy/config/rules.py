@@ -1,8 +1,7 @@
 """Validation rules that involve several keys, and warnings about risky but valid settings."""
 
 import ipaddress
-import re
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from primacy.cluster.policy import layout_note
@@ -10,25 +9,6 @@ from primacy.config.engines import ENGINE_KEYS, ENGINES, ENGINES_PLANNED, foreig
 from primacy.config.problems import Problem
 from primacy.config.sections import NODES_MAX, Config
 from primacy.replication.topology import way_up
-
-OWNED_SETTINGS = frozenset(
-    """
-    aria_log_dir_path bind_address binlog_do_db binlog_format binlog_ignore_db binlog_row_image
-    datadir encrypt_binlog gtid_domain_id gtid_strict_mode init_rpl_role innodb_buffer_pool_size
-    innodb_data_home_dir innodb_flush_log_at_trx_commit innodb_log_group_home_dir
-    innodb_undo_directory log_basename log_bin log_bin_index log_error log_slave_updates
-    master_info_file pid_file port proxy_protocol_networks read_only relay_log relay_log_index
-    relay_log_info_file relay_log_recovery report_host report_port server_id skip_slave_start
-    slave_exec_mode slave_net_timeout slave_run_triggers_for_rbr slave_skip_errors socket
-    sync_binlog sync_relay_log tmpdir user wsrep_on
-    """.split()  # noqa: SIM905 - a list of words is easier to read than 40 quoted lines.
-)
-"""Server variables that safety rests on, or that other keys set: which writes reach the log and the
-replicas, and that the agent can read both. `rpl_semi_sync_*` and `replicate_*` are all, too."""
-
-_OWNED_FAMILIES = ("rpl_semi_sync_", "replicate_")
-_SWITCHES = re.compile(r"^((loose|skip|disable|enable|maximum)_)+")
-"""The server takes them before any name: `skip_log_bin` is `log_bin = 0`."""
 
 
 def cross_problems(config: Config) -> Iterator[Problem]:
@@ -185,26 +165,7 @@ def direct_nodes(config: Config) -> list[str]:
 
 def _setting_problems(config: Config) -> Iterator[Problem]:
     yield from _limit_problems(config)
-    for key, value in config.mariadb.settings.items():
-        name = key.replace("-", "_")
-        if _is_owned(name):
-            rule = "primacy sets this one itself, since its promises rest on it: leave it out"
-            yield Problem(f"mariadb.settings.{key}", repr(value), rule)
-        elif not name.replace("_", "").isalnum() or "\n" in str(value):
-            yield Problem(f"mariadb.settings.{key}", repr(value), "not the name of a variable")
-
-
-def _is_owned(name: str) -> bool:
-    return is_one_of(name, OWNED_SETTINGS) or _bare(name).startswith(_OWNED_FAMILIES)
-
-
-def is_one_of(name: str, variables: Collection[str]) -> bool:
-    """The server also takes the beginning of a name: `sync_bin` is `sync_binlog`."""
-    return any(each.startswith((name, _bare(name))) for each in variables)
-
-
-def _bare(name: str) -> str:
-    return _SWITCHES.sub("", name)
+    yield from config.mariadb.problems()
 
 
 def _limit_problems(config: Config) -> Iterator[Problem]:

@@ -14,6 +14,7 @@ from pydantic import Field, model_validator
 from primacy.cluster.policy import AcksWord, acks_of
 from primacy.config.base import Section
 from primacy.config.engines import door_keys
+from primacy.config.mariadb import MariaDb
 from primacy.config.postgresql import Postgresql
 from primacy.config.problems import ConfigRejected, Problem
 from primacy.config.secret import secret_problems, token_in, token_problems
@@ -120,29 +121,6 @@ class Router(Section):
     """The same limit in seconds, measured by the primary's heartbeat."""
     ro_to_primary: bool = True
     """Send read-only connections to the primary when no replica is within the lag limits."""
-
-
-class MariaDb(Section):
-    """Settings of the MariaDB engine."""
-
-    server: str = "mariadbd"
-    """Name or path of the server program."""
-    install_db: str = "mariadb-install-db"
-    """Name or path of the program that initialises a data directory."""
-    backup: str = "mariadb-backup"
-    """Name or path of the program that copies a running server."""
-    binlog: str = "mariadb-binlog"
-    """Name or path of the program that reads binary logs."""
-    client: str = "mariadb"
-    """Name or path of the command-line client."""
-    user: str = "mysql"
-    """Operating-system user of the server when primacy runs as root."""
-    clone_mb_s: Annotated[int, Field(ge=0, le=100_000)] = 200
-    """Rate limit in MB/s when a replica is cloned from the primary; 0 means no limit."""
-    innodb_buffer_pool_mb: Annotated[int, Field(ge=16)] = 128
-    """Size of the InnoDB buffer pool."""
-    settings: dict[str, str | int | bool] = {}
-    """Additional server variables. Those on which safety depends are refused."""
 
 
 class Sqlite(Section):

@@ -10,12 +10,14 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from primacy.clock import Clock
 from primacy.config import Config, Problem
 from primacy.config.engines import installed_engine
+from primacy.coordination.api import Store
 from primacy.engines.api import Engine
+from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.routing.refusals import Refusal
 from primacy.telemetry import Sink
@@ -32,6 +34,7 @@ class EngineContext:
     """The socket of the host's launcher; None: there is none, the agent starts the guard."""
     clock: Clock
     events: Sink
+    store: Store | None = None
 
 
 class EngineAdapter(Protocol):
@@ -85,6 +88,22 @@ class EngineAdapter(Protocol):
     def secrets(self, config: Config) -> set[str]:
         """What a report must not show, beside the cluster's own secret."""
         ...
+
+
+@runtime_checkable
+class ChecksSettings(Protocol):
+    """An adapter that can ask the installed server whether it accepts the configured settings."""
+
+    def setting_problems(self, config: Config) -> Iterator[Problem]: ...
+
+
+def server_setting_problems(config: Config) -> list[Problem]:
+    """Return the settings that the server refuses. Empty on a host that cannot run the engine."""
+    try:
+        adapter = adapter_for(config)
+    except Rejected:
+        return []
+    return list(adapter.setting_problems(config)) if isinstance(adapter, ChecksSettings) else []
 
 
 def adapter_for(config: Config) -> EngineAdapter:

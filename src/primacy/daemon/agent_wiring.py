@@ -89,7 +89,7 @@ async def agent_of(
     `life` names this process, `restart` ends it, to begin again."""
     config, node, clock, events = parts.config, parts.node, parts.clock, parts.events
     kit = adapter_for(config)
-    around = EngineContext(launcher=parts.launcher, clock=clock, events=events)
+    around = EngineContext(launcher=parts.launcher, clock=clock, events=events, store=store)
     async with kit.engine(config, node, around) as engine:
         holding = PrimaryLease(node=node, store=store, engine=engine, clock=clock, events=events)
         yield Agent(

@@ -131,6 +131,10 @@ class Observation:
     """Since `heartbeat` last grew here, on this host's monotonic clock."""
     starts: int = 0
     """How often this node has started its server: another number after each start."""
+    warnings: tuple[str, ...] = ()
+    """Sentences for `status`: what the engine repaired, or what needs an operator's attention."""
+    settings_error: str = ""
+    """Why the server runs with its previous settings instead of the configured ones."""
     detail: str = ""
     """Why the state is what it is, in words."""
 

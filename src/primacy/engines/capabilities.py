@@ -7,6 +7,7 @@ MARIADB = Capabilities(
     acks_max=1,  # One acknowledgement from any semi-synchronous replica ends its wait.
     ack_on=frozenset({"received"}),
     alternative="sqlite",
+    cascades=True,
 )
 
 SQLITE = Capabilities(

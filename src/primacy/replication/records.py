@@ -166,6 +166,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     none, and the configuration's values held."""
     donor: NodeId | None = None
     """From whom it copies its data, or wants to: that one stays out of the sync set meanwhile."""
+    warnings: tuple[str, ...] = ()
+    """The engine's warnings, shown by `status`."""
     unexpected_clients: tuple[str, ...] = ()
     """Nodes and accounts that acknowledged here without being recorded, and were cut."""
     wall_s: float = 0.0

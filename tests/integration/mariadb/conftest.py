@@ -36,6 +36,7 @@ TIMING = Timing(
     drain_s=30.0,
     close_doors_s=20.0,
     stop_s=60.0,
+    lock_wait_s=600.0,
     peer_s=20.0,
 )
 """A server that stands still for seconds, or waits for its disk, is not hung: else a test reads

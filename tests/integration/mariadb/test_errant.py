@@ -65,7 +65,7 @@ def test_what_a_replica_wrote_by_itself_is_seen_at_once_saved_and_taken_back(tri
     run(story())
 
 
-def test_a_replica_on_which_somebody_flushed_tables_needs_no_copy(trio: Trio) -> None:
+def test_flush_on_a_detached_replica_is_rewound_without_a_copy(trio: Trio) -> None:
     """The server logs that, and ANALYZE TABLE, although it changes nothing; `read_only` does not
     keep a monitoring account from it."""
 
@@ -74,6 +74,7 @@ def test_a_replica_on_which_somebody_flushed_tables_needs_no_copy(trio: Trio) ->
             await trio.up()
             await trio[A].sql("GRANT RELOAD ON *.* TO app@'%'")
             await trio.caught_up(A, B)
+            await trio[B].sql("STOP SLAVE")
             await trio[B].app("FLUSH TABLES")
             await trio[B].sql("ANALYZE TABLE shop.t")
             assert (await trio[B].engine.observe()).is_errant

@@ -278,7 +278,7 @@ def test_a_diverged_node_is_refused_and_says_so(trio: Trio) -> None:
             )
             assert found.count == 2
             await trio[A].engine.start(as_primary=False)
-            with pytest.raises(Conflict, match="no prefix"):
+            with pytest.raises(Conflict, match="has diverged"):
                 await trio[A].engine.follow(B, Epoch(2), acknowledge=False)
             seen = await trio[A].engine.observe()
             assert seen.replication.is_diverged
@@ -302,7 +302,7 @@ def test_a_log_of_equal_length_from_another_branch_is_refused(trio: Trio) -> Non
             seen = await trio[B].engine.observe()
             await trio[A].engine.start(as_primary=False)
             assert (await trio[A].engine.observe()).received.sequence == seen.received.sequence
-            with pytest.raises(Conflict, match="no prefix"):
+            with pytest.raises(Conflict, match="has diverged"):
                 await trio[A].engine.follow(B, Epoch(2), acknowledge=False)
 
     run(story())

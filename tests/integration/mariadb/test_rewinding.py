@@ -35,7 +35,7 @@ async def parted(trio: Trio, *lost: str, shared: str = "SELECT 1") -> Diverged:
     ]
     found = await trio[A].engine.save_diverged(branches)
     await trio[A].engine.start(as_primary=False)
-    with pytest.raises(Conflict, match="no prefix"):
+    with pytest.raises(Conflict, match="has diverged"):
         await trio[A].engine.follow(B, Epoch(2), acknowledge=False)
     return found
 

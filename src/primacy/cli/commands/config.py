@@ -36,6 +36,7 @@ from primacy.config.changes import (
 )
 from primacy.config.loader import read_config_text
 from primacy.coordination.api import Put, Store, Txn, unchanged
+from primacy.daemon.adapter import server_setting_problems
 from primacy.daemon.config_sync import PREVIOUS, parsed
 from primacy.daemon.store_access import roster, singles_of, store_of
 from primacy.errors import Conflict, PrimacyError, Unavailable
@@ -65,6 +66,8 @@ FileArgument = Annotated[Path, typer.Argument(help="The new configuration file."
 def check(*, file: FileArgument, is_json: JsonOption = False) -> None:
     """Validate FILE and report all errors, without changing anything."""
     config = _accepted(file, file.absolute().parent)[0]
+    if refused := server_setting_problems(config):
+        raise ConfigRejected(str(file), tuple(refused))
     said = warnings(config)
     if is_json:
         say_json({"is_valid": True, "notes": said})
@@ -94,6 +97,9 @@ def apply(
     after, text = _accepted(file, before.directory)
     changed = changes(before, after)
     problems = refusals(before, after)
+    if not problems and needs_server_restart(changed):
+        known = server_setting_problems(before)  # A plugin's variables work although refused here.
+        problems += [each for each in server_setting_problems(after) if each not in known]
     if REMOVED in Redactor(()).text(text):
         problems.append(
             Problem("file", "", "a value looks like a secret; copy the file to each host instead")

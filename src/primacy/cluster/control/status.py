@@ -133,6 +133,7 @@ def problems(picture: ClusterStatus) -> list[str]:
             f" {picture.last.may_have_lost}"
         )
     said += [diverged_line(diverged_answer(each)) for each in picture.diverged]
+    said += [f"{each.node}: {text}" for each in picture.nodes.values() for text in each.warnings]
     said += [
         f"{each.node}: {_names(each.unexpected_clients)} acknowledged without being in the sync"
         " set and was disconnected. Binary log readers must not set rpl_semi_sync_slave_enabled;"

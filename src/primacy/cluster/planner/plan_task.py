@@ -51,6 +51,8 @@ def _restart_database(view: View, record: PrimaryRecord, task: NodeTask) -> Plan
     if view.engine.state is not ServerState.RUNNING:
         return None
     if task.of != str(view.engine.starts):
+        if view.engine.settings_error:
+            return _ended(view, task, is_done=False, reason=view.engine.settings_error)
         return _ended(
             view, task, is_done=True, reason="the server has restarted and is replicating"
         )

@@ -1,4 +1,4 @@
-"""MariaDB's kit: its programs, its settings from the file, what of it is secret."""
+"""Connects the MariaDB engine to the configuration and to the checks before a start."""
 
 import ipaddress
 import os
@@ -7,35 +7,27 @@ import shutil
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
+from dataclasses import astuple, replace
 from pathlib import Path
 
 from primacy.config import Config, Problem
+from primacy.config.live import NodeMap
 from primacy.daemon.adapter import HEALTH_SHARE, EngineContext
 from primacy.daemon.programs import said_by
 from primacy.engines.api import Engine, ServerState
 from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, login, replication_account
 from primacy.engines.mariadb.directory import Directory
+from primacy.engines.mariadb.installation import rejected_options, server_version, version_problem
 from primacy.engines.mariadb.settings import PROXY_NETWORKS, MariaDbSettings, Programs, Timing
+from primacy.engines.process import SEARCH_PATH
 from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.routing.mysql import error_packet
 from primacy.routing.refusals import Refusal
 
-SYSTEM_PROGRAMS = "/usr/local/sbin:/usr/sbin:/sbin"
-"""Where servers are installed, and where a user's PATH often does not look."""
-
-PROGRAMS = {
-    "mariadb-install-db": "mariadb-server",
-    "mariadb-binlog": "mariadb-server",
-    "mariadb-backup": "mariadb-backup",
-    "mbstream": "mariadb-backup",
-}
-"""Program -> Debian's package."""
-
 
 class MariaDbAdapter:
-    """See `kit.Kit`."""
+    """The `EngineAdapter` of MariaDB."""
 
     server_unit = "mariadb.service"
     log_files = ("server.log", "server.cnf")
@@ -53,20 +45,22 @@ class MariaDbAdapter:
         from primacy.engines.mariadb.engine import MariaDbEngine
 
         settings = replace(mariadb_settings(config, node), launcher=around.launcher)
-        engine = MariaDbEngine(settings, around.clock, around.events)
+        engine = MariaDbEngine(settings, around.clock, around.events, around.store)
         async with engine.serve():
             yield engine
 
     def url(self, config: Config, *, user: str, is_read: bool) -> str:
         door = config.node(config.members[0]).rw
         raise Rejected(
-            "`primacy sql` speaks to the SQLite engine, and this cluster is MariaDB's",
-            hint=f"Use its own client: mariadb -h {door.host} -P {door.port}.",
+            "`primacy sql` works with the SQLite engine, and this cluster runs MariaDB",
+            hint=f"Use its own client: mariadb -h {door.host} -P {door.port}. To create the"
+            " first user, run `mariadb --socket STATE_DIR/run/db.sock` on the primary's host.",
         )
 
     def program_problems(self, config: Config) -> Iterator[Problem]:
-        programs = {config.mariadb.server: "mariadb-server", **PROGRAMS}
-        missing = sorted(each for each in programs if _program(each) is None)
+        programs = dict.fromkeys(astuple(found := _programs(config)), "mariadb-server")
+        programs |= dict.fromkeys((found.backup, found.unpack), "mariadb-backup")
+        missing = sorted(each for each in programs if not is_installed(each))
         if missing:
             packages = " ".join(sorted({programs[each] for each in missing}))
             rule = f"not found. On Debian: apt-get install --no-install-recommends {packages}"
@@ -89,6 +83,15 @@ class MariaDbAdapter:
         if state is ServerState.FOREIGN:
             rule = f"{reason}. It is never touched: move it away, or choose another directory"
             yield Problem(key, repr(str(place)), rule)
+        elif state is ServerState.ABSENT and is_installed(server := config.mariadb.server):
+            yield from self.setting_problems(config)
+            if not (place / "notes").exists() and (why := version_problem(server_version(server))):
+                yield Problem("mariadb.server", repr(server), why)
+
+    def setting_problems(self, config: Config) -> Iterator[Problem]:
+        if is_installed(server := config.mariadb.server):
+            for why in rejected_options(server, config.mariadb.variables, ("--help", "--verbose")):
+                yield Problem("mariadb.settings", "", f"the server refuses them: {why}")
 
     def unix_user(self, config: Config) -> str:
         return config.mariadb.user
@@ -116,24 +119,19 @@ def _settings(config: Config, node: NodeId, *, secret: bytes) -> MariaDbSettings
         cluster=config.cluster.name,
         node=node,
         server_id=data_nodes.index(node) + 1,
-        peers={name: config.node(name).database_door for name in data_nodes},
-        clone_doors={name: config.node(name).clone for name in data_nodes},
+        peers=NodeMap(config, lambda each: each.database_door, data_only=True),
+        clone_doors=NodeMap(config, lambda each: each.clone, data_only=True),
         state_dir=config.state_dir(node),
         bind_host=own.host,
         port=own.database_port,
         cluster_secret=secret,
         unix_user=mariadb.user,
-        programs=Programs(
-            server=mariadb.server,
-            install=mariadb.install_db,
-            backup=mariadb.backup,
-            binlog=mariadb.binlog,
-            client=mariadb.client,
-        ),
+        programs=_programs(config),
+        binlog_format=mariadb.binlog_format.upper(),
         clone_from_primary_mb_s=mariadb.clone_mb_s,
         buffer_pool_bytes=mariadb.innodb_buffer_pool_mb << 20,
         proxy_networks=tuple(dict.fromkeys((*PROXY_NETWORKS, *_networks_of(own.host)))),
-        further={name.replace("-", "_"): str(value) for name, value in mariadb.settings.items()},
+        further=mariadb.variables,
         timing=Timing(health_s=min(Timing().health_s, HEALTH_SHARE * config.lease_ttl_s)),
     )
 
@@ -149,5 +147,19 @@ def _networks_of(host: str) -> list[str]:
     return [f"{each}/{each.max_prefixlen}" for each in sorted(addresses, key=str)]
 
 
-def _program(name: str) -> str | None:
-    return shutil.which(name) or shutil.which(name, path=SYSTEM_PROGRAMS)
+def _programs(config: Config) -> Programs:
+    mariadb = config.mariadb
+    beside_backup = str(Path(mariadb.backup).parent / "mbstream")
+    return Programs(
+        server=mariadb.server,
+        install=mariadb.install_db,
+        backup=mariadb.backup,
+        unpack=beside_backup if is_installed(beside_backup) else "mbstream",
+        binlog=mariadb.binlog,
+        client=mariadb.client,
+    )
+
+
+def is_installed(program: str) -> bool:
+    """Return whether the engine would find this program, given by name or by path."""
+    return shutil.which(program, path=SEARCH_PATH) is not None

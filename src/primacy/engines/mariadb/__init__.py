@@ -1,1 +1,1 @@
-"""MariaDB: the server replicates by itself; primacy decides who may write."""
+"""The MariaDB engine, and the code that the MySQL engine shares with it."""

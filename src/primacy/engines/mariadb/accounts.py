@@ -1,12 +1,9 @@
-"""The accounts that primacy makes in a server, and their passwords.
+"""The database accounts that primacy creates, and their passwords.
 
-Every password is derived from the cluster's secret, so that all hosts agree without telling one
-another; a copy of each stands in a 0600 file for people. The statements run inside the first
-bootstrap of a data directory, those for accounts at each start as well: nothing of it reaches a
-binary log, and every node has the same.
-
-Promises  No account without a password but root, which logs in as the unix user of the agent.
-          Applications get none of the privileges that bypass `read_only`.
+Passwords are derived from the cluster secret, so all hosts agree on them; copies are kept in files
+with mode 0600. The accounts are created with the data directory and again at every start, without
+being logged. Only root has no password: it logs in through the socket, as the agent's
+operating-system user.
 """
 
 import getpass
@@ -16,6 +13,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from primacy.engines.mariadb.config_file import quoted
 from primacy.engines.mariadb.tables import DEFINITIONS, FIRST_ROWS
 from primacy.engines.node_state import replace_durably
 from primacy.model import NodeId
@@ -90,6 +88,12 @@ def _accounts(cluster_secret: bytes, nodes: Collection[NodeId]) -> list[str]:
         f"GRANT SELECT ON mysql.global_priv TO '{ADMIN}'@'localhost';",
         f"GRANT ALL ON *.* TO '{MAINTENANCE}'@'localhost' WITH GRANT OPTION;",
     ]
+    return lines + replication_sql(cluster_secret, nodes)
+
+
+def replication_sql(cluster_secret: bytes, nodes: Collection[NodeId]) -> list[str]:
+    """Return the statements that create the replication accounts of `nodes`."""
+    lines = []
     for node in sorted(nodes):
         name = replication_account(node)
         lines += [
@@ -113,8 +117,9 @@ def write_secrets(folder: Path, cluster_secret: bytes, node: NodeId) -> None:
 def client_file(login_: Login, *, socket: Path, data: Path) -> bytes:
     """An option file for MariaDB's own programs: a password on a command line is public."""
     return (
-        f"[client]\nuser={login_.user}\npassword={login_.password}\nsocket={socket}\n"
-        f"[mariadb-backup]\ndatadir={data}\n"
+        f"[client]\nuser={login_.user}\npassword={login_.password}\n"
+        f"socket={quoted(str(socket))}\n"
+        f"[mariadb-backup]\ndatadir={quoted(str(data))}\n"
     ).encode()
 
 

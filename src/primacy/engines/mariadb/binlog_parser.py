@@ -1,15 +1,7 @@
-"""Reads the text of `mariadb-binlog --verbose`, line by line: what is in a stretch of log. Pure.
+"""Parses the output of `mariadb-binlog --verbose` into transactions, line by line.
 
-#261125 21:17:41 server id 1  end_log_pos 367 CRC32 0xfc.. <tab>GTID 0-1-7 trans
-#Q> INSERT INTO shop.t VALUES (1)                   the statement as it was sent
-#...<tab>Table_map: `shop`.`t` mapped to number 18
-#...<tab>Write_rows: table id 18 flags: STMT_END_F
-### INSERT INTO `shop`.`t`
-### SET
-###   @1=1
-#...<tab>Xid = 68
-
-Promises  A transaction without its end is not reported.
+For each complete transaction it records the GTID, the tables and rows changed, and the first event
+that prevents a rewind. A transaction whose end is missing is not reported.
 """
 
 import re
@@ -77,7 +69,7 @@ class _Open:
 
 
 class Scan:
-    """Feed it every line; then read what it has found."""
+    """Collects transactions and epoch rows from the lines passed to `feed`."""
 
     def __init__(self) -> None:
         self.changes: list[Change] = []
@@ -201,5 +193,5 @@ def _epoch_row(columns: dict[int, str]) -> EpochRow:
     except (KeyError, ValueError) as error:
         raise Corrupt(
             f"an epoch row in the log cannot be read: {columns}",
-            hint="The table primacy.epochs was changed. Clone the node anew.",
+            hint="The table primacy.epochs was changed. Clone the node.",
         ) from error

@@ -1,8 +1,7 @@
-"""A log in plain words: each transaction with its statements as they were sent, and its rows. Pure.
+"""Formats a binary log for people: each transaction with its statements and changed rows.
 
-The rows are the truth; a statement stands there as its client wrote it, without the default
-database, the variables and the clock of its session. So nothing here is meant to be piped into a
-server unread: `transactions.sql` beside it is.
+A statement is shown as its client sent it, without the session's database, variables and clock. The
+output is therefore not safe to execute; `transactions.sql` is the file to replay.
 """
 
 import re
@@ -14,9 +13,9 @@ _QUERY = re.compile(rb"^#\d{6} .*\tQuery(?:_compressed)?\t")
 _STATEMENT = b"#Q> "
 
 HEAD = (
-    b"-- Transactions that lost their place in the history of the cluster.\n"
+    b"-- Transactions that are not part of the cluster's history.\n"
     b"-- `as sent`: the statement of the client. Below it the rows that it changed; @1 is their\n"
-    b"-- first column. docs/guides/diverged.md says how to bring them back.\n"
+    b"-- first column. docs/guides/diverged.md explains how to reapply them.\n"
 )
 
 

@@ -1,8 +1,7 @@
-"""A copy of another node's data, streamed: `mariadb-backup` there, `mbstream` here.
+"""Copies another node's data by streaming `mariadb-backup` into `mbstream`.
 
-Promises  The old data directory stands until the copy is whole, prepared and marked; a copy that
-          broke off, or whose donor did not report success, is never used.
-Assumes   Donor and receiver have the same major version of the server.
+The old data directory stays in place until the copy is complete, prepared and marked. An
+interrupted copy is never used. Both nodes need the same major server version.
 """
 
 import asyncio
@@ -40,7 +39,8 @@ from primacy.telemetry import Event, Sink, Value
 CLONES_MAX = 1
 """At a time, for one donor: a backup costs it much of its disk."""
 OK_WORDS = "completed OK!"
-BINLOG_INFO = "xtrabackup_binlog_info"
+BINLOG_INFO = ("mariadb_backup_binlog_info", "xtrabackup_binlog_info")
+"""The file with a backup's position, by its name since MariaDB 11.1 and before."""
 PREPARE_S = 3600.0
 """Applying the redo log that was written during the backup."""
 
@@ -61,7 +61,7 @@ class Checksums(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CloneServer:
-    """The donor's side: gives a backup of the running server to whoever knows the secret."""
+    """Serves backups and table checksums to nodes that know the cluster secret."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class CloneServer:
             await wire.send(writer, await self._checksums(hello.compare))
             return
         if self._clone_count >= CLONES_MAX:
-            await end_stream(writer, words="another clone is under way")
+            await end_stream(writer, words="another clone is in progress")
             return
         self._clone_count += 1
         try:
@@ -139,7 +139,9 @@ class CloneServer:
             words = "" if is_ok else f"code {code}: {backup.words}"
         try:
             if not is_ok:
-                raise Unavailable(f"mariadb-backup failed: {words}", hint="The receiver knows.")
+                raise Unavailable(
+                    f"mariadb-backup failed: {words}", hint="The receiving node will try again."
+                )
             await self._check_history()  # What was written meanwhile may be in the copy.
         except PrimacyError as error:
             await end_stream(writer, words=words or error.what)
@@ -152,7 +154,7 @@ class CloneServer:
         if status.errant:
             raise Conflict(
                 status.errant_words,
-                hint="That is saved and taken back first. Ask another node.",
+                hint="This node must be repaired first. Clone from another node.",
             )
 
     async def _throttle(self) -> list[str]:
@@ -174,7 +176,9 @@ async def fetch(
     """
     door = settings.clone_doors.get(donor)
     if door is None or donor == settings.node:
-        raise Rejected(f"{donor} is no donor for {settings.node}", hint="Name another data node.")
+        raise Rejected(
+            f"{settings.node} cannot be cloned from {donor}", hint="Name another data node."
+        )
     incoming = await to_its_end(directory.clear_incoming)
     timing = settings.timing
     async with asking(door, _ends(settings), _hello(settings)) as (reader, _, total_bytes):
@@ -229,19 +233,20 @@ async def _prepare(settings: MariaDbSettings, incoming: Path) -> None:
         async with asyncio.timeout(PREPARE_S), running(argv) as prepare:
             await prepare.succeeded()
             if not prepare.words.endswith(OK_WORDS):
-                raise Unavailable(f"the copy is not whole: {prepare.words}", hint="Try again.")
+                raise Unavailable(f"the copy is incomplete: {prepare.words}", hint="Try again.")
     except TimeoutError as error:
         raise Unavailable("preparing the copy took too long", hint="Try again.") from error
 
 
 def _gtid_of(incoming: Path) -> str:
     """`binlog.000002  1234  0-1-42`; no third word where nothing was ever written."""
-    try:
-        words = (incoming / BINLOG_INFO).read_text(encoding="utf-8").split()
-    except FileNotFoundError as error:
+    path = next((incoming / name for name in BINLOG_INFO if (incoming / name).exists()), None)
+    if path is None:
         raise Unavailable(
-            "the copy does not say at which transaction it stands", hint="Try again."
-        ) from error
+            "the copy does not contain its binary log position",
+            hint="Check that mariadb-backup has the same version as the server.",
+        )
+    words = path.read_text(encoding="utf-8").split()
     gtid = words[2] if len(words) > 2 else ""
     parse_list(gtid)  # `Corrupt` for anything else: it becomes a part of a statement.
     return gtid

@@ -1,6 +1,7 @@
-"""The server's option file: generated, never edited; each line that matters says why. Pure."""
+"""Generates MariaDB's option file, and lists the variables that must not change at run time."""
 
 import re
+from collections.abc import Mapping
 
 from primacy.engines.mariadb.settings import EVENT_SCHEDULER, MariaDbSettings
 
@@ -22,53 +23,83 @@ PEER_CONNECTIONS = 4
 """Of each other node: it receives, has just been cut off, asks for the history, says farewell."""
 
 
+Option = tuple[str, str, str]
+"""A variable's name, its value, and a comment."""
+
+WATCHED = frozenset(
+    """
+    binlog_format binlog_row_image gtid_domain_id gtid_strict_mode innodb_flush_log_at_trx_commit
+    proxy_protocol_networks replicate_ignore_table rpl_semi_sync_master_timeout
+    rpl_semi_sync_master_wait_no_slave rpl_semi_sync_master_wait_point slave_exec_mode
+    slave_net_timeout slave_run_triggers_for_rbr sync_binlog sync_relay_log
+    """.split()  # noqa: SIM905 - a list of words is easier to read than quoted lines.
+)
+"""Variables of the file that `SET GLOBAL` can change and that the agent resets."""
+FILTERS = ("do_db", "ignore_db", "do_table", "wild_do_table", "wild_ignore_table")
+
+
+def required_variables(settings: MariaDbSettings) -> dict[str, str]:
+    """Return the values that must hold for as long as the server runs."""
+    options = [*_identity(settings), *_log(settings), *_replication(settings)]
+    values = {name: value for name, value, _ in options} | dict(settings.further)
+    return {name: values[name] for name in WATCHED} | {f"replicate_{each}": "" for each in FILTERS}
+
+
+def operator_options(variables: Mapping[str, str]) -> list[Option]:
+    """Return the configured variables, except those that the agent switches."""
+    return [
+        (name, text, "from the configuration")
+        for name, text in variables.items()
+        if name not in SWITCHED
+    ]
+
+
 def server_config(settings: MariaDbSettings) -> str:
-    """The whole file."""
+    """Return the text of the option file."""
     sections = [_identity(settings), _log(settings), _replication(settings), _rest(settings)]
-    further = [each for each in settings.further.items() if each[0] not in SWITCHED]
-    sections.append([(name, quoted(text), "by configuration") for name, text in further])
+    sections.append(operator_options(settings.further))
     head = (
         "# Written by primacy at every start of the server. Changes made here are lost.\n"
         "# init_rpl_role is absent on purpose: it is decided at every start.\n[mariadbd]\n"
     )
-    return head + "\n".join(_aligned(section) for section in sections)
+    return head + "\n".join(option_lines(section) for section in sections)
 
 
-def _identity(settings: MariaDbSettings) -> list[tuple[str, str, str]]:
+def _identity(settings: MariaDbSettings) -> list[Option]:
     layout = settings.layout
     own = settings.peers[settings.node]
     return [
         ("datadir", str(layout.data), ""),
-        ("socket", str(layout.socket), "the agent's own way in"),
+        ("socket", str(layout.socket), "used by the agent"),
         ("pid_file", str(layout.pid_file), ""),
         (
             "init_file",
             str(layout.start_file),
-            "the agent's accounts, should a dump have taken them",
+            "restores the agent's accounts if a dump replaced them",
         ),
-        ("tmpdir", str(layout.temporary), "a server that starts deletes what others have there"),
+        ("tmpdir", str(layout.temporary), "private: a starting server empties it"),
         ("log_error", str(layout.server_log), ""),
         ("bind_address", settings.bind_host, ""),
         ("port", str(settings.port), "applications and replicas"),
-        ("report_host", own.host, "what SHOW SLAVE HOSTS says"),
+        ("report_host", own.host, "shown by SHOW SLAVE HOSTS"),
         ("report_port", str(own.port), ""),
         (
             "server_id",
             str(settings.server_id_of_start(0)),
-            "in every GTID; each start gives its own",
+            "each start overrides this with a new value",
         ),
         ("proxy_protocol_networks", ",".join(settings.proxy_networks), "the router on this host"),
-        ("skip_name_resolve", "ON", "no DNS in the way of a login"),
+        ("skip_name_resolve", "ON", "logins do not wait for DNS"),
     ]
 
 
-def _log(settings: MariaDbSettings) -> list[tuple[str, str, str]]:
+def _log(settings: MariaDbSettings) -> list[Option]:
     return [
         ("gtid_domain_id", "0", "one primary, one domain: sequences order the log"),
         ("gtid_strict_mode", "ON", "without it a diverged server rejoins silently"),
         ("log_bin", "binlog", ""),
         ("log_slave_updates", "ON", "any replica can be promoted"),
-        ("binlog_format", "ROW", "replicas cannot compute something else"),
+        ("binlog_format", settings.binlog_format, "only ROW allows a rewind"),
         ("binlog_row_image", "FULL", "diverged rows can be saved and undone"),
         ("sync_binlog", "1", "a commit is on the disk before it is sent"),
         ("innodb_flush_log_at_trx_commit", "1", "and in the tables as well"),
@@ -77,35 +108,36 @@ def _log(settings: MariaDbSettings) -> list[tuple[str, str, str]]:
     ]
 
 
-def _replication(settings: MariaDbSettings) -> list[tuple[str, str, str]]:
+def _replication(settings: MariaDbSettings) -> list[Option]:
     del settings  # Equal on all nodes.
     return [
-        ("read_only", "ON", "only the agent opens the doors"),
+        ("read_only", "ON", "only the agent enables writes"),
         ("skip_slave_start", "ON", "a thread started too early throws the relay log away"),
         ("relay_log", "relay", "a fixed name: survives a new host name"),
         ("relay_log_recovery", "OFF", "the relay log may hold the only copy of a commit"),
-        ("sync_relay_log", "1", "an acknowledgement promises a disk"),
+        ("sync_relay_log", "1", "relaxed only while the replica does not acknowledge"),
         ("max_relay_log_size", str(RELAY_LOG_BYTES_MAX), "a salvage reads little"),
         ("slave_net_timeout", "2", "a silent primary is noticed"),
-        ("slave_parallel_threads", "4", "shorter catch-up; commits stay in order"),
+        ("slave_parallel_threads", "8", "shorter catch-up; commits stay in order"),
         ("slave_parallel_mode", "optimistic", ""),
+        ("slave_run_triggers_for_rbr", "NO", "the log already has the effects of triggers"),
         ("slave_exec_mode", "STRICT", "a conflict stops the applier, never skips a row"),
         (
             "replicate_ignore_table",
             "mysql.gtid_slave_pos",
             "a dump of all databases stops appliers",
         ),
-        (EVENT_SCHEDULER, "OFF", "the agent switches it on where the doors are open"),
+        (EVENT_SCHEDULER, "OFF", "the agent switches it on while this node is primary"),
         ("rpl_semi_sync_slave_enabled", "OFF", "only a recorded member acknowledges"),
         ("rpl_semi_sync_master_enabled", "OFF", "the agent switches it on"),
-        ("rpl_semi_sync_master_wait_point", "AFTER_SYNC", "no row is seen before it is held"),
+        ("rpl_semi_sync_master_wait_point", "AFTER_SYNC", "rows are invisible until acknowledged"),
         ("rpl_semi_sync_master_timeout", str(NEVER_MS), "only the agent degrades, on record"),
-        ("rpl_semi_sync_master_wait_no_slave", "ON", "no replica: wait, do not pretend"),
-        ("rpl_semi_sync_slave_kill_conn_timeout", "1", "the least: a seal cuts it sooner"),
+        ("rpl_semi_sync_master_wait_no_slave", "ON", "commits wait even without a replica"),
+        ("rpl_semi_sync_slave_kill_conn_timeout", "1", "the minimum; the agent closes it sooner"),
     ]
 
 
-def _rest(settings: MariaDbSettings) -> list[tuple[str, str, str]]:
+def _rest(settings: MariaDbSettings) -> list[Option]:
     connections = _connections_max(settings)
     kept_free = OWN_CONNECTIONS + PEER_CONNECTIONS * len(settings.peers)
     return [
@@ -116,11 +148,11 @@ def _rest(settings: MariaDbSettings) -> list[tuple[str, str, str]]:
         (
             "max_user_connections",
             str(max(connections - kept_free, 1)),
-            "a replica that no application leaves room for ends no commit's wait",
+            "leaves connections for the agent and the replicas",
         ),
-        ("max_allowed_packet", "64M", "the same on all: a row that one takes, all take"),
+        ("max_allowed_packet", "64M", "equal on all nodes, so every row can replicate"),
         ("character_set_server", "utf8mb4", ""),
-        ("enforce_storage_engine", "InnoDB", "what a crash tears or empties differs from others"),
+        ("enforce_storage_engine", "InnoDB", "other engines diverge after a crash"),
         ("sql_mode", SQL_MODE, "the default, but ENGINE=MyISAM becomes InnoDB and no error"),
         ("performance_schema", "OFF", "memory and start time"),
     ]
@@ -140,7 +172,8 @@ def _connections_max(settings: MariaDbSettings) -> int:
     return int(said) if said.isdigit() else settings.connections_max
 
 
-def _aligned(lines: list[tuple[str, str, str]]) -> str:
+def option_lines(lines: list[Option]) -> str:
     return "".join(
-        f"{name:38} = {value}" + (f"  # {why}" if why else "") + "\n" for name, value, why in lines
+        f"{name:38} = {quoted(value)}" + (f"  # {why}" if why else "") + "\n"
+        for name, value, why in lines
     )

@@ -1,13 +1,9 @@
-"""Kept connections to a MariaDB server, each in a thread of its own.
+"""Persistent server connections, each with its own thread.
 
-PyMySQL blocks; a server that was stopped with SIGSTOP blocks it for as long as its read timeout.
-So a `Session` gives its statements to its own thread and waits for the answer, never longer than
-the caller's deadline: the event loop is not held.
-
-Promises  `run` returns or raises within `within_s`. After a deadline the thread is left behind
-          with its connection (counted), or, where `keeps_waiting`, kept: until its statement has
-          ended, further calls are refused, so that blocked commits do not pile up.
-          A thread that is left behind is woken by cutting its connection.
+PyMySQL blocks, so a `Session` runs statements in a thread and waits no longer than the caller's
+deadline. After a missed deadline the connection is closed, which wakes the thread. With
+`keeps_waiting` the connection is kept instead, and further calls are refused until the statement
+ends, so that blocked commits do not pile up.
 """
 
 import asyncio
@@ -154,7 +150,7 @@ class Session:
                 self.reset()
             raise Unavailable(
                 f"the server did not answer the {self._purpose} connection in {within_s:.1f} s",
-                hint="It hangs, or is overloaded.",
+                hint="The server is hung or overloaded.",
             ) from error
         except asyncio.CancelledError:
             if not self._keeps_waiting:

@@ -1,7 +1,7 @@
-"""MariaDB's data directory: how an empty one is made, and what its mark remembers.
+"""Creates MariaDB's data directory and the files that the server needs to start.
 
-Promises  As `engines/directory.py`: FOREIGN data are never touched, and a new directory becomes
-          `data` by a rename, whole or not at all.
+A directory that primacy did not create is never modified. A new one is put in place by an atomic
+rename.
 """
 
 import os
@@ -43,14 +43,14 @@ class ServerMark(Mark, frozen=True, kw_only=True):
 
 
 class Directory(DataDirectory[ServerMark]):
-    """The files of one node. The methods block: they belong into a thread."""
+    """The files of one node. The methods block, so call them from a thread."""
 
     def __init__(self, settings: MariaDbSettings) -> None:
         super().__init__(
             settings.layout,
             cluster=settings.cluster,
             node=settings.node,
-            engine="mariadb",
+            engine=settings.dialect.engine,
             marks=ServerMark,
         )
         self._settings = settings
@@ -61,8 +61,8 @@ class Directory(DataDirectory[ServerMark]):
         """Whom the server must be made to run as; None: as the agent."""
         return self._settings.unix_user if os.geteuid() == 0 else None
 
-    def prepare(self) -> None:
-        """Folders, secrets and the option file, as this version of primacy wants them."""
+    def prepare(self, settings: MariaDbSettings | None = None) -> None:
+        """Write folders, secrets and the option file, from `settings` if this start has its own."""
         layout = self._files
         layout.root.mkdir(parents=True, exist_ok=True)
         write_secrets(layout.secrets, self._settings.cluster_secret, self._settings.node)
@@ -74,9 +74,12 @@ class Directory(DataDirectory[ServerMark]):
         if not layout.server_log.exists():
             layout.server_log.touch(mode=0o640)
         self._give(layout.server_log)
-        statements = start_sql(self._settings.cluster_secret, self._settings.peers)
-        self._write_for_server(layout.start_file, statements.encode())
-        self._write_for_server(layout.config_file, server_config(self._settings).encode())
+        self._write_options(settings or self._settings)
+
+    def _write_options(self, settings: MariaDbSettings) -> None:
+        statements = start_sql(settings.cluster_secret, settings.peers)
+        self._write_for_server(self._files.start_file, statements.encode())
+        self._write_for_server(self._files.config_file, server_config(settings).encode())
 
     def _write_for_server(self, path: Path, content: bytes) -> None:
         """For its eyes alone: passwords, and maybe a passphrase among the operator's variables."""
@@ -190,7 +193,7 @@ class Directory(DataDirectory[ServerMark]):
             words = (done.stdout + done.stderr)[-WORDS_MAX:].strip()
             raise Rejected(
                 f"mariadb-install-db failed with code {done.returncode}: {words}",
-                hint=f"May {user or agent_user()} enter and write {incoming}?",
+                hint=f"Check that {user or agent_user()} can write to {incoming}.",
             )
 
     def _give(self, path: Path) -> None:

@@ -1,13 +1,9 @@
-"""What a node has that the new history has not: read from its files, saved, counted.
+"""Finds and saves the transactions of a stopped server that the cluster's history lacks.
 
-The server is down. Its log belongs to the new history up to the place where the two part: the
-lowest beginning of a later epoch whose own row does not stand in this log, or what a replica wrote
-by itself after the last row that it shares. What lies at or beyond that place was written by nobody
-whom the cluster followed. A log may be long: it is read from the last epoch row on that is known to
-be shared, and of the files before only the heads.
-
-Promises  Nothing is removed; what is found is saved as SQL, in plain words and as raw log files,
-          and synced. Found again, it is the same folder.
+The log diverges at the first later epoch whose row it does not contain, or where a replica wrote a
+transaction of its own. It is read from the last epoch row known to be shared. Nothing is removed:
+the transactions are saved durably as SQL, as readable text and as raw log files. A repeated call
+uses the same folder.
 """
 
 import os

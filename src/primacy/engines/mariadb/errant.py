@@ -1,13 +1,9 @@
-"""Transactions that a replica wrote by itself: an account that bypasses `read_only` did. Pure.
+"""Identifies errant transactions: those written on a replica by an account that bypasses
+`read_only`.
 
-They stand at the end of its log under the epoch of somebody else, and the server gave them the
-sequences that the primary gives to other transactions. So the end of such a log says nothing of
-how much of the primary's history it holds.
-
-Promises  What the node wrote in epochs of its own, or before an epoch row that it shares with the
-          cluster, is never taken for errant.
-Assumes   Server ids are those of `MariaDbSettings.server_id_of_start`.
-Does not  See what was kept out of the log (`sql_log_bin = 0`) or put into another domain.
+They carry the replica's own node number during another node's epoch. They use sequence numbers that
+the primary gives to other transactions, so they must not count towards the replica's position.
+Writes with `sql_log_bin = 0` or in another GTID domain are not detected.
 """
 
 from collections.abc import Sequence

@@ -1,9 +1,8 @@
-"""The server's errors in the words of primacy's tree. The number and the words are kept.
+"""Translates server errors into primacy's error classes, keeping their number and message.
 
-Unavailable      it does not answer, refuses connections, or a lock was not free in time
-OutcomeUnknown   the connection was lost while a statement ran
-Conflict         the server is not in the state that the statement needs
-Rejected         a person must act: a privilege, a password
+`Unavailable` means no answer, no connection or a lock timeout. `OutcomeUnknown` means that the
+connection was lost during a statement. `Rejected` means a missing privilege or a wrong password.
+Everything else is a `Conflict`.
 """
 
 import pymysql
@@ -32,7 +31,10 @@ UPSTREAM_AWAY = frozenset({1040, 1045, 1053, 1129, 1130, 1158, 1159, 1160, 1161,
 """What a receiver shows while its upstream is down, full, or keeps it out (a locked account, a
 cut-off member): with the client's own 2000-2999 no error of this node's log. It tries again."""
 
-DIVERGED = frozenset({1236, OUT_OF_ORDER_SEQUENCE, 1062, 1032})
+LOG_REFUSED = frozenset({1236})
+"""The upstream cannot send its log from the requested position."""
+
+DIVERGED = frozenset({*LOG_REFUSED, OUT_OF_ORDER_SEQUENCE, 1062, 1032})
 """From a replication thread: this log is no prefix of the upstream's."""
 
 
@@ -50,10 +52,10 @@ def translated(error: pymysql.MySQLError) -> PrimacyError:
     if code in _NOT_NOW:
         problem: PrimacyError = Unavailable(what, hint="Try again.")
     elif code in _LOST:
-        problem = OutcomeUnknown(what, hint="The statement may have run. Observe, then decide.")
+        problem = OutcomeUnknown(what, hint="The statement may or may not have run.")
     elif code in _A_PERSON:
         problem = Rejected(what, hint="The accounts of primacy were changed in this server.")
     else:
-        problem = Conflict(what, hint="The server is in another state than expected. Observe it.")
+        problem = Conflict(what, hint="Check `primacy status` and the server's log.")
     problem.__cause__ = error
     return problem

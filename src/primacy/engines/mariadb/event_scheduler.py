@@ -1,45 +1,55 @@
-"""The events of the database (`CREATE EVENT`): they run on the open primary, and nowhere else.
+"""Runs scheduled events (`CREATE EVENT`) on the primary and nowhere else.
 
-The server writes an event into the log when it is made, and a replica keeps it disabled. It knows
-nothing of a change of primary: the old one would go on running its events, past `read_only` where
-their definer may, and on the new one they would stand still.
-
-Promises  Before the doors open, what was enabled on the last primary is enabled here; as a part of
-          the log, so that the others disable it. A closed primary runs none.
-Assumes   The operator asks for events by `event_scheduler` in the configuration.
+The server knows nothing about failovers: a former primary would keep running events despite
+`read_only`, and a new one would run none. So the agent stops the scheduler before it disables
+writes. Before it enables writes, it restores each event's state through the log, which disables the
+event on the other nodes.
 """
+
+from contextlib import suppress
 
 import pymysql
 
 from primacy.engines.mariadb.connection import Ask, Connection, T, rows, value
-from primacy.engines.mariadb.server import maintenance_session
+from primacy.engines.mariadb.event_states import ScheduledEvent, previous_states, read_events
+from primacy.engines.mariadb.notices import Notices
+from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.errors import OutcomeUnknown, Rejected, Unavailable
-
-_ASLEEP = (
-    "SELECT EVENT_SCHEMA AS place, EVENT_NAME AS name, DEFINER AS definer"
-    " FROM information_schema.EVENTS WHERE STATUS = 'SLAVESIDE_DISABLED'"
-)
+from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 
 
 class Scheduler:
-    """Of the local server."""
+    """Controls the event scheduler of the local server."""
 
-    def __init__(self, settings: MariaDbSettings) -> None:
+    def __init__(self, settings: MariaDbSettings, notices: Notices) -> None:
         self._settings = settings
+        self._notices = notices
 
     async def start(self) -> None:
-        """Nothing happens where the operator wants no events."""
-        if not self._settings.runs_events:
-            return
-
+        """Give each event the state it had on the previous primary, and start the scheduler if the
+        configuration asks for it."""
         await self.mend()
+        with suppress(Conflict):  # A damaged table of events must not keep writes disabled.
+            await self._restore_states()
+        if self._settings.runs_events:
+            await self.go_on()
 
-        def ask(connection: Connection) -> None:
-            _wake(connection)
-            _switch_on(connection)
-
-        await self._run(ask)
+    async def _restore_states(self) -> None:
+        current, record = await self._run(read_events)
+        events = [each for each in current.events if each.status.endswith("SIDE_DISABLED")]
+        if not events:
+            return
+        states = await previous_states(self._settings, events, record)
+        # A primary of version 0.1 keeps no record, and that version enabled every event.
+        default = record is None
+        if unknown := [".".join(each.key) for each in events if each.key not in states]:
+            self._notices.add_event(
+                "event-state-unknown",
+                f"these events were {'enabled' if default else 'disabled'} because their state on"
+                f" the previous primary is unknown: {', '.join(unknown)}",
+            )
+        wanted = {each: states.get(each.key, default) for each in events}
+        await self._run(lambda connection: _set_states(connection, wanted))
 
     async def mend(self) -> None:
         """A dump of all databases makes the table of events anew, as all tables are: in InnoDB. A
@@ -68,12 +78,7 @@ class Scheduler:
 
     async def _run(self, ask: Ask[T]) -> T:
         """Switching it needs SUPER, which the agent's own account has not."""
-        within_s = self._settings.timing.command_s
-        session = maintenance_session(self._settings, "events", read_s=within_s)
-        try:
-            return await session.run(ask, within_s=within_s)
-        finally:
-            session.reset()
+        return await run_as_maintenance(self._settings, ask)
 
 
 def _mend_table(connection: Connection) -> None:
@@ -84,16 +89,17 @@ def _mend_table(connection: Connection) -> None:
     rows(connection, "ALTER TABLE mysql.event ENGINE = Aria")
 
 
-def _wake(connection: Connection) -> None:
-    for row in rows(connection, _ASLEEP):
-        user, _, host = str(row["definer"]).rpartition("@")
-        event = ".".join(_quoted(str(row[key])) for key in ("place", "name"))
+def _set_states(connection: Connection, enabled: dict[ScheduledEvent, bool]) -> None:
+    for each, is_enabled in enabled.items():
+        user, _, host = each.definer.rpartition("@")
+        event = f"{_quoted(each.schema)}.{_quoted(each.name)}"
+        state = "ENABLE" if is_enabled else "DISABLE"
         try:
-            rows(connection, f"ALTER DEFINER = %s@%s EVENT {event} ENABLE", user, host)
+            rows(connection, f"ALTER DEFINER = %s@%s EVENT {event} {state}", user, host)
         except pymysql.MySQLError:
             if not connection.open:
                 raise
-            # An event that the server does not take as it is: no reason to keep the doors shut.
+            # An event that the server does not take as it is: no reason to keep writes disabled.
 
 
 def _switch_on(connection: Connection) -> None:

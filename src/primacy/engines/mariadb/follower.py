@@ -1,11 +1,12 @@
-"""Attach to a primary: check that the own log is a prefix of its history, then point there.
+"""Attaches a replica to its upstream, after checking that its log is a prefix of the primary's.
 
-Promises  A node whose log left the history of the primary is not attached: `Conflict`, and
-          `observe` shows it as diverged.
-Assumes   Each epoch has one writer, which wrote its epoch row first; so (epoch, sequence) says
-          exactly where two logs part.
+Each epoch has one writer, whose first write is its epoch row, so comparing these rows shows exactly
+where two logs diverge. A diverged node is not attached: the call raises `Conflict` and `observe`
+reports the divergence.
 """
 
+import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 
 from primacy.engines.mariadb.accounts import login, replication_account
@@ -15,11 +16,16 @@ from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, read_epo
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.errors import Conflict, Unavailable
+from primacy.errors import Conflict, PrimacyError, Unavailable
 from primacy.model import Epoch, NodeId, Position
 
 HEARTBEAT_S = 0.5
 """Of an idle primary to its replicas; a quarter of `slave_net_timeout`."""
+CATCH_UP_SYNC_EVENTS = 1000
+"""A replica that does not acknowledge syncs its relay log once in this many events. With a sync
+for each, it would be no faster than the replica that paces the primary, and never catch up."""
+CATCH_UP_WAIT_S = 2.0
+"""The longest wait for a receiver to reach the primary's position before it acknowledges."""
 UNTIL_POLL_S = 0.05
 """The server has no statement that waits for a place and for the end of both threads."""
 
@@ -92,31 +98,40 @@ class Follower:
         self._login = login(settings.cluster_secret, replication_account(settings.node))
         self.refusal: Refusal | None = None
         """Of the last `attach`; None once one went through."""
+        self.primary: NodeId | None = None
+        """The primary of the last `attach`."""
+        self.unserved_by: NodeId | None = None
+        """The replica that could not serve as the upstream in the last `attach`."""
 
     def upstream_node(self, upstream: Upstream | None) -> NodeId | None:
         """Who the server follows, by its address; or would, had it not been refused."""
         if self.refusal is not None:
             return self.refusal.primary
-        if upstream is None:
-            return None
+        if upstream is None or self.unserved_by is not None:
+            return self.unserved_by
         for node, address in self._settings.peers.items():
             if (address.host, address.port) == (upstream.host, upstream.port):
                 return node
         return None
 
-    async def attach(self, primary: NodeId, *, acknowledge: bool) -> Attached:
-        """Attached and both threads started when this returns."""
-        self.refusal = None
+    async def attach(
+        self, primary: NodeId, *, acknowledge: bool, via: NodeId | None = None
+    ) -> Attached:
+        """Follow `primary`, directly or through the replica `via`, with both threads started."""
+        self.refusal, self.unserved_by, self.primary = None, None, primary
+        source = via or primary
         status = await self._server.status()
         upstream = status.upstream
         is_attached = (
             upstream is not None
-            and self.upstream_node(upstream) == primary
+            and self.upstream_node(upstream) == source
             and not upstream.is_io_stopped
             and not upstream.is_sql_stopped
         )
         if is_attached:
             if {status.acknowledges, status.acknowledges_next} != {acknowledge}:
+                if acknowledge:
+                    await self._catch_up(primary)
                 await self._switch_acknowledging(acknowledge=acknowledge)
             return Attached(status.position_of(status.received_sequence), History((), 0))
         _check_closed(status)
@@ -125,8 +140,31 @@ class Follower:
         status = await self._server.status()
         await self._server.restore_tables(status)
         theirs = await self._check(primary, status)
-        await self._point(primary, status, acknowledge=acknowledge)
+        if source != primary:
+            await self._check_relaying(source, status)
+        await self._point(source, status, acknowledge=acknowledge)
         return Attached(status.position_of(status.received_sequence), theirs)
+
+    async def _catch_up(self, primary: NodeId) -> None:
+        """Receive the backlog before the receiver slows down to a sync for each event."""
+        with suppress(TimeoutError, PrimacyError):
+            async with asyncio.timeout(CATCH_UP_WAIT_S):
+                end = (await self.history_of(primary)).end
+                while (await self._server.status()).received_sequence < end:
+                    await self._server.clock.sleep(UNTIL_POLL_S / 5)
+
+    async def _check_relaying(self, replica: NodeId, status: Status) -> None:
+        """Wait until `replica` has all that this node has: it would refuse a node that is ahead."""
+        own = status.position_of(status.applied_sequence)
+        try:
+            async with asyncio.timeout(self._settings.timing.peer_s):
+                while parting(status.epochs, own, await self.history_of(replica)):
+                    await self._server.clock.sleep(UNTIL_POLL_S)
+        except (TimeoutError, PrimacyError) as error:
+            self.unserved_by = replica
+            raise Unavailable(
+                f"{replica} is unreachable or behind this node", hint="Another upstream is tried."
+            ) from error
 
     async def follow_until(self, primary: NodeId, gtid: str) -> None:
         """Follow without acknowledging, to exactly that transaction; both threads are down then."""
@@ -149,7 +187,7 @@ class Follower:
             if clock.now_s() >= deadline_s:
                 raise Unavailable(
                     f"not at {gtid} within {self._settings.timing.drain_s:.0f} s",
-                    hint="The primary is away, or writes more than this node can apply.",
+                    hint="The primary is unreachable, or writes more than this node can apply.",
                 )
             await clock.sleep(UNTIL_POLL_S)
 
@@ -188,15 +226,15 @@ class Follower:
         own = status.position_of(status.applied_sequence)
         why = parting(status.epochs, own, theirs)
         if why is not None:
-            self.refusal = Refusal(primary, f"this log is no prefix of {primary}'s: {why}")
-            raise Conflict(self.refusal.why, hint="Save what is diverged, then clone this node.")
+            self.refusal = Refusal(primary, f"this log has diverged from {primary}'s: {why}")
+            raise Conflict(self.refusal.why, hint="The node will be rewound or cloned.")
         return theirs
 
     def _check_own(self, primary: NodeId, status: Status) -> None:
         if status.errant:
             why = status.errant_words
             self.refusal = Refusal(primary, why)
-            raise Conflict(why, hint="Save what is diverged, then take it back or clone this node.")
+            raise Conflict(why, hint="The node will be rewound or cloned.")
 
     async def _point(
         self, primary: NodeId, status: Status, *, acknowledge: bool, until: str = ""
@@ -209,10 +247,10 @@ class Follower:
             statements.append(f"SET GLOBAL gtid_slave_pos = '{status.logged_text}'")
         if status.sends_semi_sync:
             statements.append("SET GLOBAL rpl_semi_sync_master_enabled = 0")
-        statements += _unlocking(status)
+        statements += unlocking(status.excluded.intersection(self._settings.peers))
         statements += [
             "SET GLOBAL read_only = 1",
-            f"SET GLOBAL rpl_semi_sync_slave_enabled = {int(acknowledge)}",
+            *self._acknowledging(is_on=acknowledge),
             f"CHANGE MASTER TO MASTER_HOST = '{address.host}', MASTER_PORT = {address.port},"
             f" MASTER_USER = '{self._login.user}', MASTER_PASSWORD = '{self._login.password}',"
             f" MASTER_USE_GTID = slave_pos, MASTER_CONNECT_RETRY = 1,"
@@ -221,17 +259,25 @@ class Follower:
         ]
         await self._server.execute(*statements)
 
+    def _acknowledging(self, *, is_on: bool) -> list[str]:
+        """Return the statements for a stopped receiver. It never acknowledges without syncing."""
+        switch = f"SET GLOBAL {self._settings.dialect.ack_switch} = {int(is_on)}"
+        if is_on:
+            return ["SET GLOBAL sync_relay_log = 1", switch]
+        return [switch, f"SET GLOBAL sync_relay_log = {CATCH_UP_SYNC_EVENTS}"]
+
     async def _switch_acknowledging(self, *, acknowledge: bool) -> None:
-        """It takes effect when the IO thread starts; the SQL thread runs meanwhile."""
-        await self._server.execute(f"SET GLOBAL rpl_semi_sync_slave_enabled = {int(acknowledge)}")
+        """Restart the receiver, which reads the switch when it starts. The applier keeps running,
+        and reading the status syncs what was received so far."""
         await self._receiver.stop_receiving()
+        await self._server.execute(*self._acknowledging(is_on=acknowledge))
         status = await self._server.status()
         if are_threads_down(status.upstream):
             raise Conflict(
                 "the applier stopped meanwhile: starting a thread would lose the relay log",
-                hint="`salvage`, then `follow` again.",
+                hint="The agent replays the relay log and tries again.",
             )
-        await self._server.execute("START SLAVE IO_THREAD")
+        await self._server.execute(f"START {self._settings.dialect.replica} IO_THREAD")
 
 
 def _check_closed(status: Status) -> None:
@@ -240,19 +286,19 @@ def _check_closed(status: Status) -> None:
     if status.is_read_only and not (status.sends_semi_sync and status.waiting_commits):
         return
     waiting = f", and {status.waiting_commits} commit(s) wait" if status.waiting_commits else ""
-    doors = "closed" if status.is_read_only else "open"
+    writes = "disabled" if status.is_read_only else "enabled"
     raise Conflict(
-        f"this server cannot follow as it is: its doors are {doors}{waiting}",
-        hint="Close its doors and demote it, or kill it.",
+        f"this server cannot become a replica: writes are {writes}{waiting}",
+        hint="The server must be demoted or killed first.",
     )
 
 
-def _unlocking(status: Status) -> list[str]:
+def unlocking(excluded: frozenset[NodeId]) -> list[str]:
     """Whom this server locked out while it was primary: who follows somebody excludes nobody, and
     as the next primary it is to keep nobody waiting. Local, as the locks are."""
-    if not status.excluded:
+    if not excluded:
         return []
-    accounts = [replication_account(node) for node in sorted(status.excluded)]
+    accounts = [replication_account(node) for node in sorted(excluded)]
     return [
         "SET SESSION sql_log_bin = 0",
         *(f"ALTER USER '{account}'@'%' ACCOUNT UNLOCK" for account in accounts),

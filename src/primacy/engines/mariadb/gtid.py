@@ -3,34 +3,24 @@
 primacy writes in domain 0 only; other domains are carried along and not compared.
 """
 
-from dataclasses import dataclass
-
-from primacy.errors import Corrupt
+from primacy.errors import Corrupt, Rejected
+from primacy.replication.gtid import DomainPosition, parse_mariadb
 
 DOMAIN = 0
 ANY_SERVER = 1
 """A start position is found by its sequence; the server id in it is not looked at."""
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class Gtid:
-    """One transaction."""
-
-    domain: int
-    server_id: int
-    sequence: int
-
-    def __str__(self) -> str:
-        return f"{self.domain}-{self.server_id}-{self.sequence}"
+Gtid = DomainPosition
 
 
 def parse(text: str) -> Gtid:
-    """`Corrupt` for anything but three numbers."""
-    parts = text.strip().split("-")
-    if len(parts) != 3 or not all(part.isdigit() for part in parts):
-        raise Corrupt(f"{text!r} is no GTID", hint="Expected domain-server-sequence.")
-    domain, server_id, sequence = (int(part) for part in parts)
-    return Gtid(domain, server_id, sequence)
+    """Parse one GTID that the server printed. Raises `Corrupt` for anything else."""
+    try:
+        (gtid,) = parse_mariadb(text)
+    except (Rejected, ValueError) as error:
+        raise Corrupt(f"{text!r} is not a GTID", hint="Expected domain-server-sequence.") from error
+    return gtid
 
 
 def parse_list(text: str | None) -> list[Gtid]:

@@ -1,26 +1,34 @@
-"""The life of the server: start it in the right role, wait until it answers, end it.
+"""Starts the server in the right role, waits until it answers, and stops it.
 
-A start may cut. `--init-rpl-role=SLAVE` removes from the binary log what a crashed primary had
-written and nobody acknowledged; `MASTER` keeps it. So SLAVE is given only to a server that led
-and shall not go on leading; a replica always starts as MASTER, which cuts nothing, for what it
-has applied came from a primary.
+`--init-rpl-role=SLAVE` removes a crashed primary's unacknowledged transactions from its binary log,
+and `MASTER` keeps them. Only a former primary that is to become a replica starts as SLAVE. A
+replica starts as MASTER, because everything in its log came from a primary.
 """
+
+from dataclasses import replace
 
 import msgspec
 
-from primacy.clock import Clock
 from primacy.engines.api import ServerState
 from primacy.engines.mariadb.connection import Connection
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.gtid import sequence_of
+from primacy.engines.mariadb.node_number import NodeNumber
 from primacy.engines.mariadb.observe import read_own
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.node_state import NodeStateFile
+from primacy.engines.node_state import NodeStateFile, replace_durably
 from primacy.engines.process import ServerProcess
-from primacy.errors import Conflict, OutcomeUnknown, Unavailable
+from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Epoch, Position
 from primacy.runtime.threads import to_its_end
+
+
+class Tuning(msgspec.Struct, frozen=True):
+    """The settings that an operator can change on a running cluster and that can break a start."""
+
+    buffer_pool_bytes: int
+    further: dict[str, str]
 
 
 class Lifecycle:
@@ -34,14 +42,17 @@ class Lifecycle:
         notes: NodeStateFile,
         process: ServerProcess,
         server: LocalServer,
-        clock: Clock,
+        number: NodeNumber,
     ) -> None:
         self._settings = settings
         self._directory = directory
         self._notes = notes
         self._process = process
         self._server = server
-        self._clock = clock
+        self._number = number
+        self._working_file = settings.layout.secrets / "working-settings.json"
+        self.settings_error = ""
+        """Why the server runs with its previous variables instead of the configured ones."""
         self.is_starting = False
         """Between the launch and the first answer: silent, and not hung."""
 
@@ -50,24 +61,56 @@ class Lifecycle:
         state, why = self._directory.state()
         if state is not ServerState.STOPPED:
             raise Conflict(
-                f"there is nothing to start: {why}", hint="`initialise` or `clone` it first."
+                f"there is nothing to start: {why}", hint="Initialise or clone the node first."
             )
         self.is_starting = True
         try:
-            if not self._process.is_alive():
-                await self._launch(as_primary=as_primary)
-            await self._process.ready(
-                lambda: self._server.run(_answers),
-                within_s=self._settings.timing.start_s,
-                clock=self._clock,
-                last_words=self._directory.last_words,
-                log=self._settings.layout.server_log,
-            )
+            if self._process.is_alive():
+                await self._ready()
+            else:
+                await self._launch_or_fall_back(as_primary=as_primary)
             await self._take_clone_position()
         finally:
             self.is_starting = False
 
-    async def _launch(self, *, as_primary: bool) -> None:
+    async def _launch_or_fall_back(self, *, as_primary: bool) -> None:
+        """If new variables keep the server from starting, use the last ones that worked. The node
+        then stays healthy, so its data is not replaced and the old file can be applied again."""
+        settings = replace(self._settings, server_id=await self._number.get())
+        wanted = Tuning(settings.buffer_pool_bytes, dict(settings.further))
+        working = self._working_tuning()
+        self.settings_error = ""
+        try:
+            await self._launch(settings, as_primary=as_primary)
+        except Rejected as error:
+            if working in (None, wanted) or self._process.is_alive():
+                raise
+            previous = replace(settings, **msgspec.to_builtins(working))
+            await self._launch(previous, as_primary=as_primary)
+            self.settings_error = (
+                f"the server runs with its previous settings, because with the new ones"
+                f" {error.what}. Correct them, or apply the previous configuration file"
+            )
+            return
+        if working != wanted:
+            await to_its_end(replace_durably, self._working_file, msgspec.json.encode(wanted))
+
+    def _working_tuning(self) -> Tuning | None:
+        try:
+            return msgspec.json.decode(self._working_file.read_bytes(), type=Tuning)
+        except (FileNotFoundError, msgspec.DecodeError):
+            return None
+
+    async def _ready(self) -> None:
+        await self._process.ready(
+            lambda: self._server.run(_answers),
+            within_s=self._settings.timing.start_s,
+            clock=self._server.clock,
+            last_words=self._directory.last_words,
+            log=self._settings.layout.server_log,
+        )
+
+    async def _launch(self, settings: MariaDbSettings, *, as_primary: bool) -> None:
         self._server.forget_connections()
         notes = self._notes.notes
         is_to_be_cut = notes.led_epoch > 0 and not as_primary
@@ -78,16 +121,19 @@ class Lifecycle:
         self._notes.save(
             msgspec.structs.replace(notes, is_cut=is_cut, starts=starts, following_epoch=Epoch(0))
         )
-        await to_its_end(self._directory.prepare)
-        role = "SLAVE" if is_to_be_cut else "MASTER"
+        await to_its_end(self._directory.prepare, settings)
         await self._process.start(
             [
-                self._settings.programs.server,
-                f"--defaults-file={self._settings.layout.config_file}",
-                f"--init-rpl-role={role}",
-                f"--server-id={self._settings.server_id_of_start(starts)}",
+                settings.programs.server,
+                f"--defaults-file={settings.layout.config_file}",
+                f"--server-id={settings.server_id_of_start(starts)}",
+                *self._recovery_options(is_to_be_cut=is_to_be_cut),
             ]
         )
+        await self._ready()
+
+    def _recovery_options(self, *, is_to_be_cut: bool) -> list[str]:
+        return [f"--init-rpl-role={'SLAVE' if is_to_be_cut else 'MASTER'}"]
 
     async def stop(self) -> None:
         """SIGTERM for a replica; SIGKILL for a source whose commits wait, or one that hangs."""

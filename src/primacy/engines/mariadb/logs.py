@@ -1,12 +1,15 @@
-"""Binary and relay logs, read as files by MariaDB's own `mariadb-binlog`.
+"""Reads, replays and reverses binary and relay log files with `mariadb-binlog`.
 
-Promises  What is read was complete: a transaction without its end is not reported.
-Assumes   The agent may read the server's files: it is root, or runs as the same user.
+Incomplete transactions are not reported. The agent must be able to read the server's files, as root
+or as the server's user.
 """
 
+import os
 import re
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO
 
@@ -16,6 +19,7 @@ from primacy.engines.mariadb.gtid import DOMAIN, Gtid, parse
 from primacy.engines.mariadb.observe import EpochRow
 from primacy.engines.mariadb.orphans import Orphans
 from primacy.engines.mariadb.programs import Program, running
+from primacy.engines.mariadb.settings import MariaDbSettings
 
 CHUNK_BYTES = 64 * 1024
 """Read at once: a millisecond of work for the event loop."""
@@ -69,6 +73,28 @@ async def read_logs(
         return Reading()
     shown = WITH_ROWS if has_rows else WITHOUT_ROWS
     return await _read(_binlog(program, files, start, shown), None, None)
+
+
+async def feed_statements(
+    settings: MariaDbSettings, since_s: int, feed: Callable[[bytes], None]
+) -> None:
+    """Pass each line of the binary log's text, from a Unix time on, to `feed`."""
+    files = binary_logs(settings.layout.data)
+    recent = [each for each in files[:-1] if each.stat().st_mtime >= since_s] + files[-1:]
+    since = datetime.fromtimestamp(since_s, UTC)
+    shown = ["--base64-output=decode-rows", f"--start-datetime={since:%Y-%m-%d %H:%M:%S}"]
+    argv = _binlog(settings.programs.binlog, recent, "", shown)
+    async with running(argv, has_output=True, environment={"TZ": "UTC"}) as source:
+        async for line in _lines(source):
+            feed(line)
+        await source.succeeded()
+
+
+def sync_relay_logs(data: Path) -> None:
+    """Make everything durable that the server has written to its relay log. Blocks."""
+    for path in relay_logs(data):
+        with suppress(FileNotFoundError), path.open("rb") as file:  # Removed once it is applied.
+            os.fdatasync(file.fileno())
 
 
 async def ends_before(program: str, path: Path) -> int:

@@ -1,11 +1,8 @@
-"""What a running server says about itself, read in one go and turned into an `Observation`.
+"""Reads the status of a running server and converts it into an `Observation`.
 
-`read_status` blocks and belongs into a session's thread; everything after it is pure.
-
-Promises  A position never claims more than the server has: the sequence is read before the epoch
-          rows, and the epoch is that of the newest row at or below the sequence. What a replica
-          wrote by itself does not count.
-Assumes   The session's account may write to primacy.health and bypasses `read_only`.
+`read_status` blocks and runs in a session's thread; the conversion is pure. A position never
+overstates what the server has: the sequence is read before the epoch rows, and a replica's own
+transactions do not count.
 """
 
 from collections.abc import Callable, Mapping
@@ -20,6 +17,7 @@ from primacy.engines.mariadb.errant import Author, errant
 from primacy.engines.mariadb.errors import (
     DIVERGED,
     LOCK_WAIT_TIMEOUT,
+    LOG_REFUSED,
     NO_SUCH_TABLE,
     UPSTREAM_AWAY,
     code_of,
@@ -32,7 +30,7 @@ _HEALTH = "UPDATE primacy.health SET n = n + 1 WHERE id = 1"
 _POSITIONS = (
     "SELECT @@global.gtid_binlog_pos AS logged, @@global.gtid_slave_pos AS replicated,"
     " @@global.gtid_binlog_state AS state, @@global.server_id AS server_id,"
-    " @@global.read_only AS is_read_only,"
+    " @@global.read_only AS is_read_only, @@global.version AS version,"
     " @@global.rpl_semi_sync_slave_enabled AS acknowledges_next"
 )
 _STATUS = (
@@ -120,6 +118,7 @@ class Status:
     """In effect now: the receiver has started so, and runs or tries to."""
     acknowledges_next: bool
     """The switch: whether it will say so when it connects again, which it does by itself."""
+    version: str = ""
 
     @property
     def log_end(self) -> int:
@@ -198,7 +197,7 @@ def read_status(connection: Connection, node: NodeId) -> Status:
         replicated_text=str(positions["replicated"] or ""),
         author=Author.of(node, _number(positions, "server_id")),
         written=tuple(parse_list(str(positions["state"] or ""))),
-        is_read_only=bool(positions["is_read_only"]),
+        is_read_only=is_read_only(positions["is_read_only"]),
         epochs=() if history is None else history[0],
         lacks_tables=history is None,
         heartbeat=0 if history is None else history[1],
@@ -210,8 +209,14 @@ def read_status(connection: Connection, node: NodeId) -> Status:
         acknowledging_count=int(counters.get("RPL_SEMI_SYNC_MASTER_CLIENTS", "0")),
         waiting_commits=int(counters.get("RPL_SEMI_SYNC_MASTER_WAIT_SESSIONS", "0")),
         acknowledges=counters.get("RPL_SEMI_SYNC_SLAVE_STATUS") == "ON",
+        version=str(positions["version"]),
         acknowledges_next=bool(positions["acknowledges_next"]),
     )
+
+
+def is_read_only(variable: object) -> bool:
+    """Interpret `@@read_only`: a number up to MariaDB 11, and one of several words from 12."""
+    return str(variable) not in ("0", "OFF")
 
 
 def unless_missing(ask: Callable[[], T]) -> T | None:
@@ -276,6 +281,10 @@ class Known:
     """Who the upstream's address belongs to."""
     refusal: str | None
     """Why the last attempt to follow found this log diverged."""
+    is_cascaded: bool = False
+    """The upstream is another replica."""
+    is_unserved: bool = False
+    """The last attempt to follow that replica failed."""
     salvage_failure: str | None = None
     """Why what only the relay log holds could not be applied."""
     heartbeat_age_s: float
@@ -283,7 +292,7 @@ class Known:
 
 
 def observation(status: Status, known: Known) -> Observation:
-    """What the brain is shown of a server that answers."""
+    """Return the planner's view of a server that answered."""
     return Observation(
         state=ServerState.RUNNING,
         incarnation=known.incarnation,
@@ -316,6 +325,9 @@ def observation(status: Status, known: Known) -> Observation:
 
 def _replication(status: Status, known: Known) -> Replication:
     upstream = status.upstream
+    is_refused = upstream is not None and upstream.io_error_code in LOG_REFUSED
+    if known.is_cascaded and (known.is_unserved or is_refused) and not status.errant:
+        return Replication(upstream=known.upstream, is_purged=True)
     is_errant = _is_errant(status, known)
     said = (status.errant_words if is_errant else None, known.refusal, known.salvage_failure)
     errors = list(dict.fromkeys(each for each in said if each is not None))

@@ -1,12 +1,9 @@
-"""Drops pieces of transactions whose beginning `mariadb-binlog` left out. Pure.
+"""Filters fragments of transactions out of the output of `mariadb-binlog`.
 
-A receiver that reconnects in the middle of a transaction begins another relay log: the rest of it
-stands at the head of the next file, without its GTID. Where the transaction lies before the start
-position, `mariadb-binlog` leaves out its beginning and prints that rest all the same. To a client
-that would be a transaction of its own: rows that are there already, under a new GTID.
-
-Promises  What passes between two GTIDs belongs to the first of them. What frames the events
-          (formats, rotations, delimiters) always passes.
+A receiver that reconnects during a transaction writes the rest of it to the next relay log, without
+its GTID. If that transaction precedes the start position, the program omits its beginning but
+prints the rest, which a client would apply a second time. Events that only frame the log, such as
+rotations, always pass.
 """
 
 import re

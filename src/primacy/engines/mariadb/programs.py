@@ -1,7 +1,7 @@
-"""MariaDB's backup programs as child processes: their bytes, their words, their exit code."""
+"""Runs the server's utility programs as child processes, and collects their error output."""
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 from primacy.engines.process import SEARCH_PATH, program_path
@@ -13,7 +13,11 @@ WORDS_MAX = 4000
 
 @asynccontextmanager
 async def running(
-    argv: Sequence[str], *, has_input: bool = False, has_output: bool = False
+    argv: Sequence[str],
+    *,
+    has_input: bool = False,
+    has_output: bool = False,
+    environment: Mapping[str, str] | None = None,
 ) -> AsyncIterator["Program"]:
     """The program runs inside; leaving kills it if it still does."""
     pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
@@ -23,7 +27,7 @@ async def running(
         stdin=pipe if has_input else nothing,
         stdout=pipe if has_output else nothing,
         stderr=pipe,
-        env={"PATH": SEARCH_PATH, "LC_ALL": "C.UTF-8"},
+        env={"PATH": SEARCH_PATH, "LC_ALL": "C.UTF-8", **(environment or {})},
     )
     problem: PrimacyError | OSError | None = None
     try:
@@ -82,7 +86,7 @@ class Program:
         except (BrokenPipeError, ConnectionResetError) as error:
             await self._has_said_all.wait()
             raise Unavailable(
-                f"{self._name} ended early: {self.words}", hint="See above."
+                f"{self._name} ended early: {self.words}", hint="Check the program's output."
             ) from error
 
     async def ended(self) -> int:
@@ -98,7 +102,8 @@ class Program:
         code = await self.ended()
         if code != 0:
             raise Unavailable(
-                f"{self._name} failed with code {code}: {self.words}", hint="Its words say why."
+                f"{self._name} failed with code {code}: {self.words}",
+                hint="Check the program's output.",
             )
 
     def kill(self) -> None:

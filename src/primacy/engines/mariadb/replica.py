@@ -1,14 +1,9 @@
-"""This node as a receiver: stop receiving, drain, salvage, follow.
+"""Stops a replica's receiver and applies what it has received.
 
-What was acknowledged may stand in the relay log alone, and the server throws its relay log away
-when a thread is started while both are stopped, or when it is pointed elsewhere. So here:
-
-- receiving stops while the applier runs, never the other way round; where the primary is silent,
-  the receiver is woken from its wait for it, and has stopped only when the server says so;
-- both threads down with an unapplied relay log: `salvage` reads it as files, before any start;
-- nothing is re-pointed or reset before all that was received is applied.
-
-Source    docs/engines/mariadb.md has the facts behind each step, as observed on 10.11.
+An acknowledged write may exist only in the relay log. The server discards that log when it is
+pointed elsewhere, or when a thread starts while both are stopped. So the receiver is stopped while
+the applier runs, and nothing is reconfigured before the log is applied. If both threads are down,
+`salvage` replays the log from its files.
 """
 
 import asyncio
@@ -137,7 +132,7 @@ class Receiver:
                 behind = status.received_sequence - status.applied_sequence
                 raise Unavailable(
                     f"{behind} received transactions are not applied after {within_s:.0f} s",
-                    hint="The applier goes on. Call again.",
+                    hint="The applier is still running. Try again.",
                 )
             await self._wait_applied(status, within_s=min(left_s, WAIT_STEP_S))
 
@@ -169,7 +164,7 @@ class Receiver:
         if not are_threads_down(status.upstream) and status.upstream is not None:
             raise Conflict(
                 "a replication thread runs, so the relay log is in use",
-                hint="`drain` applies it.",
+                hint="Wait for the applier instead.",
             )
         files = relay_logs(self._settings.layout.data)
         reading = await self.read_unapplied(status)
@@ -255,7 +250,7 @@ class Receiver:
         if upstream.sql_error_code:
             raise Unavailable(
                 f"the applier stopped: {upstream.sql_error_code}: {upstream.sql_error}",
-                hint="This node cannot apply what it received. Clone it anew.",
+                hint="This node cannot apply what it received. Clone the node.",
             )
         if upstream.is_io_stopped:
             await self.salvage()

@@ -1,14 +1,7 @@
-"""Take back what an old primary alone has, row by row, instead of copying all of its data again.
+"""Decides whether diverged transactions can be reversed, and computes table checksums.
 
-    which rows -> may they be reversed? -> note "torn" -> undo, latest first -> empty log that
-    stands at the last shared transaction -> follow the primary to one place, without acknowledging
-    -> the touched tables have the same checksums there and here -> note "torn" taken back
-
-Promises  A rewind that does not reach its end leaves the note, and a node with the note is cloned.
-          When it returns, the touched tables are equal to the primary's at the same transaction.
-Assumes   Full row images (the server's settings say so; it is checked).
-Does not  Look at tables that the reversed transactions did not touch: nothing wrote to them.
-Source    docs/engines/mariadb.md: flashback, and what it does not reverse.
+A rewind needs full row images, InnoDB tables and no cascading foreign keys, and is limited in size.
+Only the tables that the transactions changed are compared afterwards.
 """
 
 from collections.abc import Collection, Sequence
@@ -65,7 +58,7 @@ def obstacle(lost: Sequence[Change], reading: Reading) -> str:
         return f"{len(touched)} tables, at most {TABLES_MAX} are compared afterwards"
     partial = sorted(table for table in touched if reading.columns.get(table, 0) == 0)
     if partial:
-        return f"the log has not all columns of {', '.join(partial)}"
+        return f"the log lacks some columns of {', '.join(partial)}"
     return ""
 
 
@@ -76,7 +69,7 @@ def check_tables(connection: Connection, tables: Collection[str], reading: Readi
         schema, name = parts_of(table)
         found = rows(connection, _KINDS, schema, name)
         if not found or str(found[0]["engine"]) != "InnoDB":
-            raise _cannot(f"{table} is no InnoDB table now")
+            raise _cannot(f"{table} is no longer an InnoDB table")
         total_bytes += int(str(found[0]["bytes"] or 0))
         columns = integer(connection, _COLUMNS, schema, name)
         if reading.columns.get(table) != columns or integer(connection, _GENERATED, schema, name):

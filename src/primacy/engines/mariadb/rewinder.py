@@ -1,4 +1,9 @@
-"""Carries out a rewind, step by step; `rewinding` says what has a reverse and what is compared."""
+"""Reverses diverged transactions row by row, which avoids copying the whole database.
+
+The transactions are undone latest first, and the log is restarted at the last shared one. The node
+then follows the primary to a fixed position and compares the changed tables with it. A node whose
+rewind did not finish stays marked as torn, and is cloned.
+"""
 
 from dataclasses import dataclass
 
@@ -37,7 +42,7 @@ class Rewind:
 
 
 class Rewinder:
-    """The local server, once it runs, read-only and attached to nobody."""
+    """Rewinds the local server, which must be running, read-only and not replicating."""
 
     def __init__(
         self,
@@ -56,12 +61,12 @@ class Rewinder:
         """Nothing is changed. `Conflict` where it must not be done, with the reason."""
         status = await self._server.status()
         if not status.is_read_only or status.sends_semi_sync:
-            raise Conflict("this server leads", hint="Only a replica to be is rewound.")
+            raise Conflict("this server is a primary", hint="Only a replica can be rewound.")
         if status.upstream is not None and not are_threads_down(status.upstream):
             raise Conflict("it is attached to a primary", hint="Its log may still grow.")
         if any(each.domain != DOMAIN for each in status.written):
             raise Conflict(
-                "its log has transactions of another gtid_domain_id, whose place would be lost",
+                "its log has transactions of another gtid_domain_id, whose position would be lost",
                 hint="Clone the node.",
             )
         reading = await read_from(self._settings, found.parts_at - 1)

@@ -1,12 +1,8 @@
-"""The node's own server, as the rest of the engine talks to it.
+"""The agent's connections to the local server.
 
-Some connections, each for one purpose, so that what may block never blocks the others:
-
-    observe   the health write and the status           left behind when it hangs
-    command   everything that changes the server         left behind when it hangs
-    clone     the status, while a copy is given          left behind when it hangs
-    beat      replicated heartbeats                      waits with its commit
-    marker    marker rows                                waits with its commit
+Health checks, commands, cloning, heartbeats and markers each have a connection, so one that blocks
+does not delay the others. Heartbeats and markers wait for their commits; the other connections are
+closed when they miss a deadline.
 """
 
 import asyncio
@@ -16,6 +12,7 @@ from dataclasses import replace
 from primacy.clock import Clock
 from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, login
 from primacy.engines.mariadb.connection import Ask, Connection, Session, T, Target, rows
+from primacy.engines.mariadb.logs import sync_relay_logs
 from primacy.engines.mariadb.observe import EpochRow, Status, check_health, read_status
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.table_repair import restore_tables
@@ -31,7 +28,9 @@ BLOCKED_COMMIT_S = 24 * 3600.0
 """A commit may wait for its acknowledgement as long as an operator's night."""
 
 
-def maintenance_session(settings: MariaDbSettings, purpose: str, *, read_s: float) -> Session:
+def maintenance_session(
+    settings: MariaDbSettings, purpose: str, *, read_s: float, keeps_waiting: bool = False
+) -> Session:
     """A connection with all privileges, for what the agent's own account may not do."""
     target = Target(
         login=login(settings.cluster_secret, MAINTENANCE),
@@ -39,7 +38,16 @@ def maintenance_session(settings: MariaDbSettings, purpose: str, *, read_s: floa
         connect_s=settings.timing.connect_s,
         read_s=read_s,
     )
-    return Session(purpose, target)
+    return Session(purpose, target, keeps_waiting=keeps_waiting)
+
+
+async def run_as_maintenance(settings: MariaDbSettings, ask: Ask[T]) -> T:
+    """Run one step on a new connection that has all privileges."""
+    session = maintenance_session(settings, "maintenance", read_s=settings.timing.command_s)
+    try:
+        return await session.run(ask, within_s=settings.timing.command_s)
+    finally:
+        session.reset()
 
 
 class LocalServer:
@@ -52,6 +60,9 @@ class LocalServer:
         self._timing = settings.timing
         self._node = settings.node
         self.clock = clock
+        self._data = settings.layout.data
+        self.changing = asyncio.Lock()
+        """Held while replication threads are stopped, started or reconfigured."""
         login_ = login(settings.cluster_secret, ADMIN)
 
         def target(read_s: float) -> Target:
@@ -65,6 +76,7 @@ class LocalServer:
         health, command = target(self._timing.health_s * 2), target(self._timing.command_s * 2)
         self._noted = noted
         self._asking_health = asyncio.Lock()
+        self._asking_aside = asyncio.Lock()
         self._wrote_at_s = float("-inf")
         self._history: dict[Epoch, tuple[EpochRow, float]] = {}
         """What was in these data, and when last. A dump of all databases replaces it by an older
@@ -73,8 +85,10 @@ class LocalServer:
         self._observing = Session("observe", health)
         self._commanding = Session("command", command)
         self._helping = Session("second command", command)
-        self._giving = Session("clone door's", command)
-        self.beating = Session("heartbeat", target(BLOCKED_COMMIT_S), keeps_waiting=True)
+        self._giving = Session("clone", command)
+        self.beating = maintenance_session(
+            settings, "heartbeat", read_s=BLOCKED_COMMIT_S, keeps_waiting=True
+        )
         self.marking = Session("marker", target(BLOCKED_COMMIT_S), keeps_waiting=True)
 
     @property
@@ -91,8 +105,8 @@ class LocalServer:
 
             def ask(connection: Connection) -> Status:
                 if is_write_due:
-                    check_health(connection)
-                return read_status(connection, self._node)
+                    self._check_health(connection)
+                return self._read(connection)
 
             status = await self._observing.run(ask, within_s=self._timing.health_s)
             if is_write_due:
@@ -107,7 +121,8 @@ class LocalServer:
     async def status_while_giving(self) -> Status:
         """The same for the clone door, which asks while commands run: a second question on their
         connection would cut the first one."""
-        status = await self._giving.run(self._read, within_s=self._timing.command_s)
+        async with self._asking_aside:
+            status = await self._giving.run(self._read, within_s=self._timing.command_s)
         return self._with_history(status)
 
     def forget_history(self) -> None:
@@ -138,7 +153,18 @@ class LocalServer:
             await self.run(lambda c: restore_tables(c, status.epochs, is_logged=False))
 
     def _read(self, connection: Connection) -> Status:
+        """A replica that does not acknowledge skips most syncs of its relay log. Its reported
+        position still decides when it joins the sync set, so that position is made durable here."""
+        status = self._read_status(connection)
+        if status.received_sequence > status.applied_sequence:
+            sync_relay_logs(self._data)
+        return status
+
+    def _read_status(self, connection: Connection) -> Status:
         return read_status(connection, self._node)
+
+    def _check_health(self, connection: Connection) -> None:
+        check_health(connection)
 
     async def run(self, ask: Ask[T], *, within_s: float | None = None) -> T:
         """One step of a command."""

@@ -1,20 +1,19 @@
-"""What one MariaDB engine is told, and where its files are.
+"""The settings of one node's server, and the locations of its files.
 
-STATE_DIR/data/            the server's data directory, with our mark `primacy.json` in it
-STATE_DIR/run/             the unix socket and the pid file
-STATE_DIR/secrets/         passwords, 0600
-STATE_DIR/notes/           what must survive a crash of the agent (node_state.py)
-STATE_DIR/old-data/        what a clone set aside
-STATE_DIR/diverged/        transactions that lost their place in the history
-STATE_DIR/server.cnf, start.sql, server.log
+In addition to the directories of `engines/layout.py`, the state directory holds `server.cnf`,
+`start.sql`, `server.log`, `tmp/` and the socket `run/db.sock`.
 """
 
 import hashlib
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import ClassVar
 
 from primacy.engines import layout as engine_layout
+from primacy.engines.mariadb.dialect import MARIADB_DIALECT, Dialect
+from primacy.engines.mariadb.option_names import switch_value
 from primacy.errors import Rejected
 from primacy.model import Address, NodeId
 
@@ -43,6 +42,8 @@ class Timing:
     drain_s: float = 30.0
     """To apply the received tail before re-pointing; afterwards the call is made again."""
     close_doors_s: float = 4.0
+    lock_wait_s: float = 1.0
+    """A change of primary waits this long for a client's lock on a replica."""
     start_s: float = 600.0
     """Crash recovery grows with the redo log that it applies."""
     stop_s: float = 20.0
@@ -101,10 +102,12 @@ class Layout(engine_layout.Layout):
 class MariaDbSettings:
     """One node's database. `peers` and `clone_doors` name all data nodes, this one included."""
 
+    dialect: ClassVar[Dialect] = MARIADB_DIALECT
+
     cluster: str
     node: NodeId
     server_id: int
-    """From 1: the place of the node among the data nodes, sorted by name."""
+    """The number of the node where neither its files nor a store have one: see `NodeNumber`."""
     peers: Mapping[NodeId, Address]
     clone_doors: Mapping[NodeId, Address]
     state_dir: Path
@@ -122,6 +125,7 @@ class MariaDbSettings:
     connections_max: int = 500
     clone_from_primary_mb_s: int = 200
     """Of its data files a primary reads at most that much for a clone; 0: as fast as it can."""
+    binlog_format: str = "ROW"
     log_days: int = 7
     """Binary logs older than that are removed."""
     proxy_networks: tuple[str, ...] = PROXY_NETWORKS
@@ -131,6 +135,11 @@ class MariaDbSettings:
     timing: Timing = field(default_factory=Timing)
 
     def __post_init__(self) -> None:
+        if re.search(r"[\s:*?\[\\]", str(self.state_dir)):
+            raise Rejected(
+                f"the server's programs cannot use the directory {str(self.state_dir)!r}",
+                hint="Choose a state directory without white space or any of : * ? [ \\",
+            )
         if len(str(self.layout.socket).encode()) > SOCKET_PATH_BYTES_MAX:
             raise Rejected(
                 f"{self.layout.socket} is too long for a unix socket",
@@ -145,7 +154,7 @@ class MariaDbSettings:
     @property
     def runs_events(self) -> bool:
         """The operator wants the events of the database to run."""
-        return self.further.get(EVENT_SCHEDULER, "").lower() in {"on", "1", "true"}
+        return bool(switch_value(self.further.get(EVENT_SCHEDULER)))
 
     def server_id_of_start(self, starts: int) -> int:
         """Another for each start. A replica ignores events under its own server id; those of an

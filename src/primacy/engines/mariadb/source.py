@@ -1,16 +1,19 @@
-"""This node as a primary: epoch row, acknowledgements, doors, markers, heartbeats.
+"""The primary's operations: epoch rows, acknowledgements, enabling writes, markers and heartbeats.
 
-Source    docs/engines/mariadb.md: what ends a waiting commit, and how `read_only` blocks.
+docs/engines/mariadb-internals.md explains what ends a waiting commit and when `read_only` blocks.
 """
 
 from collections.abc import Collection
 
 from primacy.engines.mariadb.accounts import OWN_PREFIX, replication_account
-from primacy.engines.mariadb.connection import Connection, integer, rows, value
+from primacy.engines.mariadb.blockers import kill
+from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.event_scheduler import Scheduler
+from primacy.engines.mariadb.event_states import record_events
 from primacy.engines.mariadb.gtid import sequence_of
 from primacy.engines.mariadb.observe import EpochRow, Status, read_epochs, unless_missing
-from primacy.engines.mariadb.server import LocalServer
+from primacy.engines.mariadb.peer_accounts import nodes_with_accounts
+from primacy.engines.mariadb.server import LocalServer, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.table_repair import restore_history, restore_tables
 from primacy.errors import Conflict, InvariantBroken, OutcomeUnknown, Rejected, Unavailable
@@ -62,7 +65,7 @@ class Source:
         node = self._settings.node
 
         def ask(connection: Connection) -> int:
-            rows(connection, f"SET SESSION gtid_seq_no = {sequence}")
+            rows(connection, f"SET SESSION binlog_format = ROW, gtid_seq_no = {sequence}")
             rows(
                 connection,
                 "INSERT INTO primacy.epochs (epoch, node, sequence) VALUES (%s, %s, %s)",
@@ -75,7 +78,7 @@ class Source:
         written = await self._server.run(ask)
         if written != sequence:
             raise InvariantBroken(
-                "epoch-row-names-its-place", f"epoch {epoch} stands at {written}, not {sequence}"
+                "epoch-row-names-its-place", f"epoch {epoch} begins at {written}, not {sequence}"
             )
         self._history = frozenset((*status.epochs, EpochRow(epoch, node, sequence)))
         return written
@@ -86,7 +89,7 @@ class Source:
         if status.sends_semi_sync and status.waiting_commits:
             raise Conflict(
                 f"{status.waiting_commits} commits of an earlier epoch still wait",
-                hint="Kill the server: switching off would answer them with OK.",
+                hint="Kill the server: ending the wait would report them as committed.",
             )
         await self._server.execute(
             "SET GLOBAL read_only = 1",
@@ -100,16 +103,25 @@ class Source:
         if not 0 <= acks <= ACKS_MAX:
             raise Rejected(
                 f"acks = {acks}: MariaDB waits for at most {ACKS_MAX} acknowledgement",
-                hint="The sqlite engine keeps any number.",
+                hint="The sqlite engine supports any number.",
             )
         if acks == 0 and not may_release:
             status = await self._server.status()
             if status.sends_semi_sync and status.waiting_commits:
                 raise Conflict(
                     f"{status.waiting_commits} commits wait for an acknowledgement",
-                    hint="Switching off would answer them with OK.",
+                    hint="Ending the wait would report them as committed.",
                 )
-        await self._server.execute(f"SET GLOBAL rpl_semi_sync_master_enabled = {acks}")
+        await self._set_waiting(is_on=acks > 0)
+
+    async def _set_waiting(self, *, is_on: bool) -> None:
+        """After a timeout that was set by hand, the switch is on and commits do not wait. Only
+        switching it off and on again makes them wait at once."""
+        switch = self._settings.dialect.wait_switch
+        if not is_on or not (await self._server.status()).sends_semi_sync:
+            await self._server.execute(f"SET GLOBAL {switch} = 0")
+        if is_on:
+            await self._server.execute(f"SET GLOBAL {switch} = 1")
 
     async def open_doors(self) -> None:
         """`Unavailable` while commits would wait and no replica acknowledges yet.
@@ -132,7 +144,7 @@ class Source:
             if clock.now_s() >= deadline_s:
                 raise Unavailable(
                     "no replica acknowledges yet, so the first write would wait for ever",
-                    hint="The doors open when one does.",
+                    hint="Writes are enabled when one does.",
                 )
             await clock.sleep(POLL_S)
 
@@ -167,9 +179,9 @@ class Source:
                     if had_events:
                         await self._scheduler.go_on()
                     raise Unavailable(
-                        f"the doors could not be closed in {attempt} attempts: {error.what}",
-                        hint="They are open as before. Long statements or waiting commits hold"
-                        " them.",
+                        f"writes could not be disabled in {attempt} attempts: {error.what}",
+                        hint="Writes are still enabled. Look for long statements or waiting"
+                        " commits.",
                     ) from error
                 await self._server.aside(_kill_blockers)
 
@@ -184,7 +196,7 @@ class Source:
             if waited_s >= self._settings.timing.close_doors_s:
                 raise Unavailable(
                     "a heartbeat of this primary still waits for its acknowledgement",
-                    hint="No replica acknowledges: a switchover would lose nothing but time.",
+                    hint="No replica acknowledges. Check the replicas in `primacy status`.",
                 )
             if waited_s >= patience_s and await self._may_kill_blockers():
                 await self._server.aside(_kill_blockers)
@@ -202,8 +214,8 @@ class Source:
         )
         if not is_quiet:
             raise Unavailable(
-                "the log still moves although the doors are closed",
-                hint="An account with READ ONLY ADMIN writes. Take that privilege away.",
+                "the log still grows although writes are disabled",
+                hint="An account with READ ONLY ADMIN is writing. Revoke that privilege.",
             )
         return second.applied_sequence
 
@@ -215,12 +227,12 @@ class Source:
     async def demote(self) -> None:
         status = await self._server.status()
         if self._closed_at is None or not status.is_read_only:
-            raise Conflict("the doors are not closed", hint="Call close_doors first.")
+            raise Conflict("writes are still enabled", hint="Disable writes before demoting.")
         if status.waiting_commits or status.applied_sequence != self._closed_at:
             raise Conflict(
                 f"the log moved from {self._closed_at} to {status.applied_sequence},"
                 f" {status.waiting_commits} commits wait",
-                hint="Kill the server: switching off would answer them with OK.",
+                hint="Kill the server: ending the wait would report them as committed.",
             )
         await self._server.execute("SET GLOBAL rpl_semi_sync_master_enabled = 0")
 
@@ -235,7 +247,7 @@ class Source:
 
     async def beat(self) -> None:
         if self._are_doors_closing:
-            raise Conflict("the doors are closed", hint="A closed primary writes nothing.")
+            raise Conflict("writes are disabled", hint="Heartbeats resume with writes.")
         known = self._history
         now_s = self._server.clock.now_s()
         since_s = self._lacks_tables_since_s
@@ -250,17 +262,25 @@ class Source:
             self._lacks_tables_since_s = now_s if since_s is None else since_s
             raise Conflict(
                 "a table of the database `primacy` is missing",
-                hint=f"The primary makes it anew after {RESTORED_AFTER_S:.0f} s.",
+                hint=f"The primary recreates it after {RESTORED_AFTER_S:.0f} s.",
             )
         self._lacks_tables_since_s = None
         if self._history is None:
             self._history = seen
 
     async def exclude(self, node: NodeId) -> None:
-        self._settings.peer(node)
+        await self._check_account(node)
         account = replication_account(node)
         await self._set_lock(account, "LOCK")
         await self._end_sessions(account)
+
+    async def _check_account(self, node: NodeId) -> None:
+        """Raise `Rejected` for an unknown name. A removed node can still be excluded."""
+        is_peer = node in self._settings.peers
+        if not is_peer and node not in await run_as_maintenance(
+            self._settings, nodes_with_accounts
+        ):
+            self._settings.peer(node)
 
     async def _end_sessions(self, account: str) -> None:
         """Kill them all, and see them gone."""
@@ -270,12 +290,12 @@ class Source:
             if clock.now_s() >= deadline_s:
                 raise Unavailable(
                     f"a connection of {account} is still there after {GONE_WAIT_S:.0f} s",
-                    hint="It was killed. Call again.",
+                    hint="It was killed. Try again.",
                 )
             await clock.sleep(POLL_S)
 
     async def admit(self, node: NodeId) -> None:
-        self._settings.peer(node)
+        await self._check_account(node)
         await self._set_lock(replication_account(node), "UNLOCK")
 
     async def cut_strangers(self, accounts: Collection[str]) -> frozenset[str]:
@@ -344,12 +364,13 @@ def _beat_once(connection: Connection, known: frozenset[EpochRow] | None) -> fro
     if known is not None and seen != known:
         restore_history(connection, seen, known)
     rows(connection, "UPDATE primacy.heartbeat SET n = n + 1 WHERE id = 1")
+    record_events(connection)
     return seen
 
 
 def _kill_blockers(connection: Connection) -> None:
     for row in rows(connection, _BLOCKERS, WAITING_STATE):
-        _kill(connection, int(str(row["id"])))
+        kill(connection, row["id"])
 
 
 def _cut(connection: Connection, account: str) -> int:
@@ -358,16 +379,8 @@ def _cut(connection: Connection, account: str) -> int:
         connection, "SELECT ID AS id FROM information_schema.PROCESSLIST WHERE USER = %s", account
     )
     for row in found:
-        _kill(connection, int(str(row["id"])))
+        kill(connection, row["id"])
     return len(found)
-
-
-def _kill(connection: Connection, thread: int) -> None:
-    # The thread may end by itself meanwhile; a statement that says so in one step does not exist.
-    if integer(
-        connection, "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID = %s", thread
-    ):
-        rows(connection, f"KILL {thread}")
 
 
 def _is_acknowledged(connection: Connection) -> bool:

@@ -1,11 +1,8 @@
-"""A receiver that cannot get rid of its acknowledgements is woken.
+"""Disconnects a receiver that is blocked while sending an acknowledgement.
 
-Behind a cut network the kernel takes some more of them, and then none. The server's thread waits a
-minute for room (`net_write_timeout`; the shorter `slave_net_timeout` is for reading), and all the
-while says that it runs and acknowledges. The primary believed that, and blocked for as long.
-
-Does not  Touch a receiver that waits for its own disk: with a new connection it would never
-          acknowledge what it was about to.
+In a network partition the send buffer fills up. The receiver then waits for `net_write_timeout`,
+one minute, while it is still reported as running. A receiver that waits for its own disk is left
+alone, because it would not acknowledge the pending commit on a new connection.
 """
 
 import asyncio
@@ -29,7 +26,7 @@ class Connections(Protocol):
 
 
 class StalledReceiver:
-    """Of the local server, from look to look."""
+    """Tracks the receiver's progress between health checks."""
 
     def __init__(self, node: NodeId, connections: Connections, clock: Clock, events: Sink) -> None:
         self._node = node

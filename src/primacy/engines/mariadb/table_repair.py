@@ -1,10 +1,8 @@
-"""What somebody drops or replaces of the database `primacy`, and how it comes back.
+"""Restores the `primacy` database after it was dropped or replaced by a dump.
 
-`DROP DATABASE primacy` takes it from all nodes through the log. The open primary makes it anew
-seconds later, through the log as well. Where it dies before that, each node does so for itself when
-it begins an epoch or follows one, and logs nothing: the first write of an epoch is its row.
-
-Assumes   Meanwhile nodes say how far they are by the history that they remember (`LocalServer`).
+The primary recreates it through the log within seconds. If the primary fails first, each node
+recreates it locally when it begins or follows an epoch. Meanwhile positions come from the epoch
+rows that `LocalServer` remembers.
 """
 
 from collections.abc import Collection
@@ -27,7 +25,7 @@ def restore_tables(
             rows(connection, statement)
         _add(connection, history)
     finally:
-        rows(connection, "SET SESSION sql_log_bin = 1, binlog_format = ROW")
+        rows(connection, "SET SESSION sql_log_bin = 1, binlog_format = DEFAULT")
 
 
 def restore_history(

@@ -1,7 +1,4 @@
-"""The database `primacy` in each server. Text only: `table_repair.py` brings it back.
-
-Safe to repeat, for a server that has a part of it.
-"""
+"""The definitions of the tables in the `primacy` database. Every statement is safe to repeat."""
 
 DEFINITIONS = (
     "CREATE DATABASE IF NOT EXISTS primacy",

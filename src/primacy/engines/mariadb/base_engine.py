@@ -1,0 +1,469 @@
+"""The part of the engine interface (`engines/api.py`) that MariaDB and MySQL share.
+
+One agent calls the engine, one command at a time. `observe`, `beat`, `write_marker` and `kill` may
+be called at any moment, and `observe` returns within its deadline even if the server hangs.
+"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+
+from primacy.clock import Clock
+from primacy.coordination.api import Store
+from primacy.engines.api import (
+    Branch,
+    Capabilities,
+    Diverged,
+    Guardian,
+    Observation,
+    ProgressSink,
+    ServerState,
+)
+from primacy.engines.liveness import LivenessTracker
+from primacy.engines.mariadb.config_file import required_variables
+from primacy.engines.mariadb.directory import Directory
+from primacy.engines.mariadb.diverged import Remembered, branch_of
+from primacy.engines.mariadb.event_scheduler import Scheduler
+from primacy.engines.mariadb.follower import Follower
+from primacy.engines.mariadb.gtid import sequence_of
+from primacy.engines.mariadb.harmless_writes import without_verdict
+from primacy.engines.mariadb.lifecycle import Lifecycle
+from primacy.engines.mariadb.node_number import NodeNumber
+from primacy.engines.mariadb.notices import Notices
+from primacy.engines.mariadb.observe import EpochRow, Known, Status, observation
+from primacy.engines.mariadb.replica import Receiver
+from primacy.engines.mariadb.server import LocalServer
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.source import Source
+from primacy.engines.mariadb.stalled_receiver import StalledReceiver
+from primacy.engines.mariadb.upkeep import Upkeep
+from primacy.engines.node_state import NodeStateFile
+from primacy.engines.probe import look
+from primacy.engines.process import ServerProcess
+from primacy.engines.seals import Seals, of_a_silent_server
+from primacy.errors import Conflict, Rejected, Unavailable
+from primacy.model import Epoch, NodeId, Position
+from primacy.replication.pull.acks import AckOn
+from primacy.runtime.threads import to_its_end
+from primacy.telemetry import Event, Sink, Value
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Components:
+    """The classes that an engine is built from. The defaults are MariaDB's."""
+
+    directory: type[Directory] = Directory
+    server: type[LocalServer] = LocalServer
+    lifecycle: type[Lifecycle] = Lifecycle
+    receiver: type[Receiver] = Receiver
+    follower: type[Follower] = Follower
+    source: type[Source] = Source
+    required_variables: Callable[[MariaDbSettings], Mapping[str, str]] = required_variables
+
+
+class BinlogEngine(ABC):
+    """Manages one local server that replicates through a binary log."""
+
+    capabilities: Capabilities
+    components = Components()
+
+    def __init__(
+        self, settings: MariaDbSettings, clock: Clock, events: Sink, store: Store | None = None
+    ) -> None:
+        """`store` allocates node numbers; without it, the number in `settings` is used."""
+        make = self.components
+        self._number = NodeNumber(settings, store)
+        self._notices = Notices(settings.node, clock, events)
+        self._upkeep = Upkeep(settings, make.required_variables(settings), clock, self._notices)
+        self._settings = settings
+        self._events = events
+        self._directory = make.directory(settings)
+        notes = NodeStateFile(settings.layout.notes)
+        self._seals = Seals(notes)
+        self._server = make.server(settings, clock, self._noted_row)
+        self._process = ServerProcess(
+            settings.layout.guard,
+            page=settings.page,
+            port=settings.port,
+            launcher=settings.launcher,
+            unix_user=self._directory.unix_user,
+        )
+        self._receiver = make.receiver(settings, self._server, self._process, events)
+        self._stalled = StalledReceiver(settings.node, self._process, clock, events)
+        self._follower = make.follower(settings, self._server, self._receiver)
+        self._scheduler = Scheduler(settings, self._notices)
+        self._source = make.source(settings, self._server, self._scheduler)
+        self._lifecycle = make.lifecycle(
+            settings,
+            directory=self._directory,
+            notes=notes,
+            process=self._process,
+            server=self._server,
+            number=self._number,
+        )
+        self._needs_salvage = False
+        self._lacks_tables = False
+        self._salvage_failure: str | None = None
+        """What the last salvage of this server's life broke on."""
+        self._liveness = LivenessTracker(clock, health_s=settings.timing.health_s)
+
+    @property
+    def guardian(self) -> Guardian | None:
+        return self._process.guarded
+
+    async def attach(self) -> bool:
+        await to_its_end(self._directory.restore_old)
+        self._bind_notes()
+        is_found = await self._process.attach()
+        if is_found and await self._answers():
+            self._needs_salvage = await self._receiver.has_unapplied_relay_log()
+        return is_found
+
+    # -- what there is
+
+    async def observe(self) -> Observation:
+        seen = await look(
+            self._directory.state(),
+            self._process,
+            ask=self._look,
+            silent=self._silent,
+            watching=self._liveness,
+            is_starting=lambda: self._lifecycle.is_starting,
+        )
+        error = self._lifecycle.settings_error
+        return replace(
+            seen,
+            is_disk_full=self._directory.is_full(),
+            warnings=tuple(filter(None, (error, *seen.warnings, *self._notices.current()))),
+            settings_error=error,
+        )
+
+    async def _look(self) -> Observation:
+        status, is_undecided = await self._health()
+        if self._directory.is_clone_pending:
+            return self._silent(ServerState.STOPPED, "the cloned server is still starting")
+        await self._scheduler.mend()
+        await self._stalled.wake(status)
+        await self._upkeep.run(status, self._seals.notes.sealed_epoch)
+        if status.lacks_tables and not self._lacks_tables:
+            self._tell("own-tables-missing")
+        self._lacks_tables = status.lacks_tables
+        seen = self._observation(status)
+        if is_undecided:
+            seen = without_verdict(seen)
+        self._remember(status, seen)
+        return seen
+
+    @abstractmethod
+    async def _health(self) -> tuple[Status, bool]:
+        """Run a health check. Also return whether a replica's own writes are being examined."""
+
+    def _noted_row(self) -> EpochRow | None:
+        row = self._seals.notes.row
+        return None if row is None else EpochRow(row.epoch, row.node, row.first_sequence)
+
+    def _remember(self, status: Status, seen: Observation) -> None:
+        """What spares reading the whole log once the server is down. Once in an epoch."""
+        newest = status.newest_row
+        row = None if newest is None else branch_of(newest)
+        with suppress(OSError):  # A full disk: the next look remembers it.
+            self._seals.note(row=row, is_written_on=seen.is_errant)
+
+    # -- life of the server
+
+    async def initialise(self) -> None:
+        state, _ = self._directory.state()
+        if state is ServerState.STOPPED:
+            return
+        await self._number.get(is_bootstrap=True)
+        await to_its_end(self._directory.make_empty)
+        self._bind_notes()
+        self._tell("database-initialised")
+
+    async def start(self, *, as_primary: bool) -> None:
+        was_alive = self._process.is_alive()
+        self._bind_notes()
+        if not was_alive:
+            self._salvage_failure = None
+            self._receiver.forget_stuck()
+            self._upkeep.reset()
+        await self._lifecycle.start(as_primary=as_primary)
+        self._liveness.heard()
+        self._needs_salvage = await self._receiver.has_unapplied_relay_log()
+        if not was_alive:
+            self._tell("database-started", needs_salvage=self._needs_salvage)
+
+    async def stop(self) -> None:
+        await self._lifecycle.stop()
+        self._tell("database-stopped")
+
+    async def kill(self) -> None:
+        await self._lifecycle.kill()
+        self._upkeep.reset()
+        self._tell("database-killed")
+
+    async def forget_old_data(self) -> None:
+        await to_its_end(self._directory.forget_old)
+
+    # -- as a replica
+
+    async def salvage(self) -> None:
+        try:
+            with self._upkeep.promoting():
+                await self._receiver.salvage()
+        except Unavailable as error:
+            self._salvage_failure = f"the relay log cannot be replayed: {error.what}"
+            raise
+        self._salvage_failure = None
+        self._needs_salvage = False
+        self._tell("relay-log-salvaged")
+
+    async def seal(self, epoch: Epoch) -> Observation:
+        self._seals.seal(epoch)
+        async with self._server.changing:
+            seen = await self._stop_receiving()
+        self._seals.publish(seen.received)
+        self._tell("sealed", epoch=epoch, received=str(seen.received), applied=str(seen.applied))
+        return seen
+
+    async def follow(
+        self,
+        primary: NodeId,
+        epoch: Epoch,
+        *,
+        acknowledge: bool,
+        upstream: NodeId | None = None,
+    ) -> None:
+        if acknowledge and upstream not in (None, primary):
+            raise Rejected(
+                f"a replica that acknowledges must follow the primary, not {upstream}",
+                hint=f"Follow {primary} directly.",
+            )
+        self._settings.peer(primary)
+        self._settings.peer(upstream or primary)
+        self._seals.follow(epoch)
+        async with self._server.changing:
+            attached = await self._follower.attach(primary, acknowledge=acknowledge, via=upstream)
+        self._needs_salvage = False
+        published = self._seals.still_published(attached.own)
+        self._seals.forget_lead(published=attached.still_published(published))
+        self._tell("following", primary=primary, epoch=epoch, acknowledges=acknowledge)
+
+    async def drain(self) -> None:
+        with self._upkeep.promoting():
+            await self._receiver.drain(within_s=self._settings.timing.drain_s)
+
+    async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:
+        if self._process.is_alive():
+            raise Conflict("the server is running", hint="Stop it before reading its logs.")
+        notes = self._seals.notes
+        known = Remembered(
+            base=self._directory.base, row=notes.row, is_written_on=notes.is_written_on
+        )
+        found = await self._save_diverged(branches, known)
+        self._tell("diverged-saved", epoch=found.epoch, count=found.count, path=found.path)
+        return found
+
+    @abstractmethod
+    async def _save_diverged(self, branches: Sequence[Branch], known: Remembered) -> Diverged:
+        """Read the logs of the stopped server and save what the cluster's history lacks."""
+
+    @abstractmethod
+    async def _fetch(self, donor: NodeId, progress: ProgressSink) -> str:
+        """Fill the incoming directory with a copy of the donor's data, and return its position."""
+
+    async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
+        gtid = await self._fetch(donor, progress)
+        await self._lifecycle.stop()
+        self._server.forget_history()
+        await to_its_end(self._directory.adopt_incoming, pending_gtid=gtid)
+        self._bind_notes()
+        self._needs_salvage = False
+        self._tell("database-cloned", donor=donor, position=gtid)
+
+    @asynccontextmanager
+    async def serve(self) -> AsyncIterator[None]:
+        """Serve copies to other nodes and run the background tasks, until the context ends."""
+        async with self._clone_listener():
+            tasks = [asyncio.create_task(each) for each in self._background()]  # noqa: TID251 - a group would wrap the errors of the caller.
+            try:
+                yield
+            finally:
+                for task in tasks:
+                    task.cancel()
+                await asyncio.wait(tasks)
+
+    @abstractmethod
+    def _clone_listener(self) -> AbstractAsyncContextManager[None]:
+        """Listen on the clone port."""
+
+    def _background(self) -> list[Coroutine[None, None, None]]:
+        return [self._number.register(self._server.clock)]
+
+    # -- as a primary
+
+    async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
+        with self._upkeep.promoting():
+            async with self._server.changing:
+                return await self._begin_epoch(epoch, primary)
+
+    async def _begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
+        self._seals.check_may_lead(epoch, primary, self._settings.node)
+        status = await self._server.status()
+        for row in status.epochs:
+            if row.epoch == epoch and row.node == primary:
+                self._seals.leads_already_from(epoch, row.sequence)
+                return row.sequence
+        if any(row.epoch >= epoch for row in status.epochs):
+            raise Conflict(
+                f"the log has an epoch row at or above {epoch}", hint="A new election is needed."
+            )
+        await self._source.be_silent(status)
+        for node in sorted(status.excluded.intersection(self._settings.peers)):
+            await self._source.admit(node)
+        await self._receiver.detach()
+        self._needs_salvage = False
+        self._seals.lead(epoch)
+        status = await self._server.status()
+        if status.errant:
+            self._tell("errant-adopted", last=str(status.errant[-1]))
+        await self._server.restore_tables(status)
+        sequence = await self._source.write_epoch_row(epoch, status)
+        self._seals.leads_from(sequence)
+        self._tell("epoch-begun", epoch=epoch, first_sequence=sequence)
+        return sequence
+
+    async def set_acks(self, acks: int, *, may_release: bool = False) -> None:
+        await self._source.set_acks(acks, may_release=may_release)
+
+    async def set_ack_on(self, ack_on: AckOn) -> None:
+        if ack_on not in self.capabilities.ack_on:
+            raise Rejected(
+                f"ack_on = {ack_on}: {self.capabilities.name} supports only received",
+                hint="The sqlite engine supports both values.",
+            )
+        await self._server.health()  # It is so already; without a server it is an error as always.
+
+    async def open_doors(self) -> None:
+        await self._source.open_doors()
+
+    async def close_doors(self) -> int:
+        return await self._source.close_doors()
+
+    async def write_marker(self) -> int:
+        return await self._source.write_marker()
+
+    async def exclude(self, node: NodeId) -> None:
+        await self._source.exclude(node)
+
+    async def admit(self, node: NodeId) -> None:
+        await self._source.admit(node)
+
+    async def cut_strangers(self, accounts: Collection[str]) -> frozenset[str]:
+        return await self._source.cut_strangers(accounts)
+
+    async def demote(self) -> None:
+        await self._source.demote()
+
+    async def beat(self) -> None:
+        await self._source.beat()
+
+    # -- inside
+
+    async def _stop_receiving(self) -> Observation:
+        """Receives nothing from now on; with everything that it holds in sight."""
+        if self._process.is_alive() and not await self._answers():
+            await self._lifecycle.kill()  # What a hung server holds is on its disk.
+        if not self._process.is_alive():
+            if await self._is_old_primary():
+                return await self._read_from_files()
+            await self.start(as_primary=True)
+        if self._directory.is_clone_pending:
+            await self.start(as_primary=True)
+        # What an agent that died, or a start that was cancelled, did not come to find out.
+        self._needs_salvage = await self._receiver.has_unapplied_relay_log()
+        if self._needs_salvage and not (await self._server.status()).errant:
+            await self._salvage_if_it_can()  # What comes after one of its own cannot be applied.
+        await self._receiver.stop_receiving()
+        return self._observation(await self._receiver.sealed_status())
+
+    async def _salvage_if_it_can(self) -> None:
+        """Where the relay log cannot be applied it still says how far it goes. Its node does not
+        lead so, and others need to know whether they hold as much."""
+        try:
+            await self.salvage()
+        except Unavailable:
+            if not self._receiver.is_stuck:
+                raise
+
+    async def _is_old_primary(self) -> bool:
+        """Something of the epoch that it led is in its log, or should be: a cut may take all."""
+        notes = self._seals.notes
+        if not (notes.led_epoch and notes.led_from):
+            return False
+        return not notes.is_cut or (await self._log_end())[0] >= notes.led_from
+
+    async def _read_from_files(self) -> Observation:
+        """An old primary that is down stays down: a start would either cut its log or commit what
+        nobody acknowledged. All of its last epoch is its own."""
+        notes = self._seals.notes
+        end, text = await self._log_end()
+        if end < notes.led_from:
+            raise Unavailable(
+                f"the log ends at {end}, before its epoch {notes.led_epoch} began at"
+                f" {notes.led_from}",
+                hint="Binary logs are missing. Clone this node.",
+            )
+        position = Position(notes.led_epoch, end)
+        seen = self._silent(ServerState.STOPPED, "a former primary; position read from its logs")
+        return replace(seen, received=position, applied=position, position_text=text)
+
+    @abstractmethod
+    async def _log_end(self) -> tuple[int, str]:
+        """Return the last sequence in the logs of the stopped server, and its GTID position."""
+
+    async def _answers(self) -> bool:
+        if self._lifecycle.is_starting:
+            raise Unavailable("the server is starting", hint="Try again.")
+        return await self._liveness.answers(self._server.health)
+
+    def _bind_notes(self) -> None:
+        """A clone stands at a sequence whose epoch only its tables know: 0 claims too little."""
+        mark = self._directory.mark()
+        if mark is not None:
+            stands_at = Position(Epoch(0), sequence_of(mark.pending_gtid))
+            self._seals.bind(mark.incarnation, stands_at=stands_at)
+
+    def _observation(self, status: Status) -> Observation:
+        mark = self._directory.mark()
+        refusal = self._follower.refusal
+        upstream, newest = self._follower.upstream_node(status.upstream), status.newest_row
+        primary = self._follower.primary or (upstream if newest is None else newest.node)
+        known = Known(
+            notes=self._seals.notes,
+            incarnation=None if mark is None else mark.incarnation,
+            needs_salvage=self._needs_salvage,
+            salvage_failure=self._salvage_failure,
+            upstream=upstream,
+            is_cascaded=upstream not in (None, primary),
+            is_unserved=self._follower.unserved_by is not None,
+            refusal=None if refusal is None else refusal.why,
+            heartbeat_age_s=self._liveness.heartbeat_age_s(status.heartbeat),
+            has_old_data=self._directory.has_old_data,
+        )
+        return observation(self._receiver.with_stuck(status), known)
+
+    def _silent(self, state: ServerState, why: str) -> Observation:
+        mark = self._directory.mark()
+        return of_a_silent_server(
+            self._seals.notes,
+            state,
+            why,
+            incarnation=None if mark is None else mark.incarnation,
+            has_old_data=self._directory.has_old_data,
+        )
+
+    def _tell(self, name: str, **fields: Value) -> None:
+        self._events(Event(name, {"node": self._settings.node, **fields}))

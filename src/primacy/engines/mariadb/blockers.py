@@ -1,0 +1,50 @@
+"""Disconnects the clients of a replica whose locks delay a change of primary.
+
+The server does not reveal which session holds a metadata lock or the global read lock. So when
+replication or the agent waits for a lock, all client sessions of that replica are ended.
+"""
+
+import pymysql
+
+from primacy.engines.mariadb.accounts import OWN_PREFIX
+from primacy.engines.mariadb.connection import Connection, Row, rows
+from primacy.engines.mariadb.errors import NO_SUCH_THREAD, code_of
+
+_SESSIONS = "SELECT ID, USER, HOST, COMMAND, STATE FROM information_schema.PROCESSLIST"
+_ROW_LOCK_WAITS = (
+    "SELECT trx_mysql_thread_id AS id FROM information_schema.INNODB_TRX"
+    " WHERE trx_state = 'LOCK WAIT'"
+)
+_SERVER_USERS = ("system user", "event_scheduler", "unauthenticated user")
+
+
+def end_blocking_clients(connection: Connection) -> list[str]:
+    """End the client sessions if an internal session waits for a lock. Return their names."""
+    sessions = rows(connection, _SESSIONS)
+    waiting = {row["id"] for row in rows(connection, _ROW_LOCK_WAITS)}
+    internal = [each for each in sessions if _is_internal(each)]
+    if not any(each["ID"] in waiting or _waits_for_table(each) for each in internal):
+        return []
+    clients = [each for each in sessions if not _is_internal(each)]
+    for each in clients:
+        kill(connection, each["ID"])
+    return [f"{each['USER']}@{each['HOST']} (connection {each['ID']})" for each in clients]
+
+
+def kill(connection: Connection, thread: object, *, only_query: bool = False) -> None:
+    """End a session or its statement. A session that has already ended is not an error."""
+    try:
+        rows(connection, "KILL QUERY %s" if only_query else "KILL %s", thread)
+    except pymysql.MySQLError as error:
+        if code_of(error) != NO_SUCH_THREAD:
+            raise
+
+
+def _is_internal(session: Row) -> bool:
+    user, command = str(session["USER"]), str(session["COMMAND"])
+    return user in _SERVER_USERS or user.startswith(OWN_PREFIX) or command.startswith("Binlog")
+
+
+def _waits_for_table(session: Row) -> bool:
+    state = str(session["STATE"])
+    return state.startswith("Waiting") and state.endswith((" lock", "table flush"))

@@ -1,0 +1,82 @@
+"""Follows CREATE EVENT and ALTER EVENT statements in the text of a binary log.
+
+Only an event's name and its ENABLE or DISABLE clause matter, so a statement is split into tokens
+up to its body and is not parsed further. The server has already validated it.
+"""
+
+import re
+from collections.abc import Iterator
+
+EventName = tuple[str, str]
+"""The schema and the lower-case name: event names are case-insensitive."""
+
+HEAD_BYTES_MAX = 1 << 16
+_END = b"/*!*/;"
+_TOKEN = re.compile(
+    r"""/\*M?!\d* | \*/ | /\*.*?\*/ | (?:--\s|\#)[^\n]*
+    | ( `(?:[^`]|``)*` | '(?:[^'\\]|\\.|'')*' | "(?:[^"\\]|\\.|"")*" | [\w$]+ | \S )""",
+    re.VERBOSE | re.DOTALL,
+)
+_HEAD = re.compile(
+    r"(CREATE|ALTER) (OR REPLACE )?(DEFINER = \S+ (@ \S+ (\. \S+ )*|\( \) )?)?EVENT "
+)
+
+
+class EventStatements:
+    """Updates `enabled` from the lines that `mariadb-binlog` or `mysqlbinlog` prints."""
+
+    def __init__(self, enabled: dict[EventName, bool]) -> None:
+        self.enabled = enabled
+        self._schema = ""
+        self._statement = b""
+
+    def feed(self, line: bytes) -> None:
+        if line.startswith(b"# at ") or (line.startswith(b"#") and not self._statement):
+            self._statement = b""
+            return
+        if len(self._statement) < HEAD_BYTES_MAX:
+            self._statement += line[:HEAD_BYTES_MAX] + b"\n"
+        if line.endswith(_END):
+            text, self._statement = self._statement, b""
+            if text.startswith(b"use ") or b"EVENT" in text.upper():
+                self._apply(text.decode(errors="replace"))
+
+    def _apply(self, statement: str) -> None:
+        tokens = list(_tokens(statement))
+        words = [each.upper() if each[0] not in "`'\"" else "?" for each in tokens]
+        if words[:1] == ["USE"]:
+            self._schema = _unquoted(tokens[1])
+        if words[:2] == ["DROP", "EVENT"]:
+            self.enabled.pop(self._name(tokens, 4 if words[2] == "IF" else 2)[0], None)
+        head = _HEAD.match(" ".join(words))
+        if head is None:
+            return
+        at = len(head[0].split())
+        is_conditional = words[at] == "IF"
+        name, at = self._name(tokens, at + 3 if is_conditional else at)
+        if is_conditional and name in self.enabled:
+            return
+        state = True if words[0] == "CREATE" else self.enabled.pop(name, None)
+        if "DO" in words[at:]:
+            del words[words.index("DO", at) :]
+        if "RENAME" in words[at:]:
+            name, at = self._name(tokens, words.index("RENAME", at) + 2)
+        if {"ENABLE", "DISABLE"} & set(words[at:]):
+            state = "ENABLE" in words[at:]
+        if state is not None:
+            self.enabled[name] = state
+
+    def _name(self, tokens: list[str], at: int) -> tuple[EventName, int]:
+        """Return the name that begins at `at`, and the index of the token after it."""
+        if tokens[at + 1 : at + 2] == ["."]:
+            return (_unquoted(tokens[at]), _unquoted(tokens[at + 2]).lower()), at + 3
+        return (self._schema, _unquoted(tokens[at]).lower()), at + 1
+
+
+def _tokens(statement: str) -> Iterator[str]:
+    return (found[1] for found in _TOKEN.finditer(statement) if found[1])
+
+
+def _unquoted(token: str) -> str:
+    quote = token[0]
+    return token[1:-1].replace(quote * 2, quote) if quote in '`"' else token

@@ -1,0 +1,107 @@
+"""Carries the enabled or disabled state of scheduled events over to the next primary.
+
+A replica stores enabled and disabled events alike as "disabled on the replica". So the primary
+records their states in the replicated table `primacy.events`. If an event changed after the last
+record, the new primary finds the statement in its own binary log.
+"""
+
+import asyncio
+from contextlib import suppress
+
+import msgspec
+
+from primacy.engines.mariadb.connection import Connection, integer, rows, value
+from primacy.engines.mariadb.event_statements import EventName, EventStatements
+from primacy.engines.mariadb.logs import feed_statements
+from primacy.engines.mariadb.observe import unless_missing
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.errors import PrimacyError
+
+SETTLED_AFTER_S = 2
+"""The time of an event's last change has whole seconds, so it can hide a second change."""
+RENEWED_EVERY_S = 60
+"""Bounds the part of the log that a new primary has to read."""
+
+_TABLE = (
+    "CREATE TABLE IF NOT EXISTS primacy.events (id TINYINT UNSIGNED NOT NULL PRIMARY KEY,"
+    " states LONGBLOB NOT NULL) ENGINE=InnoDB COMMENT='which events are enabled: replicated'"
+)
+_EVENTS = (
+    "SELECT EVENT_SCHEMA AS `schema`, EVENT_NAME AS name, DEFINER AS definer, STATUS AS status,"
+    " CAST(UNIX_TIMESTAMP(LAST_ALTERED) AS SIGNED) AS altered_s"
+    " FROM information_schema.EVENTS ORDER BY 1, 2"
+)
+
+
+class ScheduledEvent(msgspec.Struct, frozen=True):
+    """One row of `information_schema.EVENTS`."""
+
+    schema: str
+    name: str
+    definer: str
+    status: str
+    altered_s: int
+
+    @property
+    def key(self) -> EventName:
+        return self.schema, self.name.lower()
+
+
+class EventRecord(msgspec.Struct, frozen=True):
+    """The primary's events at one moment of its clock."""
+
+    taken_s: int
+    events: tuple[ScheduledEvent, ...]
+
+    def settled(self) -> set[tuple[EventName, int]]:
+        """Return the events whose next change is certain to show in their time of change."""
+        latest_s = self.taken_s - SETTLED_AFTER_S
+        return {(each.key, each.altered_s) for each in self.events if each.altered_s <= latest_s}
+
+
+def read_events(connection: Connection) -> tuple[EventRecord, EventRecord | None]:
+    """Return the events of this server, and the last record if there is one."""
+    now_s = integer(connection, "SELECT UNIX_TIMESTAMP()")
+    events = msgspec.convert(rows(connection, _EVENTS), tuple[ScheduledEvent, ...])
+    stored = unless_missing(lambda: value(connection, "SELECT states FROM primacy.events"))
+    record = None
+    if isinstance(stored, bytes):
+        with suppress(msgspec.DecodeError):
+            record = msgspec.json.decode(stored, type=EventRecord)
+    return EventRecord(now_s, events), record
+
+
+def record_events(connection: Connection) -> None:
+    """Renew the record if it is out of date. A database without events gets no table."""
+    current, record = read_events(connection)
+    if record is None:
+        if not current.events:
+            return
+        rows(connection, _TABLE)
+    elif (current.events, current.settled()) == (record.events, record.settled()) and (
+        current.taken_s - record.taken_s < RENEWED_EVERY_S
+    ):
+        return
+    rows(connection, "REPLACE INTO primacy.events VALUES (1, %s)", msgspec.json.encode(current))
+
+
+async def previous_states(
+    settings: MariaDbSettings, events: list[ScheduledEvent], record: EventRecord | None
+) -> dict[EventName, bool]:
+    """Return whether each event was enabled on the previous primary, omitting unknown ones."""
+    known = record or EventRecord(min(each.altered_s for each in events), ())
+    enabled = {each.key: each.status == "ENABLED" for each in known.events}
+    settled = known.settled()
+    changed = {each.key for each in events if (each.key, each.altered_s) not in settled}
+    if not changed:
+        return enabled
+    statements = EventStatements(dict(enabled))
+    try:
+        async with asyncio.timeout(settings.timing.command_s):
+            await feed_statements(settings, known.taken_s - RENEWED_EVERY_S, statements.feed)
+    except (TimeoutError, PrimacyError):
+        statements.enabled.clear()
+    return {
+        **{key: state for key, state in enabled.items() if key not in changed},
+        **{key: state for key, state in statements.enabled.items() if key in changed},
+    }

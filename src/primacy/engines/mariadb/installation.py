@@ -1,0 +1,81 @@
+"""Checks of the installed server program: its version, and whether it accepts given options.
+
+The functions run the program briefly without starting a server. They block.
+"""
+
+import re
+import subprocess
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from primacy.engines.mariadb.config_file import operator_options, option_lines
+from primacy.engines.process import program_path
+from primacy.errors import Unavailable
+
+Version = tuple[int, int, int]
+
+PROGRAM_WITHIN_S = 60.0
+FIRST_SAFE: Mapping[tuple[int, int], int] = {(10, 11): 9, (11, 4): 3}
+"""By long-term series, the first release in which `--init-rpl-role=SLAVE` truncates the log."""
+ALL_SAFE_FROM = (11, 6, 1)
+_COMPLAINT = re.compile(
+    r"\[ERROR\] (?!.*Aborting)(?:\[\S+\] )*(?:Buffered error: )?(?:\S+: )?(.*)"
+    r"|(option '.*(?:wasn't|not) recognized)"
+)
+
+
+def server_version(program: str) -> Version | None:
+    """Return the version that the program prints, or None if it prints none."""
+    return parse_version(_run(program, "--version").stdout.partition(" Ver ")[2])
+
+
+def parse_version(text: str) -> Version | None:
+    """Parse the beginning of a version such as `10.11.19-MariaDB`."""
+    found = re.match(r"(\d+)\.(\d+)\.(\d+)", text)
+    return (int(found[1]), int(found[2]), int(found[3])) if found else None
+
+
+def version_problem(version: Version | None) -> str:
+    """Explain why the guarantees do not hold on this MariaDB version. Empty if they do."""
+    if version is None or version >= ALL_SAFE_FROM:
+        return ""
+    first = FIRST_SAFE.get(version[:2])
+    if first is not None and version[2] >= first:
+        return ""
+    wanted = "10.11.9" if version < (11, 0, 0) else "11.4.3" if version < (11, 5, 0) else "11.8"
+    return (
+        f"MariaDB {'.'.join(map(str, version))} is not supported: a crashed primary may keep"
+        f" transactions that no replica acknowledged. Upgrade to {wanted} or later; on a running"
+        " cluster, install the packages and run `primacy restart --rolling`"
+    )
+
+
+def rejected_options(
+    program: str, variables: Mapping[str, str], check_arguments: Sequence[str]
+) -> list[str]:
+    """Return the server's complaints about the names and values of `variables`."""
+    if not variables:
+        return []
+    with tempfile.TemporaryDirectory(prefix="primacy-options-") as folder:
+        file = Path(folder) / "server.cnf"
+        file.write_text("[server]\n" + option_lines(operator_options(variables)), encoding="utf-8")
+        done = _run(program, f"--defaults-file={file}", f"--datadir={folder}", *check_arguments)
+    found = _COMPLAINT.findall(done.stderr)
+    return [error or warning for error, warning in found if warning or done.returncode]
+
+
+def _run(program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    try:
+        return subprocess.run(
+            [program_path(program), *arguments],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            errors="replace",
+            timeout=PROGRAM_WITHIN_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise Unavailable(
+            f"cannot run {program}: {error}", hint="Check the server's installation."
+        ) from error
