@@ -31,3 +31,13 @@ def local_cluster(**options: Any) -> "AbstractContextManager[Cluster]":
     from primacy.local.cluster import local_cluster as local_cluster_
 
     return local_cluster_(**options)
+
+
+def __getattr__(name: str) -> Any:
+    """The names of the database API, such as `primacy.Error` and `primacy.Row`."""
+    if name[:1].isupper() or name in ("apilevel", "paramstyle", "threadsafety"):
+        from primacy import driver
+
+        if hasattr(driver, name):
+            return getattr(driver, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

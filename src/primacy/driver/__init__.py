@@ -1,9 +1,11 @@
 """The database driver (PEP 249): `primacy.connect`; for asyncio `primacy.connect_async`, in
 `aio.py`. See `docs/guides/driver.md`. Needs msgspec and the standard library."""
 
+import datetime
 import secrets
 import time
 
+from primacy.driver.attributes import LEGACY_TRANSACTION_CONTROL as LEGACY_TRANSACTION_CONTROL
 from primacy.driver.connection import Connection as Connection
 from primacy.driver.connection import Cursor as Cursor
 from primacy.driver.connection import connect as connect
@@ -19,6 +21,7 @@ from primacy.driver.exceptions import OperationalError as OperationalError
 from primacy.driver.exceptions import OutcomeUnknown as OutcomeUnknown
 from primacy.driver.exceptions import ProgrammingError as ProgrammingError
 from primacy.driver.exceptions import StatementRefused as StatementRefused
+from primacy.driver.exceptions import TransactionAborted as TransactionAborted
 from primacy.driver.exceptions import Unavailable as Unavailable
 from primacy.driver.exceptions import Warning as Warning  # noqa: A004 - PEP 249 names it so.
 from primacy.driver.exceptions import misused
@@ -39,6 +42,16 @@ NUMBER = float
 DATETIME = str
 ROWID = int
 Binary = bytes
+Date = datetime.date
+Time = datetime.time
+Timestamp = datetime.datetime
+DateFromTicks = datetime.date.fromtimestamp
+TimestampFromTicks = datetime.datetime.fromtimestamp
+
+
+def TimeFromTicks(ticks: float) -> datetime.time:  # noqa: N802 - PEP 249 names it so.
+    """The local time of day at `ticks` seconds since 1970."""
+    return TimestampFromTicks(ticks).time()
 
 
 def idempotency_key(text: str = "", *, created_at_s: float | None = None) -> str:

@@ -10,12 +10,11 @@ from primacy.driver.connection import monotonic_s, nonce
 from primacy.driver.effects import Close, Connect, Effect, Pause, Receive, Send, StartTls, Steps
 from primacy.driver.parameters import Given
 from primacy.driver.rows import RowFactory
-from primacy.driver.scripts import bound, statements_in
 from primacy.driver.session import Session
 from primacy.driver.target import Target, target_of
 from primacy.net.tls import TlsSession
 from primacy.net.tls_transport import start_tls
-from primacy.sqlwire.protocol import Access, Value
+from primacy.sqlwire.protocol import Access, Description, Value
 
 T = TypeVar("T")
 
@@ -168,6 +167,7 @@ class AsyncConnection(ConnectionAttributes):
         await self.run(self._session.core.open())
 
     def cursor(self) -> "AsyncCursor":
+        self._session.core.check_open()
         return AsyncCursor(self, self._session)
 
     async def execute(
@@ -182,6 +182,10 @@ class AsyncConnection(ConnectionAttributes):
 
     async def executescript(self, script: str) -> "AsyncCursor":
         return await self.cursor().executescript(script)
+
+    async def describe(self, sql: str) -> Description:
+        """The parameters, result columns and declared types of a statement, without running it."""
+        return await self.run(self._session.describe(sql))
 
     async def batch(
         self, statements: Sequence[tuple[str, Given]], *, idempotency_key: str = ""
@@ -209,6 +213,7 @@ class AsyncConnection(ConnectionAttributes):
         return self._session.isolation_level
 
     async def __aenter__(self) -> Self:
+        self._session.core.forget_abort()
         return self
 
     async def __aexit__(
@@ -217,10 +222,7 @@ class AsyncConnection(ConnectionAttributes):
         _error: BaseException | None,
         _trace: TracebackType | None,
     ) -> Literal[False]:
-        if kind is None:
-            await self.commit()
-        else:
-            await self.rollback()
+        await self.run(self._session.leave_block(is_success=kind is None))
         return False
 
     async def run(self, steps: Steps[T]) -> T:
@@ -240,7 +242,7 @@ class AsyncCursor(CursorAttributes):
 
     def __init__(self, connection: AsyncConnection, session: Session) -> None:
         super().__init__(session, connection.row_factory)
-        self.connection = connection
+        self.connection: AsyncConnection = connection
 
     async def execute(self, sql: str, parameters: Given = (), *, idempotency_key: str = "") -> Self:
         await self.connection.run(
@@ -257,19 +259,14 @@ class AsyncCursor(CursorAttributes):
         return self
 
     async def executescript(self, script: str) -> Self:
-        await self.connection.commit()
-        level, self._session.isolation_level = self._session.isolation_level, None
-        try:
-            for sql in statements_in(script):
-                await self.execute(*bound(sql))
-        finally:
-            self._session.isolation_level = level
+        await self.connection.run(self._session.execute_script(self._results, script))
         return self
 
     async def take_batch(self, statements: Sequence[tuple[str, Given]], key: str) -> None:
         done = await self.connection.run(self._session.batch(statements, key=key))
         self._session.take(self._results, done)
         self._results.rowcount = done.rows_affected
+        self._results.lastrowid = self._session.core.state.last_rowid
 
     async def fetchone(self) -> Any:  # Any: what the row factory makes.
         row = await self.connection.run(self._session.row(self._results))
@@ -278,10 +275,10 @@ class AsyncCursor(CursorAttributes):
     async def fetchmany(self, size: int | None = None) -> list[Any]:  # Any: as fetchone.
         found: list[Any] = []
         for _ in range(self.arraysize if size is None else size):
-            row = await self.fetchone()
+            row = await self.connection.run(self._session.row(self._results))
             if row is None:
                 break
-            found.append(row)
+            found.append(self._made(row))
         return found
 
     async def fetchall(self) -> list[Any]:  # Any: as fetchone.

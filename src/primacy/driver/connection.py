@@ -12,12 +12,12 @@ from primacy.driver.attributes import ConnectionAttributes, CursorAttributes
 from primacy.driver.dump import dumped
 from primacy.driver.effects import Steps
 from primacy.driver.parameters import Given
+from primacy.driver.results import Results
 from primacy.driver.rows import RowFactory
-from primacy.driver.scripts import bound, statements_in
 from primacy.driver.session import Session, checked_level
 from primacy.driver.sockets import BlockingRunner
 from primacy.driver.target import Target, target_of
-from primacy.sqlwire.protocol import NONCE_BYTES, Access, Cancel, Value, frame_of
+from primacy.sqlwire.protocol import NONCE_BYTES, Access, Cancel, Description, Row, Value, frame_of
 
 T = TypeVar("T")
 
@@ -68,6 +68,7 @@ class Connection(ConnectionAttributes):
     # ---- the database API ------------------------------------------------------------------
 
     def cursor(self) -> "Cursor":
+        self._session.core.check_open()
         return Cursor(self, self._session)
 
     def commit(self) -> None:
@@ -94,9 +95,32 @@ class Connection(ConnectionAttributes):
     def executescript(self, script: str) -> "Cursor":
         return self.cursor().executescript(script)
 
-    def iterdump(self) -> Iterator[str]:
-        """The SQL that makes the database again; of one moment, inside `begin(read_only=True)`."""
-        return dumped(self.execute)
+    def iterdump(self, *, table: str = "") -> Iterator[str]:
+        """The SQL that recreates the database, or one table, as of one moment.
+
+        Outside a transaction the connection is read-only until the iterator ends or is closed.
+        """
+        if self.in_transaction:
+            yield from dumped(self._plain_rows, only=table)
+            return
+        self._session.core.check_not_aborted()
+        self.begin(read_only=True)
+        try:
+            yield from dumped(self._plain_rows, only=table)
+        finally:
+            core = self._session.core
+            if not core.is_closed and core.access is Access.READ:
+                self.run(self._session.end(is_commit=False))
+
+    def _plain_rows(self, sql: str) -> Iterator[Row]:
+        """The rows of a query, untouched by the connection's factories."""
+        results = Results()
+        self.run(self._session.execute(results, sql, ()))
+        while (row := self.run(self._session.row(results))) is not None:
+            yield row
+
+    def _commit_now(self) -> None:
+        self.run(self._session.end(is_commit=True))
 
     @property
     def isolation_level(self) -> str | None:
@@ -118,6 +142,7 @@ class Connection(ConnectionAttributes):
             self._runner.send_aside(frame_of(Cancel(number)))
 
     def __enter__(self) -> Self:
+        self._session.core.forget_abort()
         return self
 
     def __exit__(
@@ -126,10 +151,7 @@ class Connection(ConnectionAttributes):
         _error: BaseException | None,
         _trace: TracebackType | None,
     ) -> Literal[False]:
-        if kind is None:
-            self.commit()
-        else:
-            self.rollback()
+        self.run(self._session.leave_block(is_success=kind is None))
         return False
 
     # ---- beyond it -------------------------------------------------------------------------
@@ -137,6 +159,10 @@ class Connection(ConnectionAttributes):
     def begin(self, *, read_only: bool = False) -> None:
         """A transaction that holds the only writer, or a snapshot for reads."""
         self.run(self._session.begin(Access.READ if read_only else Access.WRITE))
+
+    def describe(self, sql: str) -> Description:
+        """The parameters, result columns and declared types of a statement, without running it."""
+        return self.run(self._session.describe(sql))
 
     def batch(
         self, statements: Sequence[tuple[str, Given]], *, idempotency_key: str = ""
@@ -162,7 +188,7 @@ class Cursor(CursorAttributes):
 
     def __init__(self, connection: Connection, session: Session) -> None:
         super().__init__(session, connection.row_factory)
-        self.connection = connection
+        self.connection: Connection = connection
 
     def execute(self, sql: str, parameters: Given = (), *, idempotency_key: str = "") -> Self:
         """With a key, a call that is repeated takes effect once and answers the same."""
@@ -177,19 +203,14 @@ class Cursor(CursorAttributes):
     def executescript(self, script: str) -> Self:
         """Commits first, as sqlite3 does. Each statement is a transaction of its own, where the
         script does not begin one."""
-        self.connection.commit()
-        level, self._session.isolation_level = self._session.isolation_level, None
-        try:
-            for sql in statements_in(script):
-                self.execute(*bound(sql))
-        finally:
-            self._session.isolation_level = level
+        self._run(self._session.execute_script(self._results, script))
         return self
 
     def take_batch(self, statements: Sequence[tuple[str, Given]], key: str) -> None:
         done = self._run(self._session.batch(statements, key=key))
         self._session.take(self._results, done)
         self._results.rowcount = done.rows_affected
+        self._results.lastrowid = self._session.core.state.last_rowid
 
     def fetchone(self) -> Any:  # Any: what the row factory makes.
         row = self._run(self._session.row(self._results))

@@ -23,6 +23,7 @@ from primacy.driver.exceptions import (
     Error,
     InterfaceError,
     OutcomeUnknown,
+    TransactionAborted,
     Unavailable,
     misused,
     raised_by,
@@ -34,6 +35,7 @@ from primacy.sqlwire.protocol import (
     SMALLER_PARTS,
     Access,
     Branch,
+    ConnectionState,
     Done,
     End,
     Failure,
@@ -41,6 +43,7 @@ from primacy.sqlwire.protocol import (
     Greeting,
     Run,
     Statement,
+    after_transaction,
     excess_of,
 )
 from primacy.sqlwire.tokens import later
@@ -51,10 +54,17 @@ SERVER_SHARE = 0.8
 RETRY_PAUSE_S = 0.02
 """Before a request is sent again to a server that has just refused it or gone."""
 
-FROM_THE_BEGINNING = "Run the transaction again from its beginning."
+FROM_THE_BEGINNING = "Call rollback(), then run the transaction again from its beginning."
 READ_FIRST = (
     "Read what it would have changed before you send it again; an idempotency key spares you that."
 )
+
+_RELEASED_FLAGS = {
+    "foreign_keys": 1,
+    "legacy_alter_table": 0,
+    "query_only": 0,
+    "recursive_triggers": 0,
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,6 +75,7 @@ class Asked:
     begin: Access = Access.NONE
     is_read: bool = False
     key: str = ""
+    describe: bool = False
 
 
 class Core:
@@ -82,8 +93,16 @@ class Core:
         self.generation = 0
         """Of the connection: a cursor lives and dies with it."""
         self.is_in_transaction = False
+        self.access = Access.NONE
+        """How the latest transaction began."""
+        self.is_aborted = False
+        """The transaction ended against the caller's will. Nothing may continue it."""
         self._is_cut_short = False
-        """A call was interrupted, its transaction is rolled back, and nobody was told that."""
+        """The caller has not been told of the abort yet."""
+        self._unknown_commit: OutcomeUnknown | None = None
+        self.state = ConnectionState()
+        self._state_generation = 1
+        """The connection whose server knows `state`."""
         self.is_closed = False
         self.token = ""
         """Of the newest transaction that this session has written or seen."""
@@ -113,12 +132,27 @@ class Core:
                 hint="Send it again with the same key.",
             ) from error
 
+    def forget_abort(self) -> None:
+        """The caller starts the transaction again, or gives it up."""
+        self.is_aborted = self._is_cut_short = False
+        self._unknown_commit = None
+
     def end(self, *, is_commit: bool) -> Steps[Done | None]:
-        """None: no transaction was open."""
-        self._check_open()
+        """Commit or roll back. Returns None if no transaction was open."""
+        self.check_open()
         if is_commit:
-            self._check_whole()
-        self._is_cut_short = False
+            self.check_not_aborted()
+            if self._unknown_commit is not None:
+                raise self._unknown_commit
+        try:
+            done = yield from self._end(is_commit=is_commit)
+        except OutcomeUnknown as error:
+            self.is_aborted, self._unknown_commit = False, error
+            raise
+        self.forget_abort()
+        return done
+
+    def _end(self, *, is_commit: bool) -> Steps[Done | None]:
         if not self.is_in_transaction:
             return None
         line = self._line
@@ -143,7 +177,7 @@ class Core:
         raise raised_by(answer)
 
     def fetch(self, cursor: int, *, generation: int) -> Steps[Done]:
-        self._check_open()
+        self.check_open()
         line = self._line
         if line is None or generation != self.generation:
             raise rows_lost("its connection was lost")
@@ -168,6 +202,7 @@ class Core:
         try:
             yield from line.forget_cursor(cursor, deadline_s=self._now_s() + self.target.timeout_s)
         except Lost:
+            self._is_cut_short = self.is_in_transaction
             yield from self._drop()  # It is forgotten with its connection.
 
     def see(self, token: str) -> None:
@@ -187,14 +222,15 @@ class Core:
 
     def _run(self, asked: Asked, sent_in_vain: list[Lost]) -> Steps[Done]:
         """`sent_in_vain` hears of each answer that was lost."""
-        self._check_open()
-        self._check_whole()
+        self._admit(asked)
         deadline_s = self._now_s() + self.target.timeout_s
         is_first = not self.is_in_transaction
         is_safe = is_first and (asked.is_read or asked.begin is not Access.NONE or bool(asked.key))
         while True:
             try:
-                line = yield from self._connected(deadline_s)
+                line = self._line or (yield from self._connected(deadline_s))
+                if self._state_generation != self.generation:
+                    yield from self._restore_state(line, deadline_s)
                 answer = yield from self._asked(line, self._request(asked, deadline_s), deadline_s)
             except Lost as lost:
                 yield from self._drop()
@@ -223,6 +259,35 @@ class Core:
             yield from self._drop()
             yield Pause(RETRY_PAUSE_S)
 
+    def _admit(self, asked: Asked) -> None:
+        """After an abort, allow only what cannot be the rest of the lost transaction."""
+        self.check_open()
+        if self.is_aborted:
+            is_harmless = asked.key or (asked.is_read and self.access is Access.WRITE)
+            if self._is_cut_short or not is_harmless:
+                self.check_not_aborted()
+        if asked.begin is not Access.NONE:
+            self.access = asked.begin
+        self._unknown_commit = None
+
+    def _restore_state(self, line: Channel, deadline_s: float) -> Steps[None]:
+        """Give the connection's pragmas and counters to a new server."""
+        if self.state.pragmas:  # Release 0.1.0 would ignore them, so ask before running anything.
+            probe = Run(self._number(), [Statement("SELECT 1", [])], is_read=True, state=self.state)
+            try:
+                answer = yield from self._asked(line, probe, deadline_s)
+            except Lost as lost:
+                raise NotSent(str(lost)) from lost
+            if answer.state is None and any(
+                self.state.pragmas.get(name, value) != value
+                for name, value in _RELEASED_FLAGS.items()
+            ):
+                raise Unavailable(
+                    "the server runs an older release, which lacks this connection's pragmas",
+                    hint="Finish upgrading the cluster.",
+                )
+            self._state_generation = self.generation
+
     def _request(self, asked: Asked, deadline_s: float) -> Run:
         run = Run(
             self._number(),
@@ -233,6 +298,8 @@ class Core:
             fresh_ms=self.target.fresh_ms,
             within_ms=int(1000 * SERVER_SHARE * max(0.0, deadline_s - self._now_s())),
             key=asked.key,
+            state=None if self._state_generation == self.generation else self.state,
+            describe=asked.describe,
         )
         excess = excess_of(run)
         if excess is not None:
@@ -250,17 +317,26 @@ class Core:
         except BaseException:
             self._is_cut_short = self.is_in_transaction and not isinstance(request, End)
             self._forget()  # Interrupted: an answer may be on its way, and nobody takes it.
+            self.is_aborted &= not isinstance(request, End)
             yield Close()
             raise
         finally:
             self.outstanding = 0
-        self.is_in_transaction = answer.is_in_transaction
+        if answer.state is not None:
+            self.state, self._state_generation = answer.state, self.generation
         if isinstance(answer, Done):
             self.token = later(self.token, answer.token)
+            if answer.state is None and answer.rows_affected > 0:  # A server of release 0.1.0.
+                rowid, count = answer.last_rowid or self.state.last_rowid, answer.rows_affected
+                total = self.state.total_changes + count
+                self.state = ConnectionState(rowid, count, total, self.state.pragmas)
+        elif self.is_in_transaction and not answer.is_in_transaction:
+            self.is_aborted = True
+        self.is_in_transaction = answer.is_in_transaction
         return answer
 
     def _connected(self, deadline_s: float) -> Steps[Channel]:
-        self._check_open()
+        self.check_open()
         if self._line is None:
             leader, self._leader = self._leader, ""
             until_s = min(deadline_s, self._now_s() + self.target.connect_timeout_s)
@@ -275,22 +351,28 @@ class Core:
 
     def _forget(self) -> None:
         self._line = None
-        self.is_in_transaction = False
+        if self.is_in_transaction:
+            self.is_aborted, self.is_in_transaction = True, False
+            self.state = after_transaction(self.state)
 
     def _number(self) -> int:
         self._last_number += 1
         return self._last_number
 
-    def _check_whole(self) -> None:
-        """Else what follows an interrupted call would be committed without what came before it."""
+    def check_not_aborted(self) -> None:
+        """Keep the rest of a rolled-back transaction from committing on its own."""
         was_cut, self._is_cut_short = self._is_cut_short, False
         if was_cut:
             raise Unavailable(
                 "the transaction was rolled back: a call in it was interrupted",
                 hint=FROM_THE_BEGINNING,
             )
+        if self.is_aborted:
+            raise TransactionAborted(
+                "the transaction was rolled back and cannot be continued", hint=FROM_THE_BEGINNING
+            )
 
-    def _check_open(self) -> None:
+    def check_open(self) -> None:
         if self.is_closed:
             raise InterfaceError("the connection is closed", hint="Open another one.")
 

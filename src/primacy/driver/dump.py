@@ -1,158 +1,156 @@
-"""A database as the SQL that makes it again: `Connection.iterdump`, `.dump` of the shell."""
+"""Writes a database as SQL, for `Connection.iterdump` and the shell's `.dump`.
+
+The form is that of the sqlite3 shell: foreign keys are off, and a virtual table is restored from
+its shadow tables. Unlike the dumps of that shell and of apsw, it needs no local file or write
+lock, keeps rowids, and is split into transactions that stay within the server's limits.
+"""
 
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Iterable, Iterator
 
-from primacy.driver.ordering import Link, rows_in_order, tables_in_order
+from primacy.driver.exceptions import StatementRefused
+from primacy.driver.scripts import is_complete
 from primacy.sqlwire.protocol import Row, Value
 
 Ask = Callable[[str], Iterable[Row]]
-"""Runs a query. Its rows are read to their end before the next is asked."""
+"""Runs a query. Its rows are read to the end before the next query."""
 
-OWN_PREFIX = "_primacy"
-"""primacy's own tables belong to one cluster, and are not part of a dump."""
-
-
-_SEARCH = re.compile(
-    r"""CREATE\s+VIRTUAL\s+TABLE\b.*?\bUSING\s+fts\d\b
-        (?:.*?[(,]\s*content\s*=\s*['"]?(?P<content>\w*))?""",
-    re.I | re.S | re.X,
-)
-"""Full-text search: its rows are found by rowid. `content`: the table that has their text; empty:
-nobody has it."""
-
+OWN_PREFIX = "_primacy_"
+"""primacy's own tables belong to one cluster and are left out."""
 
 THE_END = "-- The dump is whole."
-"""Its last line. One that broke off would load as far as it goes."""
+"""The last line, by which a truncated dump can be recognized."""
 
 STATEMENT_CHARS = 100_000
-TRANSACTION_CHARS = 4 << 20
-"""So much is put together: many rows at a time are quick to load, and a transaction has limits in
-bytes and in seconds."""
+TRANSACTION_CHARS = 1 << 20
 
-
-class _Table(NamedTuple):
-    sql: str
-    columns: list[str]
-    """Those that can be written."""
-    parents: set[str]
-    links: list[Link]
-    """To itself."""
+_FRAGILE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+"""Characters that text files and terminals do not pass on unchanged."""
 
 
 def dumped(ask: Ask, *, only: str = "") -> Iterator[str]:
-    """Statements in an order in which they can be run; `only`: one table. Rows of shadow tables are
-    left out: their virtual table makes them again."""
-    yield "BEGIN;"
+    """The statements that recreate the database, or the table or view named `only`."""
+    kinds = _tables(ask, only)
+    yield "PRAGMA foreign_keys=OFF;"
+    yield "BEGIN TRANSACTION;"
     size = 0
-    for statement in _statements(ask, only):
+    for statement in _statements(ask, kinds, is_whole=not only):
         if size and size + len(statement) > TRANSACTION_CHARS:
             yield "COMMIT;"
-            yield "BEGIN;"
+            yield "BEGIN TRANSACTION;"
             size = 0
         size += len(statement)
         yield statement
     yield "COMMIT;"
+    yield "PRAGMA foreign_keys=ON;"
     yield THE_END
 
 
-def _statements(ask: Ask, only: str) -> Iterator[str]:
-    kinds = {
-        str(name): str(kind)
-        for _, name, kind, *_ in list(ask("PRAGMA table_list"))
-        if not str(name).startswith(("sqlite_", OWN_PREFIX))
-    }
-    schema = list(
-        ask(
+def _tables(ask: Ask, only: str) -> dict[bytes, tuple[Value, bool]]:
+    """By folded name: the kind of each table or view, and whether it has rowids."""
+    found = {}
+    for _, name, kind, _, without_rowid, *_ in ask("PRAGMA main.table_list"):
+        owner = str(name).rpartition("_")[0] if kind == "shadow" else name
+        is_wanted = not only or _folded(only) == _folded(owner)
+        if is_wanted and not str(name).startswith(("sqlite_", OWN_PREFIX)):
+            found[_folded(name)] = kind, not without_rowid
+    if only and not found:
+        raise StatementRefused(f"no such table: {only}", hint="List the tables with .tables.")
+    return found
+
+
+def _statements(
+    ask: Ask, kinds: dict[bytes, tuple[Value, bool]], *, is_whole: bool
+) -> Iterator[str]:
+    schema = [
+        (kind, str(name), str(sql), *kinds[_folded(table)])
+        for kind, name, table, sql in ask(
             "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE sql IS NOT NULL "
-            "ORDER BY type = 'table' DESC, type = 'index' DESC, rowid"
+            "ORDER BY type = 'trigger', type <> 'table', rootpage = 0, rowid"
         )
-    )
-    wanted = [
-        (str(kind), str(name), str(sql))
-        for kind, name, table, sql in schema
-        if str(table) in kinds and kinds[str(table)] != "shadow" and only in ("", str(table))
+        if _folded(table) in kinds
     ]
-    tables = {name: _table(ask, name, sql) for kind, name, sql in wanted if kind == "table"}
-    searches = {name: _SEARCH.match(table.sql) for name, table in tables.items()}
-    for name in tables_in_order(_parents(tables)):
-        search = searches[name]
-        yield f"{tables[name].sql};"
-        if search is None or search["content"] is None:
-            yield from _rows(ask, name, tables[name], has_rowid=search is not None)
-    for name, search in searches.items():
-        if search is not None and search["content"]:  # Of a table that is full by now.
-            yield f"INSERT INTO {quoted_name(name)} ({quoted_name(name)}) VALUES ('rebuild');"
-    yield from _sequences(ask, set(tables))
-    for kind, _, sql in wanted:
-        if kind != "table":
-            yield f"{sql};"
+    for kind, name, sql, table_kind, has_rowid in schema:
+        if kind == "table" and table_kind == "virtual":  # Its shadow tables are full by now.
+            yield "PRAGMA writable_schema=ON;"
+            yield (
+                "INSERT INTO sqlite_master(type,name,tbl_name,rootpage,sql)"
+                f"VALUES('table',{_string(name)},{_string(name)},0,{_string(sql)});"
+            )
+            yield "PRAGMA writable_schema=RESET;"
+            continue
+        yield terminated(sql)
+        if kind == "table":
+            yield from _rows(ask, name, has_rowid=has_rowid)
+    yield from _bookkeeping(ask, kinds)
+    for pragma in ("user_version", "application_id") if is_whole else ():
+        ((value,),) = ask(f"PRAGMA {pragma}")
+        if value:
+            yield f"PRAGMA {pragma}={literal(value)};"
 
 
-def _table(ask: Ask, name: str, sql: str) -> _Table:
-    columns: list[str] = []
-    keys: dict[int, str] = {}
-    for _, column, _, _, _, place_in_key, hidden in list(
-        ask(f"PRAGMA table_xinfo({quoted_name(name)})")
-    ):
-        if hidden == 0:
-            columns.append(str(column))
-        if place_in_key:
-            keys[int(str(place_in_key))] = str(column)
-    places = {column.lower(): place for place, column in enumerate(columns)}
-    parents: set[str] = set()
-    own: dict[object, list[tuple[str, str]]] = {}
-    for number, place, parent, child, key, *_ in list(
-        ask(f"PRAGMA foreign_key_list({quoted_name(name)})")
-    ):
-        parents.add(str(parent).lower())
-        if str(parent).lower() == name.lower():
-            implied = keys.get(int(str(place)) + 1, "") if key is None else str(key)
-            own.setdefault(number, []).append((str(child).lower(), implied.lower()))
-    links = [
-        Link(tuple(places[child] for child, _ in pairs), tuple(places[key] for _, key in pairs))
-        for pairs in own.values()
-        if all(child in places and key in places for child, key in pairs)  # Else it is generated.
-    ]
-    return _Table(sql, columns, parents, links)
-
-
-def _parents(tables: Mapping[str, _Table]) -> dict[str, list[str]]:
-    return {
-        name: [each for each in tables if each.lower() in table.parents]
-        for name, table in tables.items()
-    }
-
-
-def _rows(ask: Ask, name: str, table: _Table, *, has_rowid: bool) -> Iterator[str]:
-    """Several of them in a statement."""
-    if not table.columns:
-        return
-    names = ", ".join([*map(quoted_name, table.columns), *(["rowid"] if has_rowid else [])])
-    into = f"INSERT INTO {quoted_name(name)} ({names}) VALUES"
+def _rows(ask: Ask, name: str, *, has_rowid: bool) -> Iterator[str]:
+    table = quoted_name(name)
+    info = list(ask(f"PRAGMA table_xinfo({table})"))
+    columns = [quoted_name(str(column)) for _, column, *_, hidden in info if not hidden]
+    rowid = _hidden_rowid(ask, table, info) if has_rowid else ""
+    if rowid:
+        ((has_gaps,),) = ask(f"SELECT min({rowid}) <> 1 OR max({rowid}) <> count(*) FROM {table}")
+        columns += [rowid] if has_gaps else []
+    names, order = ", ".join(columns), f" ORDER BY {rowid}" if rowid else ""
+    into = f"INSERT INTO {table} ({names}) VALUES"
     values: list[str] = []
     size = 0
-    for group in rows_in_order(ask(f"SELECT {names} FROM {quoted_name(name)}"), table.links):
-        made = [f"({', '.join(map(literal, row))})" for row in group]
-        if values and size + sum(map(len, made)) > STATEMENT_CHARS:
+    for row in ask(f"SELECT {names} FROM {table}{order}"):
+        text = f"({', '.join(map(literal, row))})"
+        if values and size + len(text) > STATEMENT_CHARS:
             yield f"{into} {', '.join(values)};"
             values, size = [], 0
-        values += made
-        size += sum(map(len, made))
+        values.append(text)
+        size += len(text)
     if values:
         yield f"{into} {', '.join(values)};"
 
 
-def _sequences(ask: Ask, tables: set[str]) -> Iterator[str]:
-    """AUTOINCREMENT goes on where it was."""
-    if not list(ask("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'")):
-        return
-    for name, highest in list(ask("SELECT name, seq FROM sqlite_sequence")):
-        if name in tables:
-            yield f"DELETE FROM sqlite_sequence WHERE name = {literal(name)};"
-            yield f"INSERT INTO sqlite_sequence VALUES ({literal(name)}, {literal(highest)});"
+def _hidden_rowid(ask: Ask, table: str, info: list[Row]) -> str:
+    """A name for the table's rowid, or "" if it is the primary key."""
+    has_key_index = "pk" in [row[3] for row in ask(f"PRAGMA index_list({table})")]
+    if any(row[5] for row in info) and not has_key_index:
+        return ""
+    taken = {str(row[1]).lower() for row in info}
+    return next((name for name in ("rowid", "_rowid_", "oid") if name not in taken), "")
+
+
+def _bookkeeping(ask: Ask, tables: Collection[bytes]) -> Iterator[str]:
+    """The AUTOINCREMENT counters and the query planner's statistics."""
+
+    def rows_of(name: str) -> list[Row]:
+        if not list(ask(f"SELECT 1 FROM sqlite_schema WHERE name = '{name}'")):
+            return []
+        return [row for row in ask(f"SELECT * FROM {name}") if _folded(row[0]) in tables]
+
+    for table, highest in rows_of("sqlite_sequence"):
+        yield f"DELETE FROM sqlite_sequence WHERE name = {literal(table)};"
+        yield f"INSERT INTO sqlite_sequence VALUES ({literal(table)}, {literal(highest)});"
+    if statistics := rows_of("sqlite_stat1"):
+        yield "ANALYZE sqlite_master;"
+        values = (f"({', '.join(map(literal, row))})" for row in statistics)
+        yield f"INSERT INTO sqlite_stat1 VALUES {', '.join(values)};"
+        yield "ANALYZE sqlite_master;"
+
+
+def terminated(sql: str) -> str:
+    """A definition with its semicolon, which a trailing comment must not swallow."""
+    return next((sql + end for end in (";", "\n;", "*/;") if is_complete(sql + end)), sql + ";")
+
+
+def _folded(name: Value) -> bytes:
+    return str(name).encode().lower()  # SQLite ignores the case of ASCII letters only.
+
+
+def _string(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
 
 
 def quoted_name(name: str) -> str:
@@ -172,7 +170,7 @@ def literal(value: Value) -> str:
             return repr(value)
         case bytes():
             return f"x'{value.hex()}'"
-        case str() if "\0" in value:
+        case str() if _FRAGILE.search(value):
             return f"CAST(x'{value.encode().hex()}' AS TEXT)"
         case str():
-            return "'" + value.replace("'", "''") + "'"
+            return _string(value)

@@ -71,6 +71,14 @@ class StatementRefused(OperationalError, errors.Rejected):
     pass
 
 
+class TransactionStateError(ProgrammingError, OperationalError):
+    """BEGIN inside a transaction, or COMMIT outside one. sqlite3 raises `OperationalError`."""
+
+
+class TransactionAborted(ProgrammingError):
+    """A statement would continue a transaction that the server has rolled back."""
+
+
 class Unavailable(OperationalError, errors.Unavailable):
     pass
 
@@ -121,3 +129,9 @@ def raised_by(failure: Failure) -> Error:
 def misused(error: errors.Rejected) -> ProgrammingError:
     """What the lower rooms refuse of a caller's tokens and keys, as the database API wants it."""
     return ProgrammingError(error.what, hint=error.hint)
+
+
+def at_line(error: errors.PrimacyError, line: int) -> None:
+    """Add a script's line number to an error, keeping its class and codes."""
+    error.what = f"line {line}: {error.what}"
+    error.args = (f"{error.what}. {error.hint}",)

@@ -1,8 +1,10 @@
 """A caller's parameters as the protocol's values, by the rules of Python's sqlite3. Pure."""
 
+import datetime
 from collections.abc import Iterable, Mapping, Sequence
 
 from primacy.driver.exceptions import DataError, ProgrammingError
+from primacy.sqlwire.keywords import parameter_names
 from primacy.sqlwire.protocol import Parameters, Value
 
 Given = Sequence[object] | Mapping[str, object]
@@ -10,11 +12,10 @@ Given = Sequence[object] | Mapping[str, object]
 _INTEGER_MIN, _INTEGER_MAX = -(2**63), 2**63 - 1
 
 
-def parameters_of(given: Given) -> Parameters:
+def parameters_of(given: Given, sql: str = "") -> Parameters:
     """`ProgrammingError`: neither a sequence nor a mapping, or a value of another type."""
     if isinstance(given, Mapping):
-        # Sorted: a repeated call is known by its bytes, in whatever order a dict was filled.
-        return {str(name): value_of(given[name], f":{name}") for name in sorted(given, key=str)}
+        return _named(given, sql)
     if isinstance(given, str | bytes) or not isinstance(given, Sequence):
         raise ProgrammingError(
             f"parameters are of type {type(given).__name__}",
@@ -23,8 +24,23 @@ def parameters_of(given: Given) -> Parameters:
     return [value_of(value, str(place)) for place, value in enumerate(given, 1)]
 
 
-def rows_of(given: Iterable[Given]) -> list[Parameters]:
-    return [parameters_of(each) for each in given]
+def rows_of(given: Iterable[Given], sql: str = "") -> list[Parameters]:
+    return [parameters_of(each, sql) for each in given]
+
+
+def _named(given: Mapping[str, object], sql: str) -> Parameters:
+    """Sorted, because the server recognizes a repeated idempotent request by its bytes."""
+    found = {}
+    for name in sorted(given, key=str):
+        try:
+            found[str(name)] = value_of(given[name], f":{name}")
+        except (DataError, ProgrammingError):
+            if not sql or any(each[1:] == name for each in parameter_names(sql)):
+                raise
+    if hasattr(given, "__missing__"):
+        for name in parameter_names(sql):
+            found[name[1:]] = value_of(given[name[1:]], name)
+    return found
 
 
 def value_of(value: object, place: str) -> Value:
@@ -44,8 +60,12 @@ def value_of(value: object, place: str) -> Value:
             return int(value)
         case bytes() | bytearray() | memoryview():
             return bytes(value)
+        case datetime.datetime():
+            return value.isoformat(" ")
+        case datetime.date() | datetime.time():
+            return value.isoformat()
         case _:
             raise ProgrammingError(
                 f"parameter {place} is of type {type(value).__name__}, which is not supported",
-                hint="Values are None, int, float, str and bytes. Convert it first.",
+                hint="Values are None, int, float, str, bytes, dates and times. Convert it first.",
             )

@@ -10,6 +10,7 @@ from primacy.sqlwire.protocol import Done, Row
 class Results:
     def __init__(self) -> None:
         self.columns: list[str] | None = None
+        self.types: list[str | None] | None = None
         self.rowcount = -1
         self.lastrowid: int | None = None
         self.is_closed = False
@@ -33,6 +34,7 @@ class Results:
 
     def take(self, done: Done, *, generation: int) -> None:
         self.columns, self.cursor, self.generation = done.columns, done.cursor, generation
+        self.types = done.types
         self.rows.extend(done.rows)
 
     def check_open(self) -> None:

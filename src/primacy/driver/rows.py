@@ -66,6 +66,25 @@ Sequence.register(Row)  # So it is parameters, too; as sqlite3.Row.
 
 
 def dict_row(cursor: HasDescription, values: tuple[Value, ...]) -> dict[str, Value]:
-    """A row factory: a dict by column name."""
-    names = (each[0] for each in cursor.description or ())
-    return dict(zip(names, values, strict=True))
+    """A row factory: a dict by column name.
+
+    The last of several columns with one name has that name; the earlier ones are `name:1` and so
+    on, counted backwards.
+    """
+    names = [each[0] for each in cursor.description or ()]
+    row = dict(zip(names, values, strict=True))
+    if len(row) < len(names):
+        row = dict(zip(unique_names(names[::-1])[::-1], values, strict=True))
+    return row
+
+
+def unique_names(names: Sequence[str]) -> list[str]:
+    """Column names in which repetitions of `id` have become `id:1`, `id:2` and so on."""
+    unique: dict[str, None] = {}
+    for name in names:
+        free, count = name, 0
+        while free in unique or (count and free in names):
+            count += 1
+            free = f"{name}:{count}"
+        unique[free] = None
+    return list(unique)

@@ -2,8 +2,9 @@
 
 import re
 from collections.abc import Iterator
+from itertools import chain
 
-from primacy.sqlwire.keywords import CHANGES_ROWS, first_word, is_blank
+from primacy.sqlwire.keywords import CHANGES_ROWS, blanks_end, first_word, is_blank
 from primacy.sqlwire.protocol import SQL_BYTES_MAX, Value
 
 _MARKS = re.compile(
@@ -13,23 +14,27 @@ _MARKS = re.compile(
 
 
 def statements_in(script: str) -> Iterator[str]:
-    """Each without what is around it. The last one may lack its semicolon."""
+    """The statements of a script. The last one may lack its semicolon."""
+    return (statement for _, statement in numbered_statements(script))
+
+
+def numbered_statements(script: str, *, line: int = 1) -> Iterator[tuple[int, str]]:
+    """Each statement with the line of its first word. `line` is the script's first line."""
     begin = 0
-    for mark in _MARKS.finditer(script):
-        if mark["end"] and is_complete(script[begin : mark.end()]):
-            statement = script[begin : mark.end()].strip()
-            if not is_blank(statement):
-                yield statement
-            begin = mark.end()
-    rest = script[begin:].strip()
-    if not is_blank(rest):
-        yield rest
+    ends = (mark.end() for mark in _MARKS.finditer(script) if mark["end"])
+    for end in chain(ends, [len(script)]):
+        text = script[begin:end]
+        if end == len(script) or is_complete(text):
+            if not is_blank(text):
+                yield line + text.count("\n", 0, blanks_end(text)), text.strip()
+            line += text.count("\n")
+            begin = end
 
 
 LONG_SQL_CHARS = SQL_BYTES_MAX // 4
 """Beyond it a statement may be too long in UTF-8."""
 
-LONG_VALUE_CHARS = 1_000
+LONG_VALUE_CHARS = 500
 
 _VALUES = re.compile(
     r"""x'(?P<blob>[0-9a-f]*)' | '(?P<text>[^']*(?:''[^']*)*)'
@@ -47,7 +52,7 @@ def bound(sql: str) -> tuple[str, list[Value]]:
 
     def taken(found: re.Match[str]) -> str:
         blob, text = found["blob"], found["text"]
-        if len(blob or text or "") < LONG_VALUE_CHARS:
+        if len(blob or text or "") < LONG_VALUE_CHARS or len(blob or "") % 2:
             return found[0]
         values.append(text.replace("''", "'") if blob is None else bytes.fromhex(blob))
         return "?"
@@ -59,4 +64,4 @@ def is_complete(text: str) -> bool:
     """Whether a statement ends here: not inside a string, a comment or a trigger."""
     from sqlite3 import complete_statement  # Not at import: most programs run no scripts.
 
-    return complete_statement(text)
+    return complete_statement(text.lstrip("\ufeff").encode(errors="replace").decode())

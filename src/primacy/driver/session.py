@@ -2,7 +2,6 @@
 statement is, which rows have arrived. Sans-IO; the rules are those of Python's sqlite3.
 """
 
-import contextlib
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 
@@ -13,26 +12,30 @@ from primacy.driver.exceptions import (
     DatabaseError,
     Error,
     InterfaceError,
+    NotSupportedError,
     ProgrammingError,
+    StatementRefused,
+    TransactionStateError,
     Unavailable,
+    at_line,
     misused,
 )
 from primacy.driver.parameters import Given, parameters_of, rows_of
 from primacy.driver.results import Results
+from primacy.driver.scripts import bound, numbered_statements
 from primacy.driver.target import Target, Wanted
 from primacy.errors import Rejected
+from primacy.sqlwire.commands import Control, SeveralStatements, control_of
 from primacy.sqlwire.keywords import (
     CHANGES_ROWS,
-    Control,
-    control_of,
     first_word,
-    is_alone,
     is_blank,
     is_query,
 )
 from primacy.sqlwire.protocol import (
     Access,
     CloseCursor,
+    Description,
     Done,
     Parameters,
     Row,
@@ -60,9 +63,10 @@ class Session:
         """`beside` sends without waiting, from wherever a cursor is dropped."""
         self.core = Core(target, now_s=now_s, nonce=nonce)
         self.isolation_level = checked_level(isolation_level)
-        self.total_changes = 0
-        self._last_rowid = 0
-        """Of the last row that this connection inserted: an upsert that only updates leaves it."""
+        self.is_autocommit = False
+        """As `autocommit = True` in sqlite3: only SQL statements begin and end transactions."""
+        self._savepoints: list[bytes] = []
+        self._is_begun_by_savepoint = False
         self._beside = beside
         self._open: weakref.ref[Results] | None = None
         """Whose rows the server still holds. It holds them for one cursor of a connection."""
@@ -70,26 +74,43 @@ class Session:
     def execute(self, results: Results, sql: str, given: Given, *, key: str = "") -> Steps[None]:
         _check_sql(sql)
         yield from self.discard(results)
-        control = control_of(sql)
-        if control is not None and control[0] in _ENDS_AND_BEGINS:
-            self._check_no_key(key, "a statement about transactions")
-            if not is_alone(sql):
-                raise ProgrammingError(
-                    f"more than {control[0].value.upper()} stands in one statement",
-                    hint="Send them one by one, or use executescript().",
-                )
-            yield from self._obey(control[0])
-            return
-        if is_blank(sql):
-            return  # SQLite does nothing.
-        word = first_word(sql)
-        done = yield from self._run(sql, [parameters_of(given)], word=word, key=key)
-        self.take(results, done)
-        if word in CHANGES_ROWS or (word == "WITH" and done.rows_affected >= 0):
-            results.rowcount = done.rows_affected
-            self.total_changes += max(0, done.rows_affected)
-        if word in ("INSERT", "REPLACE"):
-            results.lastrowid = self._last_rowid
+        self.core.check_open()
+        word, parameters = first_word(sql), parameters_of(given, sql)
+        if (control := _control_of(sql)) is not None:
+            self._check_no_key(key, "a transaction statement")
+            yield from self._control(*control, sql)
+        elif word or not is_blank(sql):
+            done = yield from self._run(sql, [parameters], word=word, key=key)
+            self.take(results, done)
+            if word in CHANGES_ROWS or (word == "WITH" and not is_query(sql)):
+                results.rowcount = done.rows_affected
+        results.lastrowid = self.core.state.last_rowid
+
+    def execute_script(self, results: Results, script: str) -> Steps[None]:
+        """Commit, then run each statement. An error names the statement's line."""
+        _check_sql(script)
+        if self.core.is_in_transaction:
+            yield from self.commit()
+        level, self.isolation_level = self.isolation_level, None
+        line = 0
+        try:
+            for line, sql in numbered_statements(script):  # noqa: B007 - the handler reads it.
+                yield from self.execute(results, *bound(sql))
+        except Error as error:
+            at_line(error, line)
+            raise
+        finally:
+            self.isolation_level = level
+
+    def describe(self, sql: str) -> Steps[Description]:
+        yield from self._settle()
+        asked = Asked(statements=[Statement(_check_sql(sql), [])], is_read=True, describe=True)
+        description = (yield from self.core.run(asked)).description
+        if description is None:
+            raise NotSupportedError(
+                "the server's release cannot describe statements", hint="Upgrade the cluster."
+            )
+        return description
 
     def execute_many(
         self, results: Results, sql: str, given: Iterable[Given], *, key: str = ""
@@ -102,21 +123,22 @@ class Session:
                 "executemany() runs INSERT, UPDATE, DELETE and REPLACE only",
                 hint="Use execute().",
             )
-        rows = rows_of(given)
+        rows = rows_of(given, sql)
         if not rows:
             results.rowcount = 0
             return
         done = yield from self._run(sql, rows, word=word, key=key)
         results.rowcount = done.rows_affected
-        self.total_changes += max(0, done.rows_affected)
 
     def batch(self, statements: Sequence[tuple[str, Given]], *, key: str = "") -> Steps[Done]:
         """All or none, in one round trip. Inside a transaction: part of it."""
-        made = [Statement(_check_sql(sql), [parameters_of(given)]) for sql, given in statements]
+        made = [
+            Statement(_check_sql(sql), [parameters_of(given, sql)]) for sql, given in statements
+        ]
         if not made:
             raise ProgrammingError("a batch of no statements", hint="Pass at least one.")
         for each in made:
-            if control_of(each.sql) is not None:
+            if _control_of(each.sql) is not None:
                 raise ProgrammingError(
                     f"a batch is one transaction: {first_word(each.sql)} cannot stand in it",
                     hint="Leave it out.",
@@ -128,20 +150,37 @@ class Session:
 
     def begin(self, access: Access) -> Steps[None]:
         if self.core.is_in_transaction:
-            raise ProgrammingError(
-                "a transaction is open: they do not nest", hint="Use SAVEPOINT inside of it."
+            raise TransactionStateError(
+                "cannot start a transaction within a transaction", hint="Use SAVEPOINT to nest."
             )
         yield from self._settle()
+        self.core.forget_abort()
+        self._savepoints, self._is_begun_by_savepoint = [], False
         yield from self.core.run(Asked(statements=(), begin=access))
 
     def commit(self) -> Steps[None]:
-        yield from self._settle()
-        yield from self.core.end(is_commit=True)
+        self.core.check_open()
+        if not self.is_autocommit:
+            yield from self.end(is_commit=True)
 
     def rollback(self) -> Steps[None]:
-        with contextlib.suppress(Unavailable):  # Lost: it is rolled back.
+        if not (self.is_autocommit and self.core.is_in_transaction):
+            yield from self.end(is_commit=False)
+
+    def end(self, *, is_commit: bool) -> Steps[None]:
+        try:
             yield from self._settle()
-        yield from self.core.end(is_commit=False)
+        except Unavailable:
+            if is_commit:
+                raise
+        yield from self.core.end(is_commit=is_commit)
+
+    def leave_block(self, *, is_success: bool) -> Steps[None]:
+        """The end of a `with` block, after which its transaction is over in any case."""
+        try:
+            yield from self.commit() if is_success else self.rollback()
+        finally:
+            self.core.forget_abort()
 
     def row(self, results: Results) -> Steps[Row | None]:
         """The next one. None: there is none."""
@@ -212,27 +251,59 @@ class Session:
         if (
             self.isolation_level is not None
             and word in CHANGES_ROWS
-            and not key
+            and not (key or self.is_autocommit or self.core.is_aborted)
             and not self.core.is_in_transaction
         ):
             begin = Access.WRITE
+            self._savepoints, self._is_begun_by_savepoint = [], False
         asked = Asked(statements=[Statement(sql, rows)], begin=begin, is_read=is_read, key=key)
-        done = yield from self.core.run(asked)
-        self._last_rowid = done.last_rowid or self._last_rowid
-        return done
+        return (yield from self.core.run(asked))
 
-    def _obey(self, control: Control) -> Steps[None]:
+    def _control(self, control: Control, name: str, sql: str) -> Steps[None]:
         match control:
             case Control.BEGIN:
                 yield from self.begin(self._access)
-            case Control.COMMIT | Control.ROLLBACK if not self.core.is_in_transaction:
-                raise ProgrammingError(
-                    f"cannot {control.value}: no transaction is active", hint="BEGIN one first."
-                )
-            case Control.COMMIT:
-                yield from self.commit()
-            case _:
-                yield from self.rollback()
+            case Control.COMMIT | Control.ROLLBACK:
+                if not (self.core.is_in_transaction or self.core.is_aborted):
+                    raise TransactionStateError(
+                        f"cannot {control.value}: no transaction is active", hint="Run BEGIN first."
+                    )
+                yield from self.end(is_commit=control is Control.COMMIT)
+            case Control.SAVEPOINT:
+                yield from self._open_savepoint(name.encode().lower(), sql)
+            case Control.RELEASE | Control.ROLLBACK_TO:
+                yield from self._close_savepoint(name, sql, is_release=control is Control.RELEASE)
+
+    def _open_savepoint(self, name: bytes, sql: str) -> Steps[None]:
+        """Outside a transaction it begins one, which the savepoint's RELEASE commits."""
+        if not self.core.is_in_transaction:
+            if not (self._is_begun_by_savepoint and self._savepoints[:1] == [name]):
+                self.core.check_not_aborted()
+            yield from self.begin(self._access)
+            self._is_begun_by_savepoint = True
+        try:
+            yield from self._send_savepoint(sql)
+        except Error:
+            if self._is_begun_by_savepoint and not self._savepoints:
+                yield from self.end(is_commit=False)
+            raise
+        self._savepoints.append(name)
+
+    def _close_savepoint(self, name: str, sql: str, *, is_release: bool) -> Steps[None]:
+        self.core.check_not_aborted()
+        folded = name.encode().lower()  # SQLite ignores the case of ASCII letters only.
+        places = [place for place, each in enumerate(self._savepoints) if each == folded]
+        if not places or not self.core.is_in_transaction:
+            raise _sqlite_error(f"no such savepoint: {name}", "Create it with SAVEPOINT first.")
+        if is_release and places[-1] == 0 and self._is_begun_by_savepoint:
+            yield from self.end(is_commit=True)
+        else:
+            yield from self._send_savepoint(sql)
+            del self._savepoints[places[-1] + (not is_release) :]
+
+    def _send_savepoint(self, sql: str) -> Steps[None]:
+        if self.core.access is Access.WRITE:  # A read-only transaction has nothing to undo.
+            yield from self._run(sql, [[]], word="", key="")
 
     @property
     def _access(self) -> Access:
@@ -262,11 +333,21 @@ class Session:
             )
 
 
-_ENDS_AND_BEGINS = frozenset({Control.BEGIN, Control.COMMIT, Control.ROLLBACK})
+def _control_of(sql: str) -> tuple[Control, str] | None:
+    try:
+        return control_of(sql)
+    except SeveralStatements as error:
+        raise misused(error) from None
+    except Rejected as error:
+        raise _sqlite_error(error.what, error.hint) from None
+
+
+def _sqlite_error(what: str, hint: str) -> StatementRefused:
+    return StatementRefused(what, hint=hint, code=1, name="SQLITE_ERROR")
 
 
 def checked_level(level: str | None) -> str | None:
-    if level is not None and level.upper() not in ISOLATION_LEVELS:
+    if level is not None and str(level).upper() not in ISOLATION_LEVELS:
         raise InterfaceError(
             f"isolation_level = {level!r}",
             hint="It is None, or one of '', 'DEFERRED', 'IMMEDIATE', 'EXCLUSIVE'.",

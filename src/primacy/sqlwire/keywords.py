@@ -4,20 +4,7 @@ Does not  Parse SQL: what a statement does is decided by SQLite, when it is prep
 """
 
 import re
-from enum import Enum
 from functools import lru_cache
-
-
-class Control(Enum):
-    """Statements about transactions: they are not run, but obeyed."""
-
-    BEGIN = "begin"
-    COMMIT = "commit"
-    ROLLBACK = "rollback"
-    SAVEPOINT = "savepoint"
-    RELEASE = "release"
-    ROLLBACK_TO = "rollback to"
-
 
 CHANGES_ROWS = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE"})
 """What begins a transaction by itself, as in Python's sqlite3."""
@@ -33,13 +20,17 @@ REMEMBERED_CHARS_MAX = 2_000
 """Applications send few texts, again and again; a long one is mostly sent once."""
 
 _BLANKS = re.compile(r"(?:[\s;\ufeff]|--[^\n]*|/\*.*?(?:\*/|\Z))*", re.DOTALL)
-_PLAIN = re.compile(r"(?:\s|--[^\n]*|/\*.*?(?:\*/|\Z)|\w+)*", re.DOTALL)
 _WORD = re.compile(r"[^\W\d]+")
 _TOKENS = re.compile(
     r"""'[^']*' | "[^"]*" | `[^`]*` | \[[^]]*] | --[^\n]* | /\*.*?(?:\*/|\Z)
         | (?P<open>\() | (?P<close>\))
         | \b(?P<verb>SELECT|VALUES|INSERT|UPDATE|DELETE|REPLACE)\b""",
     re.I | re.S | re.X,
+)
+_PARAMETERS = re.compile(
+    r"""'[^']*' | "[^"]*" | `[^`]*` | \[[^]]*] | --[^\n]* | /\*.*?(?:\*/|\Z) | \w[\w$]*
+        | (\?\d+ | [:@$](?:[\w$]|[^\x00-\x7f]|::)+)""",
+    re.S | re.X,
 )
 
 
@@ -49,7 +40,7 @@ def first_word(sql: str) -> str:
 
 
 def _found_word(sql: str) -> str:
-    found = _WORD.match(sql) or _WORD.match(sql, _blanks_end(sql))
+    found = _WORD.match(sql) or _WORD.match(sql, blanks_end(sql))
     return found.group().upper() if found is not None else ""
 
 
@@ -78,76 +69,14 @@ _is_query_with = lru_cache(maxsize=1_000)(_leads_to_query)
 
 def is_blank(sql: str) -> bool:
     """Nothing but spaces, comments and empty statements."""
-    return _blanks_end(sql) == len(sql)
+    return blanks_end(sql) == len(sql)
 
 
-def is_alone(sql: str) -> bool:
-    """Of a statement that has nothing but words, as BEGIN: nothing else stands behind it."""
-    words = _PLAIN.match(sql, _blanks_end(sql))
-    return words is None or is_blank(sql[words.end() :])
+def parameter_names(sql: str) -> list[str]:
+    """The named and numbered parameters with their prefixes, in order of first appearance."""
+    return list(dict.fromkeys(filter(None, _PARAMETERS.findall(sql))))
 
 
-def control_of(sql: str) -> tuple[Control, str] | None:
-    """What it says about transactions, and the savepoint's name; None: it is another statement."""
-    word = first_word(sql)
-    match word:
-        case "BEGIN":
-            return Control.BEGIN, ""
-        case "COMMIT" | "END":
-            return Control.COMMIT, ""
-        case "SAVEPOINT" | "RELEASE" | "ROLLBACK":
-            words = _words(_after_blanks(sql)[len(word) :])
-            return _savepoint(word, words)
-        case _:
-            return None
-
-
-def _savepoint(word: str, words: list[str]) -> tuple[Control, str]:
-    """ROLLBACK [TRANSACTION] [TO [SAVEPOINT] name]; RELEASE [SAVEPOINT] name; SAVEPOINT name."""
-    if word == "SAVEPOINT":
-        return Control.SAVEPOINT, words[0] if words else ""
-    if word == "RELEASE":
-        return Control.RELEASE, _name(words)
-    if words and words[0].upper() == "TRANSACTION":
-        words = words[1:]
-    if words and words[0].upper() == "TO":
-        return Control.ROLLBACK_TO, _name(words[1:])
-    return Control.ROLLBACK, ""
-
-
-def _name(words: list[str]) -> str:
-    if len(words) > 1 and words[0].upper() == "SAVEPOINT":
-        return words[1]
-    return words[0] if words else ""
-
-
-def _words(text: str) -> list[str]:
-    """Of the few that follow. A quoted name keeps its spaces and loses its quotes."""
-    found: list[str] = []
-    rest = _after_blanks(text)
-    while rest and rest[0] != ";":
-        quote = {'"': '"', "'": "'", "`": "`", "[": "]"}.get(rest[0])
-        if quote is not None:
-            end = rest.find(quote, 1)
-            end = len(rest) if end < 0 else end
-            found.append(rest[1:end])
-            rest = rest[end + 1 :]
-        else:
-            end = 0
-            while end < len(rest) and not rest[end].isspace() and rest[end] not in ";-/\"'`[":
-                end += 1
-            end = max(end, 1)
-            found.append(rest[:end])
-            rest = rest[end:]
-        rest = _after_blanks(rest)
-    return found
-
-
-def _after_blanks(sql: str) -> str:
-    """Without leading spaces, comments, byte order mark and empty statements."""
-    return sql[_blanks_end(sql) :]
-
-
-def _blanks_end(sql: str) -> int:
+def blanks_end(sql: str) -> int:
     found = _BLANKS.match(sql)
     return found.end() if found is not None else 0

@@ -17,7 +17,7 @@ Does not  Encrypt. The login proves a password to each other without sending it 
 """
 
 from enum import Enum
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 
 import msgspec
 
@@ -101,6 +101,39 @@ class Kind(Enum):
     INTERNAL = "internal"
 
 
+class ConnectionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What SQLite keeps per connection. The driver carries it over to the next server."""
+
+    last_rowid: Annotated[int, msgspec.Meta(le=INTEGER_MAX)] = 0
+    changes: Annotated[int, msgspec.Meta(ge=0, le=2**62)] = 0
+    total_changes: Annotated[int, msgspec.Meta(ge=0, le=2**62)] = 0
+    pragmas: Annotated[dict[str, int], msgspec.Meta(max_length=64)] = {}
+    """The pragmas that the client has set. Never modified in place."""
+
+
+DEFER = "defer_foreign_keys"
+
+
+def after_transaction(state: ConnectionState) -> ConnectionState:
+    """A client's state once its transaction has ended."""
+    if DEFER not in state.pragmas:
+        return state
+    kept = {name: value for name, value in state.pragmas.items() if name != DEFER}
+    return ConnectionState(state.last_rowid, state.changes, state.total_changes, kept)
+
+
+class Description(msgspec.Struct, frozen=True, array_like=True):
+    """What SQLite knows about a statement without running it."""
+
+    parameters: list[str | None]
+    """Each parameter's name with its prefix (`:a`, `?2`), or None for a plain `?`."""
+    columns: list[str]
+    types: list[str | None]
+    """Each column's declared type, or None for an expression."""
+    is_readonly: bool
+    is_explain: bool
+
+
 # ---- from the server, before the login ----------------------------------------------------------
 
 
@@ -170,6 +203,10 @@ class Run(msgspec.Struct, frozen=True, array_like=True, tag="run"):
     """After so long in the queue it is not begun any more."""
     key: str = ""
     """An idempotency key (`tokens.py`). Only for a transaction of its own."""
+    state: ConnectionState | None = None
+    """Replaces the session's state. Sent after a reconnection."""
+    describe: bool = False
+    """Describe the only statement. It has no rows of parameters, so no release runs it."""
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):
@@ -212,6 +249,11 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="done"):
     token: str
     """Of the commit, or of what a read has seen at least: `node@epoch:index`."""
     is_in_transaction: bool
+    state: ConnectionState | None = None
+    """The session's new state, or None if it has not changed."""
+    types: list[str | None] | None = None
+    """The declared type of each column."""
+    description: Description | None = None
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
@@ -226,6 +268,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
     kind: Kind = Kind.BY_CODE
     leader: str = ""
     is_in_transaction: bool = False
+    state: ConnectionState | None = None
 
 
 FromClient: TypeAlias = Login | Proof | Run | End | Fetch | CloseCursor | Cancel

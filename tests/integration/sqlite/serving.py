@@ -141,3 +141,14 @@ class Raw:
 
     def __exit__(self, *_exception: object) -> None:
         self.socket.close()
+
+
+def drop_everything(connection: Connection) -> None:
+    """Empty the database of a server that several tests share."""
+    connection.execute("PRAGMA foreign_keys = OFF")
+    for kind, name in connection.execute(
+        "SELECT type, name FROM sqlite_schema WHERE type IN ('table', 'view') "
+        "AND name NOT GLOB 'sqlite_*' AND name NOT GLOB '_primacy_*' ORDER BY rootpage"
+    ).fetchall():
+        connection.execute(f"DROP {kind} IF EXISTS [{name}]")
+    connection.execute("PRAGMA foreign_keys = ON")

@@ -50,8 +50,8 @@ MALFORMED = [
     "SELECT " + "1," * 5_000 + "1",
     "SELECT '" + "x" * (2 << 20) + "'",
     "ATTACH 'other.db' AS other",
-    "PRAGMA journal_mode = delete",
-    "PRAGMA writable_schema = on",
+    "PRAGMA schema_version = 1",
+    "DELETE FROM sqlite_schema",
     "DELETE FROM _primacy_position",
     "VACUUM",
     "WITH RECURSIVE n(i) AS (SELECT i FROM n) SELECT * FROM n",
@@ -105,9 +105,11 @@ def test_what_is_too_large_for_a_record_is_refused_whole_and_others_go_on(server
         with pytest.raises(db.StatementRefused, match="exceeds the limit of"):
             mine.executemany("INSERT INTO t VALUES (zeroblob(?))", [(large,)] * 3)
         mine.begin()
-        for _ in range(3):
+        for _ in range(2):
             mine.execute("INSERT INTO t VALUES (zeroblob(?))", (large,))
         with pytest.raises(db.StatementRefused, match="exceeds the limit of"):
+            mine.execute("INSERT INTO t VALUES (zeroblob(?))", (large,))
+        with pytest.raises(db.TransactionAborted):
             mine.commit()
         with pytest.raises(db.DataError, match=r"too large|too big"):
             mine.execute("SELECT zeroblob(?), zeroblob(?), zeroblob(?)", (large,) * 3)

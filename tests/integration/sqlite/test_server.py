@@ -318,7 +318,7 @@ def test_a_statement_that_holds_the_writer_for_too_long_is_interrupted(tmp_path:
     with Served(tmp_path, limits={"statement_s": 1.0}) as server:
         connection = server.connect(isolation_level=None)
         connection.execute("CREATE TABLE t (a)")
-        with pytest.raises(db.Unavailable):
+        with pytest.raises(db.StatementRefused, match="time limit of 1 s"):
             connection.execute(f"INSERT INTO t {BOOM}")
         connection.execute("INSERT INTO t VALUES (1)")
         assert connection.execute("SELECT a FROM t").fetchall() == [(1,)]

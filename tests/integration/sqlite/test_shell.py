@@ -1,6 +1,7 @@
 """`primacy sql` against a real server."""
 
 import contextlib
+import io
 import json
 import os
 import pty
@@ -108,8 +109,8 @@ def test_changes_are_counted_and_commands_run_in_order(
     ("arguments", "code", "what"),
     [
         (["-c", "SELEC 1"], 2, "syntax error"),
-        (["-c", ".nothing"], 2, "is no command"),
-        (["-c", "SELECT 1", "--password-file", "/nowhere"], 1, "/nowhere"),
+        (["-c", ".nothing"], 2, "unknown command"),
+        (["-c", "SELECT 1", "--password-file", "/nowhere"], 2, "/nowhere"),
     ],
 )
 def test_what_fails_is_one_sentence_and_an_exit_code(
@@ -224,6 +225,35 @@ def test_a_script_on_stdin_stops_at_its_first_error(server: Served) -> None:
     assert done.returncode == 2
     assert "no such table: nowhere" in done.stderr
     assert ("one" in done.stdout, "two" in done.stdout) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("script", "code", "expected"),
+    [
+        (b"SELECT 1;\n.tables\n-- note\n\nSELECT\nmissing;", 2, "line 5: no such column"),
+        (b"SELECT 1;\nSELECT '\xe9';", 2, "not valid UTF-8 (line 2)"),
+        ("SELECT 'a' || 'é';".encode("utf-16"), 0, "aé"),
+        (b"\xef\xbb\xbf.tables\r\n", 0, "log"),
+        (b"-- note\rSELECT 6 * 7;\r", 0, "42"),
+        (b"SELECT hex('\r\n');\r\n", 0, "0D0A"),
+        (b"BEGIN; DELETE FROM w;", 2, "ended inside a transaction"),
+        (b'.json on\nSELECT 1 AS a, 2 AS a, 3 AS "a:1";', 0, '{"a": 1, "a:2": 2, "a:1": 3}'),
+        (b'SELECT 1 AS "\x1b[31m";\n.quit\nwrong', 0, r"\x1b[31m"),
+        (b"SELECT hex(zeroblob(500)) || 'end';", 0, "0end"),
+        (b"SELECT " + b"1, " * 300 + b"6 * 7;", 0, "42"),
+        (
+            b"WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 2500) SELECT i FROM n",
+            0,
+            "2500",
+        ),
+        (b".dump missing", 2, "no such table"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_scripts_on_standard_input(server, capsys, monkeypatch, script, code, expected):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(script)))
+    out, err = said(server, capsys, code=code)
+    assert expected in (err if code else out)
 
 
 def test_a_new_user_is_a_line_for_the_users_file(

@@ -11,8 +11,6 @@ from tests.integration.sqlite.serving import Raw, Served
 import primacy
 import primacy.driver as db
 from primacy.driver import core
-from primacy.engines.sqlite.server.readers import Readers
-from primacy.engines.sqlite.storage.connection import StorageSettings
 from primacy.sqlwire.protocol import (
     PROTOCOL_VERSION,
     Access,
@@ -69,25 +67,15 @@ ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELEC
 
 
 def test_a_query_whose_client_has_gone_does_not_keep_its_reader(tmp_path: Path) -> None:
-    """An interrupt that comes before the statement does is lost, so there must be another."""
-
-    async def work() -> None:
-        readers = Readers(tmp_path / "db.sqlite", StorageSettings(), count=1)
-        reader = await readers.lease(within_s=1)
-        asking = asyncio.ensure_future(reader.run(Run(1, [Statement(ENDLESS, [[]])])))
-        await asyncio.sleep(0.1)  # It runs by then, or is not begun at all: both are well.
-        asking.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await asking
-        readers.release(reader)
-        next_one = asyncio.ensure_future(readers.lease(within_s=30))
-        while not next_one.done():
-            readers.interrupt_older(0)  # As the server does, again and again.
-            await asyncio.sleep(0.01)
-        assert await next_one is reader
-        readers.close()
-
-    asyncio.run(work())
+    with Served(tmp_path, limits={"readers": 1}) as server, closing(server.connect()) as other:
+        with Raw(server.port) as raw:
+            raw.receive()
+            raw.send(Login(PROTOCOL_VERSION, "", "", b""))
+            raw.receive()
+            raw.send(Run(1, [Statement(ENDLESS, [[]])]))
+            with closing(server.connect(timeout_s=3)) as waiting, pytest.raises(db.Unavailable):
+                waiting.execute(MANY)
+        assert len(other.execute(MANY).fetchall()) == 5000
 
 
 def test_an_interrupt_is_not_lost_whenever_it_comes(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from primacy.cli.commands.sql import _parts
 
 def test_commands_stand_on_lines_of_their_own_between_statements() -> None:
     text = ".tables\n.schema\nselect 1; select\n'\n.no command';\n-- a remark\n.server\nselect 2"
-    assert [each.strip() for each in _parts(text)] == [
+    assert [each.strip() for _, each in _parts(text)] == [
         ".tables",
         ".schema",
         "select 1;",
@@ -13,3 +13,4 @@ def test_commands_stand_on_lines_of_their_own_between_statements() -> None:
         ".server",
         "select 2",
     ]
+    assert [line for line, _ in _parts(text)] == [1, 2, 3, 3, 7, 8]

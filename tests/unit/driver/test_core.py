@@ -13,6 +13,7 @@ from primacy.driver.exceptions import (
     OutcomeUnknown,
     ProgrammingError,
     StatementRefused,
+    TransactionAborted,
     Unavailable,
 )
 from primacy.driver.results import Results
@@ -232,6 +233,9 @@ def test_a_transaction_whose_connection_is_lost_was_rolled_back() -> None:
     with pytest.raises(Unavailable, match="from its beginning"):
         execute(world, session)
     assert not session.core.is_in_transaction
+    with pytest.raises(TransactionAborted):
+        execute(world, session)
+    world.run(session.rollback())
     execute(world, session)
     assert a.runs[-1].begin is Access.WRITE
 

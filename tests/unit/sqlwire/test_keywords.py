@@ -1,10 +1,14 @@
 """What the first word of a statement says."""
 
+from contextlib import suppress
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from primacy.sqlwire.keywords import Control, control_of, first_word, is_blank, is_query
+from primacy.errors import Rejected
+from primacy.sqlwire.commands import Control, control_of
+from primacy.sqlwire.keywords import first_word, is_blank, is_query
 
 WORDS = {
     "select 1": "SELECT",
@@ -33,7 +37,8 @@ CONTROLS = {
     "SAVEPOINT/**/x--y": (Control.SAVEPOINT, "x"),
     "RELEASE SAVEPOINT [a b];": (Control.RELEASE, "a b"),
     "RELEASE x": (Control.RELEASE, "x"),
-    "RELEASE savepoint": (Control.RELEASE, "savepoint"),
+    "ROLLBACK TRANSACTION t TO 'a''b'": (Control.ROLLBACK_TO, "a'b"),
+    '; BEGIN TRANSACTION "t"; -- x': (Control.BEGIN, ""),
     "SELECT 'BEGIN'": None,
     "REINDEX": None,
 }
@@ -83,5 +88,6 @@ def test_statements_about_transactions_are_recognised(
 
 @given(st.text(alphabet="SAVEPOINTROLBCK-/*;\"'[]` \nx"))
 def test_any_text_has_an_answer(sql: str) -> None:
-    control_of(sql)
+    with suppress(Rejected):
+        control_of(sql)
     assert first_word(sql) == first_word(sql).upper()

@@ -1,6 +1,8 @@
 """`primacy sql`: a plain shell for the SQLite server, over the driver."""
 
 import getpass
+import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -10,21 +12,23 @@ from typing import Annotated
 import typer
 
 import primacy.driver as db
-from primacy.cli.commands.sql_shell import Shell
+from primacy.cli.commands.sql_shell import Shell, printable
 from primacy.cli.commands.users import checked_user, user_line
 from primacy.cli.format import complain, say
 from primacy.cli.options import JsonOption, loaded
+from primacy.config.loader import path_of
 from primacy.daemon.adapter import adapter_for
 from primacy.driver.connection import Connection
-from primacy.driver.scripts import is_complete, statements_in
+from primacy.driver.exceptions import at_line
+from primacy.driver.scripts import is_complete, numbered_statements
 from primacy.driver.target import target_of
 from primacy.errors import PrimacyError, Rejected
-from primacy.sqlwire.keywords import is_blank
+from primacy.textfile import decode_text, read_first_line, read_stream, stray_space_hint
 
 DEFAULT_URL = "primacy://127.0.0.1/"
 HISTORY = Path("~/.primacy_sql_history")
 HISTORY_LINES_MAX = 2000
-PASSWORD_BYTES_MAX = 4096
+SCRIPT_BYTES_MAX = 1 << 30
 
 
 def sql(  # noqa: PLR0913 - one parameter per option is typer's way.
@@ -32,32 +36,35 @@ def sql(  # noqa: PLR0913 - one parameter per option is typer's way.
         str | None,
         typer.Argument(
             help="primacy://USER@HOST1,HOST2:PORT/DATABASE?option=value",
-            show_default=DEFAULT_URL,
+            show_default=f"the cluster of the configuration file, else {DEFAULT_URL}",
         ),
     ] = None,
     *,
     config: Annotated[
         Path | None,
-        typer.Option("--config", help="The cluster's file instead of a URL: by its routers."),
+        typer.Option("--config", help="Connect to the cluster in this configuration file."),
     ] = None,
-    user: Annotated[str, typer.Option(help="With the cluster's file: who connects.")] = "",
+    user: Annotated[
+        str, typer.Option(help="User name, when connecting by configuration file.")
+    ] = "",
     is_read: Annotated[
-        bool, typer.Option("--read", help="With the cluster's file: the doors to replicas.")
+        bool,
+        typer.Option("--read", help="Connect to the read-only ports from the configuration file."),
     ] = False,
     command: Annotated[
         list[str] | None,
-        typer.Option("--command", "-c", help="Run this and exit; may be given several times."),
+        typer.Option("--command", "-c", help="Run this SQL and exit. Can be repeated."),
     ] = None,
     password_file: Annotated[
-        Path | None, typer.Option(help="Holds the password: one line.")
+        Path | None, typer.Option(help="File whose first line is the password.")
     ] = None,
     new_user: Annotated[
         str | None,
-        typer.Option(help="Connect nowhere: print a line for the server's users file."),
+        typer.Option(help="Print a users file entry for this name, without connecting."),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Run SQL: from -c, from stdin, or line by line."""
+    """Run SQL on a SQLite cluster: from -c, from standard input, or interactively."""
     if new_user is not None:
         checked_user(new_user)
         say(user_line(new_user, _new_password(password_file)))
@@ -67,23 +74,30 @@ def sql(  # noqa: PLR0913 - one parameter per option is typer's way.
         shell = Shell(connection, is_json=as_json)
         if command:
             for text in command:
-                _run_script(shell, text)
+                _run_script(shell, decode_text(os.fsencode(text), "the SQL", keep_newlines=True))
         elif sys.stdin.isatty():
             _converse(shell)
         else:
-            _run_script(shell, sys.stdin.read())
+            _run_script(shell, _standard_input())
+            if connection.in_transaction:
+                connection.rollback()
+                raise Rejected(
+                    "the script ended inside a transaction, which was rolled back",
+                    hint="Check that the script is complete and ends with COMMIT.",
+                )
     finally:
         if connection.in_transaction:
-            complain("the open transaction is rolled back: end it with COMMIT to keep what it did")
+            complain("the open transaction was rolled back; end it with COMMIT to keep its changes")
         connection.close()
 
 
 def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> str:
-    if config is None and not user and not is_read:
+    if config is None and not user and not is_read and (url or not path_of(None).exists()):
         return url or DEFAULT_URL
     if url is not None:
         raise Rejected(
-            f"both {url!r} and --config, --user or --read", hint="Name the cluster in one way."
+            "a URL cannot be combined with --config, --user or --read",
+            hint="Name the cluster in one way.",
         )
     found = loaded(config)
     return adapter_for(found).url(found, user=user, is_read=is_read)
@@ -93,31 +107,53 @@ def _connected(url: str, password_file: Path | None) -> Connection:
     options: dict[str, str] = {}
     target = target_of(url)
     if password_file is not None:
-        options["password"] = _password_in(password_file)
+        options["password"] = read_first_line(password_file)
     elif target.user and not target.password and sys.stdin.isatty():
         options["password"] = getpass.getpass(f"password of {target.user}: ")
-    return db.connect(url, isolation_level=None, **options)
+    try:
+        return db.connect(url, isolation_level=None, **options)
+    except Rejected as error:
+        if hint := stray_space_hint(options.get("password", "")):
+            raise Rejected(error.what, hint=f"{error.hint} {hint}") from error
+        raise
+
+
+def _standard_input() -> str:
+    text = read_stream(
+        sys.stdin.buffer, "the SQL input", bytes_max=SCRIPT_BYTES_MAX, keep_newlines=True
+    )
+    if "\n" not in text.rstrip() and re.search(
+        r"(?:;\s*|--[^\r']*|\A\s*(?:--|\.)[^\r]*)\r(?!\n)", text
+    ):
+        complain("warning: the lines of the SQL input end in CR alone; reading each CR as LF")
+        return text.replace("\r", "\n")
+    return text
 
 
 def _run_script(shell: Shell, text: str) -> None:
-    """The first error ends it."""
-    for part in _parts(text):
-        shell.run(part)
+    """Run statements and commands until `.quit` or the first error, which names its line."""
+    for line, part in _parts(text):
+        if shell.is_over:
+            return
+        try:
+            shell.run(part)
+        except PrimacyError as error:
+            error.what = printable(error.what)
+            at_line(error, line)
+            raise
 
 
-def _parts(text: str) -> Iterator[str]:
-    """Statements, and between them commands, each on a line of its own."""
-    lines: list[str] = []
-    for line in text.splitlines(keepends=True):
-        if line.lstrip().startswith("."):
-            pending = "".join(lines)
-            if is_blank(pending) or is_complete(pending):
-                yield from statements_in(pending)
-                yield line.strip()
-                lines = []
-                continue
-        lines.append(line)
-    yield from statements_in("".join(lines))
+def _parts(text: str) -> Iterator[tuple[int, str]]:
+    """The statements and dot-commands of a script, each with its line number."""
+    begin, line = 0, 1
+    for command in re.finditer(r"^[ \t]*\..*", text, re.MULTILINE):
+        pending = text[begin : command.start()]
+        if is_complete(f";{pending}"):
+            yield from numbered_statements(pending, line=line)
+            line += pending.count("\n")
+            yield line, command[0].strip()
+            begin = command.end()
+    yield from numbered_statements(text[begin:], line=line)
 
 
 def _converse(shell: Shell) -> None:
@@ -168,18 +204,8 @@ def _typed(shell: Shell) -> str | None:
 
 def _new_password(password_file: Path | None) -> str:
     if password_file is not None:
-        return _password_in(password_file)
+        return read_first_line(password_file)
     password = getpass.getpass("password: ")
     if getpass.getpass("again: ") != password:
         raise Rejected("the two passwords differ", hint="Try again.")
     return password
-
-
-def _password_in(path: Path) -> str:
-    with path.open("rb") as file:
-        raw = file.read(PASSWORD_BYTES_MAX + 1)
-    if len(raw) > PASSWORD_BYTES_MAX:
-        raise Rejected(
-            f"{path} is larger than {PASSWORD_BYTES_MAX} bytes", hint="It holds one line."
-        )
-    return raw.decode(errors="replace").rstrip("\r\n")

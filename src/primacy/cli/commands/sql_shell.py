@@ -1,35 +1,43 @@
 """What the SQL shell does with one statement or dot-command."""
 
 import math
+import shlex
+import sys
 from collections.abc import Iterable
 
-from primacy.cli.format import Json, console, say, say_json, table
+from rich.cells import cell_len
+
+from primacy.cli.format import Json, say, say_json
 from primacy.driver.connection import Connection, Cursor
-from primacy.driver.dump import dumped, literal
+from primacy.driver.dump import literal, terminated
+from primacy.driver.rows import unique_names
 from primacy.driver.scripts import bound
 from primacy.errors import Rejected
 from primacy.sqlwire.protocol import Row, Value
 
-ROWS_SHOWN_MAX = 1000
-"""In a table, which is laid out as a whole. JSON and .dump have no end."""
+ROWS_PER_BLOCK = 1000
+"""Rows that are aligned and printed together."""
 
-VALUE_SHOWN_MAX = 200
+COLUMN_WIDTH_MAX = 60
+"""A longer value is printed in full, but does not widen its column."""
 
 _CONTROLS = {
     code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if code not in (9, 10)
 }
 """What would move the cursor or change the colours of a person's terminal, as psql shows it."""
 
+_IN_A_CELL = _CONTROLS | {9: r"\t", 10: r"\n"}
+
 HELP = """\
-.dump [TABLE]     the SQL that makes the database, or one table, again
-.help             this
-.json on|off      rows as JSON, or as tables
-.quit             leave; so does Ctrl-D
-.schema [TABLE]   how tables, indexes, views and triggers were created
-.server           the server that this shell is connected to
-.tables           tables and views
-Everything else is SQL and ends with a semicolon. Each statement is a transaction of its own,
-until BEGIN; then COMMIT or ROLLBACK, soon: others wait for the writer."""
+.dump [TABLE]     Print the SQL that recreates the database or one table
+.help             Show this list
+.json on|off      Print rows as JSON or as a table
+.quit             Exit (or press Ctrl-D)
+.schema [TABLE]   Show the CREATE statements
+.server           Show the node that the shell is connected to
+.tables           List tables and views
+Anything else is SQL and ends with a semicolon. Each statement commits by itself unless you run
+BEGIN. An open transaction blocks other writers, and is rolled back if it stays idle."""
 
 
 class Shell:
@@ -48,7 +56,7 @@ class Shell:
 
     def run(self, text: str) -> None:
         if text.startswith("."):
-            self._command(text.split())
+            self._command(_words(text))
             return
         cursor = self._connection.execute(*bound(text))
         if cursor.description is not None:
@@ -80,34 +88,28 @@ class Shell:
             case [".json", "on" | "off" as state]:
                 self._is_json = state == "on"
             case _:
-                raise Rejected(f"{' '.join(words)} is no command", hint="See .help.")
+                raise Rejected(
+                    f"unknown command or arguments: {' '.join(words)}", hint="See .help."
+                )
 
     def _tables(self) -> None:
         for (name,) in self._ask(
             "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND name NOT LIKE "
-            r"'sqlite\_%' ESCAPE '\' AND name NOT LIKE '\_primacy%' ESCAPE '\' ORDER BY name"
+            r"'sqlite\_%' ESCAPE '\' AND name NOT LIKE '\_primacy\_%' ESCAPE '\' ORDER BY name"
         ):
-            say(str(name))
+            say(shown(name))
 
     def _schema(self, name: str) -> None:
         for (sql,) in self._ask(
             "SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND (tbl_name = "
-            f"{literal(name)} OR {literal(name)} = '') "
-            r"AND name NOT LIKE '\_primacy%' ESCAPE '\' ORDER BY tbl_name, rowid"
+            f"{literal(name)} COLLATE NOCASE OR {literal(name)} = '') "
+            r"AND name NOT LIKE '\_primacy\_%' ESCAPE '\' ORDER BY tbl_name, rowid"
         ):
-            say(f"{sql!s};")
+            _say_sql(terminated(str(sql)))
 
     def _dump(self, only: str) -> None:
-        """As of one moment."""
-        was_open = self._connection.in_transaction
-        if not was_open:
-            self._connection.begin(read_only=True)
-        try:
-            for line in dumped(self._ask, only=only):
-                say(line)
-        finally:
-            if not was_open:
-                self._connection.rollback()
+        for line in self._connection.iterdump(table=only):
+            _say_sql(line)
 
     def _ask(self, sql: str) -> Iterable[Row]:
         return self._connection.execute(sql)
@@ -115,23 +117,51 @@ class Shell:
     def _show(self, cursor: Cursor) -> None:
         names = [each[0] for each in cursor.description or ()]
         if self._is_json:
+            names = unique_names(names)
             for row in cursor:
                 values = [as_json(value) for value in row]
                 say_json(dict(zip(names, values, strict=True)), is_compact=True)
             return
-        rows = cursor.fetchmany(ROWS_SHOWN_MAX)
-        console().print(table(names, [[shown(value) for value in row] for row in rows]))
-        if cursor.fetchone() is not None:
-            say(f"only the first {ROWS_SHOWN_MAX} rows are shown: --json prints all")
+        widths = [0] * len(names)
+        rows = [names, *cursor.fetchmany(ROWS_PER_BLOCK)]
+        while rows:
+            cells = [[shown(value) for value in row] for row in rows]
+            for place, column in enumerate(zip(*cells, strict=True)):
+                widths[place] = max(widths[place], *map(_width, column))
+            say("\n".join(_aligned(row, widths) for row in cells))
+            rows = cursor.fetchmany(ROWS_PER_BLOCK)
+
+
+def _width(cell: str) -> int:
+    return min(COLUMN_WIDTH_MAX, cell_len(cell[:COLUMN_WIDTH_MAX]))
+
+
+def _aligned(row: list[str], widths: list[int]) -> str:
+    padded = [cell + " " * (width - _width(cell)) for cell, width in zip(row, widths, strict=True)]
+    return "  ".join([*padded[:-1], row[-1]])
+
+
+def _words(command: str) -> list[str]:
+    try:
+        return shlex.split(command)
+    except ValueError:  # A name may contain a single quotation mark.
+        return command.split()
+
+
+def _say_sql(sql: str) -> None:
+    say(printable(sql) if sys.stdout.isatty() else sql)
+
+
+def printable(text: str) -> str:
+    """Escape the characters that would control a terminal."""
+    return text.translate(_CONTROLS)
 
 
 def shown(value: Value) -> str:
-    match value:
-        case None | bytes():
-            text = literal(value)
-        case _:
-            text = str(value).translate(_CONTROLS)
-    return text if len(text) <= VALUE_SHOWN_MAX else f"{text[:VALUE_SHOWN_MAX]}..."
+    """A value on one line of a table."""
+    if value is None or isinstance(value, bytes):
+        return literal(value)
+    return str(value).translate(_IN_A_CELL)
 
 
 def as_json(value: Value) -> Json:

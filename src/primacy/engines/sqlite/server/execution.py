@@ -1,13 +1,19 @@
 """One client transaction inside a group: its statements, and the answer. In the writer's thread."""
 
+from msgspec.structs import replace
+
+from primacy.engines.sqlite.server.failures import failure_of, timed_out
 from primacy.engines.sqlite.server.idempotency import IdempotencyTable, StoredAnswer
+from primacy.engines.sqlite.server.jobs import Job
 from primacy.engines.sqlite.storage.recorder import Change
 from primacy.engines.sqlite.storage.runner import Result, weight_of
 from primacy.engines.sqlite.storage.writer import Writer
 from primacy.sqlwire.protocol import (
     PAGE_BYTES,
     PAGE_ROWS_MAX,
+    ConnectionState,
     Done,
+    Failure,
     Parameters,
     Row,
     Run,
@@ -28,6 +34,10 @@ def run_alone(
         answer = known or run_inside(writer, run)
         if run.key and known is None:
             kept.keep(writer, run, answer)
+    if known is not None:
+        client = writer.client
+        client.last_rowid, client.changes = known.last_rowid, known.rows_affected
+        client.total_changes += known.rows_affected
     return answer, writer.change()
 
 
@@ -54,7 +64,12 @@ def run_undoably(writer: Writer, run: Run) -> StoredAnswer:
 
 
 def done_of(
-    answer: StoredAnswer, number: int, *, token: str, is_in_transaction: bool = False
+    answer: StoredAnswer,
+    number: int,
+    state: ConnectionState,
+    *,
+    token: str,
+    is_in_transaction: bool = False,
 ) -> Done:
     """All rows in one answer: the session makes pages of them."""
     return Done(
@@ -66,7 +81,15 @@ def done_of(
         answer.last_rowid,
         token,
         is_in_transaction,
+        state,
+        answer.types,
     )
+
+
+def job_failure(job: Job, error: BaseException, writer: Writer, limit_s: float) -> Failure:
+    """The answer to a job whose statement has just failed."""
+    failure = failure_of(timed_out(limit_s) if job.has_timed_out else error, job.request.number)
+    return replace(failure, state=writer.client.state)
 
 
 def pages_of(rows: list[Row]) -> list[list[Row]]:
@@ -96,4 +119,5 @@ def _answer(result: Result, *, affected: int | None = None) -> StoredAnswer:
         result.rows,
         result.rows_affected if affected is None else affected,
         result.last_insert_rowid,
+        list(result.types) if result.types else None,
     )

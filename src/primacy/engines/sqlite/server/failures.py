@@ -2,8 +2,9 @@
 
 import apsw
 
-from primacy.engines.sqlite.storage.failures import KeysViolated
-from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Unavailable
+from primacy.engines.sqlite.storage.connection import VALUE_BYTES_MAX
+from primacy.engines.sqlite.storage.failures import GroupLost, KeysViolated
+from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.sqlwire.protocol import Branch, Failure, Kind
 
 WRITES_RESUME = "Free space on its disk; writes go on by themselves then. Reads go on meanwhile."
@@ -25,6 +26,15 @@ apsw says of parameters that do not fit (a name that is missing, text that is no
 
 def failure_of(error: BaseException, number: int, *, is_in_transaction: bool = False) -> Failure:
     match error:
+        case GroupLost(__cause__=BaseException() as cause):
+            return failure_of(cause, number, is_in_transaction=is_in_transaction)
+        case apsw.TooBigError():
+            what = f"{error}: the limit for a value or a whole row is {VALUE_BYTES_MAX >> 20} MiB"
+            hint, code = "Split the data across several rows.", apsw.SQLITE_TOOBIG
+            name = _name_of(code)
+            return Failure(
+                number, Branch.REJECTED, what, hint, code, name, is_in_transaction=is_in_transaction
+            )
         case apsw.BindingsError():
             return _made(number, str(error), is_in_transaction, kind=Kind.PROGRAMMING)
         case apsw.Error():
@@ -48,6 +58,13 @@ def failure_of(error: BaseException, number: int, *, is_in_transaction: bool = F
             return _made(number, what, is_in_transaction, kind=Kind.DATA)
         case _:
             return _made(number, str(error), is_in_transaction, kind=Kind.PROGRAMMING)
+
+
+def timed_out(limit_s: float) -> Rejected:
+    return Rejected(
+        f"the statement was interrupted at the time limit of {limit_s:g} s",
+        hint="Nothing was applied. Add an index, or do the work in smaller parts.",
+    )
 
 
 def _of_sqlite(error: apsw.Error, number: int, *, is_in_transaction: bool) -> Failure:

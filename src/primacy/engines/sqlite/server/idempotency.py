@@ -56,6 +56,7 @@ class StoredAnswer(msgspec.Struct, frozen=True, array_like=True):
     rows: list[Row]
     rows_affected: int
     last_rowid: int
+    types: list[str | None] | None = None
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -9,13 +9,13 @@ Runs in the writer's thread, from its first request to its last.
 """
 
 import apsw
+from msgspec.structs import replace
 
 from primacy.engines.sqlite.server.committer import Committer
-from primacy.engines.sqlite.server.execution import done_of, run_undoably
+from primacy.engines.sqlite.server.execution import done_of, job_failure, run_undoably
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
 from primacy.engines.sqlite.server.jobs import Inbox, Job, Left
-from primacy.engines.sqlite.storage.failures import GroupLost, is_damage
-from primacy.errors import Unavailable
+from primacy.engines.sqlite.storage.failures import GroupLost, TooLarge, is_damage
 from primacy.sqlwire.protocol import Branch, Done, End, Failure, Run
 
 
@@ -52,8 +52,10 @@ class _Holding:
                 case Job(request=End()):
                     self._committer.answer(job, _ended(job.request.number))
                     return None
-                case Job():
-                    self._run(job)
+                case Job() if not self._run(job):
+                    return None
+                case _:
+                    pass
         return None
 
     def _run(self, job: Job, *, is_first: bool = False) -> bool:
@@ -64,33 +66,32 @@ class _Holding:
         if not isinstance(request, Run):
             return True
         is_open = True
+        self._writer.client.enter(job.state, job.data_version, is_in_transaction=True)
         self._committer.runs(job)
         try:
             answer = run_undoably(self._writer, request)
+            sql = request.statements[0].sql if request.describe else None
+            description = None if sql is None else self._writer.describe(sql)
         except ERRORS as error:
-            is_open = self._writer.is_in_group and (
-                not is_first or isinstance(error, apsw.ConstraintError)
+            is_open = (
+                self._writer.is_in_group
+                and not isinstance(error, TooLarge)
+                and (not is_first or isinstance(error, apsw.ConstraintError))
             )
-            failure = failure_of(_told(error), request.number, is_in_transaction=is_open)
-            self._committer.answer(job, failure)
+            failure = job_failure(job, error, self._writer, self._committer.limits.statement_s)
+            if isinstance(error, GroupLost | TooLarge):
+                failure = replace(failure, what=f"the transaction was rolled back: {failure.what}")
+            self._committer.answer(job, replace(failure, is_in_transaction=is_open))
             if is_damage(error):
                 raise
         else:
-            done = done_of(answer, request.number, token="", is_in_transaction=True)
-            self._committer.answer(job, done)
+            done = done_of(
+                answer, request.number, self._writer.client.state, token="", is_in_transaction=True
+            )
+            self._committer.answer(job, replace(done, description=description))
         finally:
             self._committer.runs(None)
         return is_open
-
-
-def _told(error: BaseException) -> BaseException:
-    """There is one transaction here, and it is the client's."""
-    if not isinstance(error, GroupLost):
-        return error
-    return Unavailable(
-        f"the transaction was rolled back: {error.__cause__ or error.what}",
-        hint="Run it again from its beginning.",
-    )
 
 
 def hold(committer: Committer, inbox: Inbox, first: Job) -> None:
@@ -123,6 +124,7 @@ def hold(committer: Committer, inbox: Inbox, first: Job) -> None:
         writer.rollback()
         committer.answer(commit, _ended(commit.request.number, token=_now(committer)))
     elif committer.commit_changes([change], [commit]):
+        commit.has_written = True
         committer.answer(commit, _ended(commit.request.number, token=_now(committer)))
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from primacy.errors import PrimacyError
 from primacy.replication.log.record import Kind
-from primacy.sqlwire.protocol import Access, Done, End, Failure, Run
+from primacy.sqlwire.protocol import Access, ConnectionState, Done, End, Failure, Run
 
 Answer = Done | Failure
 
@@ -30,6 +30,11 @@ class Job(msgspec.Struct, eq=False):
     """Whose it is: the session."""
     is_withdrawn: bool = False
     """Nobody wants it any more. Set by the event loop, read before it is begun."""
+    state: ConnectionState = ConnectionState()
+    data_version: int = 1
+    has_written: bool = False
+    """Its transaction changed the database. Set before the answer."""
+    has_timed_out: bool = False
 
     @property
     def begins(self) -> bool:

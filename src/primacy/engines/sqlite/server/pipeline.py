@@ -24,11 +24,12 @@ import threading
 from collections.abc import Sequence
 
 import apsw
+from msgspec.structs import replace
 
 from primacy.engines.sqlite.server.committer import Committer, InDoubt, State, too_late
-from primacy.engines.sqlite.server.execution import done_of, run_alone
+from primacy.engines.sqlite.server.execution import done_of, job_failure, run_alone
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
-from primacy.engines.sqlite.server.idempotency import IdempotencyTable, StoredAnswer
+from primacy.engines.sqlite.server.idempotency import IdempotencyTable
 from primacy.engines.sqlite.server.interactive import expired, hold
 from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job, Own
 from primacy.engines.sqlite.storage.failures import RECLONE, GroupLost, is_damage
@@ -45,7 +46,7 @@ GROUP_BYTES_MAX = 8 << 20
 """Of the log, and the transaction that goes beyond it: a sync of more could take so long that the
 disk is taken for one that hangs."""
 
-_Executed = tuple[Job, StoredAnswer | Failure, Change | None]
+_Executed = tuple[Job, Answer, Change | None]
 
 
 class Pipeline:
@@ -200,7 +201,7 @@ class Pipeline:
         if self.inbox.is_refusing:
             again.insert(0, job)
         else:
-            self.committer.answer(job, failure_of(error, job.request.number))
+            self.committer.answer(job, self._failure(job, error))
         self._put_back(again)
         if is_damage(error):
             raise error
@@ -218,6 +219,7 @@ class Pipeline:
             return job, Failure(request.number, Branch.CONFLICT, what, hint), None
         if self.inbox.is_refusing:
             raise GroupLost(DOORS_CLOSED, hint=AGAIN)
+        self._writer.client.enter(job.state, job.data_version, is_in_transaction=False)
         self.committer.runs(job)
         try:
             answer, change = run_alone(self._writer, request, self._kept)
@@ -228,8 +230,11 @@ class Pipeline:
                 raise
             if not self._writer.is_in_group or self.inbox.is_refusing:
                 raise GroupLost(str(error), hint="Run it again.") from error
-            return job, failure_of(error, request.number), None
-        return job, answer, change
+            return job, self._failure(job, error), None
+        return job, done_of(answer, request.number, self._writer.client.state, token=""), change
+
+    def _failure(self, job: Job, error: BaseException) -> Failure:
+        return job_failure(job, error, self._writer, self.committer.limits.statement_s)
 
     def _look_after_kept(self, jobs: Sequence[Job], changes: list[Change]) -> bool:
         """The table of kept answers, in transactions of its own in front of the clients'. False: it
@@ -266,10 +271,11 @@ class Pipeline:
         answers: list[tuple[Job, Answer]] = []
         prefix = self.committer.token_prefix
         for job, answer, change in done:
-            index += change is not None
+            job.has_written = change is not None
+            index += job.has_written
             if not isinstance(answer, Failure):
                 token = f"{prefix}{index}" if index else ""
-                answers.append((job, done_of(answer, job.request.number, token=token)))
+                answers.append((job, replace(answer, token=token)))
             else:
                 answers.append((job, answer))
 

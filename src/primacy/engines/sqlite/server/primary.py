@@ -306,7 +306,7 @@ class PrimaryRole:
             persisted=None if leading is None else leading.persisted,
             acknowledged=None if leading is None else leading.acknowledged,
             permits=permits,
-            applied=lambda point: post(lambda: state.on_applied(point)),
+            applied=lambda point: post(lambda: state.on_applied(point, has_data=False)),
             post=post,
             opened=self._on_opened,
             ended=self._on_ended,

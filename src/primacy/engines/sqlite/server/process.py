@@ -229,6 +229,7 @@ class SqliteServer:
             took_s = self._clock.now_s() - pipeline.committer.running_since_s
             is_unwanted = job.is_withdrawn or pipeline.inbox.is_refusing
             if is_unwanted or took_s > self.spec.limits.statement_s:
+                job.has_timed_out |= not is_unwanted
                 pipeline.committer.interrupt(job)
                 self._events(Event("sql-statement-interrupted", {"after_s": took_s}))
 

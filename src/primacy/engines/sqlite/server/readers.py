@@ -1,233 +1,207 @@
-"""Queries: snapshots of what is committed, in threads of their own, beside the writer.
+"""Runs queries on read-only connections, in threads beside the writer.
 
-Promises  At most `count` queries, cursors and read-only transactions at a time; more wait, in
-          order, until their deadline. Each sees one state of the database from first row to last.
-Assumes   One event loop owns it.
+A query sees one snapshot from its first row to its last. An open cursor or read-only transaction
+keeps a connection but no thread, so idle clients never delay others. At most `count` queries run
+at once, and the rest wait in order. Call everything from the event loop.
 """
 
 import asyncio
 import contextlib
-from collections import deque
-from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
-from typing import TypeVar
 
 import apsw
+import msgspec
 
+from primacy.engines.sqlite.server.failures import timed_out
 from primacy.engines.sqlite.storage.authorizer import Authorizer
+from primacy.engines.sqlite.storage.client_context import ClientContext
 from primacy.engines.sqlite.storage.connection import StorageSettings, open_reader
+from primacy.engines.sqlite.storage.failures import opening
+from primacy.engines.sqlite.storage.prepare import describe, prepare
 from primacy.engines.sqlite.storage.runner import weight_of
 from primacy.errors import Rejected, Unavailable
+from primacy.sqlwire.commands import SeveralStatements
 from primacy.sqlwire.keywords import is_blank
-from primacy.sqlwire.protocol import PAGE_BYTES, PAGE_ROWS_MAX, Parameters, Row, Run
+from primacy.sqlwire.protocol import PAGE_BYTES, PAGE_ROWS_MAX, Description, Parameters, Row, Run
 
-T = TypeVar("T")
-
-_LOOK = "SELECT 1 FROM sqlite_schema LIMIT 0"
-"""Has the writer changed the schema? Most statements ask for it by themselves, but not PRAGMA
-index_list, index_info and foreign_key_list: they would know nothing of a new table."""
+_CHECK_SCHEMA = "SELECT 1 FROM sqlite_schema LIMIT 0"
+"""Notices schema changes, which PRAGMA index_list and a few others do not do by themselves."""
 
 
-class Page:
-    """Some rows of a result."""
+class Page(msgspec.Struct, gc=False):
+    """Some rows of a result. Only the first page names the columns."""
 
-    __slots__ = ("columns", "is_last", "rows")
-
-    def __init__(self, columns: list[str] | None, rows: list[Row], *, is_last: bool) -> None:
-        self.columns = columns
-        self.rows = rows
-        self.is_last = is_last
+    rows: list[Row]
+    is_last: bool = True
+    columns: list[str] | None = None
+    types: list[str | None] | None = None
+    description: Description | None = None
 
 
 class Reader:
-    """One connection and its thread. Whoever has leased it is its only user."""
+    """One read-only connection. `run` and `more` block; see `Readers.call`."""
 
-    def __init__(self, path: Path, settings: StorageSettings, *, name: str) -> None:
-        self._threads = ThreadPoolExecutor(max_workers=1, thread_name_prefix=name)
+    def __init__(self, path: Path, settings: StorageSettings) -> None:
         self._rules = Authorizer()
-        opening = self._threads.submit(open_reader, path, settings, rules=self._rules)
-        self._connection = opening.result()
+        with opening(path):
+            self.connection = open_reader(path, settings, rules=self._rules)
+        self.client = ClientContext(self.connection, self._rules, settings, is_reader=True)
         self._cursor: apsw.Cursor | None = None
-        self._columns: list[str] | None = None
-        self.busy_since_s: float | None = None
-        """On the loop's clock; None: nothing runs in its thread."""
-        self.is_unwanted = False
-        """What runs was interrupted. One that comes before the statement does is lost: it is done
-        again, else an endless query would keep the reader for ever."""
+        self.work: Future[Page] | None = None
+        """What is queued or running in a thread."""
+        self.busy_since_s = 0.0
+        self.stopped_by: Exception | None = None
+        """Why the work is being interrupted. SQLite misses an interruption that comes before the
+        statement starts, so it is repeated."""
 
-    async def run(self, run: Run) -> Page:
-        """The first page of the last statement."""
-        return await self._in_thread(lambda: self._run(run))
-
-    async def more(self, rows_max: int) -> Page:
-        return await self._in_thread(lambda: self._page(rows_max))
-
-    async def begin(self) -> None:
-        """One snapshot until `reset`: taken by the first read."""
-        await self._in_thread(lambda: self._execute("BEGIN", []))
-
-    async def reset(self) -> None:
-        """Let go of the snapshot."""
-        await self._in_thread(self._reset)
-
-    def reset_then(self, done: Callable[[], None]) -> None:
-        """The same without waiting: `done` is called in the event loop."""
-        loop = asyncio.get_running_loop()
-        future = self._threads.submit(self._reset)
-        future.add_done_callback(lambda _: loop.call_soon_threadsafe(done))
-
-    def interrupt(self) -> None:
-        self.is_unwanted = True
-        self._connection.interrupt()
-
-    def close(self) -> None:
-        self._connection.interrupt()
-        self._threads.submit(self._connection.close, True).result()  # noqa: FBT003 - by force.
-        self._threads.shutdown()
-
-    async def _in_thread(self, work: Callable[[], T]) -> T:
-        """Whoever waits may go; what runs goes on until it is interrupted."""
-        self.busy_since_s, self.is_unwanted = asyncio.get_running_loop().time(), False
-        running = self._threads.submit(work)
-        running.add_done_callback(self._on_idle)
-        return await asyncio.wrap_future(running)
-
-    def _on_idle(self, _done: Future[T]) -> None:
-        self.busy_since_s = None
-
-    # ---- in its thread ---------------------------------------------------------------------
-
-    def _run(self, run: Run) -> Page:
-        page = Page(None, [], is_last=True)
+    def run(self, run: Run) -> Page:
+        """Return the first page of the last statement."""
+        if self.client.is_in_transaction and not self.connection.in_transaction:
+            self.connection.execute("BEGIN")
+        if run.describe:
+            self.connection.execute(_CHECK_SCHEMA)
+            sql = run.statements[0].sql
+            return Page([], description=describe(self.connection, self._rules, sql))
+        page = Page([])
         for statement in run.statements:
             if len(statement.rows) > 1:
-                raise Rejected(
-                    "a query is run once, not for many rows of parameters", hint="Send it alone."
-                )
+                raise Rejected("a query takes one row of parameters", hint="Use execute().")
             for parameters in statement.rows:
-                self._finish_cursor()
-                self._execute(statement.sql, parameters)
-                page = self._page(PAGE_ROWS_MAX)
+                self.close_cursor()
+                page = self._execute(statement.sql, parameters)
         return page
 
-    def _execute(self, sql: str, parameters: Parameters) -> None:
-        cursor = self._connection.cursor()
-        count = 0
+    def more(self, rows_max: int = PAGE_ROWS_MAX) -> Page:
+        rows: list[Row] = []
+        size, rows_max = 0, min(rows_max, PAGE_ROWS_MAX)
+        if self._cursor is not None:
+            for row in self._cursor:
+                rows.append(row)
+                size += weight_of(row)
+                if size >= PAGE_BYTES or len(rows) >= rows_max:
+                    return Page(rows, is_last=False)
+        self._cursor = None
+        return Page(rows)
 
-        def note(_cursor: apsw.Cursor, text: str, _bindings: object) -> bool:
-            nonlocal count
-            count += not is_blank(text)  # A remark behind the semicolon is no statement.
-            if count > 1:
-                raise Rejected("more than one statement in one query", hint="Send them one by one.")
+    def begin_work(self, work: Future[Page], now_s: float) -> None:
+        self.work, self.busy_since_s, self.stopped_by = work, now_s, None
+
+    def interrupt(self, reason: Exception) -> None:
+        if self.work is not None:
+            self.stopped_by = reason
+            if not self.work.cancel():
+                self.connection.interrupt()
+
+    def close_cursor(self) -> None:
+        if self._cursor is not None:
+            self._cursor.close(force=True)
+            self._cursor = None
+
+    def reset(self) -> None:
+        """End the snapshot."""
+        self.close_cursor()
+        while self.connection.in_transaction:
+            with contextlib.suppress(apsw.InterruptError):  # Meant for the previous statement.
+                self.connection.execute("ROLLBACK")
+
+    def _execute(self, sql: str, parameters: Parameters) -> Page:
+        if "pragma" in sql.lower():
+            if (reply := self.client.run_pragma(sql)) is not None:
+                return Page(list(reply.rows), columns=list(reply.columns) or None)
+            self.connection.execute(_CHECK_SCHEMA)
+
+        def check_alone(_cursor: apsw.Cursor, text: str, _bindings: object) -> bool:
+            if not is_blank(text) and not is_blank(sql[len(text) :]):
+                raise SeveralStatements
             return True
 
-        cursor.exec_trace = note
-        if "pragma" in sql.lower():
-            self._connection.execute(_LOOK)
+        self._cursor = cursor = self.connection.cursor()
+        cursor.exec_trace = check_alone
         self._rules.refusal = None
         try:
             cursor.execute(sql, parameters)
+            described: Sequence[tuple[str, str | None]] = cursor.get_description()
         except apsw.AuthError as error:
-            refusal = self._rules.refusal
-            if refusal is None:
-                raise
-            raise Rejected(refusal.what, hint=refusal.hint) from error
-        self._cursor = cursor
-        self._columns = self._names(cursor, sql, parameters) or None
-
-    def _names(self, cursor: apsw.Cursor, sql: str, parameters: Parameters) -> list[str]:
-        """Of the columns, once it runs: SQLite prepares it anew where the schema has changed."""
-        try:
-            return [str(each[0]) for each in cursor.get_description()]
-        except apsw.ExecutionCompleteError:  # No rows. By now the connection knows the schema.
-            found: list[str] = []
-
-        def stop(cursor: apsw.Cursor, _text: str, _bindings: object) -> bool:
-            found.extend(str(each[0]) for each in cursor.get_description())
-            return False
-
-        other = self._connection.cursor()
-        other.exec_trace = stop
-        with contextlib.suppress(apsw.ExecTraceAbort):
-            other.execute(sql, parameters, can_cache=False)
-        other.close(True)  # noqa: FBT003 - by force: it was only prepared.
-        return found
-
-    def _page(self, rows_max: int) -> Page:
-        cursor = self._cursor
-        columns, self._columns = self._columns, None
-        rows: list[Row] = []
-        if cursor is None:
-            return Page(columns, rows, is_last=True)
-        size = 0
-        for row in cursor:
-            rows.append(row)
-            size += weight_of(row)
-            if size >= PAGE_BYTES or len(rows) >= min(rows_max, PAGE_ROWS_MAX):
-                return Page(columns, rows, is_last=False)
-        self._cursor = None
-        return Page(columns, rows, is_last=True)
-
-    def _finish_cursor(self) -> None:
-        if self._cursor is not None:
-            self._cursor.close(True)  # noqa: FBT003 - by force: its rows are not wanted.
-            self._cursor = None
-
-    def _reset(self) -> None:
-        self._finish_cursor()
-        while not self._connection.get_autocommit():
-            with contextlib.suppress(apsw.InterruptError):  # Meant for what ran before.
-                self._connection.execute("ROLLBACK")
+            raise self._rules.explain(error) from None
+        except apsw.ExecutionCompleteError:  # There are no rows to take the columns from.
+            facts = prepare(self.connection, self._rules, sql, parameters)
+            described = list(zip(facts.columns, facts.types, strict=True))
+        page = self.more()
+        if described:
+            page.columns = [name for name, _ in described]
+            page.types = [declared for _, declared in described]
+        return page
 
 
 class Readers:
-    """All readers of a server."""
+    """The read-only connections of a server, and the threads that run their queries."""
 
     def __init__(self, path: Path, settings: StorageSettings, *, count: int) -> None:
-        self._all = [Reader(path, settings, name=f"reader-{place}") for place in range(count)]
-        self._free = deque(self._all)
-        self._waiting: deque[asyncio.Future[Reader]] = deque()
+        self._path, self._settings, self._count = path, settings, count
+        self._threads = ThreadPoolExecutor(max_workers=count, thread_name_prefix="reader")
+        self._free = [Reader(path, settings)]
+        self._all = set(self._free)
 
-    async def lease(self, *, within_s: float) -> Reader:
-        """`Unavailable`: all are busy for so long. Give it back with `release`."""
-        if self._free:
-            return self._free.popleft()
-        future: asyncio.Future[Reader] = asyncio.get_running_loop().create_future()
-        self._waiting.append(future)
+    def take(self) -> Reader:
+        """A connection for one session, until `release`."""
+        reader = self._free.pop() if self._free else Reader(self._path, self._settings)
+        self._all.add(reader)
+        return reader
+
+    async def call(self, reader: Reader, work: Callable[[], Page], *, within_s: float) -> Page:
+        """Run `work` in a thread. Raises `Unavailable` if none is free within `within_s`.
+
+        Cancelling the caller does not stop the query; call `Reader.interrupt` for that.
+        """
+        loop, finished = asyncio.get_running_loop(), asyncio.Event()
+        future = self._threads.submit(work)
+        reader.begin_work(future, loop.time())
+        future.add_done_callback(lambda _: loop.call_soon_threadsafe(finished.set))
+        timer = loop.call_later(within_s, future.cancel)
         try:
-            async with asyncio.timeout(within_s):
-                return await future
-        except (TimeoutError, asyncio.CancelledError) as error:
-            if future.done() and not future.cancelled():  # It came at the very moment.
-                self._give(future.result())
-            if isinstance(error, asyncio.CancelledError):
-                raise
-            raise Unavailable(
-                f"all {len(self._all)} readers were busy for {within_s:.1f} s",
-                hint="Fetch cursors to their end or close them, or raise limits.readers.",
-            ) from error
+            await finished.wait()
+        finally:
+            timer.cancel()
+        reader.work = None
+        if len(self._all) > self._count:
+            reader.connection.release_memory()  # Many open cursors must not each keep a cache.
+        if future.cancelled() or isinstance(future.exception(), apsw.InterruptError):
+            raise reader.stopped_by or Unavailable(
+                f"all {self._count} readers were busy for {within_s:.1f} s",
+                hint="Try again, or raise sqlite.readers.",
+            )
+        return future.result()
 
     def release(self, reader: Reader) -> None:
-        """The next may have it once its snapshot has ended."""
-        reader.reset_then(lambda: self._give(reader))
+        """End the reader's snapshot, as soon as its thread has finished with it."""
+        if reader.work is not None and not reader.work.done():
+            loop = asyncio.get_running_loop()
+            reader.work.add_done_callback(lambda _: loop.call_soon_threadsafe(self.release, reader))
+        elif reader in self._all:
+            reader.work = None
+            reader.reset()
+            self._free.append(reader)
 
     def interrupt_older(self, limit_s: float) -> None:
-        """Queries that have run for so long, or that nobody wants."""
+        """Stop overdue and abandoned queries, and close a few spare connections."""
         now_s = asyncio.get_running_loop().time()
         for reader in self._all:
-            since_s = reader.busy_since_s
-            if since_s is not None and (reader.is_unwanted or now_s - since_s > limit_s):
-                reader.interrupt()
+            if reader.work is not None and (
+                reader.stopped_by is not None or now_s - reader.busy_since_s > limit_s
+            ):
+                reader.interrupt(reader.stopped_by or timed_out(limit_s))
+        for reader in self._free[: -self._count][: self._count]:
+            self._free.remove(reader)
+            self._all.remove(reader)
+            reader.connection.close()
 
     def close(self) -> None:
-        for reader in self._all:
-            reader.close()
-
-    def _give(self, reader: Reader) -> None:
-        while self._waiting:
-            future = self._waiting.popleft()
-            if not future.done():
-                future.set_result(reader)
-                return
-        self._free.append(reader)
+        readers, self._all = self._all, set()
+        for reader in readers:
+            while reader.work is not None and not reader.work.done():
+                reader.interrupt(Unavailable("the server is stopping", hint="Connect again."))
+                wait([reader.work], timeout=0.01)
+            reader.connection.close(force=True)
+        self._threads.shutdown()

@@ -19,6 +19,7 @@ import math
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Protocol
 
 import apsw
 
@@ -27,6 +28,7 @@ from primacy.engines.sqlite.server.recovery import check_same_history, newest_he
 from primacy.engines.sqlite.storage.applier import Applier
 from primacy.engines.sqlite.storage.connection import StorageSettings
 from primacy.engines.sqlite.storage.failures import opening
+from primacy.engines.sqlite.storage.images import DATA
 from primacy.errors import Conflict, PrimacyError, Unavailable
 from primacy.model import Address, Epoch
 from primacy.replication.log.log import Log
@@ -42,6 +44,10 @@ AGAIN_S = 1.0
 """Between two attempts to apply what could not be applied for lack of space."""
 
 
+class OnApplied(Protocol):
+    def __call__(self, point: Point, *, has_data: bool = True) -> None: ...
+
+
 class Replica:
     """From `start` to `stop`: one upstream after another, as `follow` says."""
 
@@ -50,7 +56,7 @@ class Replica:
         receiver: Receiver,
         log: Log,
         *,
-        on_applied: Callable[[Point], None],
+        on_applied: OnApplied,
         on_heartbeat: Callable[[int], None],
         on_broken: Callable[[str], None],
         clock: Clock,
@@ -84,6 +90,7 @@ class Replica:
         """Nothing behind it is applied; 0: there is no such limit."""
         self._heartbeat = 0
         """The newest that the applier's thread has met."""
+        self._had_data = False
         self._is_more = asyncio.Event()
         self._is_over = asyncio.Event()
         self._receiving: asyncio.Task[None] | None = None
@@ -199,7 +206,7 @@ class Replica:
             try:
                 while self._may_apply():
                     self._applied = await self._apply_group(applier)
-                    self._on_applied(self._applied)
+                    self._on_applied(self._applied, has_data=self._had_data)
                     self._on_heartbeat(self._heartbeat)
                     self.receiver.applied(self._applied)
                     self._go_on()
@@ -239,6 +246,7 @@ class Replica:
         reached = applier.position.index
         records = list(decode(self._log.read(reached, bytes_max=GROUP_BYTES, until=self._wanted())))
         applier.apply(records)
+        self._had_data = any(header.kind in DATA for header, _ in records)
         self._heartbeat = newest_heartbeat(records) or self._heartbeat
         return applier.position
 

@@ -1,7 +1,8 @@
 """What can be said of a request before anybody runs it, and an answer as a frame. Pure."""
 
 from primacy.errors import Rejected
-from primacy.sqlwire.keywords import MAY_READ, READS, Control, control_of, first_word
+from primacy.sqlwire.commands import Control, control_of
+from primacy.sqlwire.keywords import MAY_READ, READS, first_word
 from primacy.sqlwire.protocol import (
     Access,
     Branch,
@@ -43,7 +44,7 @@ def check_controls(run: Run, *, is_in_write: bool) -> None:
     """Transactions are begun and ended by messages; savepoints are statements inside of one."""
     for each in run.statements:
         control = control_of(each.sql)
-        if control is None:
+        if control is None or run.describe:
             continue
         if control[0] in (Control.BEGIN, Control.COMMIT, Control.ROLLBACK):
             raise Rejected(
@@ -58,3 +59,5 @@ def check_whole(run: Run) -> None:
     """`Rejected`: a request that could be no transaction."""
     if not run.statements and not run.begin.value:
         raise Rejected("a request without a statement", hint="Send at least one.")
+    if run.describe and [each.rows for each in run.statements] != [[]]:
+        raise Rejected("a describe request takes one statement", hint="Send it without parameters.")

@@ -16,6 +16,7 @@ from enum import Enum
 from typing import Any, Protocol, assert_never
 
 import apsw
+from msgspec.structs import replace
 
 from primacy.clock import Clock
 from primacy.engines.sqlite.server.execution import pages_of
@@ -32,12 +33,14 @@ from primacy.sqlwire.protocol import (
     Branch,
     Cancel,
     CloseCursor,
+    ConnectionState,
     Done,
     End,
     Failure,
     Fetch,
     Row,
     Run,
+    after_transaction,
 )
 
 WAITING_MAX = 64
@@ -105,6 +108,9 @@ class Session:
         self._newest_number = 0
         self._patience: asyncio.TimerHandle | None = None
         self._read_until_s = 0.0
+        self._state = self._reported = ConnectionState()
+        self._data_version = 0
+        self._commits_seen = -1
         self._is_gone = False
         self._is_slow = False
 
@@ -145,7 +151,7 @@ class Session:
         if self._pipeline is not None:
             self._pipeline.inbox.put_held(Left(self))
         if self._reader is not None:
-            self._reader.interrupt()
+            self._reader.interrupt(cancelled())
         if self._task is not None:
             self._task.cancel()
         else:
@@ -184,6 +190,8 @@ class Session:
 
     def _run(self, run: Run) -> None:
         check_whole(run)
+        if run.state is not None:
+            self._state = run.state
         check_controls(run, is_in_write=self._is_in is _In.WRITE)
         if self._is_in is _In.NOTHING and run.begin is Access.NONE:
             self._run_alone(run)
@@ -199,14 +207,14 @@ class Session:
             case _In.READ:
                 self._start(self._read(run))
             case _In.NOTHING if run.begin is Access.READ:
-                self._start(self._begin_read(run))
+                self._start(self._read(run))
             case _In.NOTHING:
                 self._write(run)
             case _:
                 assert_never(self._is_in)
 
     def _run_alone(self, run: Run) -> None:
-        if run.is_read or (not run.key and may_read(run)):
+        if run.is_read or run.describe or (not run.key and may_read(run)):
             self._start(self._read(run))
         else:
             self._write(run)
@@ -242,7 +250,8 @@ class Session:
             return
         within_s = request.within_ms / 1000 if isinstance(request, Run) else 86_400.0
         deadline_s = self._around.clock.now_s() + within_s
-        job = Job(request, deadline_s, answer=self._answered, owner=self)
+        job = Job(request, deadline_s, self._answered, self, state=self._state)
+        job.data_version = self._current_data_version()
         if self._is_in is _In.WRITE:
             is_taken = pipeline.inbox.put_held(job)
         else:
@@ -263,11 +272,15 @@ class Session:
 
     def _answered(self, answer: Answer) -> None:
         """By the pipeline, in the event loop."""
+        if self._job is not None and self._job.has_written:
+            self._around.state.data_commits += 1
+            self._commits_seen += 1
         self._job = None
+        self._state = answer.state or self._state
         is_in = answer.is_in_transaction
         self._is_in = _In.WRITE if is_in else _In.NOTHING
         if not is_in:
-            self._pipeline = None
+            self._pipeline, self._state = None, after_transaction(self._state)
         if isinstance(answer, Done) and answer.rows:
             answer = self._first_page(answer)
         self._answer(answer)
@@ -278,16 +291,16 @@ class Session:
             self._last_cursor += 1
             self._cursor = self._last_cursor
             self._pages.extend(rest)
-        return Done(
-            done.number,
-            done.columns,
-            first,
-            self._cursor,
-            done.rows_affected,
-            done.last_rowid,
-            done.token,
-            done.is_in_transaction,
-        )
+        return replace(done, rows=first, cursor=self._cursor)
+
+    def _current_data_version(self) -> int:
+        """Changes when another client has committed. It follows the log index, so that a client
+        that reconnects does not see an earlier value again."""
+        state = self._around.state
+        if self._commits_seen != state.data_commits and self._is_in is not _In.READ:
+            self._commits_seen = state.data_commits
+            self._data_version = max(self._data_version, state.applied.index) + 1
+        return self._data_version
 
     def _not_primary(self, number: int) -> Failure:
         state = self._around.state
@@ -321,25 +334,31 @@ class Session:
                 self._let_go()
             self._fail(error)
         finally:
-            self._task = None
+            if self._task is asyncio.current_task():
+                self._task = None
             if self._is_gone:
                 self._let_go()
 
     async def _read(self, run: Run) -> None:
         number, state = run.number, self._around.state
         deadline_s = self._around.clock.now_s() + run.within_ms / 1000
-        if self._is_in is not _In.READ:
+        self._forget_pages()
+        if self._is_in is not _In.READ or self._reader is None:
+            self._let_go()  # An open cursor's snapshot would be too old.
             state.check_fresh(run.fresh_ms)
             await state.wait_for(run.after, deadline_s=deadline_s)
-            await self._lease(run)
-        reader = self._reader
-        if reader is None:  # Unreachable: it was leased, or the transaction has one.
-            return
-        self._forget_pages()
-        token = state.token()
+            self._reader = self._around.readers.take()
+            self._read_until_s = self._around.clock.now_s() + self._around.limits.read_total_s
+        reader, token, version = self._reader, state.token(), self._current_data_version()
         self._check_wanted(number)
+        if run.begin is Access.READ:
+            self._is_in = _In.READ
+        reader.close_cursor()
+        reader.client.enter(self._state, version, is_in_transaction=self._is_in is _In.READ)
         try:
-            page = await reader.run(run)
+            page = await self._around.readers.call(
+                reader, lambda: reader.run(run), within_s=run.within_ms / 1000
+            )
         except apsw.ReadOnlyError as error:
             if run.is_read or self._is_in is _In.READ:
                 raise Rejected(
@@ -350,34 +369,15 @@ class Session:
             self._check_wanted(number)
             self._submit(run)
             return
+        if reader.client.state != self._state:
+            self._state = reader.client.state
         self._give_page(number, page, token)
-
-    async def _begin_read(self, run: Run) -> None:
-        state = self._around.state
-        deadline_s = self._around.clock.now_s() + run.within_ms / 1000
-        state.check_fresh(run.fresh_ms)
-        await state.wait_for(run.after, deadline_s=deadline_s)
-        reader = await self._lease(run)
-        await reader.begin()
-        self._check_wanted(run.number)
-        self._is_in = _In.READ
-        self._read_until_s = self._around.clock.now_s() + self._around.limits.read_total_s
-        page = await reader.run(run)
-        self._give_page(run.number, page, state.token())
 
     def _end_read(self, number: int) -> None:
         self._forget_pages()
         self._let_go()
         self._is_in = _In.NOTHING
         self._answer(Done(number, None, [], 0, -1, 0, "", is_in_transaction=False))
-
-    async def _lease(self, run: Run) -> Reader:
-        if self._reader is None:
-            self._reader = await self._around.readers.lease(within_s=run.within_ms / 1000)
-        else:
-            await self._reader.reset()  # An open cursor's snapshot would be too old.
-        self._read_until_s = self._around.clock.now_s() + self._around.limits.read_total_s
-        return self._reader
 
     def _give_page(self, number: int, page: Page, token: str) -> None:
         if page.is_last:
@@ -388,7 +388,21 @@ class Session:
             self._last_cursor += 1
             self._cursor = self._last_cursor
         is_in = self._is_in is not _In.NOTHING
-        self._answer(Done(number, page.columns, page.rows, self._cursor, -1, 0, token, is_in))
+        self._answer(
+            Done(
+                number,
+                page.columns,
+                page.rows,
+                self._cursor,
+                -1,
+                0,
+                token,
+                is_in,
+                None,
+                page.types,
+                page.description,
+            )
+        )
 
     def _fetch(self, fetch: Fetch) -> None:
         if fetch.cursor != self._cursor or not self._cursor:
@@ -405,9 +419,13 @@ class Session:
             self._start(self._fetch_more(fetch))
 
     async def _fetch_more(self, fetch: Fetch) -> None:
-        if self._reader is not None:
+        if (reader := self._reader) is not None:
             self._check_wanted(fetch.number)
-            page = await self._reader.more(max(1, fetch.rows_max))
+            page = await self._around.readers.call(
+                reader,
+                lambda: reader.more(fetch.rows_max),
+                within_s=self._around.limits.read_idle_s,
+            )
             self._give_page(fetch.number, page, "")
 
     def _close_cursor(self, cursor: int) -> None:
@@ -443,6 +461,10 @@ class Session:
         if not is_refusal and not self._around.state.may_answer():
             self._client.cut("the deadline page does not permit an answer")
             return
+        if self._state is not self._reported:
+            self._reported = self._state
+            if answer.state is not self._state:
+                answer = replace(answer, state=self._state)
         self._client.send(framed(answer))
         if answer.number == 0:
             self._client.close()
@@ -480,7 +502,7 @@ class Session:
         else:
             self._cancelled.add(number)  # Its query may not have begun: `_check_wanted`.
             if self._reader is not None:
-                self._reader.interrupt()
+                self._reader.interrupt(cancelled())
 
     def _check_wanted(self, number: int) -> None:
         """Just before the reader begins: an interruption that comes sooner is lost on it."""
@@ -490,4 +512,4 @@ class Session:
 
 
 def cancelled() -> Unavailable:
-    return Unavailable("the request was cancelled", hint="Nothing was applied.")
+    return Unavailable("the request was cancelled or interrupted", hint="Nothing was applied.")

@@ -87,7 +87,8 @@ class Spec(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
 
     @property
     def storage(self) -> StorageSettings:
-        return StorageSettings(logging=self.logging)
+        state_dir = Path(self.directory).parent if self.control_path else None
+        return StorageSettings(logging=self.logging, state_dir=state_dir)
 
 
 def read_spec(path: Path) -> Spec:

@@ -34,6 +34,8 @@ class ServerState:
         self.epoch = Epoch(0)
         """Of the reign; 0 where this is no primary."""
         self.applied = applied
+        self.data_commits = 0
+        """Grows when the data changes, but not with heartbeats."""
         self.staleness_s: Callable[[], float | None] | None = None
         """How old what readers see is at most; None: nobody knows."""
         self.heartbeat = 0
@@ -53,8 +55,9 @@ class ServerState:
         time, and say how old."""
         return self.epoch == 0 or self._permits(self.epoch)
 
-    def on_applied(self, point: Point) -> None:
-        """Readers see everything up to here."""
+    def on_applied(self, point: Point, *, has_data: bool = True) -> None:
+        """Readers see everything up to here. Sessions count the primary's own commits."""
+        self.data_commits += has_data and point != self.applied
         self.applied = point
         if self._waiting:
             for future, index in list(self._waiting.items()):

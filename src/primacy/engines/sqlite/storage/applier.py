@@ -10,6 +10,7 @@ Does not  Fire triggers or foreign keys for rows: their work stands in the log. 
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import groupby
 from pathlib import Path
 
@@ -21,7 +22,9 @@ from primacy.engines.sqlite.storage.connection import (
     VALUE_BYTES_MAX,
     StorageSettings,
     check_constraints,
+    commit,
     open_applier,
+    set_flag,
 )
 from primacy.engines.sqlite.storage.determinism import FrozenTime, SeededRandom
 from primacy.engines.sqlite.storage.failures import (
@@ -38,10 +41,12 @@ from primacy.engines.sqlite.storage.images import (
     DATA,
     Counters,
     Ddl,
+    DdlWithPragmas,
     Insert,
     Row,
     Rows,
     Statement,
+    StatementWithPragmas,
     Step,
     decode,
     decode_table,
@@ -194,7 +199,7 @@ class Applier:
             self._flush()
             reached = todo[-1][0].point
             position.write(self._cursor.execute, reached)
-            self._cursor.execute("COMMIT")
+            commit(self._connection)
             self._recording.is_committed()
         except BaseException as error:
             self._give_up()
@@ -338,11 +343,13 @@ class Applier:
             self._for_statements()
         events = self._recording.events
         self._recording.capture.cut(0)
+        self._recording.capture.fold_from(0)
         self._time.now_ms = step.now_ms
         self._chance.reseed(step.seed)
         self._connection.set_last_insert_rowid(step.last_insert_rowid)
         try:
-            self._connection.execute(step.sql, step.params).fetchall()
+            with self._pragmas_of(step):
+                self._connection.execute(step.sql, step.params).fetchall()
         except apsw.ConstraintError as error:
             raise StatementDiffers(
                 f"a statement of record {_name(self._at)} fails here: {error}: {step.sql[:80]!r}",
@@ -361,10 +368,24 @@ class Applier:
         self._flush()
         if self._is_repeating:
             self._for_rows()
-        self._connection.execute(step.sql).fetchall()
+        with self._pragmas_of(step):
+            self._connection.execute(step.sql).fetchall()
         self._recording.load_schema()
         self._recording.capture.stop()
         self._see_schema()
+
+    @contextmanager
+    def _pragmas_of(self, step: Statement | Ddl) -> Iterator[None]:
+        """Turning `defer_foreign_keys` off again also clears the violations that it counted."""
+        wanted = step.pragmas if isinstance(step, StatementWithPragmas | DdlWithPragmas) else {}
+        before = {name: self._connection.pragma(name) for name in wanted}
+        try:
+            for name, value in wanted.items():
+                set_flag(self._connection, name, value)
+            yield
+        finally:
+            for name, value in before.items():
+                set_flag(self._connection, name, value)
 
     # Between the two ways.
 

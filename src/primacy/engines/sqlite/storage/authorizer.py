@@ -11,7 +11,9 @@ from enum import Enum
 
 import apsw
 
+from primacy.engines.sqlite.storage.pragmas import FLAGS, PER_CLIENT
 from primacy.engines.sqlite.storage.schema import OWN
+from primacy.errors import Rejected
 
 
 class Caller(Enum):
@@ -54,9 +56,6 @@ PRAGMAS_WITH_ARGUMENT = frozenset(
         "quick_check table_info table_list table_xinfo",
     )
 )
-PRAGMAS_AS_IT_IS = {"foreign_keys": {"on", "1", "true", "yes"}, "journal_mode": {"wal"}}
-"""What many programs ask for when they connect, and what every server has already."""
-
 PRAGMAS_WRITTEN = frozenset({"application_id", "user_version"})
 """In the database's header, so in the log too."""
 
@@ -115,6 +114,11 @@ class Authorizer:
         """`with` it: whose statements are prepared meanwhile."""
         return _Speaking(self, caller)
 
+    def explain(self, error: apsw.AuthError) -> Exception:
+        """SQLite's "not authorized" as an error that gives the reason."""
+        refusal = self.refusal
+        return error if refusal is None else Rejected(refusal.what, hint=refusal.hint)
+
     def __call__(
         self,
         code: int,
@@ -168,9 +172,7 @@ def refused(action: Action, *, has_argument: bool) -> Refusal | None:
 def _refused_pragma(name: str, argument: str, *, has_argument: bool) -> Refusal | None:
     if name in PRAGMAS_WRITTEN or name in PRAGMAS_WITH_ARGUMENT:
         return None
-    if name in PRAGMAS_READ and not has_argument:
-        return None
-    if argument.lower() in PRAGMAS_AS_IT_IS.get(name, ()):
+    if (name in PRAGMAS_READ or name in FLAGS) and not has_argument:
         return None
     if name in PRAGMAS_READ:
         return Refusal(
@@ -179,5 +181,5 @@ def _refused_pragma(name: str, argument: str, *, has_argument: bool) -> Refusal 
         )
     return Refusal(
         f"PRAGMA {name} is not allowed",
-        f"These are: {', '.join(sorted(PRAGMAS_READ | PRAGMAS_WITH_ARGUMENT))}.",
+        f"These are: {', '.join(sorted(PRAGMAS_READ | PER_CLIENT))}.",
     )

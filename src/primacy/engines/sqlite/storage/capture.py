@@ -7,10 +7,11 @@ Does not  Learn that SQLite undid rows (a failed statement, ROLLBACK TO): whoeve
           `events`. See counters of AUTOINCREMENT, or what DDL does inside.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import apsw
 
+from primacy.engines.sqlite.storage.failures import TooLarge
 from primacy.engines.sqlite.storage.images import (
     DELETE,
     INSERT,
@@ -22,14 +23,29 @@ from primacy.engines.sqlite.storage.images import (
     RowTuple,
     Statement,
     Value,
+    digest,
+    encode,
 )
 from primacy.engines.sqlite.storage.schema import Table
-from primacy.errors import Rejected
+from primacy.replication.log.record import HEADER_BYTES, RECORD_BYTES_MAX
 
 Event = RowTuple | Statement | Ddl | Counters
 
 EVENTS_MAX = 1_000_000
 """Rows of one transaction. Its record is too large long before: this bounds memory."""
+
+PAYLOAD_BYTES_MAX = RECORD_BYTES_MAX - HEADER_BYTES
+
+FOLDED_LENGTH = 3
+"""A folded row keeps only its tag, table and rowid."""
+
+
+def too_large() -> TooLarge:
+    return TooLarge(
+        f"the transaction exceeds the limit of {RECORD_BYTES_MAX >> 20} MiB of changes "
+        f"or {EVENTS_MAX} rows",
+        hint="Split it into several transactions.",
+    )
 
 
 class Capture:
@@ -42,6 +58,11 @@ class Capture:
         self.blobs: list[tuple[Table, int, int, list[Value]]] = []
         """Written by incremental blob I/O, by FTS5 too: the table, the rowid, the column, and where
         the value belongs, which nobody knows before it is written."""
+        self.size_bytes = 0
+        """The encoded size of `events`."""
+        self.folded_digest: int | None = None
+        """The digest of the current statement's folded rows, if there are any."""
+        self._fold_from: int | None = None
         self._tables: dict[str, Table] = {}
         self._numbers: dict[str, int] = {}
         """Of the tables whose rows can be seen."""
@@ -62,26 +83,55 @@ class Capture:
 
     def cut(self, mark: int) -> None:
         """SQLite has undone what came behind `mark`."""
+        self.size_bytes = self.size_bytes - _size_of(self.events[mark:]) if mark else 0
         del self.events[mark:]
+        self.folded_digest = self._fold_from = None
         self.problem = None
         self.opaque_count = 0
         self.blobs.clear()
 
+    def fold_from(self, mark: int | None) -> None:
+        """Rows after `mark` will be logged as a statement, so only their digest has to fit."""
+        self._fold_from = mark
+
+    def add(self, event: Event) -> None:
+        """Raises `TooLarge` as soon as the transaction no longer fits into a log record."""
+        self.events.append(event)
+        self.size_bytes += len(encode(event))
+        if self.size_bytes > PAYLOAD_BYTES_MAX and self._fold_from is not None:
+            self._fold(self._fold_from)
+        if self.size_bytes > PAYLOAD_BYTES_MAX or len(self.events) > EVENTS_MAX:
+            raise too_large()
+
+    def _fold(self, start: int) -> None:
+        names = {number: name for name, number in self._numbers.items()}
+        rows = [row for row in self.events[start:] if type(row) is tuple]
+        seen = (row for row in rows if row[0] != OPAQUE)
+        self.folded_digest = (self.folded_digest or 0) + digest(seen, names)
+        self.events[start:] = [row if row[0] == OPAQUE else row[:FOLDED_LENGTH] for row in rows]
+        self.size_bytes += _size_of(self.events[start:]) - _size_of(rows)
+        self._fold_from = len(self.events)
+
     def _make_hook(self, *, is_full: bool) -> Callable[[apsw.PreUpdate], None]:
-        events, append, number_of = self.events, self.events.append, self._numbers.get
+        append, number_of = self.add, self._numbers.get
         inserted = apsw.SQLITE_INSERT
 
         def hook(row: apsw.PreUpdate) -> None:
+            if self.problem is not None:
+                return
             try:
                 number = number_of(row.table_name)
-                if number is None or len(events) >= EVENTS_MAX:
+                if number is None:
                     self._note_unseen(row)
                 elif row.opcode == inserted:
                     append((INSERT, number, row.rowid, row.new))
                 else:
                     self._note_change(row, is_full=is_full)
+            except TooLarge as error:
+                self.problem = error
+                self._connection.interrupt()
             except Exception as error:  # noqa: BLE001  # SQLite cannot be told; the caller is.
-                self.problem = self.problem or error
+                self.problem = error
 
         return hook
 
@@ -95,16 +145,16 @@ class Capture:
                 written: list[Value] = [None]
                 self.blobs.append((table, row.rowid, row.blob_write, written))
                 change = (table.number, row.rowid, row.rowid, old, [row.blob_write], written)
-                self.events.append((UPDATE, *change))
+                self.add((UPDATE, *change))
             else:
-                self.events.append((DELETE, table.number, row.rowid, old))
+                self.add((DELETE, table.number, row.rowid, old))
             return
         no_change, changed = apsw.no_change, row.update or ()
         columns = [at for at, value in enumerate(changed) if value is not no_change]
         rowid, rowid_new = row.rowid, row.rowid_new
         if columns or rowid != rowid_new:
             values = [changed[at] for at in columns]
-            self.events.append((UPDATE, table.number, rowid, rowid_new, old, columns, values))
+            self.add((UPDATE, table.number, rowid, rowid_new, old, columns, values))
 
     def _settle_blobs(self, table: Table, row: apsw.PreUpdate) -> None:
         """The row changes again: what it was until now is what the blob had become."""
@@ -117,10 +167,9 @@ class Capture:
         table = self._tables.get(row.table_name)
         if table is None:
             return  # Statistics and counters: other events tell of them.
-        if not table.is_opaque:
-            raise Rejected(
-                f"a transaction touches more than {EVENTS_MAX} rows",
-                hint="Do it in several transactions.",
-            )
         self.opaque_count += 1
-        self.events.append((OPAQUE, table.number, row.rowid, row.rowid_new, row.opcode))
+        self.add((OPAQUE, table.number, row.rowid, row.rowid_new, row.opcode))
+
+
+def _size_of(events: Iterable[Event]) -> int:
+    return sum(len(encode(event)) for event in events)

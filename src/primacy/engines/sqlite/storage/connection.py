@@ -43,6 +43,16 @@ class StorageSettings:
     checkpoint_pages: int = 4_000
     """16 MB of WAL between two checkpoints."""
     busy_timeout_ms: int = 5_000
+    state_dir: Path | None = None
+    """Where the cluster's feature level is recorded. None for a server outside a cluster."""
+
+    @property
+    def flags(self) -> dict[str, int]:
+        """The pragmas that a client starts with."""
+        return {
+            "foreign_keys": int(self.foreign_keys),
+            "recursive_triggers": int(self.recursive_triggers),
+        }
 
 
 VALUE_BYTES_MAX = 8 << 20
@@ -79,6 +89,33 @@ def open_applier(path: Path, settings: StorageSettings, *, vfs: str) -> apsw.Con
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, 0)
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     return connection
+
+
+def set_flag(connection: apsw.Connection, name: str, value: int) -> None:
+    """Apply one of a client's pragmas, also inside a transaction.
+
+    `writable_schema` only unlocks shadow tables (see `dump_loading.py`), and the statement runner
+    enforces `query_only`.
+    """
+    if name == "foreign_keys":
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, value)
+    elif name == "writable_schema":
+        connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1 - value)
+        if not value:  # Virtual tables cache what their shadow tables held.
+            connection.execute("PRAGMA writable_schema = RESET", can_cache=False)
+    elif name in ("defer_foreign_keys", "legacy_alter_table", "recursive_triggers"):
+        connection.execute(f"PRAGMA {name} = {value:d}", can_cache=False)
+
+
+def commit(connection: apsw.Connection) -> None:
+    """Commit transactions whose foreign keys have been checked already."""
+    try:
+        connection.execute("COMMIT")
+    except apsw.ConstraintError:
+        # Repairing rows that were orphaned with foreign keys off can take SQLite's count of
+        # violations below zero, which it also refuses. This pragma clears the count.
+        set_flag(connection, "defer_foreign_keys", 0)
+        connection.execute("COMMIT")
 
 
 def check_constraints(connection: apsw.Connection, *, are_checked: bool) -> None:

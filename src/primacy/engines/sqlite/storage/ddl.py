@@ -6,15 +6,15 @@ another order elsewhere; and so do rows of other tables that DROP TABLE took alo
 """
 
 from collections.abc import Callable
+from contextlib import closing
 
 import apsw
 
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
-from primacy.engines.sqlite.storage.capture import Event
-from primacy.engines.sqlite.storage.images import INSERT, OPAQUE, Ddl, quoted
+from primacy.engines.sqlite.storage.images import INSERT, Ddl, quoted
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import OWN, Schema
-from primacy.engines.sqlite.storage.statements import Form
+from primacy.engines.sqlite.storage.statements import Form, Plan
 from primacy.errors import Rejected
 
 
@@ -23,38 +23,44 @@ def define(
     connection: apsw.Connection,
     rules: Authorizer,
     *,
-    form: Form,
-    sql: str,
+    plan: Plan,
+    step: Ddl,
     run: Callable[[], None],
-) -> None:
-    """Takes down what a replica has to do. The caller undoes it on an error."""
-    mark, before = len(recording.events), recording.schema
-    run()
-    inside = recording.events[mark:]
-    recording.capture.cut(mark)  # With any problem: these rows are the replica's own to make.
+) -> set[str]:
+    """Run a statement and record what a replica has to do. The caller undoes it on an error.
+
+    Returns the other tables whose rows a DROP TABLE changed.
+    """
+    mark, before, capture = len(recording.events), recording.schema, recording.capture
+    watched = before.tables if plan.dropped else {}
+    capture.start({name: table for name, table in watched.items() if name != plan.dropped})
+    try:
+        run()
+    finally:
+        capture.start(before.tables)
+    if capture.problem is not None:
+        raise capture.problem
+    if capture.opaque_count:
+        raise Rejected(
+            "DROP TABLE would change rows of a table with a VIRTUAL generated column through a "
+            "foreign key, which cannot be replicated",
+            hint="To keep those rows, run PRAGMA foreign_keys = OFF first. Otherwise delete the "
+            "table's rows before dropping it.",
+        )
+    changed = {row[1] for row in recording.events[mark:] if type(row) is tuple}
     with rules.as_caller(Caller.OWN):
         recording.load_schema()
     after = recording.schema
     _check_own_names(before, after, rules.caller)
-    others: list[Event] = []
-    if form is Form.CREATE_FROM_QUERY:
+    if plan.form is Form.CREATE_FROM_QUERY:
         _take_down_filled(recording, connection, before)
-    elif form is Form.RUN_AGAIN or after.texts != before.texts or after.hash != before.hash:
-        if len(after.tables) < len(before.tables):
-            kept = {each.number for each in before.tables.values() if each.name in after.tables}
-            others += [row for row in inside if type(row) is tuple and row[1] in kept]
-            if any(type(row) is tuple and row[0] == OPAQUE for row in others):
-                raise Rejected(
-                    "it changes rows of another table, by a foreign key, that has a VIRTUAL "
-                    "generated column, and the log cannot carry them",
-                    hint="Delete the rows of this table first, then drop it.",
-                )
-            recording.events += others
-        recording.events.append(Ddl(sql))
-    if others and after.has_counters:
-        recording.note_counters()  # A trigger of theirs may have moved one without a row.
+    elif plan.form is Form.RUN_AGAIN or after.texts != before.texts or after.hash != before.hash:
+        capture.add(step)
+    if changed and after.has_counters:
+        recording.note_counters()  # A trigger may have moved a counter without inserting a row.
     else:
         recording.see_counters()
+    return {table.name for table in before.tables.values() if table.number in changed}
 
 
 def _check_own_names(before: Schema, after: Schema, caller: Caller) -> None:
@@ -74,7 +80,9 @@ def _take_down_filled(
 ) -> None:
     made = [each for each in recording.schema.tables.values() if each.name not in before.tables]
     for table in made:  # None for IF NOT EXISTS of one that does.
-        recording.events.append(Ddl(table.sql))
+        recording.capture.add(Ddl(table.sql))
         name, rowid = quoted(table.name), quoted(table.rowid_name)
-        rows = connection.execute(f"SELECT {rowid}, * FROM {name} ORDER BY {rowid}")
-        recording.events += [(INSERT, table.number, rowid, values) for rowid, *values in rows]
+        query = f"SELECT {rowid}, * FROM {name} ORDER BY {rowid}"
+        with closing(connection.execute(query)) as rows:
+            for number, *values in rows:
+                recording.capture.add((INSERT, table.number, number, values))

@@ -20,6 +20,10 @@ class GroupLost(Unavailable):
     """
 
 
+class TooLarge(Rejected):
+    """A transaction has crossed a size limit. Retrying it cannot help."""
+
+
 class KeysViolated(Rejected):
     """Deferred foreign keys, at the end of a transaction: what SQLite would say at COMMIT."""
 

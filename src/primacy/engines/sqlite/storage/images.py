@@ -114,6 +114,18 @@ class Ddl(msgspec.Struct, frozen=True, array_like=True, tag=2):
     sql: str
 
 
+class StatementWithPragmas(Statement, frozen=True, tag=4):
+    """A statement that ran with other pragmas than the defaults. Needs feature level 2."""
+
+    pragmas: dict[str, int]
+
+
+class DdlWithPragmas(Ddl, frozen=True, tag=5):
+    """A schema change whose result depends on these pragmas. Needs feature level 2."""
+
+    pragmas: dict[str, int]
+
+
 class Counter(msgspec.Struct, frozen=True, array_like=True):
     """A row of sqlite_sequence, before and after. `None`: not there."""
 
@@ -128,7 +140,7 @@ class Counters(msgspec.Struct, frozen=True, array_like=True, tag=3):
     counters: list[Counter]
 
 
-Step = Rows | Statement | Ddl | Counters
+Step = Rows | Statement | Ddl | Counters | StatementWithPragmas | DdlWithPragmas
 
 _ENCODER = msgspec.msgpack.Encoder()
 _TABLES = msgspec.msgpack.Decoder(TableMap)

@@ -45,3 +45,12 @@ def write(execute: Callable[[str, tuple[int, ...]], object], point: Point) -> No
     """Inside the transaction whose data it speaks of."""
     chain = point.chain - _CHAIN_OFFSET if point.chain >> 63 else point.chain
     execute(_WRITE, (point.epoch, point.index, chain))
+
+
+def rewrite(connection: apsw.Connection, *, times: int) -> None:
+    """Write the row again as it is. This is the only way to set what `changes()` returns."""
+    connection.execute(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ?) "
+        f"REPLACE INTO {TABLE} SELECT {TABLE}.* FROM n, {TABLE}",
+        (times,),
+    )

@@ -4,12 +4,21 @@ import apsw
 
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
 from primacy.engines.sqlite.storage.images import Params
-from primacy.engines.sqlite.storage.statements import Facts, words_of
+from primacy.engines.sqlite.storage.pragmas import PER_CLIENT, columns_of
+from primacy.engines.sqlite.storage.statements import Facts
 from primacy.errors import Rejected
+from primacy.sqlwire.commands import SeveralStatements, control_of, pragma_of
+from primacy.sqlwire.keywords import is_blank, parameter_names
+from primacy.sqlwire.protocol import Description
 
 _OE_ROLLBACK = 1
 """How a program says: undo the whole transaction."""
 _HALTING = frozenset({"Halt", "HaltIfNull"})
+_BOUNDED_OPCODES_MAX = 500
+_UNBOUNDED = frozenset(
+    {"Prev", "SorterNext", "Yield", "Program", "OpenEphemeral", "Count", "Clear", "IntegrityCk"}
+    | {"VOpen", "VUpdate", "Function", "PureFunc", "Concat", "Expire"}
+)
 
 
 def prepare(connection: apsw.Connection, rules: Authorizer, sql: str, params: Params) -> Facts:
@@ -17,12 +26,12 @@ def prepare(connection: apsw.Connection, rules: Authorizer, sql: str, params: Pa
 
     Not from the cache of statements: the authorizer must be asked, whoever prepared it before.
     """
-    if not words_of(sql):
+    if is_blank(sql):
         raise Rejected("there is no statement in it", hint="Send one statement of SQL.")
-    told: list[tuple[str, bool, bool, tuple[str, ...]]] = []
+    told: list[tuple[str, bool, bool, tuple[tuple[str, str], ...]]] = []
 
     def stop(cursor: apsw.Cursor, sql: str, _bindings: object) -> bool:
-        columns = tuple(str(column[0]) for column in cursor.get_description())
+        columns = cursor.get_description()
         told.append((sql, cursor.is_readonly, bool(cursor.is_explain), columns))
         return False
 
@@ -34,25 +43,62 @@ def prepare(connection: apsw.Connection, rules: Authorizer, sql: str, params: Pa
     except apsw.ExecTraceAbort:
         pass  # As `stop` asks: what was to be learned is known before anything runs.
     except apsw.AuthError as error:
-        refusal = rules.refusal
-        if refusal is None:
-            raise
-        raise Rejected(refusal.what, hint=refusal.hint) from error
+        raise rules.explain(error) from None
     finally:
         actions, rules.actions = rules.actions, None
         cursor.close(force=True)  # The abort has been seen.
     first, is_readonly, is_explain, columns = told[0]
-    if words_of(sql[len(first) :]):
-        raise Rejected(
-            f"more than one statement: behind the first stands {sql[len(first) :].strip()[:40]!r}",
-            hint="Send them one by one; a batch has a list of them.",
-        )
+    if not is_blank(sql[len(first) :]):
+        raise SeveralStatements
     return Facts(
         sql=sql,
         actions=tuple(actions or ()),
         is_readonly=is_readonly,
         is_explain=is_explain,
-        columns=columns,
+        columns=tuple(name for name, _ in columns),
+        types=tuple(declared for _, declared in columns),
+        has_parameters=bool(params),
+    )
+
+
+def describe(connection: apsw.Connection, rules: Authorizer, sql: str) -> Description:
+    """The parameters and result columns of a statement, which is not run."""
+    from apsw.ext import query_info  # Slow to import, and few clients need it.
+
+    if is_blank(sql) or control_of(sql) is not None:
+        return Description([], [], [], is_readonly=True, is_explain=False)
+    name, argument = pragma_of(sql) or ("", None)
+    if name in PER_CLIENT:  # Preparing a pragma would apply it.
+        columns = list(columns_of(name, argument))
+        return Description([], columns, [None] * len(columns), is_readonly=True, is_explain=False)
+    rules.refusal = None
+    try:
+        info = query_info(connection, sql)
+    except apsw.AuthError as error:
+        raise rules.explain(error) from None
+    if not is_blank(info.query_remaining or ""):
+        raise SeveralStatements
+    unused = parameter_names(sql)  # apsw leaves out the prefixes.
+    parameters = []
+    for bare in info.bindings_names:
+        parameters.append(next((each for each in unused if each[1:] == bare), bare))
+        unused = [each for each in unused if each != parameters[-1]]
+    return Description(
+        parameters,
+        [column for column, _ in info.description],
+        [declared for _, declared in info.description],
+        is_readonly=info.is_readonly,
+        is_explain=bool(info.is_explain),
+    )
+
+
+def is_bounded(connection: apsw.Connection, sql: str, params: Params, *, loops_max: int) -> bool:
+    """Whether the statement's program touches a fixed number of rows and calls no function."""
+    opcodes = [row[1] for row in connection.execute(sql, params, explain=1, can_cache=False)]
+    return (
+        len(opcodes) <= _BOUNDED_OPCODES_MAX
+        and opcodes.count("Next") <= loops_max
+        and _UNBOUNDED.isdisjoint(opcodes)
     )
 
 

@@ -6,16 +6,20 @@ import apsw
 import msgspec
 
 from primacy.engines.sqlite.storage import counters, images
-from primacy.engines.sqlite.storage.capture import Capture
+from primacy.engines.sqlite.storage.capture import (
+    FOLDED_LENGTH,
+    PAYLOAD_BYTES_MAX,
+    Capture,
+    too_large,
+)
 from primacy.engines.sqlite.storage.images import Ddl, Images, Statement
 from primacy.engines.sqlite.storage.schema import Schema, load
 from primacy.errors import Rejected
-from primacy.replication.log.record import HEADER_BYTES, RECORD_BYTES_MAX, Kind
+from primacy.replication.log.record import Kind
 
 ROWID_MAX = (1 << 63) - 1
 AUTOMERGE_ROWID = 2
 """Where FTS4 keeps that setting, in its table `_stat`."""
-PAYLOAD_BYTES_MAX = RECORD_BYTES_MAX - HEADER_BYTES
 _ROWS = Kind.ROWS
 
 
@@ -108,6 +112,16 @@ class ChangeRecorder:
         self.load_schema()
         return True
 
+    @property
+    def has_new_schema(self) -> bool:
+        """Whether the schema has been loaded again since the group began."""
+        return self._schema_loads > 1
+
+    def forget_rows(self) -> None:
+        """A group that did not change the schema has been rolled back."""
+        self.capture.cut(0)
+        self._counters = None
+
     def forget_all(self) -> None:
         """SQLite has undone the whole group."""
         self.capture.cut(0)
@@ -124,7 +138,7 @@ class ChangeRecorder:
                 hint="Delete its row of sqlite_sequence first, or set `seq`.",
             )
         if (step := counters.moved(before, self._counters)) is not None:
-            self.events.append(step)
+            self.capture.add(step)
 
     def see_counters(self) -> None:
         """They are what the replicas' own DDL makes of them as well."""
@@ -151,7 +165,8 @@ class ChangeRecorder:
         rows = [row for row in self.events[since:] if type(row) is tuple]
         if self.capture.opaque_count:
             rows = [self._shown(row) if row[0] == images.OPAQUE else row for row in rows]
-        return images.digest(rows, self._names)
+        whole = (row for row in rows if len(row) > FOLDED_LENGTH)
+        return (images.digest(whole, self._names) + (self.capture.folded_digest or 0)) & 0xFFFF_FFFF
 
     def _shown(self, row: images.RowTuple) -> images.RowTuple:
         table = self.schema.tables[self._names[row[1]]]  # type: ignore[index]  # A number.
@@ -185,12 +200,9 @@ class ChangeRecorder:
             payload = images.encode_events(events, self._raws)
             kind = _kind_of(events)
         if len(payload) > PAYLOAD_BYTES_MAX:
-            raise Rejected(
-                f"a transaction of {len(payload)} bytes in the log exceeds the limit of "
-                f"{PAYLOAD_BYTES_MAX}",
-                hint="Write less in one transaction.",
-            )
+            raise too_large()
         events.clear()
+        self.capture.size_bytes = 0
         return Change(kind, payload, self.schema.hash)
 
 
@@ -200,6 +212,6 @@ def _adds(row: images.RowTuple) -> bool:
 
 def _kind_of(events: Sequence[object]) -> Kind:
     kinds = {type(event) for event in events}
-    if Ddl in kinds:
+    if any(issubclass(kind, Ddl) for kind in kinds):
         return Kind.DDL
-    return Kind.STATEMENT if Statement in kinds else Kind.ROWS
+    return Kind.STATEMENT if any(issubclass(kind, Statement) for kind in kinds) else Kind.ROWS

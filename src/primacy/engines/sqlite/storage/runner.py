@@ -6,22 +6,44 @@ from typing import NoReturn
 import apsw
 import msgspec
 
+from primacy.engines.sqlite.storage import position
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
+from primacy.engines.sqlite.storage.capture import too_large
+from primacy.engines.sqlite.storage.client_context import ClientContext
 from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
 from primacy.engines.sqlite.storage.ddl import define
 from primacy.engines.sqlite.storage.determinism import Determinism
-from primacy.engines.sqlite.storage.images import Params, Statement, Value, quoted
-from primacy.engines.sqlite.storage.prepare import check_program, prepare
+from primacy.engines.sqlite.storage.dump_loading import loads_schema, script_for
+from primacy.engines.sqlite.storage.images import (
+    Ddl,
+    DdlWithPragmas,
+    Params,
+    Statement,
+    StatementWithPragmas,
+    Value,
+    quoted,
+)
+from primacy.engines.sqlite.storage.pragmas import PER_CLIENT, Reply
+from primacy.engines.sqlite.storage.prepare import check_program, is_bounded, prepare
+from primacy.engines.sqlite.storage.rebuilds import RebuildGuard
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import OWN
 from primacy.engines.sqlite.storage.statements import Form, Plan, plan_of, zone_in
 from primacy.errors import Rejected
+from primacy.runtime.features import FeatureGate, Level
+from primacy.sqlwire.commands import pragma_of
+from primacy.sqlwire.keywords import first_word
 
 ROWS_MAX = 100_000
 """What one query may return here; larger results belong to a reader, in pieces."""
 
 ANSWER_BYTES_MAX = 64 << 20
 """And how many bytes: an answer of the writer is kept in memory until its client has it all."""
+
+ROW_BYTES_MAX = 19 << 20
+"""One result row must fit into a message, and that must be known before the commit."""
+
+_REPLAYED_FLAGS = ("foreign_keys", "defer_foreign_keys", "recursive_triggers")
 
 PLANS_MAX = 2_000
 PLAN_CHARS_MAX = 10_000
@@ -39,6 +61,7 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     rows: list[tuple[Value, ...]]
     rows_affected: int
     last_insert_rowid: int
+    types: tuple[str | None, ...] = ()
 
 
 class Runner:
@@ -59,6 +82,11 @@ class Runner:
         self._settings = settings
         self._stillness = stillness
         self._cursor = connection.cursor()
+        self.client = ClientContext(connection, rules, settings)
+        self.client.on_flags_changed = self.forget_plans
+        self.rebuilds = RebuildGuard(connection)
+        self._gate = None if settings.state_dir is None else FeatureGate(settings.state_dir)
+        self._quick: dict[str, bool] = {}
         self._plans: dict[str, Plan] = {}
         self.simple: dict[str, bool] = {}
         """Texts that need nothing but to be run: rows in the log, no answer, no clock. And whether
@@ -68,31 +96,110 @@ class Runner:
         """The schema has changed."""
         self._plans.clear()
         self.simple.clear()
+        self._quick.clear()
 
     def plan(self, sql: str, params: Params) -> Plan:
         plan = self._plans.get(sql)
-        if plan is None:
-            facts = prepare(self._connection, self._rules, sql, params)
-            plan = plan_of(facts, self._recording.schema)
-            if plan.may_end_group:
-                check_program(self._connection, self._rules, sql, params)
-            if len(sql) > PLAN_CHARS_MAX:
-                return plan
+        if plan is not None:
+            return plan
+        plan = self._new_plan(sql, params)
+        is_read = plan.form in (Form.READ, Form.PRAGMA, Form.SAVEPOINT)
+        if "query_only" in self.client.overrides and not is_read:
+            raise Rejected(
+                "attempt to write a readonly database", hint="Run PRAGMA query_only = OFF first."
+            )
+        self.rebuilds.note_copies(plan.copies)
+        if len(sql) <= PLAN_CHARS_MAX:
             if len(self._plans) >= PLANS_MAX:
                 self.forget_plans()
             self._plans[sql] = plan
             if plan.is_simple and self._settings.logging is Logging.ROW:
-                self.simple[sql] = plan.is_single_row
+                is_deferred = "defer_foreign_keys" in self.client.overrides
+                self.simple[sql] = plan.is_single_row and not is_deferred
         return plan
 
+    def _new_plan(self, sql: str, params: Params) -> Plan:
+        if (pragma := pragma_of(sql)) is not None and pragma[0] in PER_CLIENT:
+            return Plan(form=Form.PRAGMA)
+        if "writable_schema" in self.client.overrides and loads_schema(sql):
+            return Plan(form=Form.LOAD_SCHEMA)
+        self.client.prepare_for(sql)
+        plan = plan_of(prepare(self._connection, self._rules, sql, params), self._recording.schema)
+        if plan.may_end_group:
+            check_program(self._connection, self._rules, sql, params)
+        return plan
+
+    def is_quick(self, sql: str, params: Params) -> bool:
+        """Whether a statement has run before, does bounded work and is deterministic."""
+        known = self._quick.get(sql)
+        if known is not None:
+            return known
+        plan = self._plans.get(sql)
+        if plan is None or plan.form not in (Form.READ, Form.WRITE):
+            return False
+        try:  # AUTOINCREMENT loops over sqlite_sequence, which has one row per table.
+            known = is_bounded(self._connection, sql, params, loops_max=int(plan.is_counting))
+        except (apsw.Error, KeyError, TypeError):
+            return False  # The parameters do not fit, which running it will report.
+        self._quick[sql] = known
+        return known
+
     def carry_out(self, plan: Plan, sql: str, params: Params, *, rows_max: int) -> Result:
+        """Run a client's statement, and update the client's counters as SQLite would."""
+        connection, client = self._connection, self.client
+        if plan.reads_changes and connection.changes() != client.changes:
+            with self._rules.as_caller(Caller.OWN):
+                position.rewrite(connection, times=client.changes)
+        connection.set_last_insert_rowid(client.last_rowid)
+        client.total_at_start = connection.total_changes()
+        try:
+            result = self._carry_out(plan, sql, params, rows_max)
+        except apsw.Error:
+            if plan.form is Form.WRITE:
+                client.changes = 0
+            raise
+        finally:
+            client.last_rowid = connection.last_insert_rowid()
+            client.total_changes += connection.total_changes() - client.total_at_start
+        if plan.form is Form.WRITE:
+            client.changes = result.rows_affected
+        return result
+
+    def run_simple(self, sql: str, params: Params) -> Result:
+        """The fast path of `carry_out` for a statement in `simple`."""
+        connection, client = self._connection, self.client
+        connection.set_last_insert_rowid(client.last_rowid)
+        client.total_at_start = before = connection.total_changes()
+        try:
+            self._cursor.execute(sql, params)
+        except apsw.Error as error:
+            if not isinstance(error, apsw.BindingsError):
+                client.changes = 0
+            raise
+        finally:
+            client.last_rowid = rowid = connection.last_insert_rowid()
+            client.total_changes += connection.total_changes() - before
+        client.changes = changes = connection.changes()
+        return Result((), [], changes, rowid)
+
+    def _carry_out(self, plan: Plan, sql: str, params: Params, rows_max: int) -> Result:
         match plan.form:
             case Form.WRITE:
                 return self._write(plan, sql, params, rows_max)
             case Form.READ | Form.SAVEPOINT:
                 self._freeze(plan)
                 rows = self._rows(sql, params, rows_max)
-                return Result(plan.columns, rows, 0, self._connection.last_insert_rowid())
+                return Result(plan.columns, rows, 0, self.client.last_rowid, plan.types)
+            case Form.PRAGMA:
+                reply = self.client.run_pragma(sql) or Reply()
+                return Result(reply.columns, list(reply.rows), 0, self.client.last_rowid)
+            case Form.LOAD_SCHEMA:
+                script = script_for(self._connection, self._rules, sql)
+                with self._rules.as_caller(Caller.OWN):
+                    try:
+                        return self._define(plan, script, ())
+                    finally:
+                        self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)
             case Form.DEFINE | Form.CREATE_FROM_QUERY | Form.RUN_AGAIN:
                 return self._define(plan, sql, params)
 
@@ -142,7 +249,9 @@ class Runner:
         self._freeze(plan)
         if plan.is_opaque:
             self._check_opaque(plan, params)
-        last = connection.last_insert_rowid()
+        last, capture = connection.last_insert_rowid(), self._recording.capture
+        may_replay = plan.is_opaque or self._may_replay(plan, params)
+        capture.fold_from(mark if may_replay else None)
         if plan.columns:
             rows = self._rows(sql, params, rows_max)
         else:
@@ -158,24 +267,19 @@ class Runner:
             if self._recording.merges_unseen(mark):
                 self._forget_merging()
         self.check_captured(plan)
-        if len(events) > mark and self._goes_as_statement(plan, params, mark):
-            digest = self._digest(mark)
-            del events[mark:]
-            self._recording.capture.opaque_count = 0
-            events.append(
-                Statement(
-                    sql,
-                    _plain(params),
-                    self._stillness.now_ms if plan.reads_time else 0,
-                    self._stillness.seed if plan.draws else 0,
-                    last,
-                    changes,
-                    digest,
-                )
-            )
+        capture.fold_from(None)
+        if may_replay and len(events) > mark and self._goes_as_statement(plan, mark):
+            now_ms = self._stillness.now_ms if plan.reads_time else 0
+            seed = self._stillness.seed if plan.draws else 0
+            step = (sql, _plain(params), now_ms, seed, last, changes, self._digest(mark))
+            flags = self._replayed_flags()
+            capture.cut(mark)
+            capture.add(StatementWithPragmas(*step, flags) if flags else Statement(*step))
+        elif capture.folded_digest is not None:
+            raise too_large()
         if plan.is_counting:
             self._recording.note_counters()
-        return Result(plan.columns, rows, changes, connection.last_insert_rowid())
+        return Result(plan.columns, rows, changes, connection.last_insert_rowid(), plan.types)
 
     def _forget_merging(self) -> NoReturn:
         """FTS would remember it whatever savepoint is undone, and do it at the next COMMIT."""
@@ -203,7 +307,10 @@ class Runner:
         try:
             for row in cursor.execute(sql, params):
                 rows.append(row)
-                size_bytes += weight_of(row)
+                weight = weight_of(row)
+                size_bytes += weight
+                if weight > ROW_BYTES_MAX:
+                    raise _too_much(f"{ROW_BYTES_MAX >> 20} MiB in one row")
                 if len(rows) > rows_max:
                     raise _too_much(f"{rows_max} rows")
                 if size_bytes > ANSWER_BYTES_MAX:
@@ -223,10 +330,24 @@ class Runner:
         why = plan.why_not_replayable
         if not why and plan.reads_time and zone_in(params):
             why = "it uses the time zone of the host"
-        if not why and self._recording.schema.has_deferred_keys and self.has_violations():
+        if not why and self._has_unreplayable_violations():
             why = "a deferred foreign key is violated at the moment"
         if why:
             self._refuse_opaque(why)
+        if flags := self._replayed_flags():
+            self._require_level(f"writing a table with a VIRTUAL column after PRAGMA {min(flags)}")
+
+    def _has_unreplayable_violations(self) -> bool:
+        return "defer_foreign_keys" not in self.client.overrides and self.has_violations()
+
+    def _replayed_flags(self) -> dict[str, int]:
+        """The client's pragmas that a replica needs to repeat a statement."""
+        overrides = self.client.overrides
+        return {name: overrides[name] for name in _REPLAYED_FLAGS if name in overrides}
+
+    def _require_level(self, what: str) -> None:
+        if self._gate is not None:
+            self._gate.require(Level.V2, what)
 
     def _refuse_opaque(self, why: str) -> NoReturn:
         raise Rejected(
@@ -238,25 +359,37 @@ class Runner:
     def _check_replayed(self, mark: int) -> None:
         """What only shows when an opaque statement has run."""
         recording = self._recording
-        if recording.schema.has_deferred_keys and self.has_violations():
+        if self._has_unreplayable_violations():
             self._refuse_opaque("it leaves a deferred foreign key violated")
         if recording.has_drawn_rowids(mark):
             self._refuse_opaque("SQLite chose a rowid by chance, since the last one is taken")
 
-    def _goes_as_statement(self, plan: Plan, params: Params, mark: int) -> bool:
+    def _may_replay(self, plan: Plan, params: Params) -> bool:
+        """Whether the logging mode allows the statement form, as far as is known beforehand."""
+        return (
+            self._settings.logging is not Logging.ROW
+            and plan.is_order_free
+            and not (self.client.overrides or self._recording.schema.has_deferred_keys)
+            and not (plan.reads_time and zone_in(params))
+        )
+
+    def _goes_as_statement(self, plan: Plan, mark: int) -> bool:
         if plan.is_opaque:
             self._check_replayed(mark)
             return True
-        rows_count = len(self._recording.events) - mark
-        logging = self._settings.logging
-        if logging is Logging.ROW or not plan.is_order_free:
+        recording = self._recording
+        is_few = len(recording.events) - mark < self._settings.mixed_rows_min
+        is_small = is_few and recording.capture.folded_digest is None
+        if self._settings.logging is Logging.MIXED and is_small:
             return False
-        if logging is Logging.MIXED and rows_count < self._settings.mixed_rows_min:
-            return False
-        has_zone = plan.reads_time and zone_in(params)
-        if has_zone or self._recording.schema.has_deferred_keys:
-            return False
-        return not self._recording.has_drawn_rowids(mark)
+        return not recording.has_drawn_rowids(mark)
+
+    def _ddl_step(self, sql: str) -> Ddl:
+        flags = self._settings.flags | self.client.overrides
+        if "legacy_alter_table" not in flags or first_word(sql) != "ALTER":
+            return Ddl(sql)
+        self._require_level("ALTER TABLE after PRAGMA legacy_alter_table")
+        return DdlWithPragmas(sql, {"legacy_alter_table": 1, "foreign_keys": flags["foreign_keys"]})
 
     def _define(self, plan: Plan, sql: str, params: Params) -> Result:
         self._freeze(plan)
@@ -270,15 +403,13 @@ class Runner:
                 self._read_blobs()
 
         self._rules.refusal = None
-        define(
-            self._recording,
-            self._connection,
-            self._rules,
-            form=plan.form,
-            sql=sql,
-            run=run,
-        )
+        recording, step = self._recording, self._ddl_step(sql)
+        mark = len(recording.events)
+        copies = self.rebuilds.copies_of(plan.dropped, recording.schema) if plan.dropped else set()
+        changed = define(recording, self._connection, self._rules, plan=plan, step=step, run=run)
         self.forget_plans()
+        if plan.dropped:
+            self.rebuilds.note_drop(mark, plan.dropped, copies=copies, changed=changed)
         return Result(plan.columns, rows, 0, self._connection.last_insert_rowid())
 
 

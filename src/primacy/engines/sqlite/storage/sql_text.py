@@ -11,11 +11,13 @@ from primacy.engines.sqlite.storage.images import (
     Cell,
     Counters,
     Ddl,
+    DdlWithPragmas,
     Delete,
     Insert,
     Row,
     Rows,
     Statement,
+    StatementWithPragmas,
     Step,
     TableMap,
     Update,
@@ -33,6 +35,9 @@ def sql_of(payload: bytes) -> Iterator[str]:
 
 def lines_of(steps: Iterable[Step]) -> Iterator[str]:
     for step in steps:
+        if isinstance(step, StatementWithPragmas | DdlWithPragmas):
+            for name, value in step.pragmas.items():
+                yield _safe(f"-- ran with PRAGMA {name} = {value}")
         match step:
             case Rows():
                 maps = step.maps

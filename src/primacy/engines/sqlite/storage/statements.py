@@ -12,9 +12,9 @@ Does not  Trust itself blindly: a replayed statement's rows are compared by a di
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
-from itertools import pairwise
+from itertools import pairwise, product
 
 import apsw
 
@@ -30,6 +30,8 @@ class Form(Enum):
     DEFINE = "changes the schema"
     CREATE_FROM_QUERY = "creates a table from a query"
     RUN_AGAIN = "is run on every node and has no rows: ANALYZE, REINDEX, a PRAGMA in the header"
+    PRAGMA = "reads or sets a pragma of one client"
+    LOAD_SCHEMA = "adds to sqlite_schema as a dump does"
     SAVEPOINT = "opens or ends a savepoint"
 
 
@@ -42,6 +44,8 @@ class Facts:
     is_readonly: bool
     is_explain: bool
     columns: tuple[str, ...]
+    types: tuple[str | None, ...] = ()
+    has_parameters: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,7 +54,14 @@ class Plan:
 
     form: Form
     columns: tuple[str, ...] = ()
+    types: tuple[str | None, ...] = ()
     written: frozenset[str] = frozenset()
+    reads_changes: bool = False
+    """It calls `changes()`."""
+    dropped: str = ""
+    """The table of a DROP TABLE."""
+    copies: tuple[tuple[str, str], ...] = ()
+    """Source and destination tables of INSERT ... SELECT or CREATE TABLE ... AS."""
     is_replayable: bool = False
     is_order_free: bool = False
     why_not_replayable: str = ""
@@ -155,12 +166,29 @@ def words_of(sql: str) -> list[str]:
 
 def plan_of(facts: Facts, schema: Schema) -> Plan:
     """`Rejected` for what has no place inside a transaction of a client."""
+
+    def named(*codes: int) -> set[str]:
+        return {each.first for each in facts.actions if each.code in codes and not each.inside}
+
+    sources = named(apsw.SQLITE_READ) if named(apsw.SQLITE_SELECT) else set()
+    return replace(
+        _plan_by_form(facts, schema),
+        types=facts.types,
+        reads_changes=any(
+            each.code == apsw.SQLITE_FUNCTION and each.second == "changes" for each in facts.actions
+        ),
+        dropped=min(named(apsw.SQLITE_DROP_TABLE), default=""),
+        copies=tuple(product(sources, named(apsw.SQLITE_INSERT, apsw.SQLITE_CREATE_TABLE))),
+    )
+
+
+def _plan_by_form(facts: Facts, schema: Schema) -> Plan:
     words = words_of(facts.sql)
     form = _form(facts, words)
     match form:
         case Form.SAVEPOINT:
             return Plan(form=form, savepoint=_savepoint(facts.actions))
-        case Form.READ:
+        case Form.READ | Form.PRAGMA | Form.LOAD_SCHEMA:
             return Plan(form=form, columns=facts.columns, reads_time=True, draws=True)
         case Form.DEFINE | Form.CREATE_FROM_QUERY | Form.RUN_AGAIN:
             return Plan(
@@ -201,9 +229,24 @@ def _form(facts: Facts, words: list[str]) -> Form:
         return Form.RUN_AGAIN
     if codes & _DEFINING:
         return Form.DEFINE
-    if not facts.is_readonly and any(map(_is_header_pragma, facts.actions)):
+    if not facts.is_readonly and (
+        any(map(_is_header_pragma, facts.actions)) or _loads_statistics(facts)
+    ):
         return Form.RUN_AGAIN
     return Form.READ if facts.is_readonly else Form.WRITE
+
+
+def _loads_statistics(facts: Facts) -> bool:
+    """Whether it inserts constants into a statistics table, as a dump does."""
+    actions = [
+        (each.code, each.first.lower())
+        for each in facts.actions
+        if each.code != apsw.SQLITE_SELECT and each.second not in ("char", "replace", "unistr")
+    ]
+    return not facts.has_parameters and actions in (
+        [(apsw.SQLITE_INSERT, "sqlite_stat1")],
+        [(apsw.SQLITE_INSERT, "sqlite_stat4")],
+    )
 
 
 def _is_header_pragma(action: Action) -> bool:
@@ -224,7 +267,7 @@ def _written(facts: Facts, words: list[str], schema: Schema) -> Plan:
     is_opaque = any(table.is_opaque for table in tables)
     is_counting = SEQUENCE in written or any(table.has_counter for table in tables)
     is_virtual = any(name.lower() in schema.virtual for name in written)
-    asks = facts.columns or not functions.isdisjoint(_TIME | _CHANCE | {"last_insert_rowid"})
+    asks = facts.columns or not functions.isdisjoint(_TIME | _CHANCE | {"changes"})
     is_simple = not (is_opaque or is_counting or is_virtual or asks)
     return Plan(
         form=Form.WRITE,

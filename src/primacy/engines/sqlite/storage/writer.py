@@ -21,15 +21,28 @@ import apsw
 from primacy.clock import Clock
 from primacy.engines.sqlite.storage import external_writes, maintenance, position
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
-from primacy.engines.sqlite.storage.connection import VALUE_BYTES_MAX, StorageSettings, open_writer
+from primacy.engines.sqlite.storage.connection import (
+    VALUE_BYTES_MAX,
+    StorageSettings,
+    commit,
+    open_writer,
+    set_flag,
+)
 from primacy.engines.sqlite.storage.determinism import Determinism
-from primacy.engines.sqlite.storage.failures import ChangedByOthers, GroupLost, KeysViolated
+from primacy.engines.sqlite.storage.failures import (
+    ChangedByOthers,
+    GroupLost,
+    KeysViolated,
+    TooLarge,
+)
 from primacy.engines.sqlite.storage.images import Params
+from primacy.engines.sqlite.storage.prepare import describe
 from primacy.engines.sqlite.storage.recorder import Change, ChangeRecorder, Mark
 from primacy.engines.sqlite.storage.runner import ROWS_MAX, Result, Runner
 from primacy.engines.sqlite.storage.statements import Form, Plan
 from primacy.errors import NotFound, Rejected, Unavailable
 from primacy.replication.log.record import Point
+from primacy.sqlwire.protocol import Description
 
 _OPEN, _RELEASE, _UNDO = "SAVEPOINT _primacy_t", "RELEASE _primacy_t", "ROLLBACK TO _primacy_t"
 _OPEN_PART, _RELEASE_PART = "SAVEPOINT _primacy_s", "RELEASE _primacy_s"
@@ -93,6 +106,9 @@ class Writer:
             stillness=self._stillness,
         )
         self._execute = self._connection.cursor().execute
+        self.client = self._runner.client
+        self.is_quick = self._runner.is_quick
+        self._had_violations = False
         self._simple = self._runner.simple
         self._start: Mark | None = None
         self._savepoints: list[tuple[str, Mark]] = []
@@ -141,7 +157,7 @@ class Writer:
         try:
             with self._rules.as_caller(Caller.OWN):
                 position.write(self._execute, position_reached)
-            self._execute("COMMIT")
+                commit(self._connection)
         except apsw.Error as error:
             self._is_broken = True
             raise Unavailable(
@@ -149,14 +165,21 @@ class Writer:
                 hint="Restart this server: it replays its log. Look for a full or broken disk.",
             ) from error
         self._recording.is_committed()
+        self.client.end_transaction()
         self.position = position_reached
 
     def rollback(self) -> None:
         """Undoes the whole group; also after `GroupLost`."""
-        if self.is_in_group:
+        is_intact = self.is_in_group
+        if is_intact:
             self._execute("ROLLBACK")
         self._start, self._change = None, None
         self._savepoints.clear()
+        self._runner.rebuilds.roll_back_to(0)
+        self.client.end_transaction()
+        if is_intact and not self._recording.has_new_schema:
+            self._recording.forget_rows()
+            return
         self._runner.forget_plans()
         with self._rules.as_caller(Caller.OWN):
             self._recording.forget_all()
@@ -190,13 +213,12 @@ class Writer:
         connection, execute, recording = self._connection, self._execute, self._recording
         if self._start is not None or not connection.in_transaction:
             raise self._misplaced()
-        connection.set_last_insert_rowid(0)  # The last one was another client's.
         execute(_OPEN)
         try:
-            execute(sql, params)
+            result = self._runner.run_simple(sql, params)
             if recording.capture.problem is not None:
                 self._runner.check_captured()
-            if recording.schema.has_deferred_keys:
+            if recording.schema.has_deferred_keys or self.client.overrides:
                 self._check_deferred_keys()
             self._change = recording.take()
             execute(_RELEASE)
@@ -206,16 +228,15 @@ class Writer:
             execute(_RELEASE)
             recording.capture.cut(0)
             raise
-        return Result((), [], connection.changes(), connection.last_insert_rowid())
+        return result
 
     def _insert_single(self, sql: str, params: Params) -> Result:
         """Without a savepoint: where it fails, SQLite undoes the one row itself."""
         connection, recording = self._connection, self._recording
         if self._start is not None or not connection.in_transaction:
             raise self._misplaced()
-        connection.set_last_insert_rowid(0)  # The last one was another client's.
         try:
-            self._execute(sql, params)
+            result = self._runner.run_simple(sql, params)
         except BaseException as error:
             self._check_in_group(error)
             recording.capture.cut(0)
@@ -230,16 +251,37 @@ class Writer:
                 f"a row could not be logged after it was written: {error}",
                 hint="Roll back, and run the others again.",
             ) from error
-        return Result((), [], 1, connection.last_insert_rowid())
+        return result
 
     def execute(self, sql: str, params: Params = (), *, rows_max: int = ROWS_MAX) -> Result:
         """One statement of the open transaction. What fails is undone alone."""
+        if self._simple.get(sql) and self._start is not None:
+            return self._insert_inside(sql, params)
         plan = self._runner.plan(sql, params)
         if plan.form is Form.SAVEPOINT:
             return self._move_savepoint(plan, sql)
-        if plan.form is Form.READ:
+        if plan.form in (Form.READ, Form.PRAGMA):
             return self._runner.carry_out(plan, sql, params, rows_max=rows_max)
         return self._part(lambda: self._runner.carry_out(plan, sql, params, rows_max=rows_max))
+
+    def _insert_inside(self, sql: str, params: Params) -> Result:
+        """A single-row INSERT needs no savepoint, because SQLite undoes it when it fails."""
+        capture = self._recording.capture
+        mark = len(capture.events)
+        try:
+            result = self._runner.run_simple(sql, params)
+        except BaseException as error:
+            self._check_in_group(error)
+            capture.cut(mark)
+            raise
+        if capture.problem is not None:
+            self._execute("ROLLBACK")
+            self._check_in_group(capture.problem)
+        return result
+
+    def describe(self, sql: str) -> Description:
+        """Describe a statement against the schema of the open transaction."""
+        return describe(self._connection, self._rules, sql)
 
     def execute_own(self, sql: str, params: Params = ()) -> Result:
         """The same for primacy itself, which alone may name its tables."""
@@ -269,7 +311,6 @@ class Writer:
         if self._start is not None or not self._connection.in_transaction:
             raise self._misplaced()
         self._execute(_OPEN)
-        self._connection.set_last_insert_rowid(0)  # The last one was another client's.
         self._start = self._recording.mark()
         self._change = None
 
@@ -282,6 +323,13 @@ class Writer:
     def _close(self) -> None:
         try:
             self._check_deferred_keys()
+            if self._runner.rebuilds.drops:
+                self._runner.rebuilds.check_commit(self._recording.schema)
+            if self._had_violations:  # A negative count would hide the next client's violation.
+                self._had_violations = False
+                self.client.end_transaction()
+                with self._rules.as_caller(Caller.OWN):
+                    set_flag(self._connection, "defer_foreign_keys", 0)
             self._change = self._recording.take()
             self._execute(_RELEASE)
         except BaseException:
@@ -342,9 +390,11 @@ class Writer:
             self._back_to(mark)
             raise
         self._execute(_RELEASE_PART)
+        self._had_violations |= self._runner.has_violations()
         return result
 
     def _back_to(self, mark: Mark) -> None:
+        self._runner.rebuilds.roll_back_to(mark.events_count)
         with self._rules.as_caller(Caller.OWN):
             if self._recording.back_to(mark):
                 self._runner.forget_plans()
@@ -352,6 +402,8 @@ class Writer:
     def _check_in_group(self, error: BaseException | None = None) -> None:
         if not self._connection.in_transaction:
             self._start = None
+            if isinstance(self._recording.capture.problem, TooLarge):
+                error = self._recording.capture.problem  # It caused the interruption.
             raise GroupLost(
                 f"SQLite undid all transactions of the open group: {error}",
                 hint="Roll back, and run the others again.",
@@ -359,7 +411,7 @@ class Writer:
 
     def _check_deferred_keys(self) -> None:
         """Else the COMMIT of the whole group would fail, behind the durable record."""
-        if self._recording.schema.has_deferred_keys and self._runner.has_violations():
+        if self._runner.has_violations():
             raise KeysViolated(
                 "FOREIGN KEY constraint failed: a deferred one, at the end of the transaction",
                 hint="Insert the parent rows, or delete the children, before it ends.",
@@ -379,7 +431,7 @@ class Writer:
         if self._start is None:
             raise Rejected("a savepoint needs a transaction around it", hint="Open one first.")
         if deed != _BEGINS and at is None:
-            raise NotFound(f"there is no savepoint {name}", hint="Open it in this transaction.")
+            raise NotFound(f"no such savepoint: {name}", hint="Open it in this transaction.")
         if at is not None and deed != _BEGINS and at < self._request_at():
             raise Rejected(
                 f"the savepoint {name} is older than this request, which is undone as a whole",
@@ -393,4 +445,4 @@ class Writer:
         else:
             self._back_to(self._savepoints[at][1])
             del self._savepoints[at + 1 :]
-        return Result((), [], 0, self._connection.last_insert_rowid())
+        return Result((), [], 0, self.client.last_rowid)

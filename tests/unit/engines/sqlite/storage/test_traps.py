@@ -14,6 +14,7 @@ from primacy.engines.sqlite.storage.failures import GroupLost
 from primacy.engines.sqlite.storage.images import Counters, Ddl, Images, Rows, Statement, Update
 from primacy.engines.sqlite.storage.writer import Writer
 from primacy.errors import NotFound, Rejected
+from primacy.sqlwire.protocol import ConnectionState
 
 TRAPS = {
     "a table without a primary key": ["CREATE TABLE t(a)", "INSERT INTO t VALUES(1), (1), (2)",
@@ -209,7 +210,7 @@ def test_savepoints_nest_and_take_back(pair: Pair) -> None:
     assert contents_of(pair.paths[1])["t"] == ["(1, 1)", "(2, 5)", "(3, 6)"]
     pair.assert_equal()
     pair.begin()
-    with pytest.raises(NotFound, match="no savepoint one"), pair.writer.transaction():
+    with pytest.raises(NotFound, match="no such savepoint: one"), pair.writer.transaction():
         pair.writer.execute("ROLLBACK TO one")
     pair.writer.rollback()
 
@@ -517,17 +518,18 @@ def test_a_deferred_key_is_not_left_to_a_statement(tmp_path: Path) -> None:
     pair.close()
 
 
-def test_the_last_rowid_is_that_of_the_transaction(tmp_path: Path) -> None:
+def test_the_last_rowid_is_that_of_the_client(tmp_path: Path) -> None:
     """Of nobody else's; and a repeated statement finds what stood before it as rows."""
     pair = Pair(tmp_path, StorageSettings(logging=Logging.STATEMENT))
     pair.run("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
     pair.run("INSERT INTO t VALUES(40, 0)")
+    pair.writer.client.enter(ConnectionState(), 1, is_in_transaction=False)
     assert pair.run("SELECT last_insert_rowid()").rows == [(0,)]
     pair.together("INSERT INTO t SELECT 50, 1", "INSERT INTO t VALUES(60, last_insert_rowid())")
     assert [type(step) for step in pair.last_steps()] == [Rows, Statement]
     pair.run("INSERT INTO t VALUES(70, last_insert_rowid())")
     pair.assert_equal()
-    assert contents_of(pair.paths[1])["t"][2:] == ["(60, 60, 50)", "(70, 70, 0)"]
+    assert contents_of(pair.paths[1])["t"][2:] == ["(60, 60, 50)", "(70, 70, 60)"]
     pair.close()
 
 

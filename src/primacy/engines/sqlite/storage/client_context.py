@@ -1,0 +1,114 @@
+"""Makes a shared SQLite connection behave as the private connection of one client at a time.
+
+It covers `last_insert_rowid()`, `changes()`, `total_changes()`, `data_version` and the pragmas of
+`pragmas.py`. Not thread-safe: use it from the thread that uses the connection.
+"""
+
+from collections.abc import Callable, Iterator
+
+import apsw
+
+from primacy.engines.sqlite.storage import pragmas
+from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
+from primacy.engines.sqlite.storage.connection import StorageSettings, set_flag
+from primacy.engines.sqlite.storage.pragmas import Reply
+from primacy.sqlwire.commands import pragma_of
+from primacy.sqlwire.protocol import DEFER, ConnectionState, after_transaction
+
+
+class ClientContext:
+    """The state of the client whose statements the connection runs now."""
+
+    def __init__(
+        self,
+        connection: apsw.Connection,
+        rules: Authorizer,
+        settings: StorageSettings,
+        *,
+        is_reader: bool = False,
+    ) -> None:
+        self.last_rowid = self.changes = self.total_changes = 0
+        self.data_version = 1
+        self.is_in_transaction = False
+        self.overrides: dict[str, int] = {}
+        """The flags that differ from the cluster's defaults. Never modified in place."""
+        self.on_flags_changed: Callable[[], None] = lambda: None
+        self.total_at_start = 0
+        """The shared connection's own total when the current statement began."""
+        self._pragmas: dict[str, int] = {}
+        self._connection = connection
+        self._rules = rules
+        self._defaults = dict.fromkeys(pragmas.FLAGS, 0) | settings.flags
+        self._has_version_table = False
+        connection.create_scalar_function("total_changes", self._running_total, 0)
+        if is_reader:  # The writer primes SQLite's own counters, which triggers also change.
+            connection.create_scalar_function("changes", lambda *_: self.changes, 0)
+            connection.create_scalar_function("last_insert_rowid", lambda *_: self.last_rowid, 0)
+
+    @property
+    def state(self) -> ConnectionState:
+        return ConnectionState(self.last_rowid, self.changes, self.total_changes, self._pragmas)
+
+    def enter(self, state: ConnectionState, data_version: int, *, is_in_transaction: bool) -> None:
+        """Switch to a client."""
+        self.last_rowid, self.changes = state.last_rowid, state.changes
+        self.total_changes = state.total_changes
+        self.data_version, self.is_in_transaction = data_version, is_in_transaction
+        if state.pragmas != self._pragmas:
+            self._apply(state.pragmas)
+
+    def end_transaction(self) -> None:
+        """As in SQLite, `defer_foreign_keys` lasts for one transaction."""
+        if DEFER in self._pragmas:
+            self._apply(after_transaction(self.state).pragmas)
+
+    def run_pragma(self, sql: str) -> Reply | None:
+        """Handle a per-client pragma. Returns None for any other statement."""
+        name, argument = pragma_of(sql) or ("", None)
+        if name not in pragmas.PER_CLIENT:
+            self.prepare_for(sql)
+            return None
+        if name in pragmas.NO_EFFECT:
+            return pragmas.NO_EFFECT[name]
+        if name == "data_version":
+            return pragmas.reply_with(name, self.data_version)
+        if argument is not None:
+            is_locked = name == "foreign_keys" and self.is_in_transaction  # As in SQLite.
+            if name not in pragmas.FIXED and not is_locked:
+                self._apply(self._pragmas | {name: pragmas.parse_value(name, argument)})
+            if name not in pragmas.ECHOED:
+                return Reply()
+        value = self._pragmas.get(name, self._defaults.get(name))
+        if value is None:
+            with self._rules.as_caller(Caller.OWN):
+                value = self._connection.pragma(name)
+        return pragmas.reply_with(name, value)
+
+    def _apply(self, wanted: dict[str, int]) -> None:
+        overrides = {
+            name: 1 - default
+            for name, default in self._defaults.items()
+            if bool(wanted.get(name, default)) != default
+        }
+        if overrides != self.overrides:
+            self.on_flags_changed()
+            with self._rules.as_caller(Caller.OWN):
+                for name in overrides.keys() ^ self.overrides.keys():
+                    set_flag(self._connection, name, overrides.get(name, self._defaults[name]))
+        self._pragmas, self.overrides = wanted, overrides
+
+    def _running_total(self, *_nothing: object) -> int:
+        return self.total_changes + self._connection.total_changes() - self.total_at_start
+
+    def prepare_for(self, sql: str) -> None:
+        """Replace the table-valued form of `PRAGMA data_version` when it is first used."""
+        if self._has_version_table or "pragma_data_version" not in sql.lower():
+            return
+        from apsw import ext  # Slow to import, and rarely needed.
+
+        def rows() -> Iterator[tuple[int]]:
+            yield (self.data_version,)
+
+        vars(rows).update(columns=("data_version",), column_access=ext.VTColumnAccess.By_Index)
+        ext.make_virtual_module(self._connection, "pragma_data_version", rows)  # type: ignore[arg-type]  # Its attributes are set above.
+        self._has_version_table = True

@@ -1,0 +1,67 @@
+"""The two things that dumps do under `PRAGMA writable_schema = ON`.
+
+They declare a virtual table by inserting its row into `sqlite_schema`, and they create
+`sqlite_sequence`. A client never gets a writable schema, with which it could corrupt every node's
+file: its statement is checked and replaced by a script of the server's own.
+"""
+
+import re
+from contextlib import closing
+
+import apsw
+
+from primacy.engines.sqlite.storage.authorizer import Authorizer
+from primacy.engines.sqlite.storage.prepare import prepare
+from primacy.engines.sqlite.storage.schema import OWN
+from primacy.engines.sqlite.storage.sql_text import literal
+from primacy.errors import Rejected
+from primacy.sqlwire.keywords import blanks_end, is_blank
+
+_TEXT = r"'[^']*(?:''[^']*)*'"
+_LOADS = re.compile(
+    rf"""INSERT \s+ INTO \s+ sqlite_(?:schema|master) \s*
+         \(type,\s*name,\s*tbl_name,\s*rootpage,\s*sql\) \s* VALUES \s*
+         \('table',\s*{_TEXT},\s*{_TEXT},\s*0,\s*(?P<definition>{_TEXT})\)
+       | CREATE \s+ TABLE \s+ IF \s+ NOT \s+ EXISTS \s+ sqlite_sequence \s* \(name,\s*seq\)""",
+    re.I | re.X,
+)
+_CREATE_SEQUENCE = (
+    f"CREATE TABLE {OWN}load(n INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE {OWN}load;"
+)
+_NEW_SCHEMA_VERSION = f"CREATE VIEW {OWN}load AS SELECT 1; DROP VIEW {OWN}load;"
+
+
+def loads_schema(sql: str) -> bool:
+    found = _LOADS.match(sql, blanks_end(sql))
+    return found is not None and is_blank(sql[found.end() :])
+
+
+def script_for(connection: apsw.Connection, rules: Authorizer, sql: str) -> str:
+    """What every node runs in place of a statement for which `loads_schema` holds."""
+    found = _LOADS.match(sql, blanks_end(sql))
+    if found is None or found["definition"] is None:
+        return _CREATE_SEQUENCE
+    definition = found["definition"][1:-1].replace("''", "'")
+    names = []
+    if definition.startswith("CREATE VIRTUAL TABLE "):
+        actions = prepare(connection, rules, definition, ()).actions
+        names = [literal(each.first) for each in actions if each.code == apsw.SQLITE_CREATE_VTABLE]
+    if not names:
+        raise _refused("it does not create a new virtual table")
+    script = (
+        "PRAGMA writable_schema = ON; "
+        f"INSERT INTO sqlite_schema VALUES('table', {names[0]}, {names[0]}, 0, "
+        f"{literal(definition)}); PRAGMA writable_schema = RESET; {_NEW_SCHEMA_VERSION}"
+    )
+    try:
+        with closing(apsw.Connection(":memory:")) as scratch:
+            scratch.execute(script)
+    except apsw.Error as error:
+        raise _refused(str(error)) from None
+    return script
+
+
+def _refused(why: str) -> Rejected:
+    return Rejected(
+        f"this row cannot be added to sqlite_schema: {why}", hint="Use CREATE or ALTER instead."
+    )

@@ -1,0 +1,97 @@
+"""The pragmas that belong to one client rather than to the database.
+
+Clients share the server's SQLite connections, so these pragmas never run as written. Their values
+are kept in the client's `ConnectionState`, and `client_context.py` applies those that matter.
+"""
+
+from contextlib import closing
+from functools import lru_cache
+from typing import NamedTuple
+
+import apsw
+
+from primacy.engines.sqlite.storage.images import Value, quoted
+from primacy.errors import Rejected
+
+FLAGS = (
+    "foreign_keys",
+    "defer_foreign_keys",
+    "legacy_alter_table",
+    "recursive_triggers",
+    "query_only",
+    "writable_schema",
+)
+"""These change what statements do, and take effect for the client that sets them."""
+
+TUNING = frozenset(
+    {"analysis_limit", "automatic_index", "busy_timeout", "cache_size", "cache_spill"}
+    | {"cell_size_check", "checkpoint_fullfsync", "fullfsync", "journal_size_limit", "mmap_size"}
+    | {"read_uncommitted", "temp_store", "threads", "trusted_schema", "wal_autocheckpoint"}
+)
+"""These can be set and read back, but the server keeps its own values."""
+
+FIXED = frozenset(
+    {"auto_vacuum", "encoding", "journal_mode", "locking_mode", "page_size", "synchronous"}
+    | {"soft_heap_limit"}
+)
+"""Setting these has no effect, and reading them gives the server's value."""
+
+ALWAYS_OFF = frozenset(
+    {"case_sensitive_like", "count_changes", "ignore_check_constraints", "secure_delete"}
+    | {"reverse_unordered_selects"}
+)
+"""A client that turns one of these on relies on it, so that is refused rather than ignored."""
+
+
+class Reply(NamedTuple):
+    """The result set of a pragma."""
+
+    columns: tuple[str, ...] = ()
+    rows: tuple[tuple[Value, ...], ...] = ()
+
+
+NO_EFFECT = {
+    "incremental_vacuum": Reply(),
+    "optimize": Reply(),
+    "shrink_memory": Reply(),
+    "wal_checkpoint": Reply(("busy", "log", "checkpointed"), ((0, 0, 0),)),
+}
+
+ECHOED = frozenset(
+    {"analysis_limit", "busy_timeout", "journal_mode", "journal_size_limit", "locking_mode"}
+    | {"mmap_size", "secure_delete", "soft_heap_limit", "threads", "wal_autocheckpoint"}
+)
+"""SQLite returns the new value when one of these is set."""
+
+PER_CLIENT = frozenset({*FLAGS, *TUNING, *FIXED, *ALWAYS_OFF, *NO_EFFECT, "data_version"})
+
+
+def reply_with(name: str, value: Value) -> Reply:
+    return Reply(("timeout" if name == "busy_timeout" else name,), ((value,),))
+
+
+def columns_of(name: str, argument: str | None) -> tuple[str, ...]:
+    if name in NO_EFFECT:
+        return NO_EFFECT[name].columns
+    return reply_with(name, 0).columns if argument is None or name in ECHOED else ()
+
+
+def parse_value(name: str, argument: str) -> int:
+    """The number that SQLite makes of an argument such as `yes` or `MEMORY`."""
+    if name in TUNING:
+        is_size = name == "mmap_size"  # An in-memory database does not keep this one.
+        return _read_back("journal_size_limit" if is_size else name, argument[:100])
+    value = _read_back("recursive_triggers", argument[:100])
+    if value and name in ALWAYS_OFF:
+        raise Rejected(
+            f"PRAGMA {name} cannot be turned on: all nodes must treat the data alike",
+            hint="Remove the pragma.",
+        )
+    return value
+
+
+@lru_cache(maxsize=256)
+def _read_back(name: str, argument: str) -> int:
+    with closing(apsw.Connection(":memory:")) as scratch:
+        scratch.execute(f"PRAGMA {name} = {quoted(argument)}").fetchall()
+        return int(scratch.pragma(name))

@@ -1,0 +1,94 @@
+"""Recognizes transaction statements and pragmas, in every spelling, with SQLite's own parser.
+
+The statement is prepared on an empty in-memory database. An authorizer notes what it would do and
+turns it into a no-op.
+"""
+
+from contextlib import closing
+from enum import Enum
+from functools import lru_cache
+
+from primacy.errors import Rejected
+from primacy.sqlwire.keywords import REMEMBERED_CHARS_MAX, first_word, is_blank
+
+
+class Control(Enum):
+    """The statements that begin or end a transaction or a savepoint."""
+
+    BEGIN = "begin"
+    COMMIT = "commit"
+    ROLLBACK = "rollback"
+    SAVEPOINT = "savepoint"
+    RELEASE = "release"
+    ROLLBACK_TO = "rollback to"
+
+
+class SeveralStatements(Rejected):
+    """A text holds more than one statement."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "more than one statement was sent in one call",
+            hint="Send them one by one, or use batch() or executescript().",
+        )
+
+
+_FIRST_WORDS = frozenset({"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"})
+_ON_SAVEPOINT = {
+    "BEGIN": Control.SAVEPOINT,
+    "RELEASE": Control.RELEASE,
+    "ROLLBACK": Control.ROLLBACK_TO,
+}
+
+
+def control_of(sql: str) -> tuple[Control, str] | None:
+    """The operation and the savepoint's name, or None for another kind of statement.
+
+    Raises `Rejected` for a syntax error.
+    """
+    if first_word(sql) not in _FIRST_WORDS:
+        return None
+    operation, name = _action_of(sql)
+    return (Control[operation], "") if name is None else (_ON_SAVEPOINT[operation], name)
+
+
+def pragma_of(sql: str) -> tuple[str, str | None] | None:
+    """A pragma's lower-case name and its argument, or None for another kind of statement."""
+    if first_word(sql) != "PRAGMA":
+        return None
+    name, argument = _action_of(sql)
+    return name.lower(), argument
+
+
+def _action_of(sql: str) -> tuple[str, str | None]:
+    return _cached(sql) if len(sql) <= REMEMBERED_CHARS_MAX else _prepare(sql)
+
+
+def _prepare(sql: str) -> tuple[str, str | None]:
+    import apsw  # Most clients never send such a statement.
+
+    actions: list[tuple[str, str | None]] = []
+    texts: list[str] = []
+
+    def note(_code: int, first: str | None, second: str | None, *_: str | None) -> int:
+        actions.append((first or "", second))
+        return apsw.SQLITE_IGNORE
+
+    def stop(_cursor: apsw.Cursor, text: str, _bindings: object) -> bool:
+        texts.append(text)
+        return not actions
+
+    with closing(apsw.Connection(":memory:")) as scratch:
+        scratch.authorizer, scratch.exec_trace = note, stop
+        try:
+            scratch.execute(sql)
+        except apsw.ExecTraceAbort:
+            pass
+        except (apsw.Error, ValueError) as error:
+            raise Rejected(str(error), hint="Correct the statement.") from error
+    if not is_blank(sql[sum(map(len, texts)) :]):
+        raise SeveralStatements
+    return actions[0]
+
+
+_cached = lru_cache(maxsize=256)(_prepare)
