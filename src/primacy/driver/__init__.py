@@ -1,5 +1,4 @@
-"""The database driver (PEP 249): `primacy.connect`; for asyncio `primacy.connect_async`, in
-`aio.py`. See `docs/guides/driver.md`. Needs msgspec and the standard library."""
+"""The Python database API (PEP 249) for the SQLite engine. See `docs/guides/driver.md`."""
 
 import datetime
 import secrets

@@ -1,4 +1,4 @@
-"""The driver for asyncio: the same session, the same rules, awaited."""
+"""The asyncio driver. It runs the same session logic as the blocking one."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
@@ -144,10 +144,10 @@ class AsyncRunner:
 
 
 class AsyncConnection(ConnectionAttributes):
-    """One session with the cluster; one call at a time.
+    """A connection to the cluster, for one task at a time.
 
-    As a context manager it commits, or rolls back after an error, and stays open, as the blocking
-    one; `close` ends it.
+    As a context manager it commits, or rolls back after an error, and stays open. Cancelling a call
+    closes the socket and aborts an open transaction; the next call reconnects.
     """
 
     def __init__(self, target: Target, *, isolation_level: str | None = "") -> None:

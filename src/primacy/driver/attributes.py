@@ -1,4 +1,4 @@
-"""What a connection and a cursor show of themselves: the same for both drivers, and no effect."""
+"""The attributes that blocking and asyncio connections and cursors have in common."""
 
 from collections.abc import Callable
 from typing import Any
@@ -13,7 +13,7 @@ LEGACY_TRANSACTION_CONTROL = -1
 
 
 class ConnectionAttributes:
-    """Of a connection."""
+    """The properties of a connection."""
 
     _session: Session
     text_factory: Callable[[bytes], object] = str
@@ -67,7 +67,7 @@ class ConnectionAttributes:
 
 
 class CursorAttributes:
-    """Of a cursor."""
+    """The properties of a cursor."""
 
     connection: ConnectionAttributes
 

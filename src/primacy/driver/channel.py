@@ -1,7 +1,6 @@
-"""One connection to one server: bytes to messages, and a question to its answer. Sans-IO.
+"""Encodes requests for one server connection and matches them with their responses, without I/O.
 
-Promises  An answer belongs to the request that was asked. Whatever makes the connection useless
-          raises `Lost`: the answer is then not known.
+Any failure of the connection raises `Lost`, after which the request's outcome is unknown.
 """
 
 from collections import deque
@@ -42,7 +41,7 @@ class NotSent(Lost):
 
 
 class Channel:
-    """Use it until something raises; then close the connection and forget it."""
+    """The protocol state of one socket. Discard it after it raises `Lost`."""
 
     def __init__(self, now_s: Clock) -> None:
         self._now_s = now_s
@@ -115,7 +114,9 @@ class Channel:
             raise NotSent(str(lost)) from lost
         if self._inbox:
             said = self._inbox.popleft()
-            raise NotSent(said.what if isinstance(said, Failure) else "the server spoke unasked")
+            raise NotSent(
+                said.what if isinstance(said, Failure) else "the server sent an unexpected message"
+            )
 
     def _take(self, data: bytes) -> None:
         if not data:

@@ -1,4 +1,4 @@
-"""The Python database API (PEP 249) over blocking sockets, as users of sqlite3 know it."""
+"""The blocking connection and cursor, with the interface of Python's sqlite3."""
 
 import secrets
 import threading

@@ -1,16 +1,14 @@
-"""The driver's decisions: what is sent, where to, and whether it may be sent again. Sans-IO: the
-blocking and the asyncio connection run the same generators (`effects.py`).
+"""Decides where a request goes and whether it may be retried, without doing I/O.
 
-What a lost answer means:
+The blocking and asyncio drivers run the same generators (see `effects.py`). A request that could
+take effect twice is never sent twice. When a response is lost:
 
-    nothing was sent                                          another server is found, sent again
-    a read, or a transaction of its own with a key            the same
-    the first request of a transaction                        the same: nothing was committed
-    a later request of a transaction                          Unavailable: run it from its beginning
-    COMMIT, or a write of its own without a key               OutcomeUnknown
-    a call with a key, and no other answer comes in time      OutcomeUnknown: the same key again
-
-Promises  Nothing that could take effect twice is sent twice.
+    nothing was sent                         reconnect and retry
+    a read, or a request with a key          reconnect and retry
+    the first request of a transaction       reconnect and retry
+    a later request of a transaction         Unavailable; the transaction stays aborted
+    COMMIT, or an autocommit write           OutcomeUnknown
+    a request with a key, until the timeout  OutcomeUnknown; repeat it with the same key
 """
 
 from collections.abc import Callable, Sequence
@@ -55,9 +53,7 @@ RETRY_PAUSE_S = 0.02
 """Before a request is sent again to a server that has just refused it or gone."""
 
 FROM_THE_BEGINNING = "Call rollback(), then run the transaction again from its beginning."
-READ_FIRST = (
-    "Read what it would have changed before you send it again; an idempotency key spares you that."
-)
+READ_FIRST = "Check whether it was applied before retrying, or use an idempotency key."
 
 _RELEASED_FLAGS = {
     "foreign_keys": 1,
@@ -215,7 +211,7 @@ class Core:
     def busy(self, who: str) -> InterfaceError:
         """Two tasks or threads at once would mix their transactions."""
         return InterfaceError(
-            f"another {who} waits on this connection", hint=f"Open a connection for each {who}."
+            f"another {who} is using this connection", hint=f"Open a connection for each {who}."
         )
 
     # ---- inside ----------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Which host to try next, while the server that is wanted has not been found. Pure."""
+"""Chooses the next host to try while the driver is looking for a server."""
 
 from collections import deque
 from dataclasses import dataclass, field
@@ -24,8 +24,9 @@ class Next:
 
 @dataclass
 class HostSelector:
-    """Of one search. Hosts in turn, beginning with the one that served last; whom a server names
-    as its leader comes first, once in each round."""
+    """Tries the hosts in turn, starting with the last good one. A primary that a replica names goes
+    first, once per round.
+    """
 
     hosts: tuple[Address, ...]
     last_good: Address | None = None

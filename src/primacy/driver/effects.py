@@ -1,11 +1,10 @@
-"""What the driver's core asks of the world. It is a generator that yields these, one at a time; who
-runs it carries them out, over blocking sockets or asyncio, and sends back the result.
+"""The I/O that the driver's generators yield, and what a runner sends or throws back.
 
-    Connect  -> None, or `OSError` (a timeout is one)
-    Send     -> None, or `OSError`: some of it may have been sent
-    Receive  -> the bytes that arrived, b"" when the other end has closed; `TimeoutError`, `OSError`
-    Close    -> None, always
-    Pause    -> None
+Connect  nothing, or `OSError` (including a timeout)
+Send     nothing, or `OSError`, in which case a part may have been sent
+Receive  the bytes received, or b"" at the end of the stream; `TimeoutError`, `OSError`
+Close    nothing
+Pause    nothing
 """
 
 from collections.abc import Generator

@@ -1,20 +1,19 @@
-"""The driver's errors: the classes of the Python database API, in primacy's own tree as well.
+"""The exceptions of PEP 249. Each also derives from the matching class of `primacy.errors`.
 
-    Error
-    +- InterfaceError            the driver was used wrongly
-    +- DatabaseError
-       +- DataError              a value does not fit
-       +- IntegrityError         a constraint
-       +- ProgrammingError       the statement or its parameters are wrong
-       +- NotSupportedError
-       +- InternalError
-       +- OperationalError
-          +- StatementRefused    as written it can never succeed: no such table, syntax
-          +- Unavailable         nothing was applied: the same call may succeed later
-          +- OutcomeUnknown      it may have been applied
-          +- Conflict            somebody else moved first, or a limit ended the transaction
-
-So `except primacy.errors.OutcomeUnknown` and `except OperationalError` both catch what they say.
+Error
++- InterfaceError            the driver was used incorrectly
++- DatabaseError
+   +- DataError              a value is too large or cannot be encoded
+   +- IntegrityError         a constraint failed
+   +- ProgrammingError       the call or its parameters are wrong
+   |  +- TransactionAborted  call rollback() and start again
+   +- NotSupportedError
+   +- InternalError
+   +- OperationalError
+      +- StatementRefused    retrying cannot help: syntax, no such table, a limit
+      +- Unavailable         nothing was applied, and a retry may succeed
+      +- OutcomeUnknown      it may have been applied
+      +- Conflict            the transaction timed out, or a key or token does not match
 """
 
 from primacy import errors

@@ -1,4 +1,4 @@
-"""A caller's parameters as the protocol's values, by the rules of Python's sqlite3. Pure."""
+"""Converts query parameters to protocol values, following Python's sqlite3."""
 
 import datetime
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""What a cursor holds of its last statement: rows that are here, and where the rest is. Pure."""
+"""A cursor's current result: the rows received, and the server cursor that has the rest."""
 
 from collections import deque
 
@@ -39,4 +39,4 @@ class Results:
 
     def check_open(self) -> None:
         if self.is_closed:
-            raise ProgrammingError("the cursor is closed", hint="Make another one.")
+            raise ProgrammingError("the cursor is closed", hint="Create a new cursor.")

@@ -1,4 +1,4 @@
-"""Rows by name: what `row_factory = Row` makes, as sqlite3.Row. Pure."""
+"""Row factories that give access to columns by name."""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, overload

@@ -1,4 +1,4 @@
-"""A script as its statements, by SQLite's own rule for where one ends."""
+"""Splits a SQL script into statements, using SQLite's own test for a complete statement."""
 
 import re
 from collections.abc import Iterator

@@ -1,6 +1,4 @@
-"""What both kinds of connections and cursors do, as steps: when transactions begin, what a
-statement is, which rows have arrived. Sans-IO; the rules are those of Python's sqlite3.
-"""
+"""The transaction and cursor rules of Python's sqlite3, shared by both drivers and free of I/O."""
 
 import weakref
 from collections.abc import Callable, Iterable, Sequence
@@ -49,7 +47,7 @@ ISOLATION_LEVELS = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
 
 
 class Session:
-    """One connection of the database API, whoever waits for it."""
+    """The logic of one connection. Its methods return generators for a runner to execute."""
 
     def __init__(
         self,
@@ -136,11 +134,11 @@ class Session:
             Statement(_check_sql(sql), [parameters_of(given, sql)]) for sql, given in statements
         ]
         if not made:
-            raise ProgrammingError("a batch of no statements", hint="Pass at least one.")
+            raise ProgrammingError("the batch is empty", hint="Pass at least one.")
         for each in made:
             if _control_of(each.sql) is not None:
                 raise ProgrammingError(
-                    f"a batch is one transaction: {first_word(each.sql)} cannot stand in it",
+                    f"a batch is one transaction and cannot contain {first_word(each.sql)}",
                     hint="Leave it out.",
                 )
         is_read = all(is_query(each.sql) for each in made)
@@ -323,13 +321,13 @@ class Session:
         except Rejected as error:
             raise misused(error) from None
         if self.core.is_in_transaction:
-            self._check_no_key(key, "a part of a transaction")
+            self._check_no_key(key, "a statement inside a transaction")
 
     def _check_no_key(self, key: str, what: str) -> None:
         if key:
             raise ProgrammingError(
-                f"an idempotency key covers a transaction of its own, not {what}",
-                hint="Use batch(), or execute() outside of a transaction.",
+                f"an idempotency key cannot be used with {what}",
+                hint="Commit first, or use batch().",
             )
 
 
@@ -350,7 +348,7 @@ def checked_level(level: str | None) -> str | None:
     if level is not None and str(level).upper() not in ISOLATION_LEVELS:
         raise InterfaceError(
             f"isolation_level = {level!r}",
-            hint="It is None, or one of '', 'DEFERRED', 'IMMEDIATE', 'EXCLUSIVE'.",
+            hint="Use None, '', 'DEFERRED', 'IMMEDIATE' or 'EXCLUSIVE'.",
         )
     return level
 

@@ -1,4 +1,4 @@
-"""Where to connect and how: a URL and options, as one frozen value. Pure."""
+"""Parses a connection URL and its options."""
 
 import re
 from dataclasses import dataclass
@@ -98,7 +98,7 @@ def _checked(told: dict[str, object]) -> Target:
         chosen = Wanted(wanted)
     except ValueError as error:
         names = ", ".join(each.value for each in Wanted)
-        raise _bad(f"target = {wanted!r}", f"It is one of {names}.") from error
+        raise _bad(f"target = {wanted!r}", f"Use one of {names}.") from error
     fresh_ms = told.get("fresh_ms")
     tls = {key: str(told.get(key) or "") for key in known if key.startswith("tls_")}
     if not tls["tls_ca"] and any(told.get(key) is not None for key in tls):
@@ -126,7 +126,7 @@ def _seconds(told: dict[str, object], key: str, default: float) -> float:
         found = -1.0
     if not 0 < found <= 86_400:
         raise _bad(
-            f"{key} = {told.get(key)!r}", "It is a number of seconds above 0, at most 86400."
+            f"{key} = {told.get(key)!r}", "Use a number of seconds above 0 and at most 86400."
         )
     return found
 
@@ -137,7 +137,7 @@ def _milliseconds(value: object) -> int:
     except ValueError:
         found = -1
     if found < 0:
-        raise _bad(f"fresh_ms = {value!r}", "It is a number of milliseconds from 0.")
+        raise _bad(f"fresh_ms = {value!r}", "Use a number of milliseconds, 0 or more.")
     return found
 
 

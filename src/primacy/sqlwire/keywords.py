@@ -1,6 +1,6 @@
-"""What can be said of a statement by its first word. Pure; driver and server ask alike.
+"""Cheap lexical checks on SQL text, used to route a statement.
 
-Does not  Parse SQL: what a statement does is decided by SQLite, when it is prepared.
+They are hints. SQLite decides what a statement does when the server prepares it.
 """
 
 import re

@@ -1,19 +1,7 @@
-"""The client's protocol: every message between a driver and the SQLite server. Pure.
+"""The messages between a driver and the SQLite server. See `docs/protocols/sql.md`.
 
-    server                              client
-    Greeting        ------------------>            the server speaks first
-                    <------------------ Login
-    Challenge       ------------------>            only where the server wants a password
-                    <------------------ Proof
-    Welcome         ------------------>
-                    <------------------ Run, End, Fetch: each is answered once, in order
-    Done or Failure ------------------>
-                    <------------------ CloseCursor, Cancel: not answered
-
-Each message is one frame of `primacy.wire` around one msgpack array. See `docs/protocols/sql.md`.
-
-Promises  What decodes is within the limits below. Messages grow by fields with defaults only.
-Does not  Encrypt. The login proves a password to each other without sending it (`scram.py`).
+Each message is a msgpack array in one frame of `primacy.wire`. Decoding enforces the limits below.
+New fields go at the end and have defaults, so that different releases can talk to each other.
 """
 
 from enum import Enum
@@ -359,6 +347,6 @@ def _check_values(message: Run) -> None:
                     type(value) is int and not INTEGER_MIN <= value <= INTEGER_MAX
                 ):
                     raise Corrupt(
-                        f"a parameter of type {type(value).__name__} is no value of SQLite's",
+                        f"SQLite cannot store a parameter of type {type(value).__name__}",
                         hint="Values are null, 64-bit integers, floats, strings and bytes.",
                     )

@@ -1,12 +1,11 @@
-"""What ties a client's requests together: causality tokens and idempotency keys. Pure.
+"""Read-your-writes tokens and idempotency keys.
 
-A **token** is the GTID of one transaction, `node@epoch:index`: a read that carries it waits until
-it can see that transaction.
+A token, `node@epoch:index`, names a transaction. A read that carries it waits until that
+transaction is visible.
 
-An **idempotency key** carries the time of its creation, `milliseconds-text`. So a server that has
-forgotten all keys up to a time can tell: a key from before is old, and is never executed again; a
-key from later that it does not know is new. No clock has to be right for that: the forgotten time
-is a row of the database, and only what it says counts.
+An idempotency key, `milliseconds-text`, begins with its creation time. The database records up to
+which key it has discarded results, so a server can tell an expired key from a new one without
+trusting any clock.
 """
 
 import re
@@ -49,7 +48,7 @@ def token_in(text: str) -> Token:
     found = _TOKEN.fullmatch(text)
     if found is None:
         raise Rejected(
-            f"{text[:100]!r} is not a token", hint="Pass on what a commit answered, as it is."
+            f"{text[:100]!r} is not a token", hint="Use the value of connection.token unchanged."
         )
     return Token(int(found.group(2)), int(found.group(3)), found.group(1))
 

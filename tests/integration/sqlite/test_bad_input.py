@@ -226,7 +226,7 @@ def test_a_file_that_somebody_writes_to_behind_a_primary_ends_it_and_nothing_is_
             with pytest.raises(db.Error):
                 server.connect(isolation_level=None).execute("DELETE FROM t")
         assert server.wait() == 1
-        assert "somebody else wrote to" in server.events.splitlines()[-1]
+        assert "another program wrote to" in server.events.splitlines()[-1]
         records = list(inspection.records(tmp_path / "data" / "log"))
         assert len(records) == 3  # The epoch, the table, and the row that was answered.
         server.start()
@@ -246,7 +246,7 @@ def test_a_replica_whose_file_somebody_writes_to_is_out_and_the_others_go_on(
             changed_by_a_stranger(nodes.servers["b"].spec.database_path)
             await writer.execute("INSERT INTO t VALUES ('ours')")
             await until(lambda: replica.must_clone)
-            assert "somebody else wrote to" in replica.trouble
+            assert "another program wrote to" in replica.trouble
             assert not replica.receiver.status.acknowledges
             await writer.execute("INSERT INTO t VALUES ('c acknowledges')")
             await writer.close()

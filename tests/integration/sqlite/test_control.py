@@ -150,7 +150,7 @@ def test_doors_close_open_again_and_a_handover_loses_nothing(tmp_path: Path) -> 
         assert a.do(CloseDoors(within_s=WAIT_S)) == 2
         assert a.shown().doors is Doors.CLOSED
         assert insert(a, 1, within_s=0.3) is not None
-        with pytest.raises(Conflict, match="the doors are closed"):
+        with pytest.raises(Conflict, match="writes are disabled"):
             a.do(Beat())
         a.do(OpenDoors())
         a.do(OpenDoors())
@@ -158,7 +158,7 @@ def test_doors_close_open_again_and_a_handover_loses_nothing(tmp_path: Path) -> 
             open_transaction.execute("COMMIT")
         assert insert(a, 1) is None
         assert a.rows() == [1]
-        with pytest.raises(Conflict, match="the doors are open"):
+        with pytest.raises(Conflict, match="write access is open"):
             a.do(Demote(index=3))
         end = a.do(CloseDoors(within_s=WAIT_S))
         with pytest.raises(Conflict, match=f"the log ends at {end}, not at 2"):
@@ -166,7 +166,7 @@ def test_doors_close_open_again_and_a_handover_loses_nothing(tmp_path: Path) -> 
         until(lambda: b.shown().durable.index == end)
         a.do(Demote(index=end))
         a.do(Demote(index=end))
-        with pytest.raises(Conflict, match="has given epoch 1 up"):
+        with pytest.raises(Conflict, match="has stepped down from epoch 1"):
             a.do(Reign(epoch=Epoch(1)))
         assert b.do(Rest()) == end
         b.lead(2, a, acks=1)
@@ -190,7 +190,7 @@ def test_doors_that_cannot_close_in_time_stay_open(tmp_path: Path) -> None:
             for failed, why in (
                 (closing, "record 3 waits for acknowledgements"),
                 (asked_again, "record 3 waits for acknowledgements"),
-                (opening, "are being closed"),
+                (opening, "are being disabled"),
             ):
                 assert isinstance(failed, Failed)
                 assert why in failed.what
@@ -271,7 +271,7 @@ def test_applied_tails_are_taken_back_and_compared_at_one_place(tmp_path: Path) 
         ours = b.ask(TableSums(tables=("t", "none"), at=theirs.point.index))
         assert ours == theirs
         assert [each.rows for each in theirs.sums] == [2, -1]
-        with pytest.raises(Conflict, match="is applied, the sums of 3"):
+        with pytest.raises(Conflict, match="requested at record 3, but"):
             b.ask(TableSums(tables=("t",), at=3))
         b.follow(c, 2)
         until(lambda: b.rows() == [1, 3, 4])
@@ -282,7 +282,7 @@ def test_a_copy_holds_the_log_until_it_is_released(tmp_path: Path) -> None:
         path = tmp_path / "copies" / "clone-1"
         path.parent.mkdir()
         request = Snapshot(name="clone-1", path=str(path))
-        with pytest.raises(Conflict, match="a rests"):
+        with pytest.raises(Conflict, match="a is not replicating"):
             a.ask(request)
         a.lead(1, acks=0)
         a.execute(CREATE)
@@ -297,7 +297,7 @@ def test_a_copy_holds_the_log_until_it_is_released(tmp_path: Path) -> None:
             a.do(Release(name="clone-1"))
         given_up = slow.answer()
         assert isinstance(given_up, Failed)
-        assert "given up" in given_up.what
+        assert "cancelled" in given_up.what
         with pytest.raises(Rejected, match="cannot be made at"):
             a.ask(Snapshot(name="x", path="x"))
 
@@ -331,9 +331,9 @@ def test_an_order_that_makes_no_sense_is_refused_in_words(tmp_path: Path) -> Non
             )
         a.do(Reign(epoch=Epoch(5)))
         assert a.do(Reign(epoch=Epoch(5))) == 1
-        with pytest.raises(Conflict, match="nobody has said how many"):
+        with pytest.raises(Conflict, match="acknowledgements is not set"):
             a.do(OpenDoors())
-        with pytest.raises(Rejected, match="not below 0"):
+        with pytest.raises(Rejected, match="is negative"):
             a.do(SetAcks(acks=-1))
         for request in (Drain(), Cut(after=0), Rewind(to=0), Rest(), Reign(epoch=Epoch(6))):
             with pytest.raises(Conflict, match="a is reigning, not resting"):
@@ -410,7 +410,7 @@ def test_a_copy_that_does_not_fit_says_so_in_every_role(tmp_path: Path) -> None:
             shown = b.shown()
             assert (shown.role, shown.must_clone) == (RoleNow.RESTING, True)
             assert shown.trouble
-        with pytest.raises(Conflict, match="it applies nothing more"):
+        with pytest.raises(Conflict, match="has stopped applying"):
             b.follow(a, 1)
         b.do(Cut(after=2))
         assert not b.shown().must_clone
@@ -457,5 +457,5 @@ def test_errors_of_the_tree_come_back_as_they_were(tmp_path: Path) -> None:
         with pytest.raises(PrimacyError) as caught:
             b.do(Marker())
         assert type(caught.value) is Conflict
-        assert "demote" in caught.value.hint
+        assert "current role" in caught.value.hint
         assert not isinstance(caught.value, Unavailable)

@@ -87,6 +87,6 @@ def test_a_token_of_a_history_that_was_given_up_is_refused(tmp_path: Path) -> No
         assert connection.token == "a@2:4"
         stranger = server.connect()
         stranger.token = "b@1:3"  # Record 3 is the beginning of epoch 2.
-        with pytest.raises(db.Conflict, match="given up"):
+        with pytest.raises(db.Conflict, match="lost in a failover"):
             stranger.execute("SELECT 1")
         stranger.close()

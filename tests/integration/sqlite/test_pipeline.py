@@ -326,7 +326,7 @@ def test_doors_that_close_undo_the_transaction_that_holds_the_writer(stage: Stag
     refused = waiting.answer
     assert isinstance(refused, Failure)
     assert refused.branch is Branch.NOT_PRIMARY
-    assert "was not begun: a failover" in refused.what
+    assert "was not started: a failover" in refused.what
     stage.pipeline.join()
     assert stage.rows("SELECT a FROM t") == []
 
@@ -409,7 +409,7 @@ def test_what_is_primacys_own_hears_of_the_end_of_the_reign(stage: Stage) -> Non
         raise Conflict("sealed for epoch 2", hint="Look.")
 
     stage.acknowledge = refuse
-    with pytest.raises(Conflict, match=r"the reign has ended: .*sealed for epoch 2"):
+    with pytest.raises(Conflict, match=r"the epoch has ended: .*sealed for epoch 2"):
         stage.own(Kind.HEARTBEAT)
     answers: queue.Queue[int | PrimacyError] = queue.Queue()
     assert stage.pipeline.inbox.put_own(Own(Kind.MARKER, answers.put))

@@ -126,7 +126,7 @@ def test_a_copy_that_is_of_no_use_follows_nobody_again(
             await writer.execute("INSERT INTO t VALUES (1)")
             await until(lambda: b.must_clone)
             await until(lambda: b.receiver.status.state is ReceiverState.STOPPED)
-            with pytest.raises(Conflict, match="applies nothing more"):
+            with pytest.raises(Conflict, match="has stopped applying"):
                 await nodes.follow("b", "a", 1)
             assert not b.receiver.status.acknowledges
             assert shown[0] is False, "while it stops it is not said to acknowledge any more"

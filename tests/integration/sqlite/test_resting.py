@@ -41,7 +41,7 @@ def test_a_replay_is_given_up_by_whoever_asks_at_the_moment_of_its_beginning(
         async with SqliteServer(spec, clock=SystemClock(), events=ignore) as server:
             draining = asyncio.create_task(server.roles.drain(within_s=10))
             assert await asyncio.create_task(server.roles.rest()) == end
-            with pytest.raises(Conflict, match=f"given up at {applied.position}"):
+            with pytest.raises(Conflict, match=f"cancelled at {applied.position}"):
                 await draining
 
     asyncio.run(work())
@@ -69,7 +69,7 @@ def test_whoever_is_to_rest_gives_a_replay_up_and_its_caller_hears_so(
                 resting = tasks.create_task(roles.rest())
                 await asyncio.sleep(0)
                 may_go_on.set()
-            assert "was given up at 1/2" in str(draining.result())
+            assert "was cancelled at 1/2" in str(draining.result())
             assert resting.result().index == 3
             assert roles.now is RoleNow.RESTING
             assert "was applied to 1/2" in str(await told(roles.drain(within_s=0)))

@@ -147,7 +147,7 @@ def test_replicas_have_every_commit_that_was_answered_and_show_it(tmp_path: Path
             cursor = await fresh.execute("SELECT count(*) FROM t")
             assert (await cursor.fetchone(), fresh.server in "bc") == ((20,), True)
             assert fresh.token == writer.token  # Who wrote it, not who shows it.
-            with pytest.raises(db.Unavailable, match="takes no writes"):
+            with pytest.raises(db.Unavailable, match="does not accept writes"):
                 await fresh.execute("INSERT INTO t VALUES (-1)")
             for each in (writer, fresh):
                 await each.close()
@@ -404,9 +404,9 @@ def test_a_reign_that_nobody_waits_for_any_more_has_its_end_and_no_second_writer
             await until(lambda: roles.under_way == "reign")
             asking.cancel()
             await asyncio.wait([asking])
-            with pytest.raises(Conflict, match="in the middle of something: reign"):
+            with pytest.raises(Conflict, match="is busy: reign"):
                 await nodes.follow("b", "a", 2)
-            with pytest.raises(Conflict, match="in the middle of something: reign"):
+            with pytest.raises(Conflict, match="is busy: reign"):
                 await roles.reign(Epoch(2))
             may_go_on.set()
             await until(lambda: roles.now is RoleNow.REIGNING and not roles.under_way)
@@ -506,7 +506,7 @@ def test_a_reign_that_ended_by_itself_is_ended_once(tmp_path: Path) -> None:
             await until(lambda: reigning.why)
             assert (reigning.writes, roles.now) == (Writes.IN_DOUBT, RoleNow.REIGNING)
             for refused in (roles.open_doors, reigning.marker, reigning.beat):
-                with pytest.raises(Conflict, match="the reign of epoch 1 has ended: records up to"):
+                with pytest.raises(Conflict, match="epoch 1 has ended: records up to"):
                     await asyncio.ensure_future(as_awaitable(refused))
             with pytest.raises(Conflict, match="its writes are in doubt"):
                 await roles.demote(2)
@@ -518,7 +518,7 @@ def test_a_reign_that_ended_by_itself_is_ended_once(tmp_path: Path) -> None:
             await reader.close()
             closed = [each for each in heard if each.name == "sql-doors-closed"]
             assert len(closed) == 1
-            with pytest.raises(Conflict, match="has given epoch 1 up"):
+            with pytest.raises(Conflict, match="has stepped down from epoch 1"):
                 await roles.reign(Epoch(1))
 
     asyncio.run(work())

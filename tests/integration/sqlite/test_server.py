@@ -185,7 +185,7 @@ def test_a_request_that_waits_too_long_for_the_writer_is_not_begun(
         raw.send(Run(1, [Statement("INSERT INTO t (a) VALUES ('late')", [[]])], within_ms=50))
         answer = raw.receive()
     assert isinstance(answer, Failure)
-    assert (answer.branch, "was not begun" in answer.what) == (Branch.UNAVAILABLE, True)
+    assert (answer.branch, "was not started" in answer.what) == (Branch.UNAVAILABLE, True)
     connection.rollback()
 
 
@@ -269,7 +269,7 @@ def test_a_read_only_transaction_sees_one_state_and_changes_nothing(
     assert reader.execute("SELECT count(*) FROM t").fetchone() == (0,)
     connection.execute("INSERT INTO t (a) VALUES ('x')")
     assert reader.execute("SELECT count(*) FROM t").fetchone() == (0,)
-    with pytest.raises(db.Error, match="reads only"):
+    with pytest.raises(db.Error, match="read-only"):
         reader.execute("INSERT INTO t (a) VALUES ('y')")
     reader.commit()
     assert reader.execute("SELECT count(*) FROM t").fetchone() == (1,)

@@ -38,7 +38,7 @@ def test_who_waits_for_the_writer_in_vain_hears_that_nothing_was_begun(
         holder.begin()
         monkeypatch.setattr(core, "SERVER_SHARE", 0.05)  # It gives up long before its client.
         other = server.connect(isolation_level=None)
-        with closing(other), pytest.raises(db.Unavailable, match="was not begun"):
+        with closing(other), pytest.raises(db.Unavailable, match="was not started"):
             other.execute("INSERT INTO t VALUES (1)")
         assert holder.in_transaction
         holder.commit()

@@ -132,7 +132,7 @@ def test_a_write_whose_answer_is_lost_is_not_sent_again() -> None:
     a = Server("a", answers=[Gone])
     world = World(a)
     session = world.session()
-    with pytest.raises(OutcomeUnknown, match="Read what it would have changed") as caught:
+    with pytest.raises(OutcomeUnknown, match="Check whether it was applied") as caught:
         execute(world, session)
     assert isinstance(caught.value, errors.OutcomeUnknown)
     assert len(a.runs) == 1
@@ -297,7 +297,7 @@ def test_a_key_covers_a_transaction_of_its_own_only() -> None:
     with pytest.raises(ProgrammingError, match="not an idempotency key"):
         execute(world, session, key="order-1")
     execute(world, session, "BEGIN")
-    with pytest.raises(ProgrammingError, match="of its own"):
+    with pytest.raises(ProgrammingError, match="cannot be used with"):
         execute(world, session, key=KEY)
 
 

@@ -128,7 +128,7 @@ def test_a_request_beyond_a_limit_is_refused_by_its_name(what: str, run: Run) ->
 @pytest.mark.parametrize("value", [2**63, True, [1], {"a": 1}, msgspec.msgpack.Ext(1, b"x")])
 def test_a_parameter_that_is_no_value_of_sqlite_is_refused(value: object) -> None:
     raw = msgspec.msgpack.encode(["run", 1, [["SELECT ?", [[value]]]]])
-    with pytest.raises(Corrupt, match="is no value of SQLite's"):
+    with pytest.raises(Corrupt, match="cannot store a parameter"):
         from_client(raw)
 
 

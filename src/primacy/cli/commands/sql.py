@@ -12,9 +12,9 @@ from typing import Annotated
 import typer
 
 import primacy.driver as db
-from primacy.cli.commands.sql_shell import Shell, printable
+from primacy.cli.commands.sql_shell import Shell
 from primacy.cli.commands.users import checked_user, user_line
-from primacy.cli.format import complain, say
+from primacy.cli.format import complain, printable, say
 from primacy.cli.options import JsonOption, loaded
 from primacy.config.loader import path_of
 from primacy.daemon.adapter import adapter_for

@@ -1,4 +1,4 @@
-"""What the SQL shell does with one statement or dot-command."""
+"""Runs one statement or dot-command of the SQL shell and prints its result."""
 
 import math
 import shlex
@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from rich.cells import cell_len
 
-from primacy.cli.format import Json, say, say_json
+from primacy.cli.format import Json, printable, say, say_json
 from primacy.driver.connection import Connection, Cursor
 from primacy.driver.dump import literal, terminated
 from primacy.driver.rows import unique_names
@@ -20,13 +20,6 @@ ROWS_PER_BLOCK = 1000
 
 COLUMN_WIDTH_MAX = 60
 """A longer value is printed in full, but does not widen its column."""
-
-_CONTROLS = {
-    code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if code not in (9, 10)
-}
-"""What would move the cursor or change the colours of a person's terminal, as psql shows it."""
-
-_IN_A_CELL = _CONTROLS | {9: r"\t", 10: r"\n"}
 
 HELP = """\
 .dump [TABLE]     Print the SQL that recreates the database or one table
@@ -149,19 +142,14 @@ def _words(command: str) -> list[str]:
 
 
 def _say_sql(sql: str) -> None:
-    say(printable(sql) if sys.stdout.isatty() else sql)
-
-
-def printable(text: str) -> str:
-    """Escape the characters that would control a terminal."""
-    return text.translate(_CONTROLS)
+    say(printable(sql, keep="\n\t") if sys.stdout.isatty() else sql)
 
 
 def shown(value: Value) -> str:
     """A value on one line of a table."""
     if value is None or isinstance(value, bytes):
         return literal(value)
-    return str(value).translate(_IN_A_CELL)
+    return printable(str(value))
 
 
 def as_json(value: Value) -> Json:

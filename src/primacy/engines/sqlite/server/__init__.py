@@ -1,8 +1,4 @@
-"""The SQLite server: one process, one writer, many readers.
+"""The SQLite server: one process per node, with one writer and many readers.
 
-python -m primacy.engines.sqlite.server SPEC.json
-
-door (asyncio) --> session --> readers (threads): snapshots
-                      |
-                      +------> pipeline (one thread): execute, log, sync, acknowledge, commit
+See `docs/engines/sqlite-server.md`.
 """

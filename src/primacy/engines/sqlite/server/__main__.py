@@ -1,7 +1,7 @@
-"""`python -m primacy.engines.sqlite.server SPEC.json`: one server, until a signal or a failure.
+"""Runs a server: `python -m primacy.engines.sqlite.server SPEC.json`.
 
-Exit codes: 0 asked to stop; 1 it cannot go on; 2 wrong input. The reason is the last line on
-stderr.
+Exits with 0 after a signal, 1 after a failure and 2 for invalid input. The last line on stderr
+gives the reason.
 """
 
 import asyncio

@@ -157,7 +157,7 @@ class Committer:
             raise InDoubt(
                 f"records up to {end.position} are in the log, and the lease of epoch "
                 f"{self._epoch} has ended",
-                hint="The next primary's history decides whether they stand.",
+                hint="They are committed only if the next primary has them.",
             )
         self.writer.commit(end)
         self.outside.applied(end)
@@ -172,7 +172,7 @@ class Committer:
             self.writer.rollback()
             raise InDoubt(
                 f"records up to {end.position} are in the log and were not acknowledged: {error}",
-                hint="The next primary's history decides whether they stand.",
+                hint="They are committed only if the next primary has them.",
             ) from error
 
     def token_at(self, index: int) -> str:
@@ -189,8 +189,8 @@ class Committer:
             self._lacks_space = False
             return True
         error = Unavailable(
-            f"{self._node} takes no writes: its disk has {left_bytes >> 20} MiB free and keeps "
-            f"{self.limits.reserve_bytes >> 20} in reserve",
+            f"{self._node} is refusing writes: its disk has {left_bytes >> 20} MiB "
+            f"free and keeps {self.limits.reserve_bytes >> 20} in reserve",
             hint=WRITES_RESUME,
         )
         if not self._lacks_space:  # Once: what is written of it is on that disk, too.
@@ -203,7 +203,7 @@ class Committer:
     def is_wanted(self, job: Job) -> bool:
         """False: it is not begun any more, and its client was told so."""
         if job.is_withdrawn:
-            what, hint = "the request was cancelled before it was begun", "Nothing was applied."
+            what, hint = "the request was cancelled before it started", "Nothing was applied."
             self.answer(job, Failure(job.request.number, Branch.UNAVAILABLE, what, hint))
             return False
         if self.clock.now_s() > job.deadline_s:
@@ -233,7 +233,7 @@ def too_late(job: Job) -> Failure:
     return Failure(
         job.request.number,
         Branch.UNAVAILABLE,
-        "the request waited too long for the writer, and was not begun",
-        "Nothing was applied: try again. A long transaction may hold the writer, or the commits "
-        "before it wait for their acknowledgements.",
+        "the request waited too long for the writer and was not started",
+        "Nothing was applied; try again. Look for a long transaction, or for "
+        "missing replicas in `primacy status`.",
     )

@@ -1,7 +1,7 @@
-"""What each request of the agent means: one call of the server's parts.
+"""Translates the agent's control requests into calls on the server.
 
-Promises  Every request ends in a reply. What does not fit the moment is a `Conflict`, and nothing
-          was done. Whoever asked may go: what was begun comes to its end.
+Every request gets a reply. One that does not fit the current role fails with `Conflict` and changes
+nothing. A request runs to completion even if the agent disconnects.
 """
 
 import asyncio
@@ -49,7 +49,7 @@ _OfReign: TypeAlias = (
 
 
 class ControlHandler:
-    """Owned by the event loop."""
+    """Handles control requests on the event loop."""
 
     def __init__(
         self, spec: Spec, roles: Roles, showing: StatusReporter, *, secret: bytes | None
@@ -69,7 +69,9 @@ class ControlHandler:
             return failed(error)
         except (OSError, apsw.Error) as error:
             what = f"the system refused: {type(error).__name__}: {error}"
-            return Failed(ErrorBranch.UNAVAILABLE, what, "Look at the disk: space, errors.")
+            return Failed(
+                ErrorBranch.UNAVAILABLE, what, "Check the disk for free space and errors."
+            )
 
     async def _done(self, request: Request) -> Reply:
         match request:
@@ -110,7 +112,7 @@ class ControlHandler:
     async def _follow(self, request: ask.Follow) -> Done:
         if self._secret is None:
             raise Rejected(
-                "this server has no door for replicas, and so no secret of the cluster",
+                "this server has no replication port or cluster secret",
                 hint="Give the server a pull address.",
             )
         following = Following(
@@ -158,7 +160,7 @@ class ControlHandler:
         match request:
             case ask.SetAcks(acks=acks, ack_on=ack_on):
                 if acks < 0:
-                    raise Rejected(f"acks = {acks}: not below 0", hint="Ask for 0 or more.")
+                    raise Rejected(f"acks = {acks} is negative", hint="Ask for 0 or more.")
                 asked = Requirement(acks=acks, ack_on=ack_on)
                 reigning.require(asked, may_release=request.may_release)
             case ask.Exclude():
@@ -175,12 +177,12 @@ class ControlHandler:
         if into.name != request.name or not into.is_absolute():
             raise Rejected(
                 f"the copy {request.name!r} cannot be made at {request.path!r}",
-                hint="Give a whole path whose last part is the name.",
+                hint="Give an absolute path that ends in the copy's name.",
             )
         if self._roles.now is RoleNow.RESTING:
             raise Conflict(
-                f"{self._spec.node} rests: nobody knows whose history its data is",
-                hint="Ask the primary, or a replica that follows.",
+                f"{self._spec.node} is not replicating, so its data may have diverged",
+                hint="Use the primary or a connected replica.",
             )
         if request.name in self._copies:
             raise Conflict(f"the copy {request.name} is being made", hint="Wait, or release it.")
@@ -220,7 +222,8 @@ class ControlHandler:
         found = await asyncio.to_thread(table_sums, path, settings, request.tables)
         if request.at and found.point.index != request.at:
             raise Conflict(
-                f"{found.point.index} is applied, the sums of {request.at} are asked for",
+                f"checksums were requested at record {request.at}, but {found.point.index}"
+                " is applied",
                 hint="Follow with a limit, and wait until it is reached.",
             )
         sums = tuple(
@@ -234,5 +237,7 @@ def address_in(text: str) -> Address:
     host, _, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not host or not port.isdecimal() or not 0 < int(port) < 65536:
-        raise Rejected(f"{text!r} is not HOST:PORT", hint="Name the upstream's door for replicas.")
+        raise Rejected(
+            f"{text!r} is not HOST:PORT", hint="Give the upstream's replication address."
+        )
     return Address(host, int(port))

@@ -1,9 +1,7 @@
-"""The control door: the unix socket by which the agent tells its server what to be.
+"""The Unix socket on which the agent controls its server.
 
-Promises  Requests run beside each other, and each is answered once. An agent that goes takes
-          nothing back: what it asked for comes to its end. What is no message of the protocol ends
-          its connection alone.
-Assumes   The directory of the socket is the cluster's user's own.
+Requests run concurrently, and each is answered once. A malformed message closes only its own
+connection. Access is limited by the permissions of the socket and its directory.
 """
 
 import asyncio
@@ -69,7 +67,7 @@ class _Line(asyncio.Protocol):
 
 
 class ControlListener:
-    """`async with` listens. Left, it waits for what is under way, and ends every connection."""
+    """Listens inside `async with`. On exit it waits for running requests."""
 
     def __init__(
         self, path: Path, obeying: ControlHandler, *, on_broken: Callable[[str], None], events: Sink
@@ -111,8 +109,8 @@ class ControlListener:
             )
         except OSError as error:
             raise Rejected(
-                f"the control door cannot listen on {self._path}: {error.strerror or error}",
-                hint="Look at its directory: does it exist, and is it this user's?",
+                f"cannot listen on {self._path}: {error.strerror or error}",
+                hint="Check that its directory exists and belongs to this user.",
             ) from error
         return self
 

@@ -1,4 +1,4 @@
-"""One client transaction inside a group: its statements, and the answer. In the writer's thread."""
+"""Runs the statements of one request on the writer and builds the response."""
 
 from msgspec.structs import replace
 

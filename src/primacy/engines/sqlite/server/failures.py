@@ -1,4 +1,4 @@
-"""Errors of SQLite, of the storage and of the log as answers to a client. The one place."""
+"""Converts errors of SQLite, the storage layer and the log into responses for clients."""
 
 import apsw
 
@@ -7,14 +7,14 @@ from primacy.engines.sqlite.storage.failures import GroupLost, KeysViolated
 from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.sqlwire.protocol import Branch, Failure, Kind
 
-WRITES_RESUME = "Free space on its disk; writes go on by themselves then. Reads go on meanwhile."
+WRITES_RESUME = "Free some disk space, and writes will resume. Reads are not affected."
 
 _TRANSIENT = {
     apsw.SQLITE_BUSY: "Try again.",
     apsw.SQLITE_LOCKED: "Try again.",
     apsw.SQLITE_INTERRUPT: "It was cancelled, or took too long: nothing was applied.",
     apsw.SQLITE_FULL: WRITES_RESUME,
-    apsw.SQLITE_NOMEM: "Try again with less.",
+    apsw.SQLITE_NOMEM: "Try again with a smaller request.",
     apsw.SQLITE_ABORT: "Try again.",
 }
 """Nothing was applied, and the same may succeed later."""
@@ -74,7 +74,7 @@ def _of_sqlite(error: apsw.Error, number: int, *, is_in_transaction: bool) -> Fa
         number,
         Branch.REJECTED if hint is None else Branch.UNAVAILABLE,
         str(error),
-        hint or "Nothing of it was applied.",
+        hint or "The statement was not applied.",
         code,
         _name_of(code),
         is_in_transaction=is_in_transaction,

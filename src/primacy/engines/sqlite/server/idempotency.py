@@ -1,12 +1,8 @@
-"""Answers that are kept for idempotency keys: in a table of the database, written in the
-transaction that they answer, and so on every node that has the transaction.
+"""Stores the results of requests that carry an idempotency key.
 
-    _primacy_requests   key, fingerprint of the request, answer
-                        and under the empty key: every key that sorts before this text is forgotten
-
-Promises  A request with a key takes effect at most once. A key that may have been forgotten is
-          `OutcomeUnknown`, whatever any clock says: only the table counts.
-Assumes   The writer's thread, inside a group. Keys begin with the time of their creation.
+A result is written to `_primacy_requests` in the request's own transaction, so it replicates with
+the data and the request takes effect at most once. The row with the empty key holds the horizon: an
+unknown key that sorts before it may have expired, and gets `OutcomeUnknown`.
 """
 
 from hashlib import blake2b
@@ -64,7 +60,7 @@ _decode = msgspec.msgpack.Decoder(StoredAnswer).decode
 
 
 class IdempotencyTable:
-    """Owned by the writer's thread."""
+    """Reads and writes the table through the writer, inside an open group."""
 
     def __init__(self, *, keep_s: float, clock: Clock) -> None:
         self._keep_s = keep_s
@@ -94,14 +90,13 @@ class IdempotencyTable:
         if horizon and run.key < _text(horizon[0][1]):
             raise OutcomeUnknown(
                 f"the key {run.key!r} is older than the answers that are kept",
-                hint="It was used in vain, or its answer is forgotten: read what it would have "
-                "changed, then use a new key.",
+                hint="Check whether the request was applied, then use a new key.",
             )
         ahead_ms = created_ms_of(run.key) - self._now_ms()
         if ahead_ms > AHEAD_MAX_MS:
             raise Rejected(
                 f"the key {run.key!r} was created {ahead_ms / 1000:.0f} s in the future",
-                hint="Set the clocks of client and server right.",
+                hint="Synchronize the clocks of the client and the server.",
             )
         return None
 
@@ -111,7 +106,7 @@ class IdempotencyTable:
             raise Rejected(
                 f"the answer to a request with a key has {len(raw)} bytes, "
                 f"the limit is {ANSWER_BYTES_MAX}",
-                hint="Return less from it.",
+                hint="Return fewer rows or columns.",
             )
         writer.execute_own(_KEEP, (run.key, _fingerprint(run), raw))
 
@@ -153,7 +148,7 @@ def _same(run: Run, row: Row) -> StoredAnswer:
     if fingerprint != _fingerprint(run):
         raise Conflict(
             f"the key {run.key!r} was used for another request",
-            hint="Make a new key for each request, and keep it for that one.",
+            hint="Use a new key for each distinct request.",
         )
     return _decode(raw if isinstance(raw, bytes) else b"")
 

@@ -133,9 +133,9 @@ def expired(number: int) -> Failure:
     return Failure(
         number,
         Branch.CONFLICT,
-        "the transaction was rolled back: it held the writer for too long, or asked for nothing "
-        "for too long",
-        "Run it again from its beginning, with less between its statements.",
+        "the transaction was rolled back: it was idle or open for too long",
+        "Call rollback() and run it again from its beginning. The limits are "
+        "sqlite.transaction_idle_s and sqlite.transaction_total_s.",
     )
 
 

@@ -132,4 +132,4 @@ def _finish(waiters: Iterable[Waiter]) -> None:
 
 
 def _ended(why: str) -> Conflict:
-    return Conflict(f"the reign ended first: {why}", hint="The next primary decides.")
+    return Conflict(f"the epoch ended first: {why}", hint="The next primary decides.")

@@ -40,7 +40,7 @@ from primacy.runtime.files import DiskFull
 from primacy.sqlwire.protocol import Branch, Failure, Run
 
 AGAIN = "Connect again: the driver finds the primary."
-DOORS_CLOSED = "the doors are closed"
+DOORS_CLOSED = "writes are disabled"
 
 GROUP_BYTES_MAX = 8 << 20
 """Of the log, and the transaction that goes beyond it: a sync of more could take so long that the
@@ -83,7 +83,7 @@ class Pipeline:
         jobs, own = self.inbox.close()
         self._not_begun(jobs, why)
         for each in own:
-            each.answer(Conflict(f"the reign has ended: {why}", hint="A new epoch begins anew."))
+            each.answer(Conflict(f"the epoch has ended: {why}", hint="Wait for the next primary."))
         self._interrupt()
 
     def give_up_late(self, by_s: float) -> None:
@@ -143,7 +143,7 @@ class Pipeline:
             self.committer.outside.post(lambda: answer(failure))
             return
         except (PrimacyError, apsw.Error, OSError) as error:
-            lost = Conflict(f"the reign has ended: {error}", hint="A new epoch begins anew.")
+            lost = Conflict(f"the epoch has ended: {error}", hint="Wait for the next primary.")
             self.committer.outside.post(lambda: answer(lost))
             raise
         index = self.committer.end_index
@@ -292,5 +292,5 @@ def _size_of(change: Change | None) -> int:
 
 def not_begun(job: Job, why: str) -> Failure:
     return Failure(
-        job.request.number, Branch.NOT_PRIMARY, f"the request was not begun: {why}", AGAIN
+        job.request.number, Branch.NOT_PRIMARY, f"the request was not started: {why}", AGAIN
     )

@@ -1,13 +1,8 @@
-"""One reign: its writer, its doors, its count of acknowledgements.
+"""The primary role of a SQLite server, for one epoch.
 
-    begun --the epoch's record is durable--> CLOSED --open_doors--> OPEN
-      |                                        ^                     |
-      |                                        +--(CLOSING)----------+  close_doors
-      +--> over: asked to end, in doubt, or broken. For good
-
-Promises  Its end is told once to everybody: clients, replicas, whoever waits. When the doors are
-          closed no commit is in flight, and the log stands still but for a marker.
-Assumes   The event loop calls. Log and database are this reign's alone.
+It owns the write pipeline and counts acknowledgements. Writes stay disabled until the agent enables
+them. While they are disabled no commit is in flight, and only markers are logged. When the epoch
+ends, all clients and replicas are notified once. Call it from the event loop.
 """
 
 import asyncio
@@ -48,7 +43,7 @@ EndClients = Callable[[Branch, str, str], None]
 
 
 class PrimaryRole:
-    """Of one epoch."""
+    """Has exclusive use of the log and the database until `end` and `join`."""
 
     def __init__(  # noqa: PLR0913 - all that a reign is made of, once.
         self,
@@ -130,7 +125,7 @@ class PrimaryRole:
         if self._pull_door is not None:
             self._pull_door.withdraw()
         self._end_clients(
-            Branch.NOT_PRIMARY, f"{self._node} is the primary no longer: {why}", AGAIN
+            Branch.NOT_PRIMARY, f"{self._node} is no longer the primary: {why}", AGAIN
         )
         self._state.epoch = Epoch(0)
         self._settled.set()
@@ -157,10 +152,12 @@ class PrimaryRole:
         if self.requirement is None or not self.row:
             missing = "the epoch's record is not durable yet"
             if self.requirement is None:
-                missing = "nobody has said how many acknowledgements a commit waits for"
-            raise Conflict(f"the doors of epoch {self.epoch} stay closed: {missing}", hint=_FIRST)
+                missing = "the number of required acknowledgements is not set"
+            raise Conflict(
+                f"writes cannot be enabled in epoch {self.epoch}: {missing}", hint=_FIRST
+            )
         if self.doors is Doors.CLOSING:
-            raise Conflict("the doors are being closed", hint="Wait for how that ends.")
+            raise Conflict("writes are being disabled", hint="Wait for that to finish.")
         if self.doors is Doors.OPEN:
             return
         if self.leading is not None:
@@ -225,14 +222,16 @@ class PrimaryRole:
         self._state.pipeline = self.pipeline
 
     def _not_closed(self) -> Unavailable:
-        return Unavailable("the doors were not closed", hint="Look at them, and ask again.")
+        return Unavailable(
+            "writes were not disabled", hint="Check the server's status and try again."
+        )
 
     def _still_busy(self, within_s: float) -> Unavailable:
         waits_at = self.leading.waits_at if self.leading is not None else 0
-        what = f"record {waits_at} waits for acknowledgements" if waits_at else "the writer works"
+        what = f"record {waits_at} waits for acknowledgements" if waits_at else "the writer is busy"
         return Unavailable(
-            f"the doors could not be closed within {within_s:.1f} s: {what}",
-            hint="They are as before. Look at the replicas with `primacy status`.",
+            f"writes could not be disabled within {within_s:.1f} s: {what}",
+            hint="Nothing has changed. Check the replicas with `primacy status`.",
         )
 
     # ---- who counts ------------------------------------------------------------------------
@@ -246,7 +245,9 @@ class PrimaryRole:
     def _led(self) -> LogSender:
         self._check_living()
         if self.leading is None:
-            raise Rejected("there is no door for replicas", hint="Give the server a pull address.")
+            raise Rejected(
+                "this server has no replication port", hint="Give the server a pull address."
+            )
         return self.leading
 
     # ---- primacy's own records -------------------------------------------------------------
@@ -269,7 +270,7 @@ class PrimaryRole:
         """The number of a heartbeat that is acknowledged. One that still waits is joined."""
         self._check_living()
         if self.doors is not Doors.OPEN:
-            raise Conflict("the doors are closed", hint="A closed primary writes nothing.")
+            raise Conflict("writes are disabled", hint="Enable writes first.")
         if self._beat is None or self._beat.done():
             _, self._beat = self._put_own(Kind.HEARTBEAT)
         number = await asyncio.shield(self._beat)
@@ -331,9 +332,9 @@ class PrimaryRole:
 
     def _ended(self) -> Conflict:
         return Conflict(
-            f"the reign of epoch {self.epoch} has ended: {self.why}",
-            hint="A new epoch opens, never an old one.",
+            f"epoch {self.epoch} has ended: {self.why}",
+            hint="An epoch cannot be reopened. Begin a new one.",
         )
 
 
-_FIRST = "The epoch's record comes first, then what a commit waits for, then the doors."
+_FIRST = "Begin the epoch and set the acknowledgement policy first."

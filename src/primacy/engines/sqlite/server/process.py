@@ -1,4 +1,4 @@
-"""The parts of a server, put together, for as long as it runs."""
+"""Starts and stops the components of a SQLite server, and runs its periodic tasks."""
 
 import asyncio
 import random
@@ -71,7 +71,7 @@ class SqliteServer:
     async def __aexit__(self, *exception: object) -> None:
         try:
             if self._roles is not None:
-                await self._roles.stop("the server stops")
+                await self._roles.stop("the server is stopping")
         finally:
             await self._resources.aclose()
 
@@ -246,8 +246,8 @@ def read_secret(path: Path) -> bytes:
     secret = raw.strip()
     if not SECRET_BYTES_MIN <= len(secret) <= SECRET_BYTES_MAX:
         raise Rejected(
-            f"{path} holds a secret of {len(secret)} bytes, "
-            f"{SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} are asked for",
+            f"{path} holds a secret of {len(secret)} bytes, but it must have "
+            f"{SECRET_BYTES_MIN} to {SECRET_BYTES_MAX}",
             hint="Make one with `openssl rand -hex 32`.",
         )
     return secret

@@ -1,9 +1,8 @@
-"""The log and the database file, brought to the same place.
+"""Keeps the database file and the log consistent with each other.
 
-beginning of the log <= position row <= its durable end, in one history   else the copy is of no use
-a primary      applies what stands behind the row: its own history is what the log says
-a replica      leaves it: which of it stands is not known before the primary is
-a purge        leaves what a loss of power could take back from the file
+The file's position must lie within the log and on the same history. A new primary applies the
+records after it. A replica waits until a primary has confirmed them. Purging keeps every record
+that the file could lose in a power failure.
 """
 
 from collections.abc import Iterable
@@ -75,7 +74,7 @@ def check_same_history(reached: Point, log: Log) -> None:
         )
     if reached.index < log.first.index:
         raise Rejected(
-            f"the database is at {reached.position}, its log begins behind {log.first.position}",
+            f"the database is at {reached.position}, but its log begins after {log.first.position}",
             hint=_RESTORED,
         )
     known = log.point(reached.index)

@@ -1,17 +1,9 @@
-"""A replica's side: receive into the log, apply to the database, say how far both are.
+"""The replica role: receives records into the log, applies them, and reports both positions.
 
-    upstream --records--> receiver (event loop) --durable--> applier (a thread) --> readers
-
-    start --follow--> following <--follow-- halted --stop--> over
-                          +-------halt-------^
-
-Promises  What is applied was durable in the log before, and is part of the history that is
-          followed: of a tail that an earlier reign has left nothing is applied before the upstream
-          has compared it. What does not fit stops both, loudly (`must_clone`). What could not be
-          applied for now, for lack of space above all, is tried again until it can. Either way the
-          node acknowledges nothing meanwhile (`trouble`). Of a log that cannot be written
-          `on_broken` hears: nobody knows what the disk holds before it is opened again.
-Assumes   Nobody else writes to the log or the database while it follows.
+A record is applied only once it is durable and an upstream of the current epoch has confirmed that
+the logs agree. A record that does not fit the database stops replication (`must_clone`). A
+temporary failure, such as a full disk, is retried. In both cases the node stops acknowledging. A
+failed write to the log ends the process through `on_broken`.
 """
 
 import asyncio
@@ -49,7 +41,7 @@ class OnApplied(Protocol):
 
 
 class Replica:
-    """From `start` to `stop`: one upstream after another, as `follow` says."""
+    """Has exclusive use of the log and the database from `start` to `stop`, across upstreams."""
 
     def __init__(  # noqa: PLR0913 - all that it is made of, once.
         self,
@@ -117,7 +109,9 @@ class Replica:
     async def follow(self, following: Following, address: Address, *, acknowledge: bool) -> None:
         """`Conflict` for a copy that is of no use."""
         if self.must_clone:
-            raise Conflict(f"it applies nothing more: {self.trouble}", hint="Clone this node.")
+            raise Conflict(
+                f"the replica has stopped applying the log: {self.trouble}", hint="Clone this node."
+            )
         self.is_halted = False
         self._epoch = following.epoch
         self._acknowledges = acknowledge

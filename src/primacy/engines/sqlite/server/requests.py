@@ -1,4 +1,4 @@
-"""What can be said of a request before anybody runs it, and an answer as a frame. Pure."""
+"""Validates and routes client requests, and encodes responses."""
 
 from primacy.errors import Rejected
 from primacy.sqlwire.commands import Control, control_of
@@ -48,11 +48,11 @@ def check_controls(run: Run, *, is_in_write: bool) -> None:
             continue
         if control[0] in (Control.BEGIN, Control.COMMIT, Control.ROLLBACK):
             raise Rejected(
-                f"{control[0].value.upper()} stands among the statements of a request",
-                hint="A transaction is begun and ended by the messages for it.",
+                f"{control[0].value.upper()} cannot be sent as a statement",
+                hint="Use Run.begin and the End message.",
             )
         if not is_in_write and run.begin is not Access.WRITE:
-            raise Rejected("there is no transaction for a savepoint", hint="BEGIN one first.")
+            raise Rejected("there is no transaction for a savepoint", hint="Run BEGIN first.")
 
 
 def check_whole(run: Run) -> None:

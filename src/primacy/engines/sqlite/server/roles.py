@@ -1,13 +1,12 @@
-"""What a node is to the cluster, and how that changes: one call for each step of a failover.
+"""Switches a server between its roles: idle (RESTING), replica (FOLLOWING), primary (REIGNING).
 
     RESTING --follow--> FOLLOWING --rest--> RESTING --reign--> REIGNING
        ^                                                          |
-       +------- demote; abdicate, also once it ended in doubt ----+
+       +------------------- demote or abdicate -------------------+
 
-Promises  One role at a time: whoever writes to log and database is the only one. One change at a
-          time, and each comes to its end, whatever becomes of who asked for it. A call that does
-          not fit the role is a `Conflict`, and nothing was done.
-Assumes   The event loop calls; whoever calls has noted "below this epoch refused" durably before.
+One change runs at a time, and completes even if its caller is cancelled. A call that does not fit
+the role raises `Conflict` and changes nothing. The agent must have persisted its sealed epoch
+first.
 """
 
 import asyncio
@@ -46,7 +45,7 @@ T = TypeVar("T")
 
 
 class Roles:
-    """Owned by the event loop."""
+    """The current role and its transitions. Call it from the event loop."""
 
     def __init__(  # noqa: PLR0913 - all that a role is made of, once.
         self,
@@ -130,14 +129,14 @@ class Roles:
         self._check_epoch(epoch)
         if epoch <= self._ended_epoch:
             raise Conflict(
-                f"{self._node} has given epoch {self._ended_epoch} up: it is not begun again",
-                hint="A new epoch opens, never an old one.",
+                f"{self._node} has stepped down from epoch {self._ended_epoch}",
+                hint="An epoch cannot be reopened. Begin a new one.",
             )
         owner = self.log.node_of(epoch)
         if owner not in (None, self._node):
             raise Conflict(
                 f"epoch {epoch} belongs to {owner}: the log has its record",
-                hint="Two nodes would write one epoch. Look at the store for who holds it.",
+                hint="An epoch has one primary. Check `primacy history`.",
             )
         await self._let_go()
         await self._replay(within_s=None)
@@ -187,15 +186,15 @@ class Roles:
         end = self.log.end.index
         problem = ""
         if reigning.doors is not Doors.CLOSED:
-            problem = f"the doors are {reigning.doors.value}"
+            problem = f"write access is {reigning.doors.value}"
         elif reigning.writes is not Writes.TAKING:
             problem = f"its writes are {reigning.writes.value}: {reigning.why}"
         elif end != index or waiting:
             problem = f"the log ends at {end}, not at {index}, and {waiting} commits wait"
         if problem:
             raise Conflict(
-                f"{self._node} cannot give up epoch {reigning.epoch} in order: {problem}",
-                hint="Kill the server: nothing is acknowledged then.",
+                f"{self._node} cannot step down cleanly from epoch {reigning.epoch}: {problem}",
+                hint="Kill the server, so that it acknowledges nothing more.",
             )
         await self._abdicate("it was demoted")
 
@@ -254,7 +253,9 @@ class Roles:
         if self.reigning is not None:
             raise self._is_not(RoleNow.RESTING)
         if self.must_clone:
-            raise Conflict(f"it applies nothing more: {self.trouble}", hint="Clone this node.")
+            raise Conflict(
+                f"the replica has stopped applying the log: {self.trouble}", hint="Clone this node."
+            )
         self._check_epoch(following.epoch)
         if self.pull_door is not None:
             if following.epoch > self._known_epoch:
@@ -324,7 +325,7 @@ class Roles:
         applied = self._state.applied
         if applied.index > after:
             raise Conflict(
-                f"the log cannot be cut behind {after}: {applied.position} is applied",
+                f"the log cannot be truncated after {after}: {applied.position} is applied",
                 hint="Rewind the node first, or clone it.",
             )
         if self.pull_door is not None:
@@ -367,15 +368,14 @@ class Roles:
                 while not replay.is_done:
                     if self._must_give_up:
                         raise Conflict(
-                            f"applying the log was given up at {replay.applied.position}",
-                            hint="Something else was asked for. What is applied stays so.",
+                            f"log replay was cancelled at {replay.applied.position}",
+                            hint="Another request took precedence. The applied records are kept.",
                         )
                     if deadline_s is not None and self._clock.now_s() >= deadline_s:
                         raise Unavailable(
-                            f"within {within_s:.1f} s the log, which goes to"
-                            f" {self.log.durable.position}, was applied to"
-                            f" {replay.applied.position}",
-                            hint="Ask again: it goes on from there.",
+                            f"after {within_s:.1f} s replay has reached {replay.applied.position} "
+                            f"of {self.log.durable.position}",
+                            hint="Repeat the request to continue.",
                         )
                     state.on_applied(await asyncio.to_thread(replay.step))
                     state.on_heartbeat(replay.heartbeat)
@@ -393,12 +393,12 @@ class Roles:
         """The only change at this time. Whoever asked may go: it comes to its end without them."""
         if self._is_stopping and what not in ("abdicate", "rest"):
             work.close()
-            raise Unavailable("the server stops", hint="Start it again.")
+            raise Unavailable("the server is stopping", hint="Start it again.")
         if self._task is not None:
             work.close()
             raise Conflict(
-                f"{self._node} is in the middle of something: {self.under_way}",
-                hint="Wait for its answer; `rest` ends what applies the log.",
+                f"{self._node} is busy: {self.under_way}",
+                hint="Wait for that to finish.",
             )
         self.under_way, self._must_give_up = what, False
         task = asyncio.get_running_loop().create_task(work, name=what)
@@ -464,7 +464,7 @@ class Roles:
         if epoch < known:
             raise Conflict(
                 f"epoch {epoch} is over: {self._node} knows of epoch {known}",
-                hint="An epoch never returns. Look at the store for the newest.",
+                hint="An epoch cannot be reopened. `primacy status` shows the current one.",
             )
 
     def _check(self, wanted: RoleNow) -> None:
@@ -474,5 +474,5 @@ class Roles:
     def _is_not(self, wanted: RoleNow) -> Conflict:
         return Conflict(
             f"{self._node} is {self.now.value}, not {wanted.value}",
-            hint="Look at what it is; `rest`, `demote` or a kill ends that.",
+            hint="End its current role first.",
         )

@@ -1,11 +1,8 @@
-"""One client after its login: requests in order, each answered once.
+"""Serves one authenticated client, answering its requests in order.
 
-    idle --Run, End, Fetch--> busy --answer--> idle          a request that comes meanwhile waits
-      |
-      +-- in a transaction: its requests go to the writer (write) or to one reader (read)
-
-Promises  When the client is gone, what it had begun and not committed is undone, and what it waited
-          for is withdrawn. No answer leaves past the deadline page.
+Queries go to a reader and everything else to the write pipeline. When the client disconnects, its
+transaction is rolled back and its queued request is withdrawn. A primary checks the deadline page
+before each response.
 """
 
 import asyncio
@@ -19,11 +16,11 @@ import apsw
 from msgspec.structs import replace
 
 from primacy.clock import Clock
-from primacy.engines.sqlite.server.execution import pages_of
+from primacy.engines.sqlite.server.cursors import Cursor
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
 from primacy.engines.sqlite.server.jobs import Answer, Job, Left
 from primacy.engines.sqlite.server.pipeline import Pipeline
-from primacy.engines.sqlite.server.readers import Page, Reader, Readers
+from primacy.engines.sqlite.server.readers import Page, Readers
 from primacy.engines.sqlite.server.requests import check_controls, check_whole, framed, may_read
 from primacy.engines.sqlite.server.spec import Limits
 from primacy.engines.sqlite.server.state import ServerState
@@ -38,7 +35,6 @@ from primacy.sqlwire.protocol import (
     End,
     Failure,
     Fetch,
-    Row,
     Run,
     after_transaction,
 )
@@ -84,7 +80,7 @@ class _In(Enum):
 
 
 class Session:
-    """Owned by the event loop."""
+    """A client's transaction, cursor and connection state. Call it from the event loop."""
 
     def __init__(
         self, client: Client, around: SessionContext, *, is_read_only: bool = False
@@ -99,15 +95,10 @@ class Session:
         """Of the write transaction that is open."""
         self._job: Job | None = None
         self._task: asyncio.Task[None] | None = None
-        self._reader: Reader | None = None
-        self._cursor = 0
-        self._pages: deque[list[Row]] = deque()
-        self._last_cursor = 0
+        self._cursor = Cursor(around.readers, around.limits)
         self._cancelled: set[int] = set()
         """Requests that wait, or have yet to come: a cancellation may overtake its own."""
         self._newest_number = 0
-        self._patience: asyncio.TimerHandle | None = None
-        self._read_until_s = 0.0
         self._state = self._reported = ConnectionState()
         self._data_version = 0
         self._commits_seen = -1
@@ -128,7 +119,8 @@ class Session:
             case Cancel():
                 self._cancel(message.number)
             case CloseCursor() if self._current is None and not self._pending:
-                self._close_cursor(message.cursor)
+                if message.cursor == self._cursor.number:
+                    self._close_cursor()
             case CloseCursor():
                 pass  # The next request closes it as well.
             case _:
@@ -144,18 +136,15 @@ class Session:
         """The connection is over."""
         self._is_gone = True
         self._pending.clear()
-        if self._patience is not None:
-            self._patience.cancel()
         if self._job is not None:
             self._job.is_withdrawn = True
         if self._pipeline is not None:
             self._pipeline.inbox.put_held(Left(self))
-        if self._reader is not None:
-            self._reader.interrupt(cancelled())
+        if self._cursor.reader is not None:
+            self._cursor.reader.interrupt(cancelled())
         if self._task is not None:
             self._task.cancel()
-        else:
-            self._let_go()
+        self._cursor.close()
 
     # ---- one request -----------------------------------------------------------------------
 
@@ -164,9 +153,7 @@ class Session:
             return
         request = self._pending.popleft()
         self._current = request
-        if self._patience is not None:
-            self._patience.cancel()
-            self._patience = None
+        self._cursor.stop_timer()
         try:
             is_cancelled = request.number in self._cancelled
             if self._cancelled:  # Those of requests that never came go, too.
@@ -182,7 +169,7 @@ class Session:
             case Run():
                 self._run(request)
             case Fetch():
-                self._fetch(request)
+                self._start(self._fetch(request))
             case End():
                 self._end(request)
             case _:
@@ -197,19 +184,21 @@ class Session:
             self._run_alone(run)
             return
         if run.key and (self._is_in is not _In.NOTHING or run.begin is not Access.NONE):
-            raise Rejected("a key covers a transaction of its own", hint="Send it alone.")
+            raise Rejected(
+                "an idempotency key cannot be used inside a transaction",
+                hint="Commit first, or use batch().",
+            )
         if run.begin is not Access.NONE and self._is_in is not _In.NOTHING:
-            raise Rejected("a transaction is open: they do not nest", hint="End it first.")
+            raise Rejected("cannot start a transaction within a transaction", hint="End it first.")
         match self._is_in:
             case _In.WRITE:
-                self._forget_pages()
                 self._submit(run)
             case _In.READ:
                 self._start(self._read(run))
             case _In.NOTHING if run.begin is Access.READ:
                 self._start(self._read(run))
             case _In.NOTHING:
-                self._write(run)
+                self._submit(run)
             case _:
                 assert_never(self._is_in)
 
@@ -217,31 +206,25 @@ class Session:
         if run.is_read or run.describe or (not run.key and may_read(run)):
             self._start(self._read(run))
         else:
-            self._write(run)
+            self._submit(run)
 
     def _end(self, end: End) -> None:
         match self._is_in:
             case _In.WRITE:
-                self._forget_pages()
                 self._submit(end)
             case _In.READ:
                 self._end_read(end.number)
             case _In.NOTHING:
-                raise Rejected("no transaction is open", hint="BEGIN one first.")
+                raise Rejected("no transaction is open", hint="Run BEGIN first.")
             case _:
                 assert_never(self._is_in)
 
     # ---- the writer ------------------------------------------------------------------------
 
-    def _write(self, run: Run) -> None:
-        """A cursor of an earlier query ends: it would only keep an old snapshot."""
-        self._forget_pages()
-        self._let_go()
-        self._submit(run)
-
     def _submit(self, request: Run | End) -> None:
         if self._is_read_only:
             raise Rejected("this user is read-only", hint="Connect as a user that may write.")
+        self._cursor.close()
         state = self._around.state
         pipeline = self._pipeline if self._is_in is _In.WRITE else state.pipeline
         if pipeline is None or not state.may_answer():
@@ -282,16 +265,9 @@ class Session:
         if not is_in:
             self._pipeline, self._state = None, after_transaction(self._state)
         if isinstance(answer, Done) and answer.rows:
-            answer = self._first_page(answer)
+            rows = self._cursor.first_page_of(answer.rows)
+            answer = replace(answer, rows=rows, cursor=self._cursor.number)
         self._answer(answer)
-
-    def _first_page(self, done: Done) -> Done:
-        first, *rest = pages_of(done.rows)
-        if rest:
-            self._last_cursor += 1
-            self._cursor = self._last_cursor
-            self._pages.extend(rest)
-        return replace(done, rows=first, cursor=self._cursor)
 
     def _current_data_version(self) -> int:
         """Changes when another client has committed. It follows the log index, so that a client
@@ -307,15 +283,17 @@ class Session:
         return Failure(
             number,
             Branch.NOT_PRIMARY,
-            f"{state.node} takes no writes: it is not the primary",
-            f"Ask {state.leader}." if state.leader else "Ask the primary (`primacy status`).",
+            f"{state.node} does not accept writes: it is not the primary",
+            f"Ask {state.leader}."
+            if state.leader
+            else "Connect to the primary (see `primacy status`).",
             leader=state.leader,
         )
 
     def _too_many(self, pipeline: Pipeline, number: int) -> Failure:
         if pipeline.inbox.is_refusing:
             return self._not_primary(number)
-        what = f"{pipeline.inbox.waiting_count} requests wait for the writer already"
+        what = f"{pipeline.inbox.waiting_count} requests are already waiting for the writer"
         return Failure(number, Branch.UNAVAILABLE, what, "Try again, with fewer at a time.")
 
     # ---- readers ---------------------------------------------------------------------------
@@ -329,27 +307,21 @@ class Session:
         try:
             await work
         except ERRORS as error:
-            self._forget_pages()  # There is no more to fetch.
-            if self._is_in is not _In.READ:
-                self._let_go()
+            self._close_cursor()
             self._fail(error)
         finally:
             if self._task is asyncio.current_task():
                 self._task = None
-            if self._is_gone:
-                self._let_go()
 
     async def _read(self, run: Run) -> None:
         number, state = run.number, self._around.state
         deadline_s = self._around.clock.now_s() + run.within_ms / 1000
-        self._forget_pages()
-        if self._is_in is not _In.READ or self._reader is None:
-            self._let_go()  # An open cursor's snapshot would be too old.
+        self._close_cursor()
+        if self._is_in is not _In.READ:
             state.check_fresh(run.fresh_ms)
             await state.wait_for(run.after, deadline_s=deadline_s)
-            self._reader = self._around.readers.take()
-            self._read_until_s = self._around.clock.now_s() + self._around.limits.read_total_s
-        reader, token, version = self._reader, state.token(), self._current_data_version()
+        reader = self._cursor.take_reader()
+        token, version = state.token(), self._current_data_version()
         self._check_wanted(number)
         if run.begin is Access.READ:
             self._is_in = _In.READ
@@ -362,10 +334,9 @@ class Session:
         except apsw.ReadOnlyError as error:
             if run.is_read or self._is_in is _In.READ:
                 raise Rejected(
-                    "it would change something, in a request for reads only",
+                    "cannot write in a read-only transaction or request",
                     hint="Send it outside of a read-only transaction.",
                 ) from error
-            self._let_go()
             self._check_wanted(number)
             self._submit(run)
             return
@@ -374,76 +345,25 @@ class Session:
         self._give_page(number, page, token)
 
     def _end_read(self, number: int) -> None:
-        self._forget_pages()
-        self._let_go()
+        self._cursor.close()
         self._is_in = _In.NOTHING
         self._answer(Done(number, None, [], 0, -1, 0, "", is_in_transaction=False))
 
     def _give_page(self, number: int, page: Page, token: str) -> None:
         if page.is_last:
-            self._cursor = 0
-            if self._is_in is not _In.READ:
-                self._let_go()
-        elif self._cursor == 0:
-            self._last_cursor += 1
-            self._cursor = self._last_cursor
-        is_in = self._is_in is not _In.NOTHING
-        self._answer(
-            Done(
-                number,
-                page.columns,
-                page.rows,
-                self._cursor,
-                -1,
-                0,
-                token,
-                is_in,
-                None,
-                page.types,
-                page.description,
-            )
-        )
-
-    def _fetch(self, fetch: Fetch) -> None:
-        if fetch.cursor != self._cursor or not self._cursor:
-            raise Unavailable(
-                f"cursor {fetch.cursor} is closed",
-                hint="A later query, the end of its transaction, or its time limit has closed it.",
-            )
-        if self._pages:
-            rows = self._pages.popleft()
-            self._cursor = self._cursor if self._pages else 0
-            is_in = self._is_in is not _In.NOTHING
-            self._answer(Done(fetch.number, None, rows, self._cursor, -1, 0, "", is_in))
+            self._close_cursor()
         else:
-            self._start(self._fetch_more(fetch))
+            self._cursor.open()
+        cursor, is_in = self._cursor.number, self._is_in is not _In.NOTHING
+        done = Done(number, page.columns, page.rows, cursor, -1, 0, token, is_in)
+        self._answer(replace(done, types=page.types, description=page.description))
 
-    async def _fetch_more(self, fetch: Fetch) -> None:
-        if (reader := self._reader) is not None:
-            self._check_wanted(fetch.number)
-            page = await self._around.readers.call(
-                reader,
-                lambda: reader.more(fetch.rows_max),
-                within_s=self._around.limits.read_idle_s,
-            )
-            self._give_page(fetch.number, page, "")
+    async def _fetch(self, fetch: Fetch) -> None:
+        self._check_wanted(fetch.number)
+        self._give_page(fetch.number, await self._cursor.fetch(fetch), "")
 
-    def _close_cursor(self, cursor: int) -> None:
-        if cursor == self._cursor and self._is_in is not _In.READ and self._reader is not None:
-            self._forget_pages()
-            self._let_go()
-        elif cursor == self._cursor:
-            self._forget_pages()
-
-    def _forget_pages(self) -> None:
-        self._pages.clear()
-        self._cursor = 0
-
-    def _let_go(self) -> None:
-        """Give the reader back. Its snapshot ends."""
-        reader, self._reader = self._reader, None
-        if reader is not None:
-            self._around.readers.release(reader)
+    def _close_cursor(self) -> None:
+        self._cursor.close(keep_snapshot=self._is_in is _In.READ)
 
     # ---- answers and limits ----------------------------------------------------------------
 
@@ -459,7 +379,7 @@ class Session:
             return
         is_refusal = isinstance(answer, Failure) and answer.branch is Branch.NOT_PRIMARY
         if not is_refusal and not self._around.state.may_answer():
-            self._client.cut("the deadline page does not permit an answer")
+            self._client.cut("the primary's lease may have expired")
             return
         if self._state is not self._reported:
             self._reported = self._state
@@ -469,25 +389,14 @@ class Session:
         if answer.number == 0:
             self._client.close()
             return
-        if self._reader is not None:
-            self._watch_reader()
+        if self._cursor.reader is not None:
+            self._cursor.start_timer(self._expire_read)
         self._next()
 
-    def _watch_reader(self) -> None:
-        """An idle cursor or read-only transaction ends."""
-        loop = asyncio.get_running_loop()
-        left_s = self._read_until_s - self._around.clock.now_s()
-        idle_s = self._around.limits.read_idle_s
-        self._patience = loop.call_later(max(0.0, min(left_s, idle_s)), self._expire_read)
-
     def _expire_read(self) -> None:
-        if self._current is None and self._reader is not None:
-            was_transaction = self._is_in is _In.READ
-            self._is_in = _In.NOTHING
-            self._forget_pages()
-            self._let_go()
-            if was_transaction:
-                self._client.cut("a read-only transaction was idle, or took, too long")
+        self._cursor.close()
+        if self._is_in is _In.READ:
+            self._client.cut("a read-only transaction was idle or open for too long")
 
     def _cancel(self, number: int) -> None:
         is_to_come = number > self._newest_number and len(self._cancelled) < WAITING_MAX
@@ -501,8 +410,8 @@ class Session:
                 pipeline.committer.interrupt(self._job)
         else:
             self._cancelled.add(number)  # Its query may not have begun: `_check_wanted`.
-            if self._reader is not None:
-                self._reader.interrupt(cancelled())
+            if self._cursor.reader is not None:
+                self._cursor.reader.interrupt(cancelled())
 
     def _check_wanted(self, number: int) -> None:
         """Just before the reader begins: an interruption that comes sooner is lost on it."""

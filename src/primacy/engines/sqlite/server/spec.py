@@ -1,4 +1,4 @@
-"""What a server is started with: one JSON file, written by whoever starts it."""
+"""The JSON file with which a SQLite server is started."""
 
 from pathlib import Path
 

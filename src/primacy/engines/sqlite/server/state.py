@@ -1,4 +1,4 @@
-"""What a server is at this moment: may it take writes, what has it applied. Owned by the loop."""
+"""The state that all sessions share: the server's role and how far the log is applied."""
 
 import asyncio
 from collections.abc import Callable
@@ -85,7 +85,7 @@ class ServerState:
         if found != after:
             raise Conflict(
                 f"{after} is not in this history: record {token.place} is {found}",
-                hint="That transaction was given up in a failover. Forget the token.",
+                hint="That transaction was lost in a failover. Set connection.token = ''.",
             )
 
     async def _until(self, token: Token, deadline_s: float) -> None:
@@ -98,7 +98,7 @@ class ServerState:
         except TimeoutError as error:
             raise Unavailable(
                 f"{token} is not applied on {self.node}, which is at {self.applied.position}",
-                hint="The replica lags: ask another one, or the primary.",
+                hint="The replica is lagging. Use another one, or the primary.",
             ) from error
         finally:
             del self._waiting[future]
@@ -111,6 +111,6 @@ class ServerState:
         if age_s is None or age_s * 1000 > fresh_ms:
             known = "not known" if age_s is None else f"up to {age_s * 1000:.0f} ms"
             raise Unavailable(
-                f"how old the data of {self.node} is: {known}, at most {fresh_ms} ms are asked for",
-                hint="Ask another server.",
+                f"the age of the data on {self.node} is {known}, but fresh_ms is {fresh_ms}",
+                hint="Use another replica, or the primary.",
             )

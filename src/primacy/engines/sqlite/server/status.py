@@ -1,4 +1,4 @@
-"""What a server shows of itself to its agent: one value, made at once, without a disk."""
+"""Builds the status that a server reports to its agent, without touching the disk."""
 
 from primacy.clock import Clock
 from primacy.engines.sqlite.control import (
@@ -20,7 +20,7 @@ from primacy.replication.pull.server import PullServer
 
 
 class StatusReporter:
-    """Remembers only since when the disk has not answered."""
+    """Also tracks for how long the log's disk has been unresponsive."""
 
     def __init__(self, spec: Spec, roles: Roles, state: ServerState, *, clock: Clock) -> None:
         self._spec = spec

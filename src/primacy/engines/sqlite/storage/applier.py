@@ -1,12 +1,11 @@
-"""A replica's side: the log's records become rows again, in groups of one COMMIT.
+"""Applies log records to a replica's database, several per COMMIT.
 
-Promises  What it applies is what the primary had: each row is found, once, with the old values
-          that the record has; each schema and each repeated statement is compared. Anything else
-          raises (`ApplyFailed`), and then the file is as it was before the group. The position row
-          is in the same commit as the data. Records at or below the position are passed over.
-Assumes   One thread; nobody else writes to the file.
-Does not  Fire triggers or foreign keys for rows: their work stands in the log. Use virtual tables:
-          it writes their shadow tables, so a connection that did use one has a stale copy of it.
+Old row values, schema hashes and the digests of repeated statements are all verified. A mismatch
+raises `ApplyFailed` and leaves the file unchanged. The position is stored in the same commit as the
+data, and records at or before it are skipped.
+
+Triggers and foreign keys are off for row changes, since their effects are in the log. Virtual
+tables are written through their shadow tables and must not be queried on this connection.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -61,7 +60,7 @@ from primacy.runtime.files import DiskFull, free_bytes
 WAL_INDEX_BYTES = 64 << 10
 """With less free than its index of the WAL grows by, SQLite says that reading or writing failed."""
 
-MAKE_SPACE = "Make space on the disk of the node's state directory: it goes on by itself then."
+MAKE_SPACE = "Free space in the node's state directory, and replication will resume."
 
 Unit = tuple[Header, list[Step]]
 """A record, and what it did."""
@@ -71,7 +70,7 @@ KNOWN_MAX = 1_000
 
 
 class Applier:
-    """See the head of this module."""
+    """The only connection that writes to a replica's file. Use it from one thread at a time."""
 
     def __init__(self, path: Path, settings: StorageSettings) -> None:
         self._time = FrozenTime()
@@ -424,21 +423,21 @@ class Applier:
         self._for_rows()
 
     def _translated(self, error: apsw.Error) -> Exception:
-        what = f"the group behind {self.position} could not be applied: {error}"
+        what = f"the records after {self.position} could not be applied: {error}"
         match error:
             case apsw.FullError():
                 return DiskFull(what, hint=MAKE_SPACE)
             case apsw.IOError() if free_bytes(self._directory) < WAL_INDEX_BYTES:
                 return DiskFull(what, hint=MAKE_SPACE)
             case apsw.BusyError() | apsw.NoMemError():
-                return Unavailable(what, hint="Nothing of it was: it is tried again.")
+                return Unavailable(what, hint="They will be retried.")
             case apsw.IOError():
                 return ApplyFailed(what, hint=f"The disk failed. {RECLONE}")
             case apsw.CorruptError() | apsw.NotADBError():
                 return Rejected(f"the database file is damaged: {error}", hint=RECLONE)
             case _:
                 return ApplyFailed(
-                    f"the group behind {self.position} does not fit this file: {error}",
+                    f"the records after {self.position} do not fit this file: {error}",
                     hint=RECLONE,
                 )
 

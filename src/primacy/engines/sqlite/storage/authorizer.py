@@ -1,8 +1,7 @@
-"""What SQL of a client may do: SQLite's authorizer, asked for each thing that a statement names.
+"""The SQLite authorizer for client statements.
 
-It refuses what would reach around the log (another file, a temporary table, a library, a pragma
-that changes what statements mean) and hides primacy's own tables; and it writes down what it was
-asked: from that `statements.py` learns what a statement does, functions in defaults included.
+It refuses what would bypass the log, such as ATTACH and temporary tables, and protects primacy's
+own tables. It also records what a statement touches, which `statements.py` uses to classify it.
 """
 
 import re
@@ -103,7 +102,7 @@ class _Speaking:
 
 
 class Authorizer:
-    """Callable as apsw wants it. `actions` is a list while somebody listens."""
+    """The callback for apsw. Set `actions` to a list to record its calls."""
 
     def __init__(self) -> None:
         self.caller = Caller.CLIENT
@@ -148,7 +147,7 @@ def refused(action: Action, *, has_argument: bool) -> Refusal | None:
         return Refusal("ATTACH and DETACH reach files that are not replicated", "Use one database.")
     if code in _TEMPORARY or (action.database == "temp" and code in _NAMED_IN_TEMP):
         return Refusal(
-            "temporary tables, views and triggers live in one server and are not replicated",
+            "temporary tables, views and triggers are not replicated",
             "Create an ordinary table, or use WITH in the query.",
         )
     if code == apsw.SQLITE_CREATE_VTABLE and action.second.lower() not in MODULES:
@@ -176,8 +175,8 @@ def _refused_pragma(name: str, argument: str, *, has_argument: bool) -> Refusal 
         return None
     if name in PRAGMAS_READ:
         return Refusal(
-            f"PRAGMA {name} = {argument} would change one server alone",
-            "It is a setting of the cluster: change it there.",
+            f"PRAGMA {name} = {argument} would change only one server",
+            "Remove the pragma.",
         )
     return Refusal(
         f"PRAGMA {name} is not allowed",

@@ -1,10 +1,10 @@
-"""The preupdate hook: every row as it changes, in the order in which SQLite changes it.
+"""Captures row changes in order with SQLite's preupdate hook.
 
-Promises  Whatever a statement did to ordinary tables stands in `events`, by triggers, cascades,
-          REPLACE and virtual tables' shadow tables too; a row that could not be taken down is a
-          `problem`, and then the statement must be undone.
-Does not  Learn that SQLite undid rows (a failed statement, ROLLBACK TO): whoever undoes them cuts
-          `events`. See counters of AUTOINCREMENT, or what DDL does inside.
+This includes the effects of triggers, cascades and REPLACE, and shadow tables. A row that cannot be
+captured sets `problem`, and the statement must then be undone. A statement that crosses the size
+limit is interrupted at once.
+
+The hook sees neither AUTOINCREMENT counters nor rollbacks; call `cut` after a rollback.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -49,7 +49,7 @@ def too_large() -> TooLarge:
 
 
 class Capture:
-    """One per connection, for its life."""
+    """The changes of the open transaction on one connection."""
 
     def __init__(self, connection: apsw.Connection, *, images: Images) -> None:
         self.events: list[Event] = []

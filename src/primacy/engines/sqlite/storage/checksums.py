@@ -1,7 +1,6 @@
-"""Checksums of whole tables at one point of the history: are two copies of them equal?
+"""Checksums of whole tables, taken in one snapshot, for comparing two nodes.
 
-Promises  Equal sums mean equal rows, rowids, types and AUTOINCREMENT counters, whatever else the
-          two files hold. All are of one read transaction, whose point is told.
+They cover rows, rowids, value types and AUTOINCREMENT counters.
 """
 
 from collections.abc import Iterable

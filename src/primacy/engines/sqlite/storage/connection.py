@@ -1,11 +1,7 @@
-"""Opening the database file: pragmas, limits, guards. Nobody else calls `apsw.Connection`.
+"""Opens the database file with the settings for each use: writer, applier, reader or copy.
 
-Writer     journal_mode=WAL, synchronous=NORMAL: the log is what makes a commit durable, and a power
-           loss leaves a prefix of the commits. Defensive: shadow tables are not for clients.
-Applier    the same file on a replica; may write shadow tables; triggers and foreign keys are off.
-Reader     query only.
-Own reader the same for primacy itself: it sees primacy's tables too, and leaves the WAL as it is.
-Copy       a file that is being made from another: nothing of it is kept to undo it, or synced.
+The file is in WAL mode with `synchronous = NORMAL`. The replication log makes commits durable, and
+after a power failure the file holds a prefix of them.
 """
 
 from dataclasses import dataclass

@@ -1,7 +1,6 @@
-"""sqlite_sequence: the counters of AUTOINCREMENT, which move where no hook sees it.
+"""Tracks `sqlite_sequence`, whose changes the preupdate hook does not report.
 
-An insert that OR IGNORE dropped moves one; DROP TABLE removes one. So a transaction that may have
-moved any carries their rows before and after.
+Even an ignored insert can advance a counter, so its old and new values are logged.
 """
 
 import apsw

@@ -1,8 +1,7 @@
-"""Statements that change the schema, or that every node runs for itself.
+"""Logs schema changes and other statements that every node runs itself.
 
-Inside, SQLite writes rows that a replica's own run of the same text writes too: they are left out.
-Two exceptions: what CREATE TABLE ... AS filled in stands in the log as rows, since a query may give
-another order elsewhere; and so do rows of other tables that DROP TABLE took along by foreign keys.
+Two effects are logged as rows: the contents of CREATE TABLE ... AS, whose order could differ on a
+replica, and the rows of other tables that DROP TABLE changes through foreign keys.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,7 @@
-"""Time and chance inside SQL, held still: a statement that is run again sees the same of both.
+"""Makes the time and random numbers repeatable, so that a replica can run a statement again.
 
-`now` comes from a VFS of our own, so it is the same in defaults, triggers and every date function;
-`random()` and `randomblob()` come from a generator that is seeded for each statement.
+A VFS supplies the time, also to defaults and triggers. `random()` and `randomblob()` use a
+generator that is seeded for each statement.
 """
 
 import random

@@ -1,11 +1,8 @@
-"""Whether somebody else has written to the database file while we have it open.
+"""Detects writes to the database file by other programs.
 
-Each transaction of ours writes the position row, so the WAL says it: the last one in it that does
-not touch that row's page is a stranger's. A checkpoint by somebody else changes nothing, and is no
-offence. What a stranger wrote and moved into the file, so that the WAL is empty, is found later, by
-the first record that meets it.
-
-Source  https://www.sqlite.org/walformat.html
+Each of primacy's commits updates the position row, so a last WAL commit without that page is
+foreign. A foreign write that was already checkpointed is found only when a record conflicts with
+it. The WAL format is described at https://www.sqlite.org/walformat.html.
 """
 
 import struct
@@ -31,7 +28,7 @@ def check(connection: apsw.Connection, expected: Point) -> None:
     if found == expected and not _ends_with_a_strangers(path, position.page(connection)):
         return
     raise ChangedByOthers(
-        f"somebody else wrote to {path}, past the log (it stands at {found.position})",
+        f"another program wrote to {path}, bypassing the log (at {found.position})",
         hint=f"Only primacy may write to that file. {RECLONE}",
     )
 

@@ -1,4 +1,4 @@
-"""What can go wrong between a log and a database file. The branch says who must act."""
+"""The errors of the storage layer."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,7 +9,7 @@ import apsw
 from primacy.errors import Rejected, Unavailable
 
 RECLONE = (
-    "This copy is not what the log says it is: clone the node again, and keep the file to see why."
+    "The database does not match its log: clone the node again, and keep the file for diagnosis."
 )
 
 
@@ -80,7 +80,7 @@ def opening(path: Path) -> Iterator[None]:
             raise Rejected(what, hint=RECLONE) from error
         raise Unavailable(
             f"the database file {path} cannot be opened: {error}",
-            hint="Look at the disk (space, errors) and the file's owner, then try again.",
+            hint="Check the disk and the file's owner, then try again.",
         ) from error
 
 

@@ -1,11 +1,8 @@
-"""A consistent copy of the database file beside the server that goes on writing, for a clone.
+"""Makes a consistent copy of the database file while the server keeps writing.
 
-    hold the log -> one read transaction: the position row, then every page -> sync -> what it is
-
-Promises  The copy is the data of one point of the history, its position row included, and stands
-          whole and synced when `copy_database` returns; what broke off is removed. From that point
-          on the log is held under the copy's name, until somebody releases it.
-Does not  Keep the write-ahead log short meanwhile: the read transaction pins it.
+The copy comes from one read transaction, which lets the WAL grow meanwhile. It is synced when
+`copy_database` returns, or removed on failure. The log is retained from the copy's position, under
+its name, until that hold is released.
 """
 
 import threading
@@ -86,7 +83,7 @@ def _discarding(log: Log, into: Path) -> Iterator[None]:
         if isinstance(error, apsw.Error | OSError):
             raise Unavailable(
                 f"the copy {into} cannot be made: {error}",
-                hint="Look at the disk, and at what else uses that folder.",
+                hint="Check the disk, and whether another program uses that directory.",
             ) from error
         raise
 
@@ -99,7 +96,7 @@ def _copy_pages(
     with target.backup("main", source, "main") as backup:
         while not backup.done:
             if stop.wait(pause_s):
-                raise Unavailable("the copy was given up", hint="Ask for another one.")
+                raise Unavailable("the copy was cancelled", hint="Ask for another one.")
             backup.step(pages)
 
 
@@ -115,5 +112,5 @@ def _check_space(into: Path, size_bytes: int) -> None:
 def _no_space(into: Path, needed: str) -> DiskFull:
     return DiskFull(
         f"no space in {into.parent} for {needed}: {free_bytes(into.parent) >> 20} MiB are free",
-        hint="Make space on the donor's disk, or let another node give the copy.",
+        hint="Free space on the donor's disk, or use another donor.",
     )

@@ -1,11 +1,7 @@
-"""Row images and statements: what one transaction wrote, as the payload of a log record. Pure.
+"""Encodes a transaction's changes as the payload of a log record (`docs/formats/changes.md`).
 
-Format    `docs/formats/changes.md`. An array of steps, in the order in which they happened.
-Promises  What was encoded is decoded with the same values and types, or `Corrupt` is raised.
-Does not  Know a database: tables are named by the map that each step of rows carries.
-
-The writer makes rows as plain tuples, which have the same bytes as the Structs below and cost
-half as much; whoever reads gets the Structs.
+Values keep their types, and an invalid payload raises `Corrupt`. The writer builds rows as plain
+tuples, which encode like the structs below at half the cost.
 """
 
 import zlib
@@ -197,7 +193,7 @@ def decode(payload: bytes) -> list[Step]:
 def _unreadable(data: bytes | msgspec.Raw, error: Exception) -> Corrupt:
     return Corrupt(
         f"a change of {len(bytes(data))} bytes cannot be read: {error}",
-        hint="A newer primacy wrote it, or another program: upgrade this node or clone it.",
+        hint="It may come from a newer release. Upgrade this node or clone it.",
     )
 
 

@@ -1,8 +1,6 @@
-"""Taking transactions back: the rows of a change, reversed. Pure.
+"""Computes the row changes that undo a logged transaction, including rowids and counters.
 
-Promises  Applied to a database that is as the change left it, the inverse leads to what was before
-          it: rows, rowids and counters. The rows are compared as they go, as with any change.
-Assumes   Full images. A change with statements or DDL has no inverse (`NotInvertible`).
+It needs full row images. Statements and schema changes raise `NotInvertible`.
 """
 
 from collections.abc import Iterable, Iterator
@@ -39,7 +37,7 @@ def _reversed_step(step: Step) -> Step:
             return Counters(list(turned))
         case Statement():
             raise NotInvertible(
-                f"a statement stands in the log without its rows: {step.sql[:80]!r}", hint=_CLONE
+                f"a statement was logged without its rows: {step.sql[:80]!r}", hint=_CLONE
             )
         case Ddl():
             raise NotInvertible(

@@ -1,4 +1,4 @@
-"""Work on the whole file that no log needs to know."""
+"""Maintenance of the database file that is not logged."""
 
 import apsw
 

@@ -1,7 +1,7 @@
-"""The position row: how much of the log is in the database file, in the same commit as the data.
+"""The position row, which records how much of the log the database file contains.
 
-It is at or before the durable end of the log, always: no commit happens before its records are
-durable. So replaying what stands behind it gives exactly the logged history.
+It is written in the same commit as the data, after the records are durable. Replaying the log from
+it therefore restores exactly the logged history.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Preparing a statement without running it: what it names, gives back, and may do."""
+"""Inspects a statement by preparing it without running it."""
 
 import apsw
 
@@ -27,7 +27,7 @@ def prepare(connection: apsw.Connection, rules: Authorizer, sql: str, params: Pa
     Not from the cache of statements: the authorizer must be asked, whoever prepared it before.
     """
     if is_blank(sql):
-        raise Rejected("there is no statement in it", hint="Send one statement of SQL.")
+        raise Rejected("the SQL text contains no statement", hint="Send one statement of SQL.")
     told: list[tuple[str, bool, bool, tuple[tuple[str, str], ...]]] = []
 
     def stop(cursor: apsw.Cursor, sql: str, _bindings: object) -> bool:
@@ -109,7 +109,7 @@ def check_program(connection: apsw.Connection, rules: Authorizer, sql: str, para
     for _, opcode, p1, p2, *_ in program:
         if opcode in _HALTING and p1 != 0 and p2 == _OE_ROLLBACK:
             raise Rejected(
-                "a conflict in it would roll back more than its own transaction (ON CONFLICT "
-                "ROLLBACK, OR ROLLBACK or RAISE(ROLLBACK))",
+                "ON CONFLICT ROLLBACK, OR ROLLBACK and RAISE(ROLLBACK) are not supported:"
+                " the statement would roll back more than its own transaction",
                 hint="Use ABORT instead: it undoes the statement, and the client may roll back.",
             )

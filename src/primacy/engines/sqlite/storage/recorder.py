@@ -1,4 +1,4 @@
-"""What the open transaction has changed so far, and the marks that savepoints go back to."""
+"""Collects the changes of the open transaction, with marks for rolling back to savepoints."""
 
 from collections.abc import Sequence
 
@@ -40,7 +40,7 @@ class Mark(msgspec.Struct, frozen=True):
 
 
 class ChangeRecorder:
-    """Of one connection: its schema, its capture, and the counters as the log knows them."""
+    """Tracks the schema, captured rows and AUTOINCREMENT counters of one connection."""
 
     def __init__(self, connection: apsw.Connection, *, images: Images) -> None:
         self._connection = connection

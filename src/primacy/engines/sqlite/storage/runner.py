@@ -1,4 +1,4 @@
-"""Carrying out one statement on the writer's connection, and deciding how it stands in the log."""
+"""Runs one statement on the writer's connection, and logs it as rows or as a statement."""
 
 from itertools import islice
 from typing import NoReturn
@@ -65,7 +65,7 @@ class Result(msgspec.Struct, frozen=True, gc=False):
 
 
 class Runner:
-    """Its caller opens savepoints, and undoes what raises."""
+    """Plans and runs statements. The caller opens savepoints and rolls back after an error."""
 
     def __init__(
         self,
@@ -287,8 +287,8 @@ class Runner:
         with self._rules.as_caller(Caller.OWN):
             self._connection.execute("PRAGMA writable_schema = RESET")  # Connects it anew.
         raise Rejected(
-            "the log cannot carry what FTS4 does for `automerge`, or FTS3 for that and `merge`",
-            hint="Send `optimize` now and then instead, or use FTS5.",
+            "`automerge` in FTS3 and FTS4, and `merge` in FTS3, cannot be replicated",
+            hint="Run `optimize` periodically instead, or use FTS5.",
         )
 
     def _digest(self, since: int) -> int:
@@ -351,9 +351,9 @@ class Runner:
 
     def _refuse_opaque(self, why: str) -> NoReturn:
         raise Rejected(
-            "it writes a table with a VIRTUAL generated column, which the log carries only as a "
-            f"statement, and {why}",
-            hint="Make the column STORED, or write the statement without that.",
+            "a write to a table with a VIRTUAL generated column must be repeatable on"
+            f" replicas, but {why}",
+            hint="Make the column STORED, or change the statement.",
         )
 
     def _check_replayed(self, mark: int) -> None:
@@ -362,7 +362,7 @@ class Runner:
         if self._has_unreplayable_violations():
             self._refuse_opaque("it leaves a deferred foreign key violated")
         if recording.has_drawn_rowids(mark):
-            self._refuse_opaque("SQLite chose a rowid by chance, since the last one is taken")
+            self._refuse_opaque("SQLite chose a random rowid because the largest one is taken")
 
     def _may_replay(self, plan: Plan, params: Params) -> bool:
         """Whether the logging mode allows the statement form, as far as is known beforehand."""
@@ -420,16 +420,15 @@ def weight_of(row: tuple[Value, ...]) -> int:
 
 def _too_much(limit: str) -> Rejected:
     return Rejected(
-        f"the answer has more than {limit}",
-        hint="Ask for less at a time: LIMIT, and WHERE with the last key; or ask outside of the "
-        "transaction, where an answer has no end.",
+        f"the result has more than {limit}",
+        hint="Use LIMIT, or run the query outside the write transaction.",
     )
 
 
 def _unloggable(problem: Exception | None) -> Rejected:
     return Rejected(
-        "a row cannot be logged: it holds text that is not UTF-8, or its table has a VIRTUAL "
-        f"column that the statement reaches in a way of its own ({problem})",
+        "a row cannot be logged: it holds text that is not UTF-8, or it was "
+        f"written indirectly to a table with a VIRTUAL column ({problem})",
         hint="Store such bytes as a BLOB; make the generated column STORED.",
     )
 
@@ -451,6 +450,6 @@ def _plain_value(value: object) -> Value:
             return bytes(value)
         case _:
             raise Rejected(
-                f"a parameter of type {type(value).__name__} has no form in the log",
+                f"a parameter of type {type(value).__name__} cannot be logged",
                 hint="Use None, int, float, str or bytes.",
             )

@@ -1,8 +1,7 @@
-"""The tables of a database, as capture and apply need them, and a hash that two nodes compare.
+"""Loads the table definitions that capture and apply need, and hashes the schema.
 
-Promises  Equal hashes mean the same tables, indices, triggers, views, `user_version` and
-          `application_id`, whatever else the files hold.
-Does not  Count what belongs to one node (statistics, primacy's own tables).
+The hash covers tables, indexes, triggers, views, `user_version` and `application_id`. It leaves out
+statistics and primacy's own tables.
 """
 
 import re

@@ -1,7 +1,7 @@
-"""A change as SQL, to be read and, with care, to be run: what a person sees of a record. Pure.
+"""Renders a logged change as SQL for people to read.
 
-It names rows as the log does, by rowid or primary key. Where the database has moved on, or another
-row has taken the place, running it is the reader's decision.
+Rows are identified by rowid or primary key. Review the SQL before running it on a database that has
+changed since.
 """
 
 from collections.abc import Iterable, Iterator

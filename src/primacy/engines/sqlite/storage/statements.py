@@ -1,13 +1,8 @@
-"""What a statement does, and how it may stand in the log: decided once for each text. Pure.
+"""Classifies a statement from the authorizer's report, once per SQL text.
 
-It is not parsed. SQLite says what it names (the authorizer's actions, functions hidden in defaults
-and triggers included), and its words say the little that the authorizer does not.
-
-Promises  `is_replayable`: with time, chance and the last rowid held still, running the text again
-          over the same data changes the same rows, if SQLite visits them in the same order.
-          `is_order_free`: in any order, and only such a statement is logged as one, unless nothing
-          else can carry it.
-Does not  Trust itself blindly: a replayed statement's rows are compared by a digest.
+A statement is replayable if it changes the same rows given the same data, time, seed and row order.
+It is order-free if the order does not matter. Only order-free statements are logged as statements,
+unless their rows cannot be captured. Replicas verify each replay with a digest.
 """
 
 import re
@@ -150,12 +145,12 @@ _OF_ONE_FILE = ("sqlite_", "pragma_", "dbstat")
 
 _NO_PLACE_HERE = {
     "VACUUM": (
-        "VACUUM runs alone, outside of transactions",
-        "Leave it: what rows gave free is used again.",
+        "VACUUM is not supported",
+        "The space of deleted rows is reused without it.",
     ),
-    "BEGIN": ("BEGIN stands in a transaction already", "Use SAVEPOINT for a part of it."),
+    "BEGIN": ("cannot start a transaction within a transaction", "Use SAVEPOINT to nest."),
 }
-_ENDS_IT = ("COMMIT, END and ROLLBACK are not SQL here", "End the transaction by the session.")
+_ENDS_IT = ("COMMIT, END and ROLLBACK cannot be sent as statements", "Call commit() or rollback().")
 
 
 def words_of(sql: str) -> list[str]:
@@ -263,7 +258,7 @@ def _written(facts: Facts, words: list[str], schema: Schema) -> Plan:
     texts += [table.sql for table in tables]  # For their DEFAULTs.
     why_not = _why_not_replayable(facts.actions, functions, texts, schema)
     if not why_not and any(_OF_ONE_CONNECTION.search(table.sql) for table in tables):
-        why_not = "a CHECK asks for what this connection did before"
+        why_not = "a CHECK constraint calls changes() or total_changes()"
     is_opaque = any(table.is_opaque for table in tables)
     is_counting = SEQUENCE in written or any(table.has_counter for table in tables)
     is_virtual = any(name.lower() in schema.virtual for name in written)

@@ -1,7 +1,7 @@
-"""SQL that puts the rows of a log into a table, one text for each shape of row. Pure.
+"""Builds the SQL that applies logged rows to one table.
 
-`OR ABORT` goes before any conflict clause of the table: what the primary's clause did stands in the
-log as rows already, so a conflict here means that the copies differ.
+It uses OR ABORT to override the table's conflict clauses. Their effects are already in the log, so
+a conflict means that the replica has diverged.
 """
 
 from collections.abc import Callable
@@ -14,7 +14,7 @@ Binding = tuple[Value, ...]
 
 
 class TableSql:
-    """Of one table in one schema."""
+    """The statements for one version of a table."""
 
     def __init__(self, table: Table) -> None:
         self.table = table

@@ -1,6 +1,4 @@
-"""A COMMIT is written to the write-ahead log and not synced: the records of primacy's own log bring
-it again after a loss of power. Whoever is about to remove such records syncs it first.
-"""
+"""Syncs SQLite's WAL, which must happen before the log records that cover it are removed."""
 
 from contextlib import suppress
 from pathlib import Path

@@ -1,13 +1,10 @@
-"""The only connection that writes to a primary's file: runs SQL, and says what it changed.
+"""Runs client transactions on the primary's database and returns their changes.
 
-    begin -> (transaction: execute ..., then change)* -> commit(position)    one group, one COMMIT
-                                                      -> rollback
+    begin -> (transaction: execute ..., then change)* -> commit(position) or rollback
 
-Promises  `change()` holds all that its transaction did to the data and the schema, and nothing that
-          was undone. A failed statement leaves the others of its transaction; a failed transaction
-          leaves the others of its group, unless SQLite itself undid all (`GroupLost`).
-Assumes   One thread. The records of a group are durable before `commit`.
-Does not  Know a log or a client. SQLite's own errors leave it as they are (`apsw.Error`).
+Several client transactions form a group with one SQLite COMMIT, which the caller may run only after
+their records are durable. A failed statement or transaction is undone alone, unless SQLite rolls
+back the whole group (`GroupLost`). Other SQLite errors are raised as `apsw.Error`.
 """
 
 import random
@@ -79,7 +76,10 @@ class Transaction:
 
 
 class Writer:
-    """See the head of this module."""
+    """The only connection that writes to a primary's file. Use it from one thread at a time.
+
+    Call `client.enter` before the statements of each client.
+    """
 
     def __init__(
         self, path: Path, settings: StorageSettings, *, clock: Clock, seeds: random.Random
@@ -135,7 +135,7 @@ class Writer:
     def begin(self) -> None:
         if self._is_broken:
             raise Unavailable(
-                "a COMMIT failed behind a durable record: what the file holds is not known",
+                "a COMMIT failed after its record was logged, so the file's state is unknown",
                 hint="Restart this server: it replays its log.",
             )
         self._execute("BEGIN IMMEDIATE")
@@ -413,8 +413,8 @@ class Writer:
         """Else the COMMIT of the whole group would fail, behind the durable record."""
         if self._runner.has_violations():
             raise KeysViolated(
-                "FOREIGN KEY constraint failed: a deferred one, at the end of the transaction",
-                hint="Insert the parent rows, or delete the children, before it ends.",
+                "FOREIGN KEY constraint failed at commit, and the transaction was rolled back",
+                hint="Call rollback(), then run it again with the missing parent rows.",
             )
 
     def _move_savepoint(self, plan: Plan, sql: str) -> Result:

@@ -90,7 +90,7 @@ def test_a_database_from_before_all_that_its_log_has_is_of_no_use(
     primary.log.rotate()
     primary.run("INSERT INTO t (b) VALUES ('kept')")
     purge(primary.log, primary.path, applied=primary.writer.position, keep_bytes=0)
-    with pytest.raises(Rejected, match="the database is at 1/3, its log begins behind 1/4"):
+    with pytest.raises(Rejected, match="the database is at 1/3, but its log begins after 1/4"):
         Replay(old, primary.log, SETTINGS)
 
 

@@ -109,7 +109,9 @@ def test_a_file_that_somebody_else_writes_to_is_of_no_use(pair: Pair, deeds: lis
     pair.note_change()
     pair.end_group(is_applied=False)
     for _ in range(2):
-        with pytest.raises(ChangedByOthers, match=r"somebody else wrote to .*, past the log"):
+        with pytest.raises(
+            ChangedByOthers, match=r"another program wrote to .*, bypassing the log"
+        ):
             pair.applier.apply(pair.records)
         assert contents_of(pair.paths[1]) == before
 

@@ -88,7 +88,7 @@ def test_the_log_is_held_from_the_copys_point_on(primary: Primary, tmp_path: Pat
 def test_what_is_given_up_leaves_nothing(primary: Primary, tmp_path: Path) -> None:
     stop = threading.Event()
     stop.set()
-    with pytest.raises(Unavailable, match="given up"):
+    with pytest.raises(Unavailable, match="cancelled"):
         primary.copy(tmp_path / "one", stop=stop)
     assert not list(tmp_path.glob("one*"))
     assert primary.log.holds == {}

@@ -1,0 +1,75 @@
+"""The open result of one session, and the snapshot that it or a read-only transaction holds."""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+from primacy.engines.sqlite.server.execution import pages_of
+from primacy.engines.sqlite.server.readers import Page, Reader, Readers
+from primacy.engines.sqlite.server.spec import Limits
+from primacy.errors import Unavailable
+from primacy.sqlwire.protocol import Fetch, Row
+
+
+class Cursor:
+    """A session has at most one open result. Its rows come from a reader or from memory."""
+
+    def __init__(self, readers: Readers, limits: Limits) -> None:
+        self.number = 0
+        """What the client fetches by, or 0 if no rows are left."""
+        self.reader: Reader | None = None
+        self._readers, self._limits = readers, limits
+        self._last_number = 0
+        self._pages: deque[list[Row]] = deque()
+        self._timer: asyncio.TimerHandle | None = None
+        self._until_s = 0.0
+
+    def take_reader(self) -> Reader:
+        if self.reader is None:
+            self.reader = self._readers.take()
+            self._until_s = asyncio.get_running_loop().time() + self._limits.read_total_s
+        return self.reader
+
+    def open(self) -> None:
+        if not self.number:
+            self._last_number = self.number = self._last_number + 1
+
+    def first_page_of(self, rows: list[Row]) -> list[Row]:
+        """Keep the rest of a result of the writer for `fetch`."""
+        first, *rest = pages_of(rows)
+        if rest:
+            self.open()
+            self._pages.extend(rest)
+        return first
+
+    async def fetch(self, fetch: Fetch) -> Page:
+        if fetch.cursor != self.number or not self.number:
+            raise Unavailable(
+                f"cursor {fetch.cursor} is closed",
+                hint="A later query, the end of its transaction, or its time limit has closed it.",
+            )
+        if (reader := self.reader) is None:
+            return Page(self._pages.popleft(), is_last=not self._pages)
+        return await self._readers.call(
+            reader, lambda: reader.more(fetch.rows_max), within_s=self._limits.read_idle_s
+        )
+
+    def close(self, *, keep_snapshot: bool = False) -> None:
+        if self.number:
+            self.number = 0
+            self._pages.clear()
+        if self.reader is not None and not keep_snapshot:
+            self.stop_timer()
+            self._readers.release(self.reader)
+            self.reader = None
+
+    def start_timer(self, on_expiry: Callable[[], None]) -> None:
+        """An idle snapshot must end, because it keeps the WAL from being checkpointed."""
+        loop = asyncio.get_running_loop()
+        at_s = min(self._until_s, loop.time() + self._limits.read_idle_s)
+        self._timer = loop.call_at(at_s, on_expiry)
+
+    def stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
