@@ -1,4 +1,4 @@
-"""The parts list of the agent's HTTP API. Its packages are an extra: only `run` imports this."""
+"""Assemble the agent's HTTP API and dashboard. Imported after startup, because it loads slowly."""
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -8,17 +8,19 @@ from starlette.types import ASGIApp
 
 from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.snapshot import SnapshotSlot
-from primacy.config import ENGINES, is_loopback
+from primacy.config import ENGINES, Config, is_loopback
 from primacy.coordination.embedded.server import StoreServer
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.agent_wiring import policy
 from primacy.daemon.components import Components, router_socket
 from primacy.daemon.http_reload import following_nodes
 from primacy.daemon.store_access import roster, singles_of, store_of
+from primacy.model import Address
 from primacy.telemetry import Counted
 from primacy.web.access import Access
 from primacy.web.app import Api
 from primacy.web.collector import FactCollector, Node
+from primacy.web.dashboard.routes import Background, Dashboard, NodeInfo, background
 from primacy.web.facts import ProcessFacts
 from primacy.web.server import ApiServer
 
@@ -29,13 +31,17 @@ def api_server(
     """The API of this node, for a task of the agent."""
     config, node = parts.config, parts.node
     listen = config.api_door(node)
-    access = Access(config.api_token(), is_loopback=is_loopback(listen.host))
+    access = Access(
+        config.api_token(),
+        is_loopback=is_loopback(listen.host),
+        reads_need_token=config.tls.mode == "require",
+    )
 
     def count() -> ProcessFacts:
         return process_facts(server, counted)
 
     @asynccontextmanager
-    async def build() -> AsyncIterator[ASGIApp]:
+    async def build(state: Background) -> AsyncIterator[ASGIApp]:
         async with AsyncExitStack() as stack:
             store = await stack.enter_async_context(store_of(config))
             singles = await stack.enter_async_context(singles_of(config))
@@ -46,18 +52,37 @@ def api_server(
                 member=singles[node],
                 clock=parts.clock,
             )
-            yield Api(
+            api = Api(
                 desk=ControlContext(store, roster(config), parts.clock, singles),
                 singles=singles,
                 look=look,
                 capabilities=ENGINES[config.cluster.engine],
                 access=access,
                 events=parts.events,
-            ).application()
+            )
+            yield api.application(Dashboard(api.operations, state, node_infos(config)).routes())
 
-    return ApiServer(
-        listen, partial(following_nodes, config, build), clock=parts.clock, events=parts.events
-    )
+    @asynccontextmanager
+    async def serve() -> AsyncIterator[ASGIApp]:
+        async with (
+            store_of(config) as store,
+            background(store, parts.clock) as state,
+            following_nodes(config, partial(build, state)) as application,
+        ):
+            yield application
+
+    return ApiServer(listen, serve, clock=parts.clock, events=parts.events)
+
+
+def node_infos(config: Config) -> dict[str, NodeInfo]:
+    return {
+        name: NodeInfo(
+            site=node.site,
+            address=str(Address(node.host, node.api_port)),
+            can_promote=name in config.voters and not node.never_promote,
+        )
+        for name, node in config.nodes.items()
+    }
 
 
 def node_of(parts: Components) -> Node:

@@ -1,4 +1,4 @@
-"""Who may ask for changes. Reading needs no token."""
+"""Decide whether an HTTP request is authorized, from its bearer token and Host header."""
 
 import hmac
 import ipaddress
@@ -16,10 +16,15 @@ Refusal = tuple[HTTPStatus, str, str]
 class Access:
     token: str | None
     is_loopback: bool
-    """The door listens on loopback only: without a token, whoever is on this host may ask."""
+    """Whether the API listens only on loopback, where a token is optional."""
+    reads_need_token: bool = False
+
+    def read_refusal(self, authorization: str | None, host: str | None) -> Refusal | None:
+        """Like `refusal`, for a request that changes nothing."""
+        return self.refusal(authorization, host) if self.reads_need_token else None
 
     def refusal(self, authorization: str | None, host: str | None) -> Refusal | None:
-        """None: go ahead. Both are headers, as they came."""
+        """Return why a change is refused, given these two headers, or None if it is allowed."""
         return self._untold(host) if self.token is None else self._told(authorization, self.token)
 
     def _untold(self, host: str | None) -> Refusal | None:

@@ -80,7 +80,7 @@ class Api:
         self._desk = desk
         self._singles = singles
         self._look = look
-        self._asking = Operations(
+        self.operations = Operations(
             desk=desk, node=look.node, capabilities=capabilities, access=access, events=events
         )
         self._events = events
@@ -89,12 +89,13 @@ class Api:
         self._metrics = b""
         self._metrics_until_s = float("-inf")
 
-    def application(self) -> Starlette:
+    def application(self, pages: Sequence[Route] = ()) -> Starlette:
         application = Starlette(
             routes=[
                 Route(path, endpoint, methods=list(methods))
                 for path, (methods, endpoint) in self.routes().items()
-            ],
+            ]
+            + list(pages),
             exception_handlers={
                 PrimacyError: of_error,
                 HTTPException: of_http_error,
@@ -113,11 +114,11 @@ class Api:
             "/decisions": self.decisions,
             "/durability": self.policy,
             "/diverged": self.diverged,
-            **self._asking.reads(),
+            **self.operations.reads(),
             "/metrics": self.metrics,
             "/openapi.json": self.openapi,
         }
-        changes = self._asking.changes()
+        changes = self.operations.changes()
         return {
             **dict.fromkeys(PATHS, (CHECK_METHODS, self.health)),
             **{path: (("GET",), endpoint) for path, endpoint in reads.items()},

@@ -68,13 +68,13 @@ class Operations:
     # ---- who is primary
 
     async def switchover(self, request: Request) -> Response:
-        body = await self._body(request, SwitchoverBody)
+        body = await self.body(request, SwitchoverBody)
         asked = requests.switchover(self.desk, to=body.to, timeout_s=body.timeout_s)
         outcome = await while_awaited(request, asked)
         return as_response(done_answer(outcome))
 
     async def failover(self, request: Request) -> Response:
-        body = await self._body(request, FailoverBody)
+        body = await self.body(request, FailoverBody)
         asked = requests.failover(
             self.desk,
             nodes=body.nodes,
@@ -85,18 +85,18 @@ class Operations:
         return as_response(done_answer(outcome))
 
     async def pause(self, request: Request) -> Response:
-        body = await self._body(request, PauseBody)
+        body = await self.body(request, PauseBody)
         detail = await requests.pause(self.desk, reason=body.reason)
         return as_response(DoneAnswer(is_done=True, detail=detail))
 
     async def resume(self, request: Request) -> Response:
-        await self._body(request, ResumeBody)
+        await self.body(request, ResumeBody)
         return as_response(DoneAnswer(is_done=True, detail=await requests.resume(self.desk)))
 
     # ---- what counts as written
 
     async def set_policy(self, request: Request) -> Response:
-        body = await self._body(request, DurabilityBody)
+        body = await self.body(request, DurabilityBody)
         wish = PolicyChange(
             acks=body.acks,
             ack_on=body.ack_on,
@@ -109,13 +109,13 @@ class Operations:
         )
 
     async def reset_policy(self, request: Request) -> Response:
-        body = await self._body(request, DurabilityResetBody)
+        body = await self.body(request, DurabilityResetBody)
         return as_response(await durability.reset_policy(self.desk, within_s=body.within_s))
 
     # ---- what lost its place
 
     async def diverged_text(self, request: Request) -> Response:
-        self._admit(request)
+        self.admit(request)
         ident = request.query_params.get("id", "")
         if not ident:
             raise Rejected("no id is given", hint="Add ?id= with an id from /diverged.")
@@ -123,13 +123,13 @@ class Operations:
         return as_response(await asyncio.to_thread(diverged.read_text, facts))
 
     async def dismiss(self, request: Request) -> Response:
-        body = await self._body(request, DismissBody)
+        body = await self.body(request, DismissBody)
         return as_response(await diverged.dismiss(self.desk, body.id))
 
     # ---- one node, or all in turn
 
     async def reinit(self, request: Request) -> Response:
-        body = await self._body(request, ReinitBody)
+        body = await self.body(request, ReinitBody)
         asked = tasks.reinit(
             self.desk, body.node, is_data_given_up=body.give_up_data, timeout_s=body.timeout_s
         )
@@ -138,7 +138,7 @@ class Operations:
 
     async def restart(self, request: Request) -> Response:
         """An agent that is itself restarted could not tell how it ended."""
-        body = await self._body(request, RestartBody)
+        body = await self.body(request, RestartBody)
         only = None if body.node is None else self.desk.roster.node(body.node)
         if body.agents and only in (None, self.node):
             raise Rejected(
@@ -164,8 +164,13 @@ class Operations:
 
     # ---- who asks
 
-    def _admit(self, request: Request) -> None:
-        """Raises `Refused`, and notes it."""
+    def admit_reader(self, request: Request) -> None:
+        """Raise `Refused` unless the client may read the cluster's state."""
+        if self.access.reads_need_token:
+            self.admit(request)
+
+    def admit(self, request: Request) -> None:
+        """Log and raise `Refused` unless the client may change the cluster."""
         headers = request.headers
         refusal = self.access.refusal(headers.get("authorization"), headers.get("host"))
         if refusal is not None:
@@ -173,9 +178,9 @@ class Operations:
             self.events(Event("api-refused", {"path": path_of(request), "reason": error}))
             raise Refused(status, error, hint)
 
-    async def _body(self, request: Request, kind: type[B]) -> B:
-        """The body of somebody who may ask for changes."""
-        self._admit(request)
+    async def body(self, request: Request, kind: type[B]) -> B:
+        """Authorize a change and decode its JSON body."""
+        self.admit(request)
         if request.headers.get("content-type", "").split(";")[0].strip().lower() != JSON:
             # A page in somebody's browser can send other kinds to loopback, and not this one.
             raise Refused(

@@ -32,6 +32,7 @@ from primacy.telemetry import Event
 from primacy.web.access import Access
 from primacy.web.app import Api
 from primacy.web.collector import FactCollector, Node
+from primacy.web.dashboard.routes import Dashboard, background
 from primacy.web.facts import ProcessFacts
 from primacy.web.server import ApiServer
 
@@ -154,14 +155,18 @@ def serving(
             member=member or served.store,
             clock=clock,
         )
-        yield Api(
-            desk=ControlContext(served.store, ROSTER, clock),
+        api = Api(
+            desk=ControlContext(
+                served.store, ROSTER, clock, dict.fromkeys(ROSTER.members, served.store)
+            ),
             singles=dict.fromkeys(ROSTER.members, served.store),
             look=look,
             capabilities=CAPABILITIES,
             access=Access(token, is_loopback=is_loopback),
             events=served.events.append,
-        ).application()
+        )
+        async with background(served.store, clock) as state:
+            yield api.application(Dashboard(api.operations, state, {}).routes())
 
     server = ApiServer(served.door, build, clock=clock, events=served.note)
     with _agent_loop(server):

@@ -1,0 +1,111 @@
+"""Dashboard tabs that consist of tables.
+
+To add a tab, write a function that returns `Table`s and list it in `PANELS`. The dashboard
+provides the route, authorization, caching and rendering; no JavaScript is needed.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Literal
+from urllib.parse import unquote
+
+import msgspec
+
+from primacy.cluster.control.requests import ControlContext
+from primacy.coordination.api import KeyValue, Store
+from primacy.coordination.jobs import RECORDS_PREFIX, Job
+from primacy.coordination.pagination import read_all
+
+ROWS_MAX = 200
+VALUE_BYTES_MAX = 200
+
+Tone = Literal["ok", "warn", "bad", "info", "neutral"]
+
+
+class Badge(msgspec.Struct, frozen=True, tag="badge"):
+    text: str
+    tone: Tone = "neutral"
+
+
+class Progress(msgspec.Struct, frozen=True, tag="progress"):
+    fraction: float
+    text: str = ""
+
+
+class Time(msgspec.Struct, frozen=True, tag="time"):
+    at_s: float
+
+
+Cell = str | int | float | Badge | Progress | Time
+
+
+class Table(msgspec.Struct, frozen=True, kw_only=True):
+    title: str
+    columns: Sequence[str]
+    rows: Sequence[Sequence[Cell]]
+    empty: str
+    """Shown instead of a table without rows."""
+    note: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Panel:
+    name: str
+    """Identifies the tab in URLs."""
+    title: str
+    read: Callable[[ControlContext], Awaitable[Sequence[Table]]]
+    """Called at most once a second while the tab is open. It runs in the agent's process."""
+
+
+async def locks(context: ControlContext) -> list[Table]:
+    return [
+        await _contenders(context.store, "locks", "Holder", "No lock is held."),
+        await _contenders(context.store, "elections", "Leader", "No election has a candidate."),
+    ]
+
+
+async def _contenders(store: Store, kind: str, first_column: str, empty: str) -> Table:
+    prefix = f"primacy/{kind}/"
+    found = await store.range(prefix, is_prefix=True)
+    queues: dict[str, list[KeyValue]] = {}
+    for item in found.items:
+        queues.setdefault(item.key.removeprefix(prefix).partition("/")[0], []).append(item)
+    if found.is_cut:
+        queues.popitem()  # The holder of the last one may be on the next page.
+    rows: list[list[Cell]] = []
+    for name, queue in list(queues.items())[:ROWS_MAX]:
+        first = min(queue, key=lambda item: item.create)
+        value = first.value[:VALUE_BYTES_MAX].decode(errors="backslashreplace")
+        value += "..." if len(first.value) > VALUE_BYTES_MAX else ""
+        rows.append(
+            [unquote(name), value or f"lease {first.lease}", str(first.create), len(queue) - 1]
+        )
+    is_cut = found.is_cut or len(queues) > ROWS_MAX
+    return Table(
+        title=kind.capitalize(),
+        columns=("Name", first_column, "Fencing token", "Waiting"),
+        rows=rows,
+        empty=empty,
+        note=f"There are more. List all with `primacy kv list {prefix}`." if is_cut else "",
+    )
+
+
+async def jobs(context: ControlContext) -> list[Table]:
+    tones: dict[str, Tone] = {"running": "info", "done": "ok", "failed": "bad"}
+    items = (await read_all(context.store, RECORDS_PREFIX)).items
+    rows: list[list[Cell]] = []
+    for item in sorted(items, key=lambda item: -item.create):
+        job = msgspec.json.decode(item.value, type=Job)
+        fraction = (job.steps_done + (job.fraction or 0)) / max(1, len(job.steps))
+        state = Badge(job.state, tones.get(job.state, "neutral"))
+        progress = Progress(min(fraction, 1), job.error or job.progress)
+        rows.append([job.id, job.title, state, progress, Time(job.updated_at_s)])
+    columns = ("Id", "Job", "State", "Progress", "Updated")
+    note = "Jobs are long operations, such as adding a node. Manage them with `primacy jobs`."
+    return [Table(title="Jobs", columns=columns, rows=rows, empty="No job has run.", note=note)]
+
+
+PANELS = (
+    Panel("locks", "Locks", locks),
+    Panel("jobs", "Jobs", jobs),
+)

@@ -1,0 +1,170 @@
+"""The dashboard's routes. Those under /dashboard/api/ serve its own pages and may change."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from http import HTTPStatus
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from primacy.clock import Clock
+from primacy.cluster.control.answers import ClusterAnswer
+from primacy.cluster.control.history import read_history
+from primacy.cluster.control.status import answer_of
+from primacy.cluster.control.status_reader import read_picture
+from primacy.coordination.api import Store
+from primacy.errors import Rejected
+from primacy.web.dashboard.actions import Action, ActionRunner, preview
+from primacy.web.dashboard.assets import static_routes
+from primacy.web.dashboard.cache import Cached
+from primacy.web.dashboard.panels import PANELS, Panel
+from primacy.web.dashboard.samples import Sampler
+from primacy.web.dashboard.verdicts import can_write, is_data_safe
+from primacy.web.exchange import JSON, Refused
+from primacy.web.operations import Endpoint, Operations
+
+API = "/dashboard/api/"
+TIMELINE_EPOCHS = 50
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeInfo:
+    """What the dashboard shows of a node's configuration."""
+
+    site: str
+    address: str
+    can_promote: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Background:
+    """The state that outlives requests and changes of the node list."""
+
+    store: Store
+    sampler: Sampler
+    runner: ActionRunner
+
+
+@asynccontextmanager
+async def background(store: Store, clock: Clock) -> AsyncIterator[Background]:
+    """Take samples and run actions until the block is left."""
+    async with asyncio.TaskGroup() as group:
+        state = Background(store, Sampler(), ActionRunner(group))
+        sampling = group.create_task(state.sampler.run(store, clock))
+        yield state
+        sampling.cancel()
+        state.runner.cancel()
+
+
+class Dashboard:
+    """Serves the pages and their data, under the same access rules as the management API."""
+
+    def __init__(
+        self,
+        api: Operations,
+        state: Background,
+        nodes: Mapping[str, NodeInfo],
+        panels: Sequence[Panel] = PANELS,
+    ) -> None:
+        self._api = api
+        self._context = api.desk
+        self._state = state
+        self._nodes = nodes
+        self._panels = panels
+        self._status = Cached(self._read_status, api.desk.clock)
+
+    def routes(self) -> list[Route]:
+        context = self._context
+        reads: dict[str, Callable[[], Awaitable[object]]] = {
+            "timeline": partial(read_history, context.store, limit=TIMELINE_EPOCHS),
+            **{panel.name: partial(panel.read, context) for panel in self._panels},
+        }
+        return [
+            *static_routes(),
+            Route(API + "session", self._session),
+            Route(API + "overview", self._overview),
+            Route(API + "preview", self._preview),
+            Route(API + "actions", self._start, methods=["POST"]),
+            *(Route(API + name, self._shared(read)) for name, read in reads.items()),
+        ]
+
+    async def _session(self, request: Request) -> Response:
+        """Tell a page whether to ask for the token. This reveals nothing about the cluster."""
+        access, host = self._api.access, request.headers.get("host")
+        refusal = None if access.token else access.refusal(None, host)
+        return _json(
+            {
+                "reads_need_token": access.read_refusal(None, host) is not None,
+                "changes_need_token": access.token is not None,
+                "read_only_reason": refusal and f"Actions are disabled: {refusal[1]}. {refusal[2]}",
+                "panels": [{"name": each.name, "title": each.title} for each in self._panels],
+            }
+        )
+
+    async def _overview(self, request: Request) -> Response:
+        self._api.admit_reader(request)
+        status = await self._status.get()
+        return _json(
+            {
+                "served_by": self._api.node,
+                "at_s": self._context.clock.wall_s(),
+                "engine": self._api.capabilities.name,
+                "position_unit": self._api.capabilities.position_unit,
+                "status": status,
+                "can_write": can_write(status),
+                "is_data_safe": is_data_safe(status),
+                "nodes": self._nodes,
+                "samples": list(self._state.sampler.samples),
+                "operations": list(self._state.runner.operations),
+            }
+        )
+
+    def _shared(self, read: Callable[[], Awaitable[object]]) -> Endpoint:
+        cached = Cached(read, self._context.clock)
+
+        async def endpoint(request: Request) -> Response:
+            self._api.admit_reader(request)
+            return _json(await cached.get())
+
+        return endpoint
+
+    async def _preview(self, request: Request) -> Response:
+        self._api.admit_reader(request)
+        given = {name: value for name, value in request.query_params.items() if value}
+        try:
+            action = msgspec.convert(given, Action)
+        except msgspec.ValidationError as error:
+            raise Rejected(f"invalid action: {error}", hint="Reload the page.") from None
+        return _json(preview(action, await self._status.get(), self._context.roster))
+
+    async def _start(self, request: Request) -> Response:
+        _require_same_origin(request)
+        action = await self._api.body(request, Action)
+        context = replace(self._context, store=self._state.store)
+        return _json(self._state.runner.start(context, action, await self._read_status()))
+
+    async def _read_status(self) -> ClusterAnswer:
+        context = self._context
+        return answer_of(
+            await read_picture(context.roster, context.store, context.singles, clock=context.clock)
+        )
+
+
+def _require_same_origin(request: Request) -> None:
+    """Prefer the browser's own verdict, because a reverse proxy may have changed `Host`."""
+    site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
+    matches = origin is None or origin.partition("://")[2] == request.headers.get("host")
+    if not (matches if site is None else site == "same-origin"):
+        raise Refused(
+            HTTPStatus.FORBIDDEN, "the request came from another site", "Use this node's dashboard."
+        )
+
+
+def _json(value: object) -> Response:
+    headers = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
+    return Response(msgspec.json.encode(value), media_type=JSON, headers=headers)

@@ -1,0 +1,72 @@
+"""Keep a few minutes of write rate, lag and election data for the dashboard's charts."""
+
+import contextlib
+from collections import deque
+from collections.abc import Sequence
+
+import msgspec
+
+from primacy.clock import Clock
+from primacy.coordination.api import Store
+from primacy.errors import PrimacyError
+from primacy.model import NodeId
+from primacy.replication.records import (
+    NODES_PREFIX,
+    PRIMARY_KEY,
+    NodeStatus,
+    PrimaryRecord,
+    decoded,
+)
+
+SAMPLE_EVERY_S = 2.0
+SAMPLES_KEPT = 300
+
+
+class Sample(msgspec.Struct, frozen=True, kw_only=True):
+    """One point of each chart. Unknown values are left out, so that charts show a gap."""
+
+    at_s: float
+    write_rate: float | None
+    """Growth of the primary's log per second, in the engine's position unit."""
+    lag_s: dict[str, float]
+    epoch: int | None
+    term: int
+
+
+class Sampler:
+    """Samples the nodes' published status at a fixed rate, however many pages are open."""
+
+    def __init__(self) -> None:
+        self.samples: deque[Sample] = deque(maxlen=SAMPLES_KEPT)
+        self._previous: dict[NodeId, NodeStatus] = {}
+
+    async def run(self, store: Store, clock: Clock) -> None:
+        while True:
+            await clock.sleep(SAMPLE_EVERY_S)
+            with contextlib.suppress(PrimacyError, msgspec.DecodeError):
+                primary = (await store.range(PRIMARY_KEY)).items
+                nodes = (await store.range(NODES_PREFIX, is_prefix=True)).items
+                self.add(
+                    decoded(PrimaryRecord, primary[0].value) if primary else None,
+                    [decoded(NodeStatus, item.value) for item in nodes],
+                    term=(await store.status()).term,
+                    at_s=clock.wall_s(),
+                )
+
+    def add(
+        self, primary: PrimaryRecord | None, nodes: Sequence[NodeStatus], *, term: int, at_s: float
+    ) -> None:
+        rate = 0.0 if primary is None else None
+        lag_s: dict[str, float] = {}
+        for node in nodes:
+            before = self._previous.get(node.node)
+            if primary is None or before is None or node.wall_s <= before.wall_s:
+                continue
+            if node.node != primary.node:
+                lag_s |= {} if node.lag_s is None else {node.node: node.lag_s}
+            elif node.received.epoch == before.received.epoch:
+                written = max(0, node.received.sequence - before.received.sequence)
+                rate = round(written / (node.wall_s - before.wall_s), 1)
+        self._previous = {node.node: node for node in nodes}
+        epoch = None if primary is None else primary.epoch
+        self.samples.append(Sample(at_s=at_s, write_rate=rate, lag_s=lag_s, epoch=epoch, term=term))

@@ -1,0 +1,130 @@
+// Navigation, polling, sign-in and the notices that appear above every page.
+
+import { openAction } from "./actions.js";
+import { request, token } from "./api.js";
+import { badge, byId, dateTime, h, prose, render } from "./dom.js";
+import { drawEdges, overviewPage } from "./overview.js";
+import { tablesPage } from "./tables.js";
+import { timelinePage } from "./timeline.js";
+
+const POLL_MS = 1000;
+const STALE_AFTER_MS = 8000;
+const SUCCESS_SHOWN_S = 30;
+const FAILURE_SHOWN_S = 3600;
+const OPERATION_TONES = { running: "info", done: "ok", failed: "bad", unknown: "warn" };
+
+const overview = { name: "overview", title: "Overview", view: overviewPage };
+const tabs = [overview, { name: "timeline", title: "Timeline", view: timelinePage }];
+let session = null;
+
+const currentTab = () => tabs.find((tab) => `#${tab.name}` === location.hash) ?? overview;
+const mustSignIn = () => Boolean(session?.reads_need_token && !token.get());
+
+async function load(tab) {
+  if (tab.isLoading) return;
+  tab.isLoading = true;
+  try {
+    if (!session && tab === overview) {
+      session = await request("session");
+      tabs.push(...session.panels.map((panel) => ({ ...panel, view: tablesPage })));
+    }
+    if (session && !mustSignIn()) {
+      Object.assign(tab, { data: await request(tab.name), loadedAt: Date.now(), error: "" });
+    }
+  } catch (error) {
+    tab.error = error.message;
+    if (error.status === 401 && session) {
+      session.reads_need_token = true;
+      byId("sign-in-error").textContent = error.message;
+    }
+  }
+  tab.isLoading = false;
+  draw();
+}
+
+function poll() {
+  if (document.hidden) return;
+  load(overview);
+  load(currentTab());
+  draw();
+}
+
+function staleReason(tab) {
+  if (overview.error || tab.error) return overview.error || tab.error;
+  if (overview.data?.status.store.has_majority === false) {
+    return "This node cannot reach a majority of the store.";
+  }
+  return Date.now() - tab.loadedAt > STALE_AFTER_MS ? "Waiting for the node to respond." : "";
+}
+
+function staleNotice(tab, reason) {
+  const { nodes = {}, served_by } = overview.data ?? {};
+  const links = Object.entries(nodes)
+    .filter(([name]) => name !== served_by)
+    .map(([name, { address }]) => [" ", h("a", { href: `//${address}/dashboard/` }, name)]);
+  return h("p.banner.warn",
+    h("strong", "The data is stale. "), reason,
+    tab.loadedAt && ` Last response: ${dateTime(tab.loadedAt / 1000)}.`,
+    links.length > 0 && [" Try another node:", links]);
+}
+
+function operationNotices({ operations = [], at_s } = {}) {
+  const shownS = { running: Infinity, done: SUCCESS_SHOWN_S };
+  return operations
+    .filter(({ state, updated_at_s }) => at_s - updated_at_s < (shownS[state] ?? FAILURE_SHOWN_S))
+    .filter(({ id }) => !sessionStorage.getItem(`dismissed-${id}`))
+    .map(({ id, title, state, detail }) =>
+      h(`div.banner.row.spread.${OPERATION_TONES[state]}`,
+        h("p", h("strong", `${title}: ${state}`), detail && [" · ", prose(detail)]),
+        state !== "running" && h("button.small", { "data-dismiss": id }, "Dismiss")));
+}
+
+function draw() {
+  const tab = currentTab();
+  const locked = mustSignIn();
+  const stale = !locked && staleReason(tab);
+  const cluster = overview.data?.status.cluster ?? "";
+  document.title = `${tab.title} · primacy ${cluster}`;
+  byId("cluster").textContent = cluster;
+  byId("sign-in").hidden = !locked;
+  byId("sign-out").hidden = !token.get();
+  const links = tabs.map(({ name, title }) =>
+    h("a", { href: `#${name}`, "aria-current": name === tab.name && "page" }, title));
+  render(byId("tabs"), links, h("a", { href: "../lab/" }, "Election lab"));
+  const live = !locked && overview.data && badge(`Live from ${overview.data.served_by}`, "ok");
+  render(byId("freshness"), stale ? badge("Stale", "warn") : live);
+  render(byId("notices"), stale && staleNotice(tab, stale), !locked && operationNotices(overview.data));
+  byId("page").classList.toggle("stale", Boolean(stale));
+  render(byId("page"), !locked && (tab.data ? tab.view(tab.data, stale) : h("p.muted", "Loading…")));
+  drawEdges();
+}
+
+byId("sign-in").addEventListener("submit", (event) => {
+  event.preventDefault();
+  token.set(event.target.elements.token.value);
+  event.target.reset();
+  for (const tab of tabs) tab.error = "";
+  poll();
+});
+byId("sign-out").addEventListener("click", () => {
+  token.clear();
+  location.reload();
+});
+document.addEventListener("click", ({ target }) => {
+  const { action, node, dismiss } = target.dataset;
+  if (action) openAction({ kind: action, node }, session, poll);
+  if (dismiss) {
+    sessionStorage.setItem(`dismissed-${dismiss}`, "1");
+    draw();
+  }
+});
+
+if (location.hash.startsWith("#token=")) {
+  token.set(location.hash.slice("#token=".length));
+  history.replaceState(null, "", location.pathname);
+}
+addEventListener("hashchange", poll);
+addEventListener("resize", drawEdges);
+document.addEventListener("visibilitychange", poll);
+setInterval(poll, POLL_MS);
+poll();

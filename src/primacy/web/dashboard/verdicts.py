@@ -1,0 +1,85 @@
+"""Answer the overview's two questions from a status: can I write, and is my data safe?"""
+
+from typing import Literal
+
+import msgspec
+
+from primacy.cluster.control.answers import ClusterAnswer, NodeAnswer
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """An answer with its reason and, if something is wrong, what to do. Commands are in `...`."""
+
+    tone: Literal["ok", "warn", "bad"]
+    answer: str
+    reason: str
+    advice: str = ""
+
+
+def healthy_sync_replicas(status: ClusterAnswer) -> list[str]:
+    return [node.node for node in status.nodes if _acknowledges(node)]
+
+
+def _acknowledges(node: NodeAnswer) -> bool:
+    return node.role == "replica" and node.is_in_sync_set and node.is_healthy
+
+
+def can_write(status: ClusterAnswer) -> Verdict:
+    if not status.store.has_majority:
+        advice = "Restore the missing nodes, or open the dashboard of a node that can reach them."
+        return Verdict("bad", "Not through this node", _sentence(status.problems[0]), advice)
+    primary = next((node for node in status.nodes if node.node == status.primary), None)
+    if primary is None and status.is_paused:
+        reason = "There is no primary, and failovers are paused."
+        return Verdict("bad", "No", reason, "Run `primacy resume`.")
+    if primary is None:
+        advice = "An election takes a few seconds. If this lasts, start the nodes that are down."
+        return Verdict("bad", "No", _sentence(status.problems[0]), advice)
+    reason = f"Primary {primary.node}: {primary.health}."
+    if primary.state in ("unreachable", "unknown"):
+        advice = "A failover starts when its lease expires."
+        if status.is_paused:
+            advice = "Run `primacy resume` to allow a failover."
+        return Verdict("bad", "Probably not", reason, advice)
+    if primary.waiting_commits:
+        advice = "Start or repair a replica, or relax the policy with `primacy durability set`."
+        return Verdict("bad", "No, writes are waiting", reason, advice)
+    if primary.is_read_only or primary.is_disk_full or primary.state != "running":
+        return Verdict("bad", "No", reason, "Run `primacy why` to see what it needs.")
+    if not primary.is_healthy:
+        return Verdict("warn", "Uncertain", reason, "Run `primacy why` for details.")
+    if status.durability and len(healthy_sync_replicas(status)) < status.durability.acks:
+        reason = "Too few replicas are healthy and in sync to acknowledge writes."
+        return Verdict("warn", "Writes may wait", reason, "Start or repair a replica.")
+    return Verdict("ok", "Yes", f"Node {primary.node} is the primary in epoch {status.epoch}.")
+
+
+def is_data_safe(status: ClusterAnswer) -> Verdict:
+    record, last = status.durability, status.last_change
+    if not status.store.has_majority or record is None:
+        reason = "The current durability state is not available."
+        return Verdict("warn", "Unknown", reason, "Keep every node's data directory as it is.")
+    if record.is_degraded:
+        reason = f"No replica acknowledges, so recent writes exist only on {record.primary}."
+        return Verdict("bad", "At risk", reason, "Start or repair a replica.")
+    if record.acks == 0:
+        reason = "Writes do not wait for a replica, so losing the primary can lose recent ones."
+        advice = "With a replica running, use `primacy durability set --acks 1`."
+        return Verdict("warn", "Not guaranteed", reason, advice)
+    if last is not None and (last.may_have_lost or last.accepted_loss):
+        reason = f"The change to epoch {last.epoch} may have lost acknowledged writes."
+        advice = "See `primacy history` and `primacy diverged list`."
+        return Verdict("warn", "Check the last failover", reason, advice)
+    if status.diverged:
+        reason = "A node had transactions that the primary lacks. They were saved."
+        return Verdict("warn", "Review needed", reason, "Run `primacy diverged list`.")
+    reason = f"Every acknowledged write was stored on at least {record.acks + 1} nodes."
+    unhealthy = [node.node for node in status.nodes if not node.is_healthy]
+    if unhealthy:
+        advice = f"Start or repair {', '.join(unhealthy)} before another node fails."
+        return Verdict("warn", "Yes, with less redundancy", reason, advice)
+    return Verdict("ok", "Yes", reason)
+
+
+def _sentence(text: str) -> str:
+    return f"{text[:1].upper()}{text[1:]}."

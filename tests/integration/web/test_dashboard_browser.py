@@ -1,0 +1,109 @@
+"""Use the dashboard of a real SQLite cluster in headless Chromium."""
+
+import subprocess
+import sys
+
+import pytest
+from playwright.sync_api import expect
+from tests.browser import browser_page
+
+import primacy
+
+pytestmark = pytest.mark.servers
+
+TOKEN = "a-token-for-the-dashboard"
+MARKUP = "<img src=x> it's & <b>bold</b>"
+SITES = {"a": {"site": "east"}, "b": {"site": "east"}, "c": {"site": "west"}}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    token = tmp_path_factory.mktemp("dashboard") / "token"
+    token.touch(0o600)
+    token.write_text(TOKEN)
+    settings = {"cluster": {"lease_ttl_s": 8.0}, "api": {"token_file": str(token)}, "nodes": SITES}
+    with primacy.local_cluster(settings=settings, partitions=False) as cluster:
+        yield cluster
+
+
+def card(page, node):
+    return page.locator(f"article[data-node={node}]")
+
+
+def click(page, name, role="button"):
+    page.get_by_role(role, name=name).click()
+
+
+def test_watch_a_failover_then_switch_back(cluster):
+    old = cluster.wait_until_ready()
+    with browser_page() as page:
+        page.goto(cluster.dashboard_url)
+        expect(page.locator(".verdict strong")).to_have_text(["Yes", "Yes"])
+        expect(page.locator(".site h3")).to_have_text(["Site east", "Site west"])
+        expect(page.locator(".edges .sync")).to_have_count(2)
+
+        cluster.kill(old)
+        expect(card(page, old)).to_contain_text("unreachable")
+        expect(card(page, cluster.primary).locator(".badge")).to_have_text(["primary"])
+        expect(page.locator(".verdict strong")).to_have_text(["Yes", "Yes, with less redundancy"])
+        click(page, "Timeline", "link")
+        for text in ("failover", f"{old} stopped renewing", "Why this node", "promotion"):
+            expect(page.locator(".timeline")).to_contain_text(text)
+
+        cluster.start(old)
+        click(page, "Overview", "link")
+        expect(page.locator(".edges .sync")).to_have_count(2)
+        expect(page.locator(".verdict strong")).to_have_text(["Yes", "Yes"])
+        page.get_by_role("button", name=f"Make primary: {old}").press("Enter")
+        dialog = page.get_by_role("dialog")
+        expect(dialog.locator("pre")).to_have_text(f"primacy switchover --to {old}")
+        dialog.get_by_label("API token").fill(TOKEN)
+        page.keyboard.press("Enter")
+        expect(dialog).to_be_hidden()
+        page.reload()
+        expect(page.locator("#notices")).to_contain_text(f"Switch over to {old}: done")
+        assert cluster.wait_until_ready() == old
+
+
+def test_actions_locks_and_stale_data_on_a_narrow_screen(cluster):
+    cluster.wait_until_ready()
+    replica = cluster.replicas[-1]
+    provoked = ("401", "ERR_INTERNET_DISCONNECTED")
+    with browser_page(expected_errors=provoked, viewport={"width": 360, "height": 740}) as page:
+        page.goto(cluster.dashboard_url)
+        dialog = page.get_by_role("dialog")
+        click(page, "Pause failovers")
+        dialog.get_by_label("Reason").fill(MARKUP)
+        dialog.get_by_label("API token").fill("wrong")
+        click(page, "Confirm")
+        expect(dialog).to_contain_text("token is wrong")
+        dialog.get_by_label("API token").fill(TOKEN)
+        click(page, "Confirm")
+        expect(page.locator("#page")).to_contain_text(MARKUP)
+        assert page.evaluate("document.documentElement.scrollWidth") <= 360
+        click(page, "Resume failovers")
+        click(page, "Confirm")
+        expect(page.locator("#page")).not_to_contain_text("paused")
+
+        click(page, f"Reinitialize: {replica}")
+        expect(dialog.locator("pre")).to_have_text(f"primacy reinit {replica} --yes")
+        expect(dialog.get_by_role("button", name="Confirm")).to_be_disabled()
+        dialog.get_by_label("name to confirm").fill(replica)
+        click(page, "Confirm")
+        expect(dialog).to_be_hidden()
+        page.reload()
+        expect(page.locator("#notices")).to_contain_text(f"Reinitialize {replica}: done")
+
+        click(page, "Locks", "link")
+        lock = ["lock", "--config", cluster.config_path, "--ttl", "60", MARKUP, "--", "cat"]
+        with subprocess.Popen(
+            [sys.executable, "-m", "primacy.cli.main", *lock], stdin=subprocess.PIPE
+        ):
+            expect(page.locator("td").first).to_have_text(MARKUP)
+
+        click(page, "Overview", "link")
+        page.context.set_offline(offline=True)
+        expect(page.locator("#freshness")).to_have_text("Stale")
+        expect(page.get_by_role("button", name="Pause failovers")).to_be_disabled()
+        page.context.set_offline(offline=False)
+        expect(page.locator("#freshness")).to_contain_text("Live")
