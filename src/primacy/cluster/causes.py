@@ -54,12 +54,18 @@ class CauseRecorder:
         self._snapshots = snapshots
         self._clock = clock
         self._ttl_s = ttl_s
+        self._term = 0
+        self._elected_at_s = float("-inf")
         self._recent: deque[tuple[float, Event]] = deque(maxlen=DELAYS_KEPT)
         self._waiting: asyncio.Queue[tuple[float, Epoch, str]] = asyncio.Queue(REPORTS_WAITING_MAX)
 
     def __call__(self, event: Event) -> None:
         self._sink(event)
         match event.name, event.fields:
+            case "store-leader", {"leader": str(), "term": int(term)}:
+                if term > self._term > 0:  # In the same term, this node has only reconnected.
+                    self._elected_at_s = self._clock.now_s()
+                self._term = term
             case "loop-stalled" | "store-sync-slow" | "store-leader", _:
                 self._recent.append((self._clock.now_s(), event))
             case "claimed", {"epoch": int(epoch)}:
@@ -93,18 +99,18 @@ class CauseRecorder:
                 await self._clock.sleep(RETRY_AFTER_S)
 
     def _delays(self, *, since_s: float) -> tuple[str, ...]:
-        recent = [(at_s, event) for at_s, event in self._recent if at_s >= since_s]
+        recent = [event for at_s, event in self._recent if at_s >= since_s]
         found = []
         for name, (field, text) in DELAYS.items():
-            times = [float(event.fields[field] or 0) for _, event in recent if event.name == name]
+            times = [float(event.fields[field] or 0) for event in recent if event.name == name]
             # Stalls follow one another, whereas several writes can wait for the same sync.
             lost_s = sum(times) if name == "loop-stalled" else max(times, default=0.0)
             if lost_s >= self._ttl_s / 10:
                 found.append(text.format(lost_s))
-        leaders = [event.fields["leader"] for _, event in recent if event.name == "store-leader"]
-        if leaders:
-            outcome = f"elected {leaders[-1]} as its leader" if leaders[-1] else "had no leader"
-            found.append(f"the store {outcome}")
+        if self._elected_at_s >= since_s:
+            found.append("the store held an election")
+        elif any(event.name == "store-leader" for event in recent):
+            found.append("contact with the store's leader was lost")
         return tuple(found)
 
 

@@ -92,6 +92,7 @@ def node_of(parts: Components) -> Node:
         cluster=config.cluster.name,
         name=node,
         is_witness=is_witness,
+        position_unit=ENGINES[config.cluster.engine].position_unit,
         lease_ttl_s=config.lease_ttl_s,
         status_stale_after_s=policy(config).status_stale_after_s,
         page=None if is_witness else adapter_for(config).page(config, node),

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from primacy.clock import SystemClock
 from primacy.cluster.control.roster import Roster
-from primacy.config import Config
+from primacy.config import ENGINES, Config
 from primacy.config.live import NodeMap
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.client import StoreClient
@@ -21,6 +21,7 @@ def roster(config: Config) -> Roster:
         cluster=config.cluster.name,
         members=config.members,
         data_nodes=config.data_nodes,
+        position_unit=ENGINES[config.cluster.engine].position_unit,
         never_promote=frozenset(name for name in config.members if config.node(name).never_promote),
         cascaded=frozenset({*config.upstreams, *set(config.data_nodes) - set(config.active_nodes)}),
         non_voters=frozenset(config.members) - frozenset(config.voters),

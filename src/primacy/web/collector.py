@@ -8,6 +8,7 @@ from pathlib import Path
 from primacy.clock import Clock
 from primacy.cluster.snapshot import SnapshotSlot
 from primacy.coordination.api import Store, StoreStatus
+from primacy.engines.api import PositionUnit
 from primacy.errors import OutcomeUnknown, Unavailable
 from primacy.model import NodeId
 from primacy.routing.status_socket import heard
@@ -34,6 +35,7 @@ class Node:
     """Of the deadline page; None on a witness."""
     router: Path
     """The socket of this host's router."""
+    position_unit: PositionUnit = "transactions"
 
 
 class FactCollector:
@@ -73,6 +75,7 @@ class FactCollector:
             is_witness=node.is_witness,
             lease_ttl_s=node.lease_ttl_s,
             status_stale_after_s=node.status_stale_after_s,
+            position_unit=node.position_unit,
             shown=shown,
             shown_age_s=0.0 if shown is None else max(0.0, self._clock.now_s() - shown.at_s),
             page=self._page(),

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from primacy.cluster.snapshot import AgentSnapshot
 from primacy.coordination.api import StoreStatus
-from primacy.engines.api import ServerState
+from primacy.engines.api import BYTES_PER_TRANSACTION, PositionUnit, ServerState
 from primacy.model import NodeId, Role
 from primacy.replication.records import NodeStatus
 from primacy.routing.router import RouterStatus
@@ -55,6 +55,7 @@ class Facts:
     """A node whose status has not changed for this long is taken for silent."""
     shown: AgentSnapshot | None = None
     """The agent's newest view; None before the first, and always on a witness."""
+    position_unit: PositionUnit = "transactions"
     shown_age_s: float = 0.0
     data_node_count: int | None = None
     page: PageFacts = field(default_factory=PageFacts)
@@ -122,6 +123,13 @@ class Facts:
         )
 
     def behind_transactions(self, *, is_received: bool = False) -> int | None:
+        """The lag in transactions, which is an estimate if the engine's positions count bytes."""
+        distance = self.behind(is_received=is_received)
+        if distance is None or self.position_unit == "transactions":
+            return distance
+        return -(-distance // BYTES_PER_TRANSACTION)
+
+    def behind(self, *, is_received: bool = False) -> int | None:
         """What the primary has and this node has not applied (or received). None: not known, since
         there is no primary, or it is silent."""
         primary = self._heard_primary

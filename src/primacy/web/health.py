@@ -223,8 +223,10 @@ def _too_far_behind(facts: Facts, lag: LagMax | None, mode: Mode) -> str:
             return "no heartbeat was applied here yet"
         is_near = age_s <= lag.seconds or facts.has_newest_heartbeat
         return "" if is_near else f"the newest heartbeat is {age_s:.1f} s old"
-    behind = facts.behind_transactions(is_received=mode == "write")
+    unit, allowed, measure = "transactions", lag.transactions or 0, facts.behind_transactions
+    if facts.position_unit == "bytes" and lag.size_bytes is not None:
+        unit, allowed, measure = "bytes", lag.size_bytes, facts.behind
+    behind = measure(is_received=mode == "write")
     if behind is None:
         return "the lag is not known because no primary is reporting"
-    allowed = lag.transactions or 0
-    return "" if behind <= allowed else f"{behind} transactions behind, {allowed} are allowed"
+    return "" if behind <= allowed else f"{behind} {unit} behind, {allowed} are allowed"

@@ -23,10 +23,11 @@ _TRANSACTIONS = "tx"
 
 @dataclass(frozen=True, slots=True)
 class LagMax:
-    """One of the two is set."""
+    """A limit in seconds or in transactions. `size_bytes` is also set if it was given in bytes."""
 
     transactions: int | None = None
     seconds: float | None = None
+    size_bytes: int | None = None
 
 
 def lag_max(text: str) -> LagMax:
@@ -41,7 +42,8 @@ def lag_max(text: str) -> LagMax:
     if unit in _SECONDS:
         return LagMax(seconds=number * _SECONDS[unit])
     if unit in _BYTES and number * _BYTES[unit] <= LAG_MAX:
-        return LagMax(transactions=-(-number * _BYTES[unit] // BYTES_PER_TRANSACTION))
+        size = number * _BYTES[unit]
+        return LagMax(transactions=-(-size // BYTES_PER_TRANSACTION), size_bytes=size)
     raise _nonsense(text)
 
 

@@ -34,7 +34,7 @@ def click(page, name, role="button"):
     page.get_by_role(role, name=name).click()
 
 
-def test_watch_a_failover_then_switch_back(cluster):
+def test_watch_a_failover_switch_back_and_step_through_the_lab(cluster):
     old = cluster.wait_until_ready()
     with browser_page() as page:
         page.goto(cluster.dashboard_url)
@@ -58,11 +58,18 @@ def test_watch_a_failover_then_switch_back(cluster):
         dialog = page.get_by_role("dialog")
         expect(dialog.locator("pre")).to_have_text(f"primacy switchover --to {old}")
         dialog.get_by_label("API token").fill(TOKEN)
+        expect(dialog.get_by_role("button", name="Confirm")).to_be_enabled()
         page.keyboard.press("Enter")
         expect(dialog).to_be_hidden()
         page.reload()
         expect(page.locator("#notices")).to_contain_text(f"Switch over to {old}: done")
         assert cluster.wait_until_ready() == old
+
+        click(page, "Election lab", "link")
+        expect(page.locator("main")).to_have_attribute("aria-busy", "false")
+        events = page.locator("#events").text_content()
+        page.keyboard.press("ArrowRight")
+        expect(page.locator("#events")).not_to_have_text(events)
 
 
 def test_actions_locks_and_stale_data_on_a_narrow_screen(cluster):

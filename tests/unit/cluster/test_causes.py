@@ -37,6 +37,7 @@ async def cause_after(node, *events):
 
 def test_a_lost_lease_is_reported_with_where_the_time_went():
     events = [
+        Event("store-leader", {"leader": "a", "term": 1}),
         Event("store-sync-slow", {"took_s": 9.0}),
         Event("store-leader", {"leader": "c", "term": 2}),
         Event("lease-lost", {"reason": "no renewal"}),
@@ -45,13 +46,19 @@ def test_a_lost_lease_is_reported_with_where_the_time_went():
     ]
     assert asyncio.run(cause_after(B, *events)) == (
         "b lost its lease: no renewal; seen on b: the event loop stalled for 20.0 s,"
-        " a disk sync of the store took 9.0 s, the store elected c as its leader"
+        " a disk sync of the store took 9.0 s, the store held an election"
     )
 
 
 def test_a_primary_that_steps_down_reports_its_reason():
     event = Event("gave-up", {"epoch": 3, "reason": "the database exited"})
     assert asyncio.run(cause_after(B, event)) == "b stepped down: the database exited"
+
+
+def test_reconnecting_to_the_same_leader_is_not_called_an_election():
+    events = [Event("store-leader", {"leader": leader, "term": 1}) for leader in ("c", None, "c")]
+    cause = asyncio.run(cause_after(B, *events, Event("lease-lost", {"reason": "no renewal"})))
+    assert cause.endswith("seen on b: contact with the store's leader was lost")
 
 
 def test_the_successor_reports_a_primary_that_vanished():

@@ -268,3 +268,8 @@ def test_streaming_filter_excludes_a_replica_that_receives_nothing():
     assert judged(Check.REPLICA, idle).is_ok
     assert not judged(Check.REPLICA, idle, streaming=True).is_ok
     assert judged(Check.READ_ONLY_SYNC, replica(), streaming=True).is_ok
+
+
+@pytest.mark.parametrize(("limit", "is_ok"), [("20", True), ("19", False), ("1tx", True)])
+def test_lag_limits_where_positions_count_bytes(limit, is_ok):
+    assert judged(Check.REPLICA, replica(position_unit="bytes"), lag=lag_max(limit)).is_ok == is_ok

@@ -29,6 +29,7 @@ WAIT = "Wait"
 """The action that is recorded while the planner has nothing to do."""
 
 HISTORY_COLUMNS = ("epoch", "when (UTC)", "kind", "primary", "lost", "cause", "reason", "steps")
+SHORT_COLUMNS = 4
 
 
 def history(
@@ -49,7 +50,12 @@ def history(
     if is_json:
         say_json(as_json(answer)["epochs"])
     elif answer.epochs:
-        console().print(table(HISTORY_COLUMNS, [history_row(each) for each in answer.epochs]))
+        console().print(
+            table(
+                (*HISTORY_COLUMNS[:SHORT_COLUMNS], "details"),
+                [_folded(history_row(each)) for each in answer.epochs],
+            )
+        )
     else:
         say("no primary has been elected yet")
 
@@ -120,3 +126,10 @@ def history_row(record: EpochAnswer) -> list[str]:
         record.reason,
         steps(record.steps_s),
     ]
+
+
+def _folded(row: list[str]) -> list[str]:
+    """Put the long cells of a row on labelled lines, so that the table fits a terminal."""
+    cells = list(zip(HISTORY_COLUMNS, row, strict=True))[SHORT_COLUMNS:]
+    details = "\n".join(f"{name}: {text}" for name, text in cells if text not in ("", "-"))
+    return [*row[:SHORT_COLUMNS], details]

@@ -167,7 +167,7 @@ def _position(text: str | None) -> str:
 
 def _behind(node: NodeAnswer) -> str:
     if node.behind_transactions is None:
-        return "-"
+        return "-" if node.behind_bytes is None else f"{node.behind_bytes} B"
     size = f", {node.behind_bytes} B" if node.behind_bytes else ""
     return f"{node.behind_transactions}{size}"
 

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from primacy.engines.api import PositionUnit
 from primacy.errors import NotFound, Rejected
 from primacy.model import NodeId
 from primacy.replication.records import DurabilityPolicy
@@ -14,6 +15,7 @@ class Roster:
     cluster: str
     members: tuple[NodeId, ...]
     data_nodes: tuple[NodeId, ...]
+    position_unit: PositionUnit = "transactions"
     never_promote: frozenset[NodeId] = frozenset()
     cascaded: frozenset[NodeId] = frozenset()
     """Who gets the log by way of a replica: in the sync set only while others are missing."""

@@ -53,7 +53,7 @@ def is_in_sync_set(picture: ClusterStatus, node: NodeId) -> bool:
 
 
 def behind(picture: ClusterStatus, node: NodeId) -> int | None:
-    """Transactions that the primary has and this node has not applied. None: not known."""
+    """How much of the primary's log is not applied, in position units. None if unknown."""
     if picture.primary is None or role(picture, node) is not Role.REPLICA:
         return None
     own, primary = picture.nodes.get(node), picture.nodes.get(picture.primary.node)
@@ -238,13 +238,14 @@ def answer_of(picture: ClusterStatus) -> ClusterAnswer:
 
 def _node_answer(picture: ClusterStatus, node: NodeId) -> NodeAnswer:
     status, said = picture.nodes.get(node), health(picture, node)
+    distance, in_bytes = behind(picture, node), picture.position_unit == "bytes"
     shown = NodeAnswer(
         node=node,
         role=role(picture, node).value,
         health=said,
         state=None if node in picture.stores else "unreachable",
         is_healthy=said == "ok",
-        behind_transactions=behind(picture, node),
+        behind_transactions=None if in_bytes else distance,
         is_in_sync_set=is_in_sync_set(picture, node),
         suspicion=suspicion(picture, node),
     )
@@ -271,7 +272,7 @@ def _node_answer(picture: ClusterStatus, node: NodeId) -> NodeAnswer:
         io_thread=status.is_receiving,
         sql_thread=status.is_applying,
         acknowledges=status.acknowledges,
-        behind_bytes=None if shown.behind_transactions is None else status.lag_bytes,
+        behind_bytes=distance if in_bytes or distance is None else status.lag_bytes,
         behind_s=status.lag_s if shown.role == Role.REPLICA.value and picture.primary else None,
         upstream=status.upstream,
         path=[_hop_answer(each) for each in status.path],

@@ -62,6 +62,7 @@ async def read_picture(
         cluster=roster.cluster,
         members=roster.members,
         witnesses=roster.witnesses,
+        position_unit=roster.position_unit,
         configured=roster.durability,
         read_at_s=clock.wall_s(),
         stores=stores,

@@ -8,6 +8,7 @@ import msgspec
 
 from primacy.cluster.causes import CAUSES_PREFIX, EndReport, cause_of
 from primacy.coordination.api import NO_LEASE, KeyValue, LeaseId, StoreStatus
+from primacy.engines.api import PositionUnit
 from primacy.errors import Rejected
 from primacy.model import Epoch, NodeId, Revision
 from primacy.replication.records import (
@@ -43,6 +44,7 @@ class ClusterStatus:
     cluster: str
     members: tuple[NodeId, ...]
     witnesses: frozenset[NodeId] = frozenset()
+    position_unit: PositionUnit = "transactions"
     read_at_s: float = 0.0
     """Wall time of the reader."""
     has_majority: bool = True

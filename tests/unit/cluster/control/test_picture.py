@@ -300,3 +300,8 @@ def test_a_blocked_election_names_what_it_waits_for():
 def test_a_replica_that_falls_behind_is_a_problem():
     nodes = {**well().nodes, C: replica(C, lag_s=44.0, is_lag_growing=True)}
     assert problems(well(nodes=nodes)) == ["c: falling behind: 44 s behind the primary"]
+
+
+def test_a_distance_in_bytes_is_not_shown_as_transactions():
+    node = answer_of(well(position_unit="bytes")).nodes[1]
+    assert (node.behind_transactions, node.behind_bytes) == (None, 2)

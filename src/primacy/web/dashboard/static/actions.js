@@ -3,13 +3,15 @@
 import { request, token } from "./api.js";
 import { byId, h, render } from "./dom.js";
 
+const RECHECK_MS = 1000;
+
 const dialog = byId("dialog");
 const form = byId("action");
 const fields = form.elements;
 const error = byId("action-error");
 let current = null;
 
-export async function openAction(action, session, onStarted) {
+export function openAction(action, session, onStarted) {
   const opened = (current = { action, onStarted });
   form.reset();
   error.textContent = "";
@@ -19,8 +21,16 @@ export async function openAction(action, session, onStarted) {
   showField("token", session.changes_need_token && !token.get());
   render(byId("preview"), h("h2", { id: "action-title" }, "Checking…"));
   dialog.showModal();
+  loadPreview(opened, session);
+}
+
+/** Repeats while the action is blocked, so that the dialog unlocks when the cluster is ready. */
+async function loadPreview(opened, session) {
+  if (opened !== current || !dialog.open) return;
+  const { action } = opened;
   try {
     opened.preview = await request(`preview?kind=${action.kind}&node=${action.node ?? ""}`);
+    if (opened.preview.blockers.length) setTimeout(loadPreview, RECHECK_MS, opened, session);
     if (session.read_only_reason) opened.preview.blockers.push(session.read_only_reason);
     if (opened === current) drawPreview();
   } catch (failure) {

@@ -14,7 +14,10 @@ export function overviewPage(data, isStale) {
       h("ul", messages.map((message) => h("li", prose(message))))),
     h("section.card.stack",
       h("div.row.spread",
-        h("div.row", h("h2", "Topology"), badge(data.engine), status.is_paused && badge("paused", "warn")),
+        h("div.row", h("h2", "Topology"),
+          badge(data.engine),
+          status.store.leader && badge(`store leader: ${status.store.leader}`),
+          status.is_paused && badge("paused", "warn")),
         h("button", pause, status.is_paused ? "Resume failovers" : "Pause failovers")),
       h("div.topology.scroll", h("svg.edges", { "aria-hidden": true }), sites(data, isStale))),
     h("div.grid", charts(data)),
@@ -36,7 +39,7 @@ function sites(data, isStale) {
       h("div.level.followers", cards(nodes.filter(({ role }) => role !== "primary")))));
 }
 
-function nodeCard(node, { status, nodes }, isStale) {
+function nodeCard(node, { nodes }, isStale) {
   const isDown = ["unreachable", "unknown"].includes(node.state);
   const isReplica = node.role === "replica" && !isDown;
   const roleTone = node.role === "primary" ? "info" : "neutral";
@@ -56,7 +59,7 @@ function nodeCard(node, { status, nodes }, isStale) {
       h("h4", node.node),
       isDown ? badge(node.state, "bad") : badge(node.role, roleTone),
       isReplica && badge(sync, node.is_in_sync_set ? "ok" : "neutral")),
-    h("p.muted", nodes[node.node]?.address, status.store.leader === node.node && " · store leader"),
+    h("p.muted", nodes[node.node]?.address),
     h("p", summary(node)),
     isReplica && h("div.row",
       nodes[node.node]?.can_promote && button("switchover", "Make primary"),
