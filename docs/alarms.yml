@@ -197,3 +197,11 @@ groups:
         annotations:
           summary: "{{ $labels.node }} keeps failing an action"
           runbook: docs/runbooks/PrimacyActionsFail.md
+      - alert: PrimacyCertificateExpires
+        expr: >-
+          primacy_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: "a certificate of {{ $labels.node }} expires within 30 days"
+          runbook: docs/runbooks/PrimacyCertificateExpires.md

@@ -40,6 +40,7 @@ from primacy.config import ENGINES
 from primacy.coordination.api import Store
 from primacy.daemon.store_access import roster, singles_of, store_of
 from primacy.engines.api import Capabilities
+from primacy.errors import Rejected
 from primacy.model import NodeId
 
 REMOTE_SLACK_S = 15.0
@@ -282,9 +283,18 @@ async def way_of(
 ) -> AsyncIterator[ClusterAccess]:
     """As the command line says. `Rejected` for a file or an address that cannot be used."""
     if api is not None:
-        yield HttpAccess(ApiClient.at(api, token_file))
+        yield HttpAccess(ApiClient.at(api, token_file, _cluster_ca(config)))
         return
     found = loaded(config)
     async with store_of(found) as store, singles_of(found) as singles:
         desk = ControlContext(store, roster(found), SystemClock(), singles)
         yield StoreAccess(desk, singles, ENGINES[found.cluster.engine])
+
+
+def _cluster_ca(config: Path | None) -> Path | None:
+    """The CA of the configuration file, which `--api` uses but does not require."""
+    try:
+        found = loaded(config)
+    except Rejected:
+        return None
+    return None if found.tls.mode == "off" else found.directory / found.tls.ca_file

@@ -15,6 +15,7 @@ from typing import Annotated
 
 import typer
 
+from primacy.cli.caller import as_caller
 from primacy.cli.format import complain, say
 from primacy.errors import InvariantBroken, PrimacyError, Rejected
 
@@ -48,6 +49,8 @@ COMMANDS = {
     "restart": "restart",
     "report": "report",
     "config": "config",
+    "certs": "certs",
+    "user": "user",
     "node": "node",
     "recover": "recover",
     "jobs": "jobs",
@@ -112,7 +115,8 @@ def exit_code_of(arguments: Sequence[str]) -> int:
     """Run one command line. Never raises; a traceback is kept in a file."""
     try:
         wanted = arguments[0] if arguments else ""
-        application(wanted)(args=list(arguments), prog_name="primacy")
+        with as_caller(arguments):
+            application(wanted)(args=list(arguments), prog_name="primacy")
     except SystemExit as end:
         return end.code if isinstance(end.code, int) else EXIT_NOT_NOW if end.code else 0
     except KeyboardInterrupt:

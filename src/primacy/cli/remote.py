@@ -1,6 +1,7 @@
 """A blocking client for a node's HTTP API that returns typed responses and raises its errors."""
 
 import http.client
+import ssl
 import urllib.parse
 import urllib.request
 from collections.abc import Mapping
@@ -29,9 +30,10 @@ ANSWER_BYTES_MAX = 16 << 20
 class ApiClient:
     url: str
     token: str | None = None
+    context: ssl.SSLContext | None = None
 
     @classmethod
-    def at(cls, url: str, token_file: Path | None) -> "ApiClient":
+    def at(cls, url: str, token_file: Path | None, ca_file: Path | None = None) -> "ApiClient":
         """`Rejected` for an address that is none, or a token that cannot be used."""
         parts = urllib.parse.urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
@@ -40,7 +42,8 @@ class ApiClient:
                 hint="Use a URL such as http://10.0.0.1:7104.",
             )
         token = None if token_file is None else read_token(token_file)
-        return cls(url.rstrip("/"), token)
+        context = None if ca_file is None else ssl.create_default_context(cafile=ca_file)
+        return cls(url.rstrip("/"), token, context)
 
     def get(self, path: str, query: Mapping[str, str], kind: type[T]) -> T:
         asked = f"{path}?{urllib.parse.urlencode(query)}" if query else path
@@ -61,7 +64,9 @@ class ApiClient:
     def _answer(self, request: urllib.request.Request, kind: type[T], within_s: float) -> T:
         is_change = request.data is not None
         try:
-            with urllib.request.urlopen(request, timeout=within_s) as response:
+            with urllib.request.urlopen(
+                request, timeout=within_s, context=self.context
+            ) as response:
                 raw: bytes = response.read(ANSWER_BYTES_MAX)
                 status = response.status
         except HTTPError as error:
@@ -110,6 +115,11 @@ def _silence(url: str, error: Exception, *, is_change: bool) -> PrimacyError:
     """Nobody was there: nothing was asked. The answer was lost: who knows."""
     reason = error.reason if isinstance(error, URLError) else error
     was_asked = not isinstance(error, URLError)
+    if isinstance(reason, ssl.SSLCertVerificationError):
+        return Rejected(
+            f"cannot verify the certificate of {url}: {reason.verify_message}",
+            hint="Set SSL_CERT_FILE to the cluster's ca.crt, or pass --config.",
+        )
     if is_change and was_asked:
         return OutcomeUnknown(
             f"the answer of {url} was lost: {reason}", hint="See `primacy history`."

@@ -9,11 +9,15 @@ import hashlib
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from pathlib import Path
+from typing import get_args
 
 from primacy.config.engines import ENGINE_KEYS
 from primacy.config.problems import Problem
+from primacy.config.secret import token_problems
 from primacy.config.sections import Config
 from primacy.engines.mariadb.option_names import is_one_of
+from primacy.net.network import Mode
 
 LEASE_FACTOR_MAX = 3.0
 """While the cluster rolls, old and new agents elect the store's leader together: a heartbeat of the
@@ -25,6 +29,7 @@ SETTINGS = "mariadb.settings."
 TAKEN_OVER = re.compile(
     r"""cluster\.(profile|lease_ttl_s|failovers_before_back_off|preferred_site|return_to_preferred)
     | durability\.\w+
+    | tls\.(mode|extra_hosts) | cluster\.insecure | api\.token_file
     | router\.\w+
     | nodes\.[\w-]+\.(site|priority|never_promote|upstream)"""
     + "".join(rf"|{each.section}\.({each.changeable_keys})" for each in ENGINE_KEYS.values()),
@@ -103,11 +108,29 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
         for each in changes(before, after)
         if each.key.startswith(SETTINGS) and _loads_code(each.key.removeprefix(SETTINGS))
     ]
+    found += _security_refusals(before, after)
     old_s, new_s = before.lease_ttl_s, after.lease_ttl_s
     if max(old_s, new_s) > LEASE_FACTOR_MAX * min(old_s, new_s):
         rule = f"from {old_s} s: at most threefold at once. Go in two steps"
         found.append(Problem("cluster.lease_ttl_s", f"{new_s}", rule))
     return found
+
+
+def _security_refusals(before: Config, after: Config) -> Iterator[Problem]:
+    modes, old, new = get_args(Mode), before.tls.mode, after.tls.mode
+    if abs(modes.index(old) - modes.index(new)) > 1:
+        yield Problem("tls.mode", repr(new), f"change it one step at a time: {', '.join(modes)}")
+    elif old == "off" != new and not any(
+        Path(tls.ca_file).exists() and Path(tls.cert_file).exists()
+        for tls in map(after.node_tls, after.members)
+    ):
+        rule = "this host has no certificate. Run `primacy certs init` and copy the bundles"
+        yield Problem("tls.mode", repr(new), rule)
+    if (token := after.api.token_file) != before.api.token_file:
+        if before.api.token_file or token != "primacy.token":
+            yield Problem("api.token_file", repr(token), 'only "primacy.token" can be added online')
+        else:
+            yield from token_problems(after.directory / token, "api.token_file")
 
 
 def _loads_code(variable: str) -> bool:
@@ -116,7 +139,7 @@ def _loads_code(variable: str) -> bool:
 
 
 def needs_server_restart(changed: list[Changed]) -> bool:
-    return any(NEEDS_SERVER.fullmatch(each.key) for each in changed)
+    return any(each.key == "tls.mode" or NEEDS_SERVER.fullmatch(each.key) for each in changed)
 
 
 def _tree(config: Config) -> Mapping[str, object]:

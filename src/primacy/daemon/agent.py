@@ -116,6 +116,7 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
         tasks.create_task(files.run(), name="config-keeper")
         tasks.create_task(sync_feature_level(parts, store, life.name), name="feature-level")
         tasks.create_task(resume_jobs(parts, store), name="jobs")
+        tasks.create_task(_sync_security(parts, store), name="security")
         keeper = RouterSupervisor(parts)
         nodes.on_change.append(lambda: tasks.create_task(keeper.check_adopted()))
         tasks.create_task(keeper.run(), name="router-keeper")
@@ -133,6 +134,11 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
         if parts.config.api.enabled:
             api = tasks.create_task(_api(parts, server, window, counted), name="api")
             life.ends_first(api)
+
+
+async def _sync_security(parts: Components, store: Store) -> None:
+    module = await asyncio.to_thread(importlib.import_module, "primacy.security.node_sync")
+    await module.NodeSync(parts.config, parts.node, store, parts.clock, parts.events).run()
 
 
 async def _witness(parts: Components, life: ProcessLifecycle, store: Store) -> None:

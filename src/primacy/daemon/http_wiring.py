@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from functools import partial
 
 from starlette.types import ASGIApp
@@ -16,6 +17,7 @@ from primacy.daemon.components import Components, router_socket
 from primacy.daemon.http_reload import following_nodes
 from primacy.daemon.store_access import roster, singles_of, store_of
 from primacy.model import Address
+from primacy.security.inspection import expiry_times
 from primacy.telemetry import Counted
 from primacy.web.access import Access
 from primacy.web.app import Api
@@ -31,14 +33,15 @@ def api_server(
     """The API of this node, for a task of the agent."""
     config, node = parts.config, parts.node
     listen = config.api_door(node)
+    network = config.network(node)
     access = Access(
         config.api_token(),
         is_loopback=is_loopback(listen.host),
-        reads_need_token=config.tls.mode == "require",
+        reads_need_token=network.requires_tls,
     )
 
     def count() -> ProcessFacts:
-        return process_facts(server, counted)
+        return replace(process_facts(server, counted), certificates=expiry_times(network.tls))
 
     @asynccontextmanager
     async def build(state: Background) -> AsyncIterator[ASGIApp]:
@@ -71,7 +74,7 @@ def api_server(
         ):
             yield application
 
-    return ApiServer(listen, serve, clock=parts.clock, events=parts.events)
+    return ApiServer(listen, serve, network=network, clock=parts.clock, events=parts.events)
 
 
 def node_infos(config: Config) -> dict[str, NodeInfo]:

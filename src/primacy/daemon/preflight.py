@@ -21,6 +21,7 @@ from primacy.config import (
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.lifecycle import noted, unnoted
 from primacy.model import NodeId
+from primacy.security.inspection import tls_problems
 
 
 def check_run(config: Config, node: str) -> None:
@@ -37,6 +38,7 @@ def check_run(config: Config, node: str) -> None:
         keys -= {*SERVER_DOORS}
     problems = list(_port_problems(config, node, keys))
     problems += _api_problems(config, node)
+    problems += tls_problems(config, node)
     problems += _state_dir_problems(config, node)
     if has_database:
         problems += _engine_problems(config, node)

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from primacy.clock import SystemClock
+from primacy.cluster.control.audit import audited
 from primacy.cluster.control.roster import Roster
 from primacy.config import ENGINES, Config
 from primacy.config.live import NodeMap
@@ -48,7 +49,7 @@ async def store_of(config: Config) -> AsyncIterator[DeclaredStore]:
     async with StoreClient(
         addresses, SystemClock(), random.Random(), tls=config.admin_tls()
     ) as client:
-        yield client
+        yield audited(client, SystemClock())
 
 
 @asynccontextmanager

@@ -25,6 +25,8 @@ class ClusterOptions:
     """The number of nodes, named a, b, c and so on. A new cluster defaults to three."""
     consensus: str | None = None
     """The embedded store's algorithm: "raft" (the default) or "paxos"."""
+    tls: bool | None = None
+    """Require TLS and credentials on every port."""
     settings: Settings = field(default_factory=dict)
     """Further configuration. Keys of a single node go under `{"nodes": {"c": {...}}}`."""
 
@@ -43,6 +45,8 @@ class ClusterOptions:
         """Return the settings that were asked for explicitly."""
         keys = {
             "cluster.engine": self.engine,
+            "tls.mode": "require" if self.tls else None,
+            "api.token_file": "primacy.token" if self.tls else None,
             "cluster.consensus": self.consensus,
         }
         given = [nested(key, value) for key, value in keys.items() if value is not None]

@@ -64,6 +64,11 @@ def _create(directory: Path, options: ClusterOptions) -> Config:
     if not directory.exists():
         make_open_folder(directory)
         (directory / ".gitignore").write_text("*\n")
+    if config.tls.mode != "off":
+        from primacy.security import bundles
+
+        bundles.create_certificates(config)
+        bundles.create_secret(directory / bundles.TOKEN_FILE)
     (directory / MARKER).write_text("Start with `primacy up` and stop with `primacy down`.\n")
     return config
 

@@ -49,6 +49,7 @@ CONFIG_SEEN_PREFIX = "cluster/configs/"
 HISTORY_PREFIX = "cluster/history/"
 POLICY_KEY = "cluster/policy"
 DIVERGED_PREFIX = "cluster/diverged/"
+ROUTERS_PREFIX = "cluster/routers/"
 DECISIONS_PREFIX = "cluster/decisions/"
 
 DECISIONS_KEPT = 200

@@ -121,6 +121,8 @@ def why_cut(
     """Why an open connection to there must end now; None while it may go on."""
     primary = view.primary
     if destination.epoch is None:
+        if destination.node == waiting_primary(view, policy, now_s=now_s):
+            return None
         if primary is not None and primary.node == destination.node:
             return f"{destination.node} has become the primary"
         if destination.node in standing_still(view, policy, now_s=now_s):
@@ -137,14 +139,26 @@ def why_cut(
 
 def state_of_rw(
     view: RouterView, policy: RoutePolicy, *, now_s: float
-) -> tuple[PrimaryRecord | None, bool, bool, Set[NodeId]]:
+) -> tuple[PrimaryRecord | None, bool, bool, Set[NodeId], NodeId | None]:
     """All that an open session depends on: while it is the same, none has to be looked at."""
     return (
         view.primary,
         is_confirmed(view, policy, now_s=now_s),
         is_switching(view, now_s=now_s),
         standing_still(view, policy, now_s=now_s),
+        waiting_primary(view, policy, now_s=now_s),
     )
+
+
+def waiting_primary(view: RouterView, policy: RoutePolicy, *, now_s: float) -> NodeId | None:
+    """The node that was elected a while ago and still has no replica to acknowledge its writes.
+
+    It is read-only and has the newest data. With two data nodes it is the only one left to read.
+    """
+    if view.primary is None or view.durability is None or view.open_epoch is not None:
+        return None
+    is_overdue = now_s - view.elected_at_s > FAILOVER_TTLS * policy.ttl_s
+    return view.primary.node if is_overdue and is_confirmed(view, policy, now_s=now_s) else None
 
 
 def standing_still(view: RouterView, policy: RoutePolicy, *, now_s: float) -> Set[NodeId]:
@@ -205,7 +219,12 @@ def _to_replica(
         if (view.primary is None or node != view.primary.node)
         and _is_fit(view.nodes[node], view, policy, now_s=now_s)
     ]
+    waiting = waiting_primary(view, policy, now_s=now_s)
+    if waiting is not None and not fits:
+        fits = [waiting]
     if question.is_forwarded:
+        if here == waiting:
+            return ToDatabase(here, None)
         if here in view.nodes:
             return _here(question, view)
         return Refuse(f"{here} has no database that this router knows")

@@ -23,10 +23,11 @@ from primacy.model import Address, NodeId
 from primacy.net.network import PLAIN, Network
 from primacy.replication.records import PREFIX, PRIMARY_KEY
 from primacy.routing.listeners import ListenerLimits, Listeners, PortKind
+from primacy.routing.reachability import watch_primary
 from primacy.routing.refusals import RefusalEncoder
 from primacy.routing.route import RoutePolicy, is_confirmed, state_of_rw
 from primacy.routing.session import Permits, SessionContext
-from primacy.routing.view import RouterView, confirmed, followed, listed
+from primacy.routing.view import RouterView, confirmed, followed, listed, with_election_time
 from primacy.telemetry import Event, Sink
 
 RECONNECT_S = 0.1
@@ -138,6 +139,7 @@ class Router:
             tasks.create_task(self._confirm())
             tasks.create_task(self._know_strangers())
             tasks.create_task(self._look_at_page())
+            tasks.create_task(watch_primary(self._surroundings(), self._store))
             self.listening.set()
             await asyncio.Event().wait()
 
@@ -270,7 +272,7 @@ class Router:
     def _take(self, view: RouterView) -> None:
         for key in view.unreadable if view is not self._view else ():
             self._events(Event("router-record-unreadable", {"key": key}))
-        self._view = view
+        self._view = view = with_election_time(view, self._view, now_s=self._clock.boottime_s())
         rw = state_of_rw(view, self._settings.policy, now_s=self._clock.boottime_s())
         was_rw, self._rw = self._rw, rw
         if self._doors is not None:

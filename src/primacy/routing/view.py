@@ -54,6 +54,8 @@ class RouterView:
     primary_mod: Revision = Revision(0)
     primary_as_of: Revision = Revision(0)
     """The state of the store that `primary` is taken from; at or after `revision`."""
+    elected_at_s: float = float("inf")
+    """When this router first saw `primary`."""
     epoch: Epoch = Epoch(0)
     """The counter: the epoch of the last primary record that was created."""
     durability: DurabilityRecord | None = None
@@ -109,6 +111,11 @@ def confirmed(view: RouterView, found: RangeResult, *, sent_at_s: float) -> Rout
         return after
     item = found.items[0] if found.items else None
     return _with_primary(after, item, as_of=found.revision)
+
+
+def with_election_time(view: RouterView, before: RouterView, *, now_s: float) -> RouterView:
+    at_s = before.elected_at_s if view.primary == before.primary else now_s
+    return view if at_s == view.elected_at_s else replace(view, elected_at_s=at_s)
 
 
 def _as_old_as(old: RouterView, fresh: RouterView) -> RouterView:

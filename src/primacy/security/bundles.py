@@ -5,14 +5,16 @@ key, the administrator's certificate or the key of another host.
 """
 
 import os
+import secrets
 from pathlib import Path
 
-from primacy.config import Config
+from primacy.config import SECRET_BYTES, Config
 from primacy.net.tls import Identity, Kind, Tls
 from primacy.runtime.files import PRIVATE, replace_file
 from primacy.security.authority import CERTIFICATE_DAYS, Authority, chain_pem
 
 CA_KEY_FILE = "ca/ca.key"
+TOKEN_FILE = "primacy.token"
 BUNDLES = "bundles"
 PUBLIC = 0o644
 ADMIN = Identity(Kind.ADMIN, "admin")
@@ -38,6 +40,14 @@ def create_certificates(config: Config) -> None:
         write_file(admin, authority_of(config).issue(ADMIN))
 
 
+def create_secret(path: Path) -> bool:
+    """Write a random secret unless the file exists, and return whether it is new."""
+    if path.exists():
+        return False
+    write_file(path, secrets.token_hex(SECRET_BYTES).encode() + b"\n")
+    return True
+
+
 def certified_hosts(config: Config) -> list[str]:
     """The names in a node's certificate: a client can reach any node through any router."""
     hosts = [node.host for node in config.nodes.values()]
@@ -58,18 +68,27 @@ def write_credentials(tls: Tls, pem: bytes) -> None:
     write_file(Path(tls.cert_file), pem)
 
 
-def write_bundle(config: Config, text: str, node: str, *, name: str = "primacy.toml") -> Path:
+def write_bundle(
+    config: Config,
+    text: str,
+    node: str,
+    *,
+    name: str = "primacy.toml",
+    days: int = CERTIFICATE_DAYS,
+) -> Path:
     """Write `bundles/NODE` with `text` as its configuration file, and return the directory.
 
-    With TLS, a node that has no certificate yet is issued one. Files that the configuration names
-    outside its own directory are left out.
+    If the CA key is here, the certificates are issued anew, because the local copies may predate a
+    rotation. Files that the configuration names outside its own directory are left out.
     """
-    files = [config.cluster.secret_file, config.api.token_file, config.sqlite.users_file]
-    if config.tls.mode != "off" and not Path(config.node_tls(node).cert_file).exists():
-        issue_node(config, node)
+    token_file = config.api.token_file or TOKEN_FILE
+    files = [config.cluster.secret_file, token_file, config.sqlite.users_file]
+    has_ca_key = (config.directory / CA_KEY_FILE).exists()
     for other in config.members:
         if config.node(other).host == config.node(node).host:
             tls = config.node_tls(other)
+            if has_ca_key or (config.tls.mode != "off" and not Path(tls.cert_file).exists()):
+                issue_node(config, other, days=days)
             files += [tls.ca_file, tls.cert_file, tls.key_file]
     base = Path(os.path.normpath(config.directory))
     bundle = base / BUNDLES / node

@@ -28,6 +28,8 @@ class Access:
         return self._untold(host) if self.token is None else self._told(authorization, self.token)
 
     def _untold(self, host: str | None) -> Refusal | None:
+        if self.reads_need_token:
+            return HTTPStatus.FORBIDDEN, "no token is configured", "Set api.token_file."
         if not self.is_loopback:
             return (
                 HTTPStatus.FORBIDDEN,

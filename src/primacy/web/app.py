@@ -35,6 +35,7 @@ from primacy.web.access import Access
 from primacy.web.collector import FactCollector
 from primacy.web.exchange import (
     JSON,
+    as_client,
     as_response,
     check_filters,
     count_of,
@@ -121,9 +122,19 @@ class Api:
         changes = self.operations.changes()
         return {
             **dict.fromkeys(PATHS, (CHECK_METHODS, self.health)),
-            **{path: (("GET",), endpoint) for path, endpoint in reads.items()},
-            **{path: (("POST",), endpoint) for path, endpoint in changes.items()},
+            **{path: (("GET",), self.guarded(endpoint)) for path, endpoint in reads.items()},
+            **{path: (("POST",), self.guarded(endpoint)) for path, endpoint in changes.items()},
         }
+
+    def guarded(self, endpoint: Endpoint) -> Endpoint:
+        """Require the token if reads are protected, and name the caller in the history."""
+
+        async def handle(request: Request) -> Response:
+            self.operations.admit_reader(request)
+            with as_client(request, f"{request.method} {path_of(request)}"):
+                return await endpoint(request)
+
+        return handle
 
     # ---- for load balancers and monitors
 

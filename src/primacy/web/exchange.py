@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import AbstractContextManager
 from http import HTTPStatus
 from typing import TypeVar
 
@@ -12,6 +13,7 @@ from starlette.responses import Response
 from starlette.types import Receive
 
 from primacy.cluster.control.answers import Problem
+from primacy.cluster.control.audit import acting
 from primacy.errors import (
     Conflict,
     NotFound,
@@ -177,3 +179,8 @@ def count_of(request: Request, name: str, *, default: int, most: int) -> int:
     if text.isascii() and text.isdigit() and len(text) <= len(str(most)) and 1 <= int(text) <= most:
         return int(text)
     raise Rejected(f"{name}={text[:40]!r} is not a number from 1 to {most}", hint="Correct it.")
+
+
+def as_client(request: Request, action: str) -> AbstractContextManager[None]:
+    """Attribute changes to the request's client in the cluster's history."""
+    return acting(f"HTTP client {request.client.host if request.client else 'unknown'}", action)

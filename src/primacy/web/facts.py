@@ -42,6 +42,8 @@ class ProcessFacts:
     log_write_total_s: float = 0.0
     """From asking for them until they were."""
     log_write_longest_s: float = 0.0
+    certificates: Mapping[str, float] = field(default_factory=dict)
+    """When each certificate expires, in seconds since 1970."""
     events: Mapping[str, int] = field(default_factory=dict)
 
 

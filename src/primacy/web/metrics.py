@@ -170,6 +170,12 @@ def _of_member(make: _Maker, facts: Facts) -> Iterator[Metric]:
 
 def _of_process(make: _Maker, facts: Facts) -> Iterator[Metric]:
     process = facts.process
+    yield make.gauges(
+        "certificate_expiry_timestamp_seconds",
+        "When the node's certificate or its CA expires.",
+        ("certificate",),
+        [((name,), at_s) for name, at_s in process.certificates.items()],
+    )
     yield make.counter("loop_stalls", "Stalls of the agent's event loop.", process.loop_stalls)
     yield make.gauge(
         "loop_stall_longest_seconds",

@@ -10,7 +10,9 @@ import socket
 import threading
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from http import HTTPStatus
+from typing import Any, cast
 
 import msgspec
 import uvicorn
@@ -20,6 +22,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from primacy.clock import Clock
 from primacy.cluster.control.answers import Problem
 from primacy.model import Address
+from primacy.net.network import PLAIN, Admit, Factory, Network
 from primacy.runtime.loops import new_event_loop
 from primacy.telemetry import Event, Sink
 from primacy.web.connection_limits import LimitedProtocol
@@ -53,7 +56,10 @@ Build = Callable[[], AbstractAsyncContextManager[ASGIApp]]
 class ApiServer:
     """Supervises the HTTP thread. Call `run` in one of the agent's tasks."""
 
-    def __init__(self, listen: Address, build: Build, *, clock: Clock, events: Sink) -> None:
+    def __init__(
+        self, listen: Address, build: Build, *, clock: Clock, events: Sink, network: Network = PLAIN
+    ) -> None:
+        self._network = network
         self._listen = listen
         self._build = build
         self._clock = clock
@@ -74,7 +80,9 @@ class ApiServer:
             if not ended.done():
                 ended.set_result(reason)
 
-        life = _Life(self._listen, self._build, clock=self._clock, events=self._events)
+        life = _Life(
+            self._listen, self._build, clock=self._clock, events=self._events, network=self._network
+        )
         thread = threading.Thread(
             target=lambda: life.live(lambda reason: loop.call_soon_threadsafe(tell, reason)),
             name="http",
@@ -91,13 +99,17 @@ class ApiServer:
 class _Life:
     """One server, from opening the door to its end. `live` blocks its thread."""
 
-    def __init__(self, listen: Address, build: Build, *, clock: Clock, events: Sink) -> None:
+    def __init__(
+        self, listen: Address, build: Build, *, clock: Clock, events: Sink, network: Network = PLAIN
+    ) -> None:
+        self._network = network
         self._listen = listen
         self._build = build
         self._clock = clock
         self._events = events
         self._server: uvicorn.Server | None = None
         self._is_stopped = False
+        self._accept: Factory | None = None
 
     def live(self, tell: Callable[[str], object]) -> None:
         reason = "it was stopped"
@@ -115,10 +127,18 @@ class _Life:
         if self._server is not None:
             self._server.should_exit = True
 
+    def _protocol(self, **arguments: Any) -> asyncio.Protocol:  # Any: uvicorn's own arguments.
+        """Called by uvicorn for each connection, always with the same arguments."""
+        if self._accept is None:
+            http = partial(LimitedProtocol, **arguments)
+            self._accept = self._network.secured(http, admit=Admit.CLIENTS, events=self._events)
+        return self._accept()
+
     async def _serve(self) -> None:
         with _listening(self._listen) as door:
             async with self._build() as app:
                 self._server = uvicorn.Server(_settings(Paced(app, self._clock)))
+                self._server.config.http = cast(type[asyncio.Protocol], self._protocol)
                 self._server.should_exit = self._is_stopped
                 self._events(Event("api-open", {"listen": str(self._listen)}))
                 await self._server.serve(sockets=[door])

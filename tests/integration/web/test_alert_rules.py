@@ -90,6 +90,7 @@ FAULTS = {  # The expected alerts, and the nodes' facts in minute n of the fault
     "StoreElections": lambda n: with_process(events={"store-leader": 5 * n}),
     "ActionsFail": lambda n: with_process(events={"action-failed": 5 * n}),
     "LoopStalls": lambda n: with_process(loop_stalls=10 * n),
+    "CertificateExpires": lambda n: with_process(certificates={"node": 29 * 86400}),
     "StoreDiskSlow": lambda n: with_process(log_writes=n, log_write_total_s=n),
     "RouterDown": lambda n: [node(A, router=None)],
     "RouterRefuses": lambda n: [node(A, router=given.router(refused=5 * n))],

@@ -9,6 +9,7 @@ import pytest
 from primacy.cli.commands.init import InitOptions, checked, next_steps, rendered
 from primacy.cli.main import exit_code_of
 from primacy.config import ConfigRejected, load
+from primacy.security.inspection import tls_problems
 from primacy.sqlwire.scram import proof_of, signature_for, verifiers_in
 
 THREE = ("--node", "a=10.0.0.1", "--node", "b=10.0.0.2", "--node", "c=10.0.0.3")
@@ -48,17 +49,45 @@ def test_a_token_for_http_is_written_where_it_is_asked_for(
     assert "no api.token_file" not in said.err
 
 
-def test_beyond_loopback_it_asks_for_the_word_and_writes_nothing(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
-    assert init(tmp_path, *THREE) == 2
-    assert "would listen beyond loopback" in capfd.readouterr().err
-    assert list(tmp_path.iterdir()) == []
+def test_hosts_beyond_loopback_get_tls_and_a_bundle_with_only_their_own_key(tmp_path):
+    assert init(tmp_path, *THREE) == 0
+    bundle = tmp_path / "bundles" / "b"
+    files = {str(each.relative_to(bundle)) for each in bundle.rglob("*") if each.is_file()}
+    assert files == {
+        "primacy.toml",
+        "primacy.secret",
+        "primacy.token",
+        "tls/ca.crt",
+        "tls/node-b.pem",
+    }
+    assert b"PRIVATE" not in (bundle / "tls/ca.crt").read_bytes()
+    config = load(bundle / "primacy.toml")
+    assert (config.tls.mode, config.cluster.insecure) == ("require", False)
+    assert list(tls_problems(config, "b")) == []
+    assert "cannot load" in str(next(tls_problems(config, "a")))
+    (bundle / "tls/node-b.pem").rename(bundle / "tls/node-a.pem")
+    assert "is for node b" in str(next(tls_problems(config, "a")))
+
+
+def test_base_port_numbers_the_ports_of_each_host(tmp_path):
+    nodes = ("--node", "a=::1", "--node", "b=::1", "--node", "c=127.0.0.2")
+    assert init(tmp_path, *nodes, "--base-port", "65535") == 2
+    assert init(tmp_path, *nodes, "--base-port", "9000") == 0
+    config = load(tmp_path / "primacy.toml")
+    assert [config.node(each).rw_port for each in "abc"] == [9000, 9016, 9000]
+    assert config.tls.mode == "off"
+
+
+def test_a_mariadb_user_comes_with_the_script_that_creates_it(tmp_path, capfd):
+    assert init(tmp_path, *THREE, "--engine", "mariadb", "--user", "app") == 0
+    password = (tmp_path / "app.password").read_text().strip()
+    assert f"IDENTIFIED BY '{password}'" in (tmp_path / "app.sql").read_text()
+    assert "db.sock < app.sql" in capfd.readouterr().out
 
 
 @pytest.mark.parametrize(
     ("given", "said"),
-    [("\u00e9=127.0.0.1", "lower-case ASCII"), ("a=\udcff", "not a Unicode scalar value")],
+    [("\u00e9=127.0.0.1", "lower-case ASCII"), ("a=\udcff", "not valid text")],
     ids=["an accent", "not UTF-8"],
 )
 def test_letters_that_a_file_cannot_have_are_a_mistake_and_no_bug(
@@ -150,7 +179,6 @@ def test_a_user_of_sqlite_gets_a_password_that_proves_him(
 
 
 WRONG_USERS = {
-    "an engine that has its own": ("mariadb", "app", "users are made in SQL"),
     "no name of a file": ("sqlite", "../app", "it names a file, too"),
     "a file that is there": ("sqlite", "old", "old.password exists and is never overwritten"),
     "an engine that is unknown": ("oracle", "app", "this version has: mariadb, "),

@@ -35,6 +35,9 @@ SHORT_COLUMNS = 4
 def history(
     *,
     limit: Annotated[int, typer.Option(min=1, help="Number of recent epochs to show.")] = 20,
+    changes: Annotated[
+        bool, typer.Option("--changes", help="Show only who changed the cluster.")
+    ] = False,
     config: ConfigOption = None,
     api: ApiOption = None,
     token_file: TokenFileOption = None,
@@ -48,16 +51,20 @@ def history(
 
     answer = run_to_end(ask())
     if is_json:
-        say_json(as_json(answer)["epochs"])
-    elif answer.epochs:
+        say_json(as_json(answer)["changes" if changes else "epochs"])
+        return
+    if answer.epochs and not changes:
         console().print(
             table(
                 (*HISTORY_COLUMNS[:SHORT_COLUMNS], "details"),
                 [_folded(history_row(each)) for each in answer.epochs],
             )
         )
-    else:
+    elif not changes:
         say("no primary has been elected yet")
+    if answer.changes or changes:
+        rows = [[when(each.at_s), each.who, each.action] for each in answer.changes]
+        console().print(table(("when (UTC)", "who", "requested"), rows))
 
 
 def why(

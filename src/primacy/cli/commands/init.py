@@ -4,41 +4,45 @@ Promises  Nothing is written where anything is wrong, and no file is ever overwr
 """
 
 import os
-import re
 import secrets
+import shlex
 import tomllib
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Literal
 
+import tomlkit
 import typer
 
-from primacy.cli.commands.users import user_line
+from primacy.cli.commands.users import FILE_NAME, FILE_NAME_RULE, user_line
 from primacy.cli.format import complain, say, say_json
 from primacy.cli.options import ConfigOption, JsonOption
 from primacy.config import (
     DEFAULT_ENGINE,
     ENGINE_KEYS,
     ENGINES,
-    SECRET_BYTES,
     Config,
     ConfigRejected,
     Node,
     Problem,
     door_keys,
+    is_loopback,
     parse,
     path_of,
     warnings,
 )
+from primacy.config.sections import PORTS_PER_NODE
+from primacy.security import bundles
+from primacy.security.bundles import TOKEN_FILE, create_secret
 
-TOKEN_FILE = "primacy.token"
 USERS_FILE = "primacy.users"
 
-USER = re.compile(r"[A-Za-z0-9_-]{1,32}")
+MYSQL_CLIENTS = {"mariadb": "mariadb", "mysql": "mysql"}
+"""The command-line client of each engine that speaks the MySQL dialect."""
 
 PORT_STEP = 10
-"""Between the doors of two nodes on one host."""
+"""The distance between the default ports of two nodes on one host."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,6 +59,9 @@ class InitOptions:
     on_timeout: Literal["block", "degrade"] = "block"
     state_dir: str = ""
     is_insecure: bool = False
+    has_tls: bool = False
+    base_port: int | None = None
+    listen: str = ""
     has_token: bool = False
     """Requests over HTTP that change something need the token of `TOKEN_FILE`."""
     has_users: bool = False
@@ -62,39 +69,48 @@ class InitOptions:
 
 
 def rendered(wish: InitOptions) -> str:
-    """The file's text. Nodes that share a host get ports of their own."""
-    lines = [
-        "# One file for the whole cluster, the same on every host. docs/configuration.md has all.",
-        "[cluster]",
-        f"name = {_quoted(wish.name)}",
-        f"engine = {_quoted(wish.engine)}",
-        f"profile = {_quoted(wish.profile)}",
-    ]
-    if wish.state_dir:
-        lines.append(f"state_dir = {_quoted(wish.state_dir)}")
-    if wish.is_insecure:
-        lines.append(
-            "insecure = true  # Traffic between hosts is not encrypted: a trusted LAN only."
-        )
-    if wish.has_token:
-        lines += ["", "[api]", f"token_file = {_quoted(TOKEN_FILE)}"]
-    if wish.has_users:
-        section, key = ENGINE_KEYS[wish.engine].users_key.split(".")
-        lines += ["", f"[{section}]", f"{key} = {_quoted(USERS_FILE)}"]
-    lines += ["", "[durability]", f"acks = {_acks(wish.acks)}"]
-    lines.append(f"on_timeout = {_quoted(wish.on_timeout)}")
-    seen: dict[str, int] = {}
+    """Return the configuration file. Nodes that share a host get different ports."""
+    tables: dict[str, dict[str, object]] = {
+        "cluster": {
+            "name": wish.name,
+            "engine": wish.engine,
+            "profile": wish.profile,
+            "state_dir": wish.state_dir or None,
+            "insecure": wish.is_insecure or None,
+        },
+        "tls": {"mode": "require" if wish.has_tls else None},
+        "api": {"token_file": TOKEN_FILE if wish.has_token else None},
+        "sqlite": {
+            "user": "auto" if wish.engine == "sqlite" else None,
+            "users_file": USERS_FILE if wish.has_users else None,
+        },
+        "durability": {"acks": wish.acks, "on_timeout": wish.on_timeout},
+        "nodes": dict(_node_tables(wish)),
+    }
+    given = {
+        name: {key: value for key, value in table.items() if value is not None}
+        for name, table in tables.items()
+    }
+    heading = "# The same on every host of the cluster. docs/configuration.md lists all keys.\n"
+    return heading + tomlkit.dumps({name: table for name, table in given.items() if table})
+
+
+def _node_tables(wish: InitOptions) -> Iterator[tuple[str, dict[str, object]]]:
+    hosts: list[str] = []
     for name, host in (*wish.nodes, *wish.witnesses):
-        lines += ["", f"[nodes.{_key(name)}]", f"host = {_quoted(host)}"]
-        if (name, host) in wish.witnesses:
-            lines.append("database = false  # A witness: it votes and holds no data.")
-        place = seen.get(host, 0)
-        seen[host] = place + 1
-        if place:
-            has_database = (name, host) not in wish.witnesses
+        table: dict[str, object] = {"host": host}
+        has_database, place = (name, host) not in wish.witnesses, hosts.count(host)
+        hosts.append(host)
+        if wish.listen:
+            table["listen"] = wish.listen
+        if not has_database:
+            table["database"] = False
+        if wish.base_port is not None:
+            table["base_port"] = wish.base_port + PORTS_PER_NODE * place
+        elif place:
             ports = base_ports(wish.engine, has_database=has_database)
-            lines += [f"{key} = {port + PORT_STEP * place}" for key, port in ports.items()]
-    return "\n".join(lines) + "\n"
+            table |= {key: port + PORT_STEP * place for key, port in ports.items()}
+        yield name, table
 
 
 def base_ports(engine: str, *, has_database: bool = True) -> dict[str, int]:
@@ -106,9 +122,11 @@ def base_ports(engine: str, *, has_database: bool = True) -> dict[str, int]:
 def checked(text: str, directory: Path) -> Config:
     """The value that the text gives. Raises `ConfigRejected` with every mistake."""
     try:
-        tree = tomllib.loads(text)
+        tree = tomllib.loads(text.encode().decode())
     except ValueError as error:  # What a terminal sent in another encoding than UTF-8.
-        raise ConfigRejected("the command line", (Problem("file", "", str(error)),)) from error
+        raise ConfigRejected(
+            "the command line", (Problem("file", "", f"not valid text: {error}"),)
+        ) from error
     config, problems = parse(tree, directory)
     if problems or config is None:
         raise ConfigRejected("the command line", tuple(problems))
@@ -124,7 +142,16 @@ def next_steps(config: Config, path: Path, *, user: str = "") -> list[str]:
         files.append(config.api.token_file)
     if config.users_path is not None:
         files.append(config.users_path.name)
-    if len(hosts) > 1:
+    if config.tls.mode != "off":
+        steps.append(
+            f"Keep {bundles.CA_KEY_FILE} safe: adding nodes and rotating certificates need it."
+        )
+    if config.tls.mode != "off" and not all(map(is_loopback, hosts)):
+        steps += [
+            f"Copy the directory {bundles.BUNDLES}/{name} to {node.host}, keeping its file modes."
+            for name, node in config.nodes.items()
+        ]
+    elif len(hosts) > 1:
         steps.append(
             f"Copy {', '.join(files[:-1])} and {files[-1]} (mode 0600) into one directory on"
             f" each of {', '.join(hosts)}."
@@ -134,28 +161,41 @@ def next_steps(config: Config, path: Path, *, user: str = "") -> list[str]:
     ]
     first = config.nodes[config.members[0]]
     steps.append("Anywhere with these files: `primacy status`.")
-    steps.append(
-        f"Clients write through any node's door, such as {first.rw}; they read at {first.ro}."
-    )
-    if config.users_path is not None:
-        steps.append(
-            f"They log in by {config.users_path.name}: `primacy sql --new-user NAME` makes a line."
-        )
+    steps.append(f"Clients connect to any node, such as {first.rw} to write or {first.ro} to read.")
+    if config.tls.mode != "off":
+        steps.append(f"Give clients {config.tls.ca_file}, with which they verify the nodes.")
+    return steps + _login_steps(config, path, user)
+
+
+def _login_steps(config: Config, path: Path, user: str) -> list[str]:
+    engine = config.cluster.engine
+    if engine == "sqlite":
+        login = f" --user {user} --password-file {user}.password" if user else ""
+        return [
+            f"Open a SQL shell: `primacy sql --config {path.name}{login}`.",
+            "Add SQL users with `primacy user add NAME`.",
+        ]
+    if engine not in MYSQL_CLIENTS:
+        return [f"Create the first user as described in docs/engines/{engine}.md."]
+    socket = config.state_dir(config.members[0]).with_name("PRIMARY") / "run" / "db.sock"
+    client = f"{MYSQL_CLIENTS[engine]} --socket={shlex.quote(str(socket))}"
+    where = "On the primary's host, as the user that runs primacy, with its node name for PRIMARY:"
     if user:
-        login = f"--user {user} --password-file {user}.password"
-        steps.append(f"A shell: `primacy sql --config {path.name} {login}`.")
-    return steps
+        return [f"{where} `{client} < {user}.sql` creates the user and database {user}."]
+    return [f"{where} log in with `{client}` and run CREATE USER and GRANT."]
 
 
 def init(  # noqa: PLR0913 - one parameter per option is typer's way.
     *,
     name: Annotated[str, typer.Option(help="The cluster's name.")],
-    node: Annotated[list[str], typer.Option(help="NAME=HOST of a data node; once for each.")],
+    node: Annotated[list[str], typer.Option(help="NAME=HOST of a data node. Repeat for each.")],
     witness: Annotated[
         list[str] | None, typer.Option(help="NAME=HOST of a voter without data.")
     ] = None,
-    engine: Annotated[str, typer.Option(help=" or ".join(ENGINES))] = DEFAULT_ENGINE,
-    profile: Annotated[str, typer.Option(help="default or fast")] = "default",
+    engine: Annotated[
+        str, typer.Option(help=f"Database engine: {', '.join(ENGINES)}.")
+    ] = DEFAULT_ENGINE,
+    profile: Annotated[str, typer.Option(help="Timing profile: default or fast.")] = "default",
     acks: Annotated[
         str | None,
         typer.Option(
@@ -164,29 +204,42 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
         ),
     ] = None,
     degrade: Annotated[
-        bool, typer.Option("--degrade", help="Go on without a replica after a while.")
+        bool, typer.Option("--degrade", help="Accept writes without replicas after a timeout.")
     ] = False,
-    state_dir: Annotated[str, typer.Option(help="Where every node keeps its data.")] = "",
+    state_dir: Annotated[str, typer.Option(help="Parent of the nodes' data directories.")] = "",
     insecure: Annotated[
-        bool, typer.Option("--insecure", help="Allow doors beyond loopback without TLS.")
+        bool, typer.Option("--insecure", help="Use non-loopback addresses without TLS.")
     ] = False,
+    tls: Annotated[
+        bool, typer.Option("--tls", help="Use TLS even if all nodes are on loopback.")
+    ] = False,
+    base_port: Annotated[
+        int | None, typer.Option(help=f"First port on each host; a node takes {PORTS_PER_NODE}.")
+    ] = None,
+    listen: Annotated[
+        str, typer.Option(help="Address to bind instead of each HOST, such as 0.0.0.0 or ::.")
+    ] = "",
     token: Annotated[
-        bool, typer.Option("--token", help="Requests over HTTP that change something need one.")
+        bool, typer.Option("--token", help="Create an HTTP API token. Implied by TLS.")
     ] = False,
     user: Annotated[
         str,
-        typer.Option(help="With sqlite: who may connect; writes NAME.password beside the file."),
+        typer.Option(help="Create a SQL user and write its password to NAME.password."),
     ] = "",
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Write the cluster's file and its secret, and say what comes next."""
+    """Create the configuration file, secrets and certificates of a new cluster."""
     problems: list[Problem] = []
     nodes = _pairs("--node", node, problems)
     witnesses = _pairs("--witness", witness or [], problems)
     path = path_of(config).absolute()
     if path.exists():
         problems.append(Problem("--config", repr(str(path)), "exists and is never overwritten"))
+    if tls and insecure:
+        problems.append(Problem("--tls", "", "cannot be combined with --insecure"))
+    for both in sorted(dict(nodes).keys() & dict(witnesses).keys()):
+        problems.append(Problem("--witness", repr(both), "is also named by --node"))
     problems += _user_problems(user, engine, path.parent)
     if problems:
         raise ConfigRejected("the command line", tuple(problems))
@@ -200,36 +253,52 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
         acks=_acks_wished(acks, len(nodes)),
         on_timeout="degrade" if degrade else "block",
         state_dir=state_dir or ("state" if is_one_machine else ""),
-        is_insecure=insecure,
-        has_token=token,
-        has_users=bool(user) and engine in ENGINE_KEYS,  # One that is unknown is refused below.
+        is_insecure=True,
+        base_port=base_port,
+        listen=listen,
+        has_users=bool(user) and engine == "sqlite",
     )
-    text = rendered(wish)
+    tables = checked(rendered(wish), path.parent).nodes.values()  # With normalised hosts.
+    is_local = all(is_loopback(host) for each in tables for host in (each.host, listen or "::1"))
+    tls = tls or not (insecure or is_local)
+    text = rendered(replace(wish, is_insecure=insecure, has_tls=tls, has_token=token or tls))
     made = checked(text, path.parent)
-    is_new_secret = _write_secret(made.secret_path)
-    if token:
-        _write_secret(path.parent / TOKEN_FILE)
-    if user:
-        _write_user(path.parent, user)
-    _write_new(path, text, mode=0o644)
+    is_new_secret = _write_files(made, path, text, user)
     _tell(made, path, is_new_secret=is_new_secret, user=user, as_json=as_json)
+
+
+def _write_files(config: Config, path: Path, text: str, user: str) -> bool:
+    """Write everything, the configuration file last. Return whether the secret is new."""
+    if has_tls := config.tls.mode != "off":
+        bundles.create_certificates(config)
+    is_new_secret = create_secret(config.secret_path)
+    if config.api.token_file:
+        create_secret(path.parent / TOKEN_FILE)
+    if user:
+        _write_user(config, user)
+    for node in config.members if has_tls else ():
+        bundles.write_bundle(config, text, node, name=path.name)
+    _write_new(path, text, mode=0o644)
+    return is_new_secret
 
 
 def _tell(made: Config, path: Path, *, is_new_secret: bool, user: str, as_json: bool) -> None:
     steps, said = next_steps(made, path, user=user), warnings(made)
+    bundled = made.members if made.tls.mode != "off" else ()
     if as_json:
         say_json(
             {
                 "config": str(path),
                 "secret": str(made.secret_path),
                 "is_new_secret": is_new_secret,
+                "bundles": {name: str(path.parent / bundles.BUNDLES / name) for name in bundled},
                 "warnings": said,
                 "next": steps,
             }
         )
         return
-    kept = "written" if is_new_secret else "kept as it was"
-    say(f"{path} is written, {made.secret_path.name} beside it is {kept}.")
+    kept = "" if is_new_secret else "kept the existing "
+    say(f"Wrote {path} and {kept}{made.secret_path.name}. Next steps:")
     for each in said:
         complain(f"note: {each}")
     for number, step in enumerate(steps, 1):
@@ -253,28 +322,29 @@ def _pairs(
 def _user_problems(user: str, engine: str, directory: Path) -> Iterator[Problem]:
     if not user:
         return
-    if engine in ENGINE_KEYS and not ENGINE_KEYS[engine].users_key:
-        yield Problem("--user", repr(user), f"{engine}'s users are made in SQL, once it runs")
-    if not USER.fullmatch(user):
-        rule = "letters, digits, hyphens, underscores; at most 32: it names a file, too"
-        yield Problem("--user", repr(user), rule)
-    for path in (directory / USERS_FILE, directory / f"{user}.password"):
+    if engine in ENGINE_KEYS and engine not in ("sqlite", *MYSQL_CLIENTS):
+        yield Problem("--user", repr(user), f"create users in SQL; see docs/engines/{engine}.md")
+    if not FILE_NAME.fullmatch(user):
+        yield Problem("--user", repr(user), FILE_NAME_RULE)
+    definition = f"{user}.sql" if engine in MYSQL_CLIENTS else USERS_FILE
+    for path in (directory / definition, directory / f"{user}.password"):
         if path.exists():
             yield Problem("--user", repr(user), f"{path} exists and is never overwritten")
 
 
-def _write_user(directory: Path, name: str) -> None:
-    password = secrets.token_urlsafe(24)
+def _write_user(config: Config, name: str) -> None:
+    directory, password = config.directory, secrets.token_urlsafe(24)
     _write_new(directory / f"{name}.password", f"{password}\n", mode=0o600)
-    _write_new(directory / USERS_FILE, f"{user_line(name, password)}\n", mode=0o600)
-
-
-def _write_secret(path: Path) -> bool:
-    """Whether it is new. One that exists is kept: it may be in use."""
-    if path.exists():
-        return False
-    _write_new(path, secrets.token_hex(SECRET_BYTES) + "\n", mode=0o600)
-    return True
+    if config.users_path is not None:
+        _write_new(config.users_path, f"{user_line(name, password)}\n", mode=0o600)
+        return
+    pattern = name.replace("_", r"\_")  # In GRANT, an underscore is a wildcard.
+    script = (
+        f"CREATE DATABASE IF NOT EXISTS `{name}`;\n"
+        f"CREATE USER '{name}'@'%' IDENTIFIED BY '{password}';\n"
+        f"GRANT ALL ON `{pattern}`.* TO '{name}'@'%';\n"
+    )
+    _write_new(directory / f"{name}.sql", script, mode=0o600)
 
 
 def _write_new(path: Path, text: str, *, mode: int) -> None:
@@ -290,22 +360,3 @@ def _acks_wished(given: str | None, data_node_count: int) -> int | str:
     if given is None:
         return min(1, data_node_count - 1)
     return int(given) if given.isdecimal() else given
-
-
-def _acks(acks: int | str) -> str:
-    return str(acks) if isinstance(acks, int) else _quoted(acks)
-
-
-def _key(name: str) -> str:
-    is_bare = name.isascii() and name.replace("-", "").replace("_", "").isalnum()
-    return name if is_bare else _quoted(name)
-
-
-def _quoted(text: str) -> str:
-    """A basic string of TOML."""
-    escaped = text.replace("\\", "\\\\").replace('"', '\\"')
-    return (
-        '"'
-        + "".join(each if each.isprintable() else f"\\U{ord(each):08x}" for each in escaped)
-        + '"'
-    )

@@ -60,6 +60,7 @@ def up(
     engine: EngineOption = None,
     nodes: NodesOption = None,
     consensus: ConsensusOption = None,
+    tls: Annotated[bool, typer.Option("--tls", help="Require TLS and credentials.")] = False,
     directory: DirectoryOption = None,
     settings: SetOption = None,
     timeout_s: TimeoutOption = TIMEOUT_S,
@@ -73,6 +74,7 @@ def up(
         engine=engine,
         nodes=nodes,
         consensus=consensus,
+        tls=tls or None,
         settings=merged(*map(_setting, settings or [])),
     )
     processes = prepared(_directory(directory), options, partitions=False)

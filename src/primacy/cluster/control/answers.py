@@ -209,8 +209,15 @@ class ClusterAnswer(Answer, frozen=True, kw_only=True):
     nodes: list[NodeAnswer]
 
 
+class ChangeAnswer(Answer, frozen=True, kw_only=True):
+    at_s: float
+    who: str
+    action: str
+
+
 class HistoryAnswer(Answer, frozen=True, kw_only=True):
     epochs: list[EpochAnswer]
+    changes: list[ChangeAnswer] = []
 
 
 class DecisionsAnswer(Answer, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ from primacy.cluster.control.answers import (
     decision_answer,
     epoch_answer,
 )
+from primacy.cluster.control.audit import read_changes
 from primacy.cluster.control.roster import Roster
 from primacy.coordination.api import Store
 from primacy.coordination.pagination import read_all
@@ -31,7 +32,8 @@ async def read_history(store: Store, *, limit: int) -> HistoryAnswer:
     ]
     pairs = list(zip([None, *past], past, strict=False))[-limit:]
     return HistoryAnswer(
-        epochs=[epoch_answer(each, cause_of(each, before, reports)) for before, each in pairs]
+        epochs=[epoch_answer(each, cause_of(each, before, reports)) for before, each in pairs],
+        changes=await read_changes(store, limit=limit),
     )
 
 

@@ -132,6 +132,7 @@ def problems(picture: ClusterStatus) -> list[str]:
             f"epoch {picture.last.epoch} may lack acknowledged writes, as the policy allows:"
             f" {picture.last.may_have_lost}"
         )
+    said += picture.router_problems
     said += [diverged_line(diverged_answer(each)) for each in picture.diverged]
     said += [f"{each.node}: {text}" for each in picture.nodes.values() for text in each.warnings]
     said += [

@@ -22,6 +22,7 @@ from primacy.replication.records import (
     PAUSE_KEY,
     POLICY_KEY,
     PRIMARY_KEY,
+    ROUTERS_PREFIX,
     SWITCHOVER_KEY,
 )
 
@@ -34,7 +35,7 @@ READ_WITHIN_S = 4.0
 KEYS = (
     EPOCH_KEY, PRIMARY_KEY, DURABILITY_KEY, POLICY_KEY, PAUSE_KEY, SWITCHOVER_KEY, FAILOVER_KEY
 )  # fmt: skip
-PREFIXES = (NODES_PREFIX, HISTORY_PREFIX, DIVERGED_PREFIX, CAUSES_PREFIX)
+PREFIXES = (ROUTERS_PREFIX, NODES_PREFIX, HISTORY_PREFIX, DIVERGED_PREFIX, CAUSES_PREFIX)
 
 
 async def read_items(store: Store, *, is_serializable: bool = False) -> list[KeyValue]:

@@ -21,6 +21,7 @@ from primacy.replication.records import (
     PAUSE_KEY,
     POLICY_KEY,
     PRIMARY_KEY,
+    ROUTERS_PREFIX,
     SWITCHOVER_KEY,
     DivergedRecord,
     DurabilityPolicy,
@@ -65,6 +66,7 @@ class ClusterStatus:
     stores: Mapping[NodeId, StoreStatus] = field(default_factory=dict)
     """The members that answered."""
     pause: Pause | None = None
+    router_problems: tuple[str, ...] = ()
     switchover: SwitchoverRequest | None = None
     failover: FailoverRequest | None = None
     last: HistoryRecord | None = None
@@ -112,6 +114,7 @@ def picture_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus:
         policy=_read_if(DurabilityPolicy, at.get(POLICY_KEY)),
         policy_mod=at[POLICY_KEY].mod if POLICY_KEY in at else Revision(0),
         diverged=_undismissed(items),
+        router_problems=tuple(i.value.decode() for i in items if i.key.startswith(ROUTERS_PREFIX)),
         pause=_read_if(Pause, at.get(PAUSE_KEY)),
         switchover=_read_if(SwitchoverRequest, at.get(SWITCHOVER_KEY)),
         failover=_read_if(FailoverRequest, at.get(FAILOVER_KEY)),

@@ -5,7 +5,7 @@ from contextlib import closing
 from primacy.config import Config
 from primacy.daemon.adapter import adapter_for
 
-SETTINGS: dict[str, object] = {}
+SETTINGS: dict[str, object] = {"sqlite": {"user": "auto"}}
 
 
 def url(config: Config, *, is_read: bool) -> str:

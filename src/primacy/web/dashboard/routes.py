@@ -25,7 +25,7 @@ from primacy.web.dashboard.cache import Cached
 from primacy.web.dashboard.panels import PANELS, Panel
 from primacy.web.dashboard.samples import Sampler
 from primacy.web.dashboard.verdicts import can_write, is_data_safe
-from primacy.web.exchange import JSON, Refused
+from primacy.web.exchange import JSON, Refused, as_client
 from primacy.web.operations import Endpoint, Operations
 
 API = "/dashboard/api/"
@@ -146,7 +146,8 @@ class Dashboard:
         _require_same_origin(request)
         action = await self._api.body(request, Action)
         context = replace(self._context, store=self._state.store)
-        return _json(self._state.runner.start(context, action, await self._read_status()))
+        with as_client(request, f"dashboard {msgspec.json.encode(action).decode()}"):
+            return _json(self._state.runner.start(context, action, await self._read_status()))
 
     async def _read_status(self) -> ClusterAnswer:
         context = self._context

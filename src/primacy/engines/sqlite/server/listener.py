@@ -29,6 +29,7 @@ from primacy.sqlwire.protocol import (
     NONCE_BYTES,
     PROTOCOL_VERSION,
     REQUEST_BYTES_MAX,
+    Access,
     Branch,
     Challenge,
     Failure,
@@ -37,6 +38,7 @@ from primacy.sqlwire.protocol import (
     Greeting,
     Login,
     Proof,
+    Run,
     ServerRole,
     Welcome,
     frame_of,
@@ -212,6 +214,9 @@ class Connection(asyncio.Protocol):
                 raise Rejected("a second login on one connection", hint="Open another one.")
             case _ if self._session is None:
                 raise Rejected("a request before the login", hint="Log in first.")
+            case Run(begin=Access.WRITE) if self._user and self._user.is_read_only:
+                # Frameworks send BEGIN before queries too. Such a user must not hold the writer.
+                self._session.hear(msgspec.structs.replace(message, begin=Access.READ))
             case _:
                 self._session.hear(message)
 

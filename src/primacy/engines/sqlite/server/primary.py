@@ -95,7 +95,6 @@ class PrimaryRole:
             events=events,
         )
         self.pipeline = Pipeline(committer)
-        state.epoch = epoch
         self.pipeline.start()
 
     # ---- its beginning and its end ---------------------------------------------------------
@@ -217,6 +216,7 @@ class PrimaryRole:
             self.doors = Doors.CLOSED
 
     def _resume(self) -> None:
+        self._state.epoch = self.epoch  # Until writes are first enabled, it reads like a replica.
         self.doors = Doors.OPEN
         self.pipeline.resume()
         self._state.pipeline = self.pipeline

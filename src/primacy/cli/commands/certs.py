@@ -1,0 +1,196 @@
+"""`primacy certs`: create, show, issue and rotate the cluster's certificates."""
+
+import os
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from cryptography import x509
+
+from primacy.cli.commands.users import checked_file_name
+from primacy.cli.format import complain, console, say, say_json, table
+from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.clock import SystemClock
+from primacy.config import Config, path_of
+from primacy.daemon.store_access import store_of
+from primacy.errors import PrimacyError, Rejected
+from primacy.model import NodeId
+from primacy.net.tls import Identity, Kind
+from primacy.runtime.files import lock_directory
+from primacy.security import bundles
+from primacy.security.authority import CA_DAYS, CERTIFICATE_DAYS, read_certificates
+from primacy.security.records import Records
+from primacy.security.rotation import Rotation
+from primacy.textfile import read_text
+
+app = typer.Typer(help="Show, issue and rotate TLS certificates.")
+
+DaysOption = Annotated[int, typer.Option(min=1, max=CA_DAYS, help="Days until they expire.")]
+TimeoutOption = Annotated[
+    float, typer.Option("--timeout", min=1, max=3600, help="Seconds to wait for each node.")
+]
+
+
+@app.callback(invoke_without_command=True)
+def _default(
+    context: typer.Context, *, config: ConfigOption = None, as_json: JsonOption = False
+) -> None:
+    if context.invoked_subcommand is None:
+        show(config=config, as_json=as_json)
+    elif config or as_json:
+        raise Rejected("an option precedes the subcommand", hint="Put it after the subcommand.")
+
+
+@app.command()
+def show(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """List the certificates that the nodes use and when they expire."""
+    found = _with_tls(config)
+    ca, admin = found.directory / found.tls.ca_file, found.directory / found.tls.admin_file
+    rows = [_row("ca", each, ca) for each in read_certificates(ca)]
+    reported = run_to_end(_reported(found))
+    for node in found.members:
+        if node in reported:
+            rows.append(_row(f"node {node}", reported[node], "reported by the node"))
+        elif (path := Path(found.node_tls(node).cert_file)).exists():
+            rows.append(_row(f"node {node}", read_certificates(path)[0], path))
+    if admin.exists():
+        rows.append(_row("admin", read_certificates(admin)[0], admin))
+    if as_json:
+        say_json({"mode": found.tls.mode, "certificates": rows})
+    else:
+        columns = ("holder", "expires", "days_left", "issuer", "source")
+        console().print(table(columns, [[str(row[key]) for key in columns] for row in rows]))
+
+
+@app.command()
+def init(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """Create a CA, certificates and host bundles for a cluster that has none yet."""
+    found = loaded(config)
+    bundles.create_certificates(found)
+    bundles.create_secret(found.directory / (found.api.token_file or bundles.TOKEN_FILE))
+    made = [str(_bundle(config, node, CERTIFICATE_DAYS)) for node in found.members]
+    if as_json:
+        say_json({"bundles": made})
+    else:
+        say("Copy each bundle into the configuration directory of its host:")
+        say("\n".join(f"  {each}" for each in made))
+        say("Then use `primacy config apply` to set tls.mode to allow, prefer and require in turn.")
+
+
+@app.command()
+def issue(
+    *,
+    node: Annotated[str, typer.Option(help="Write a new bundle for this node.")] = "",
+    user: Annotated[str, typer.Option(help="Write a certificate for this store user.")] = "",
+    admin: Annotated[str, typer.Option(help="Write a certificate for this administrator.")] = "",
+    days: DaysOption = CERTIFICATE_DAYS,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Issue one certificate. This needs the CA key, but not a running cluster."""
+    if sum(map(bool, (node, user, admin))) != 1:
+        raise Rejected("one holder must be named", hint="Use --node, --user or --admin.")
+    found = loaded(config)
+    authority = bundles.authority_of(found)
+    if node:
+        path = _bundle(config, node, days)
+    else:
+        holder = Identity(Kind.USER if user else Kind.ADMIN, checked_file_name(user or admin))
+        path = found.directory / "tls" / f"{holder.kind.name.lower()}-{holder.name}.pem"
+        bundles.write_file(path, authority.issue(holder, days=days))
+    if as_json:
+        say_json({"path": str(path), "ca": str(found.directory / found.tls.ca_file)})
+    else:
+        say(f"Wrote {path}. It contains a private key.")
+
+
+@app.command()
+def rotate(
+    *,
+    ca: Annotated[bool, typer.Option("--ca", help="Also replace the CA.")] = False,
+    node: Annotated[str, typer.Option(help="Rotate only this node's certificate.")] = "",
+    days: DaysOption = CERTIFICATE_DAYS,
+    timeout_s: TimeoutOption = 60.0,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Give the running nodes new keys and certificates, without a restart."""
+    found = _with_tls(config)
+    if node and ca:
+        raise Rejected("a new CA concerns every node", hint="Leave out --node.")
+    if node:
+        found.node(node)
+    nodes = [NodeId(node)] if node else list(found.members)
+    _run(found, timeout_s, lambda rotation: rotation.rotate(nodes, days=days, new_ca=ca))
+    if as_json:
+        say_json({"rotated": nodes, "is_new_ca": ca})
+        return
+    say(f"Rotated the certificates of {', '.join(nodes)}.")
+    if ca:
+        say(f"Give clients the new {found.tls.ca_file} and issue their certificates again.")
+        say("Then run `primacy certs retire` to stop trusting the old CA.")
+
+
+@app.command()
+def retire(
+    *, timeout_s: TimeoutOption = 60.0, config: ConfigOption = None, as_json: JsonOption = False
+) -> None:
+    """Stop trusting earlier CAs, and with them every certificate that they issued."""
+    _run(_with_tls(config), timeout_s, Rotation.retire)
+    if as_json:
+        say_json({"is_done": True})
+    else:
+        say("The nodes now trust only the current CA.")
+
+
+def _run(config: Config, timeout_s: float, step: Callable[[Rotation], Awaitable[None]]) -> None:
+    async def run() -> None:
+        async with store_of(config) as store:
+            records = Records(store, config.secret(), SystemClock())
+            await step(Rotation(config, records, timeout_s, complain))
+
+    bundles.authority_of(config)
+    lock = lock_directory((config.directory / bundles.CA_KEY_FILE).parent)
+    try:
+        run_to_end(run())
+    finally:
+        os.close(lock)
+
+
+def _with_tls(config: Path | None) -> Config:
+    found = loaded(config)
+    if found.tls.mode == "off":
+        raise Rejected(
+            "this cluster does not use TLS", hint="Run `primacy certs init`, then set tls.mode."
+        )
+    return found
+
+
+def _bundle(config: Path | None, node: str, days: int) -> Path:
+    path = path_of(config)
+    return bundles.write_bundle(loaded(config), read_text(path), node, name=path.name, days=days)
+
+
+async def _reported(config: Config) -> dict[NodeId, x509.Certificate]:
+    try:
+        async with store_of(config) as store:
+            records = Records(store, config.secret(), SystemClock())
+            reports = await records.reports(config.members, lambda each: bool(each.chain), 0)
+    except PrimacyError as error:
+        complain(f"showing only the files on this host, because {error.what}")
+        return {}
+    return {node: x509.load_pem_x509_certificate(each.chain) for node, each in reports.items()}
+
+
+def _row(holder: str, certificate: x509.Certificate, source: object) -> dict[str, str | int]:
+    expires = certificate.not_valid_after_utc
+    return {
+        "holder": holder,
+        "expires": expires.strftime("%Y-%m-%dT%H:%M:%SZ"),
+        "days_left": (expires - datetime.now(UTC)).days,
+        "issuer": certificate.issuer.rfc4514_string().partition(",")[0].removeprefix("CN="),
+        "serial": f"{certificate.serial_number:x}",
+        "source": str(source),
+    }

@@ -1,0 +1,198 @@
+"""`primacy user`: manage SQL users and store users on a running cluster."""
+
+import secrets
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Annotated, TypeVar
+
+import typer
+
+from primacy.cli.commands.users import checked_file_name, checked_user, new_verifier
+from primacy.cli.format import Json, complain, console, say, say_json, table
+from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.clock import SystemClock
+from primacy.config import Config
+from primacy.coordination.embedded.access import Grants
+from primacy.daemon.store_access import store_of
+from primacy.engines.sqlite.users import User
+from primacy.errors import NotFound, Rejected
+from primacy.security import users
+from primacy.security.records import Records
+from primacy.textfile import read_first_line
+
+T = TypeVar("T")
+
+app = typer.Typer(help="Manage SQL users and store users.", no_args_is_help=True)
+
+NameArgument = Annotated[str, typer.Argument(help="The user's name.")]
+PasswordOption = Annotated[Path | None, typer.Option(help="File whose first line is the password.")]
+
+
+@app.command("list")
+def list_users(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """List the SQL users and the store users with their rights."""
+    found = loaded(config)
+    sql = sorted(_run(found, lambda records: users.sql_users(found, records)).items())
+    store = _run(found, lambda records: users.store_users(records.store)).items()
+    if as_json:
+        sql_json: Json = [{"name": name, "is_read_only": user.is_read_only} for name, user in sql]
+        store_json = [{"name": name, "read": g.read, "write": g.write} for name, g in store]
+        say_json({"sql": sql_json, "store": store_json})
+        return
+    rows = [[name, "SQL", "read-only" if user.is_read_only else "read-write"] for name, user in sql]
+    rows += [[name, "store", _described(grants)] for name, grants in store]
+    console().print(table(("user", "kind", "rights"), rows))
+
+
+@app.command()
+def add(
+    name: NameArgument,
+    *,
+    read_only: Annotated[bool, typer.Option("--read-only", help="Allow only queries.")] = False,
+    password_file: PasswordOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Add a SQL user. Without --password-file, a password is generated and shown once."""
+    generated = "" if password_file else secrets.token_hex(16)
+    verifier = new_verifier(read_first_line(password_file) if password_file else generated)
+
+    def change(user: User | None) -> User:
+        if user is not None:
+            raise Rejected(f"user {name} already exists", hint="Change it with `primacy user set`.")
+        return User(verifier, read_only)
+
+    _change_sql(config, checked_user(name), change, "Added", password=generated, as_json=as_json)
+
+
+@app.command("set")
+def set_user(
+    name: NameArgument,
+    *,
+    read_only: Annotated[
+        bool | None, typer.Option("--read-only/--read-write", help="The user's new rights.")
+    ] = None,
+    password_file: PasswordOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Change a SQL user's password or rights, and close its connections."""
+    if read_only is None and password_file is None:
+        raise Rejected(
+            "nothing to change", hint="Use --password-file, --read-only or --read-write."
+        )
+    verifier = new_verifier(read_first_line(password_file)) if password_file else None
+
+    def change(user: User | None) -> User:
+        was = _existing(name, user)
+        return User(verifier or was.verifier, was.is_read_only if read_only is None else read_only)
+
+    _change_sql(config, name, change, "Changed", as_json=as_json)
+
+
+@app.command()
+def remove(name: NameArgument, *, config: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """Remove a SQL user and close its connections."""
+
+    def change(user: User | None) -> None:
+        _existing(name, user)
+
+    _change_sql(config, name, change, "Removed", as_json=as_json)
+
+
+@app.command()
+def grant(
+    name: NameArgument,
+    *,
+    read: Annotated[list[str] | None, typer.Option(help="A key prefix to read and watch.")] = None,
+    write: Annotated[list[str] | None, typer.Option(help="A key prefix to read and write.")] = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Let a store user use key prefixes. `primacy certs issue --user` makes its certificate."""
+    if not read and not write:
+        raise Rejected("no prefix was given", hint="Use --read PREFIX or --write PREFIX.")
+
+    def change(was: Grants) -> Grants:
+        reads, writes = {*was.read, *(read or ())}, {*was.write, *(write or ())}
+        return Grants(tuple(sorted(reads)), tuple(sorted(writes)))
+
+    _change_grants(config, name, change, as_json=as_json)
+
+
+@app.command()
+def revoke(
+    name: NameArgument,
+    *,
+    prefix: Annotated[str | None, typer.Option(help="Revoke only this prefix.")] = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Take key prefixes away from a store user, also on its open connections."""
+
+    def change(was: Grants) -> Grants:
+        left = Grants(
+            tuple(each for each in was.read if prefix not in (None, each)),
+            tuple(each for each in was.write if prefix not in (None, each)),
+        )
+        if left == was:
+            raise NotFound(f"{name} has no such grant", hint="See `primacy user list`.")
+        return left
+
+    _change_grants(config, name, change, as_json=as_json)
+
+
+def _change_sql(
+    config: Path | None,
+    name: str,
+    change: Callable[[User | None], User | None],
+    verb: str,
+    *,
+    password: str = "",
+    as_json: bool,
+) -> None:
+    found = loaded(config)
+    pending = _run(found, lambda records: users.change_sql_user(found, records, name, change))
+    if found.users_path is None and found.tls.mode != "require":
+        complain(
+            "note: clients can still connect without a password."
+            ' To prevent that, set tls.mode = "require" or sqlite.users_file.'
+        )
+    if pending:
+        complain(f"note: not yet applied on {', '.join(pending)}; see `primacy status`.")
+    if as_json:
+        say_json({"name": name, "password": password or None, "pending_nodes": pending})
+    else:
+        say(f"{verb} user {name}." + (f" Password: {password}" if password else ""))
+
+
+def _change_grants(
+    config: Path | None, name: str, change: Callable[[Grants], Grants], *, as_json: bool
+) -> None:
+    found, name = loaded(config), checked_file_name(name)
+    grants = _run(found, lambda records: users.change_grants(records.store, name, change))
+    if found.tls.mode != "require":
+        complain('note: until tls.mode = "require", a client without a certificate has all rights.')
+    if as_json:
+        say_json({"name": name, "read": grants.read, "write": grants.write})
+    else:
+        say(f"{name}: {_described(grants)}")
+
+
+def _run(config: Config, work: Callable[[Records], Awaitable[T]]) -> T:
+    async def run() -> T:
+        async with store_of(config) as store:
+            return await work(Records(store, config.secret(), SystemClock()))
+
+    return run_to_end(run())
+
+
+def _existing(name: str, user: User | None) -> User:
+    if user is None:
+        raise NotFound(f"there is no SQL user {name!r}", hint="See `primacy user list`.")
+    return user
+
+
+def _described(grants: Grants) -> str:
+    rights = [f"read {each!r}" for each in grants.read]
+    return ", ".join(rights + [f"write {each!r}" for each in grants.write]) or "no rights"

@@ -1,0 +1,130 @@
+"""The agent's task that applies user changes and certificate requests on its node."""
+
+import asyncio
+import contextlib
+import os
+from pathlib import Path
+
+import msgspec
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import PublicFormat
+
+from primacy.clock import Clock
+from primacy.config import Config
+from primacy.coordination.api import Store, Txn, unchanged
+from primacy.engines.sqlite.privileges import account_for
+from primacy.engines.sqlite.users import CHANGES_FILE, UserChanges, read_changes
+from primacy.engines.tls_files import ServerTlsFiles
+from primacy.errors import PrimacyError
+from primacy.model import NodeId, Revision
+from primacy.net.tls import Tls
+from primacy.runtime.files import replace_file
+from primacy.security.authority import PEM, chain_pem, key_pem, new_key, read_certificates
+from primacy.security.bundles import PUBLIC, write_credentials, write_file
+from primacy.security.records import (
+    PREFIX,
+    REPORTS_PREFIX,
+    REQUESTS_PREFIX,
+    USERS_KEY,
+    CertificateRequest,
+    NodeReport,
+    Records,
+)
+from primacy.telemetry import Event, Sink
+
+RETRY_S = 0.5
+REFRESH_S = 30.0
+"""How soon a certificate that was replaced by hand is reported."""
+
+
+class NodeSync:
+    """Follows the records of `security.records` and reports what it has applied."""
+
+    def __init__(
+        self, config: Config, node: NodeId, store: Store, clock: Clock, events: Sink
+    ) -> None:
+        self._config = config
+        self._node = node
+        self._clock = clock
+        self._events = events
+        self._records = Records(store, config.secret(), clock)
+        self._tls = config.network(node).tls
+        self._next_key = new_key()
+        self._request = self._problem = self._error = ""
+
+    async def run(self) -> None:
+        while True:
+            try:
+                revision = (await self._records.store.range(USERS_KEY)).revision
+                is_done = await self._apply()
+                await self._wait_for_change(revision, REFRESH_S if is_done else RETRY_S)
+            except (PrimacyError, OSError, msgspec.DecodeError) as error:
+                if str(error) != self._error:
+                    self._error = str(error)
+                    self._events(Event("security-not-applied", {"reason": self._error}))
+                await self._clock.sleep(RETRY_S)
+
+    async def _wait_for_change(self, after: Revision, within_s: float) -> None:
+        watch = self._records.store.watch(PREFIX, is_prefix=True, from_revision=Revision(after + 1))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(within_s), watch as batches:
+                async for batch in batches:
+                    if batch.changes:
+                        return
+
+    async def _apply(self) -> bool:
+        """Return False while a request waits for the database server to load its files."""
+        records, key, request = self._records, REPORTS_PREFIX + self._node, None
+        report = NodeReport(users_version=await self._apply_users())
+        if self._tls is not None:
+            request, _ = await records.get(REQUESTS_PREFIX + self._node, CertificateRequest)
+            report = await asyncio.to_thread(self._apply_request, self._tls, request, report)
+        if report != ((await records.get(key, NodeReport))[0] or NodeReport()):
+            await records.store.txn(Txn(then=(records.put(key, report),)))
+        return request is None or request.ident == report.request
+
+    async def _apply_users(self) -> int:
+        records, path = self._records, self._config.state_dir(self._node) / CHANGES_FILE
+        stored, mod = await records.get(USERS_KEY, UserChanges)
+        stored, local = stored or UserChanges(), await asyncio.to_thread(read_changes, path)
+        if local.version > stored.version:  # The store was rebuilt, or the record was deleted.
+            put = records.put(USERS_KEY, local)
+            await records.store.txn(Txn((unchanged(USERS_KEY, mod),), (put,)))
+        elif local != stored:
+            await asyncio.to_thread(self._write_users, path, stored)
+        return stored.version
+
+    def _write_users(self, path: Path, changes: UserChanges) -> None:
+        account = account_for(self._config.sqlite.user, self._config.state_dir(self._node))
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        replace_file(path, [msgspec.json.encode(changes)], owner=account.owner if account else None)
+
+    def _apply_request(
+        self, tls: Tls, request: CertificateRequest | None, report: NodeReport
+    ) -> NodeReport:
+        if request is not None and request.ident != self._request:
+            self._problem = self._install(tls, request)
+            self._request = request.ident
+        is_loaded = ServerTlsFiles(tls, self._config.state_dir(self._node)).is_loaded()
+        public_key = self._next_key.public_key()
+        return NodeReport(
+            users_version=report.users_version,
+            chain=chain_pem(read_certificates(Path(tls.cert_file))),
+            request=self._request if is_loaded else "",
+            public_key=public_key.public_bytes(PEM, PublicFormat.SubjectPublicKeyInfo),
+            problem=self._problem,
+        )
+
+    def _install(self, tls: Tls, request: CertificateRequest) -> str:
+        """Write the requested files, or return why that is not possible."""
+        if not os.access(Path(tls.cert_file).parent, os.W_OK):
+            return f"the agent may not write to {Path(tls.cert_file).parent}"
+        if Path(tls.ca_file).read_bytes() != request.trusted:
+            write_file(Path(tls.ca_file), request.trusted, mode=PUBLIC)
+        if request.chain:
+            certified = x509.load_pem_x509_certificate(request.chain).public_key()
+            if certified != self._next_key.public_key():
+                return "its agent restarted during the rotation"
+            write_credentials(tls, request.chain + key_pem(self._next_key))
+            self._next_key = new_key()
+        return ""

@@ -1,0 +1,99 @@
+"""Whole clusters: moving to TLS, unusual addresses, and reads with two data nodes."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+import tomlkit
+from tests.integration.security.support import LONG_LEASE, cli, query, until, writing
+from tests.ports import free_ports
+
+import primacy
+from primacy.cli.main import exit_code_of
+from primacy.config import load
+from primacy.errors import PrimacyError
+from primacy.local.options import merged
+
+pytestmark = [pytest.mark.integration, pytest.mark.soak]
+
+
+def apply(cluster, settings, code=0):
+    new = cluster.directory / "new.toml"
+    tree = tomlkit.parse(cluster.config_path.read_text()).unwrap()
+    new.write_text(tomlkit.dumps(merged(tree, settings)))
+    cli(cluster, "config", "apply", new, code=code)
+
+
+def test_a_cluster_with_anonymous_clients_moves_to_tls_under_writes():
+    settings = {**LONG_LEASE, "sqlite": {"user": ""}}
+    with primacy.local_cluster(partitions=False, settings=settings) as cluster:
+        anonymous = cluster.url
+        with writing(anonymous, "plain"):
+            apply(cluster, {"tls": {"mode": "allow"}}, code=2)
+            cli(cluster, "certs", "init")
+            apply(cluster, {"tls": {"mode": "require"}}, code=2)
+            apply(cluster, {"tls": {"mode": "allow"}, "api": {"token_file": "primacy.token"}})
+            apply(cluster, {"tls": {"mode": "prefer"}})
+            password = cli(cluster, "user", "add", "app")["password"]
+        url = anonymous.replace("//", f"//app:{password}@")
+        with writing(f"{url}?tls_ca={cluster.directory}/tls/ca.crt", "encrypted"):
+            apply(cluster, {"tls": {"mode": "require"}})
+        with pytest.raises(PrimacyError, match="requires TLS"):
+            query(anonymous, "SELECT 1")
+
+
+@pytest.mark.parametrize("tls", [[], ["--tls"]], ids=["plain", "tls"])
+def test_every_router_reaches_the_primary_at_secondary_and_ipv6_addresses(tmp_path, tls):
+    hosts = {"a": "127.0.9.1", "b": "127.0.9.2", "c": "[::1]"}
+    admin = SimpleNamespace(config_path=tmp_path / "primacy.toml")
+    options = ["--state-dir", tmp_path, "--base-port", free_ports(16)[0], "--user", "app", *tls]
+    nodes = [f"--node={name}={host}" for name, host in hosts.items()]
+    bundles = cli(admin, "init", "--name", "t", *nodes, *options)["bundles"]
+    login = {"user": "app", "password": (tmp_path / "app.password").read_text().strip()}
+    if tls:
+        login["tls_ca"] = shutil.copy(tmp_path / "tls/ca.crt", tmp_path / "client-ca.crt")
+    with ExitStack() as stack:
+        for name in hosts:
+            own = ["--node", name, "--config", f"{bundles.get(name, tmp_path)}/primacy.toml"]
+            run = [sys.executable, "-m", "primacy.cli.main", "run", *own]
+            stack.callback(stack.enter_context(subprocess.Popen(run)).terminate)
+            stack.callback(exit_code_of, ["stop", "--force", *own])
+        until(lambda: not cli(admin, "status", code=None)["problems"])
+        if tls:
+            cli(admin, "certs", "rotate", "--ca")
+        for name, node in load(admin.config_path).nodes.items():
+            query(f"primacy://{node.rw}/db", f"CREATE TABLE {name} (v)", **login)
+        assert len(query(f"primacy://{node.rw}/db", "SELECT count(*) FROM a, b, c", **login)) == 1
+
+
+def test_the_read_port_serves_the_survivor_of_two_data_nodes():
+    with primacy.local_cluster(settings={"nodes": {"c": {"database": False}}}) as cluster:
+        query(cluster.url, "CREATE TABLE t (v)")
+        query(cluster.url, "INSERT INTO t VALUES (1)")
+        survivor = cluster.replicas[0]
+        cluster.kill()
+        until(lambda: cli(cluster, "status", code=None)["primary"] == survivor)
+        for node in (survivor, "c"):
+            url = f"primacy://{cluster.config.node(node).ro}/db?target=replica"
+            assert query(url, "SELECT * FROM t") == [(1,)]
+        cluster.start()
+        query(cluster.url, "INSERT INTO t VALUES (2)")
+
+
+def test_status_reports_a_router_that_cannot_reach_the_primary():
+    with primacy.local_cluster(tls=True, partitions=False, settings=LONG_LEASE) as cluster:
+
+        def is_reported():
+            return "cannot reach the primary" in str(cli(cluster, "status", code=None)["problems"])
+
+        pid_file = cluster.config.state_dir(cluster.primary) / "run/router.pid"
+        router = int(pid_file.read_text().split()[0])
+        os.kill(router, signal.SIGSTOP)
+        until(is_reported)
+        os.kill(router, signal.SIGCONT)
+        until(lambda: not is_reported())

@@ -1,0 +1,296 @@
+"""One cluster that requires TLS, used with and without credentials."""
+
+import asyncio
+import os
+import random
+import shutil
+import socket
+import ssl
+import time
+import urllib.error
+import urllib.request
+from contextlib import closing, suppress
+from pathlib import Path
+
+import msgspec
+import pytest
+from tests.integration.security.support import LONG_LEASE, cli, query, until, writing
+
+import primacy
+from primacy.clock import SystemClock
+from primacy.coordination.api import Delete, Put, Txn, absent
+from primacy.coordination.embedded.client import StoreClient
+from primacy.daemon.store_access import store_of
+from primacy.engines.sqlite.privileges import account_for
+from primacy.errors import PrimacyError, Rejected, Unavailable
+from primacy.net.proxy import Ends
+from primacy.net.tcp import Hello
+from primacy.net.tls import Identity, Kind, Tls
+from primacy.replication.log.record import ORIGIN_POINT
+from primacy.replication.pull import messages as pull
+from primacy.routing.proxyprotocol import Forwarded, encode
+from primacy.routing.route import Intent
+from primacy.runtime.outgoing import parsed
+from primacy.security.authority import Authority
+from primacy.web.health import PATHS
+from primacy.web.openapi import document
+from primacy.wire import encode_frame
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with primacy.local_cluster(tls=True, partitions=False, settings=LONG_LEASE) as running:
+        query(running.url, "CREATE TABLE t (v)")
+        query(running.url, "INSERT INTO t VALUES ('private')")
+        yield running
+
+
+def ca_of(cluster):
+    return str(cluster.directory / "tls/ca.crt")
+
+
+def url_of(cluster, user, password):
+    hosts = cluster.url.removeprefix("primacy://").partition("?")[0]
+    return f"primacy://{user}:{password}@{hosts}?tls_ca={ca_of(cluster)}"
+
+
+def user_tls(cluster, name):
+    return Tls(ca_of(cluster), cli(cluster, "certs", "issue", "--user", name)["path"])
+
+
+def store_client(cluster, tls, within_s=30):
+    addresses = {name: node.store for name, node in cluster.config.nodes.items()}
+    return StoreClient(addresses, SystemClock(), random.Random(), tls=tls, within_s=within_s)
+
+
+def http(cluster, port, path, *, method="GET", token="wrong"):
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    body = b"{}" if method == "POST" else None
+    request = urllib.request.Request(
+        f"https://127.0.0.1:{port}{path}", body, headers, method=method
+    )
+    context = ssl.create_default_context(cafile=ca_of(cluster))
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    opener = urllib.request.build_opener(
+        urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+    )
+    try:
+        response = opener.open(request, timeout=60)
+    except urllib.error.HTTPError as error:
+        response = error
+    with response:
+        return response.status, response.read().decode()
+
+
+def listening_ports(cluster, node):
+    """The TCP ports on which the node's own processes listen, according to the kernel."""
+    links = set()
+    for pid in [each.pid for each in cluster.processes.all_of(node)]:
+        with suppress(FileNotFoundError):
+            links |= {Path(os.path.realpath(fd)).name for fd in Path(f"/proc/{pid}/fd").iterdir()}
+    tables = Path("/proc/net").glob("tcp*")
+    sockets = [parsed(line) for each in tables for line in each.read_text().splitlines()[1:]]
+    return {s.local_port for s in sockets if s.state == 0x0A and f"socket:[{s.inode}]" in links}
+
+
+def reply_to(port, message, tls):
+    sock = socket.create_connection(("127.0.0.1", port), timeout=60)
+    try:
+        if tls is not None:
+            sock = tls.context(is_server=False).wrap_socket(sock)
+        sock.sendall(message)
+        return sock.recv(1000)
+    except (ssl.SSLError, ConnectionError):
+        return b""
+    finally:
+        sock.close()
+
+
+def first_message(key, sender):
+    """What another node sends first on a port for nodes."""
+    common = {"cluster": "local", "node": sender, "nonce": "00"}
+    clone = msgspec.json.encode(common)
+    hello = pull.Hello(
+        protocol=1, log_version=1, incarnation="i", epoch=1, point=ORIGIN_POINT, **common
+    )
+    return {
+        "peer_port": encode_frame(msgspec.msgpack.encode(Hello(1, "local", sender, newest=9))),
+        "clone_port": len(clone).to_bytes(4, "big") + clone,
+        "pull_port": pull.message_frame(hello),
+        "peer_router_port": encode(Ends(("::1", 1), ("::1", 2)), Forwarded(Intent.RW, 1)),
+    }[key]
+
+
+def check_sql_port(cluster, port, outsiders):
+    url = f"primacy://127.0.0.1:{port}/db?target=any"
+    assert query(
+        url, "SELECT 1", tls_ca=ca_of(cluster), tls_cert=cluster.config.admin_tls().cert_file
+    )
+    with pytest.raises(PrimacyError, match="requires TLS"):
+        query(url, "DELETE FROM t")
+    for tls in outsiders[1:3]:
+        with pytest.raises(PrimacyError, match="none was named"):
+            query(url, "DELETE FROM t", tls_ca=tls.ca_file, tls_cert=tls.cert_file)
+    with pytest.raises(PrimacyError, match="wrong user or password"):
+        query(url, "SELECT * FROM t", tls_ca=ca_of(cluster), user="admin", password="guess")
+
+
+async def check_store_port(cluster, outsiders):
+    for tls, error in zip(outsiders, (Unavailable, Rejected, Rejected, Unavailable), strict=True):
+        async with store_client(cluster, tls, 30 if error is Rejected else 0.1) as store:
+            with pytest.raises(error):
+                await store.range("", is_prefix=True)
+            with pytest.raises(error):
+                await store.txn(Txn(then=(Put("outsider", b"x"),)))
+    async with store_of(cluster.config) as store:
+        assert not (await store.range("outsider")).items
+
+
+def check_api_port(cluster, port):
+    assert reply_to(port, b"GET /status HTTP/1.0\r\n\r\n", None) == b""
+    assert http(cluster, port, "/primary")[0] == 200
+    assert http(cluster, port, "/status", token=cluster.config.api_token())[0] == 200
+    for path in ("overview", "timeline", "preview"):
+        assert http(cluster, port, f"/dashboard/api/{path}")[0] == 401
+    assert http(cluster, port, "/dashboard/api/actions", method="POST")[0] == 401
+    for path, methods in document()["paths"].items():
+        for method in () if path in PATHS else methods:
+            assert http(cluster, port, path, method=method.upper())[0] == 401, path
+
+
+def test_no_listening_port_serves_a_client_without_credentials(cluster, tmp_path):
+    node, peer, ca = cluster.primary, cluster.replicas[0], ca_of(cluster)
+    other_ca = tmp_path / "other.pem"
+    other_ca.write_bytes(Authority.create("local").issue(Identity(Kind.NODE, peer)))
+    outsiders = (None, Tls(ca), user_tls(cluster, "no-grants"), Tls(ca, str(other_ca)))
+    ports = cluster.config.ports(node)
+    until(lambda: listening_ports(cluster, node) >= set(ports.values()))
+    assert listening_ports(cluster, node) == set(ports.values())
+    for key, port in ports.items():
+        if key in ("database_port", "rw_port", "ro_port"):
+            check_sql_port(cluster, port, outsiders)
+        elif key == "store_port":
+            asyncio.run(check_store_port(cluster, outsiders))
+        elif key == "api_port":
+            check_api_port(cluster, port)
+        else:
+            message = first_message(key, peer)
+            assert reply_to(port, message, cluster.config.node_tls(peer)), key
+            assert [reply_to(port, message, tls) for tls in outsiders] == [b""] * 4, key
+    assert query(cluster.url, "SELECT * FROM t") == [("private",)]
+
+
+def test_large_values_pass_through_two_routers_with_both_drivers(cluster):
+    address = cluster.config.node(cluster.replicas[0]).rw
+    url, value = f"primacy://{address}/db?{cluster.url.partition('?')[2]}", os.urandom(3 << 20)
+
+    async def echo():
+        db = await primacy.connect_async(url)
+        row = await (await db.execute("SELECT ?", (value,))).fetchone()
+        await db.close()
+        return row[0]
+
+    with closing(primacy.connect(url)) as db:
+        assert db.execute("SELECT ?", (value,)).fetchone()[0] == asyncio.run(echo()) == value
+
+
+def test_sql_users_change_while_the_cluster_runs(cluster, tmp_path):
+    url = url_of(cluster, "ann", cli(cluster, "user", "add", "ann", "--read-only")["password"])
+    cli(cluster, "user", "add", "ann", code=2)
+    assert query(url, "SELECT * FROM t") == [("private",)]
+    assert query(url, "SELECT 1", target="replica") == [(1,)]
+    for sql in (
+        "DELETE FROM t",
+        "DROP TABLE t",
+        "WITH x AS (SELECT 1) DELETE FROM t",
+        "PRAGMA user_version = 3",
+    ):
+        with pytest.raises(PrimacyError, match="read-only"):
+            query(url, sql)
+    with closing(primacy.connect(url)) as db:
+        db.execute("BEGIN")
+        assert db.execute("SELECT count(*) FROM t").fetchone()[0] == 1
+        db.commit()
+    (file := tmp_path / "password").write_text("caf\u00e9\n", encoding="utf-16")
+    cli(cluster, "user", "set", "ann", "--read-write", "--password-file", file)
+    with pytest.raises(PrimacyError, match="wrong user or password"):
+        query(url, "SELECT 1")
+    assert cli(cluster, "user", "list")["sql"] == [{"name": "ann", "is_read_only": False}]
+    url = url_of(cluster, "ann", "cafe\u0301")
+    with closing(primacy.connect(url, isolation_level=None)) as db:
+        db.execute("CREATE TABLE by_ann (v)")
+        cli(cluster, "user", "remove", "ann")
+        with pytest.raises(PrimacyError, match="wrong user or password"):
+            query(url, "SELECT 1")
+        with pytest.raises(PrimacyError):
+            db.execute("SELECT 1")
+
+
+def test_a_store_user_is_limited_to_its_prefixes_and_its_own_leases(cluster):
+    cli(cluster, "user", "grant", "job", "--write", "cluster/", code=2)
+    cli(cluster, "user", "grant", "job", "--write", "c", "--read", "shared/")
+    tls = user_tls(cluster, "job")
+
+    async def use():
+        async with store_client(cluster, tls) as store, store_of(cluster.config) as admin:
+            own, other = (await store.grant(60)).lease, (await admin.grant(60)).lease
+            written = await store.txn(Txn(then=(Put("counter", b"1", own),)))
+            await store.renew(own)
+            assert (await store.range("shared/", is_prefix=True)).items == ()
+            for call in (
+                store.range("", is_prefix=True),
+                store.txn(Txn(then=(Put("shared/x", b""),))),
+                store.txn(Txn(otherwise=(Put("cluster/x", b""),))),
+                store.txn(Txn(then=(Delete("c", is_prefix=True),))),
+                store.txn(Txn((absent("private"),))),
+                store.txn(Txn(then=(Put("counter", b"", other),))),
+                store.renew(other),
+                store.revoke(other),
+            ):
+                with pytest.raises(Rejected, match="permission denied"):
+                    await call
+            async with store.watch("counter", from_revision=written.revision) as batches:
+                await anext(batches)
+                await asyncio.to_thread(cli, cluster, "user", "revoke", "job")
+                with pytest.raises(Rejected, match="permission denied"):
+                    _ = [batch async for batch in batches]
+
+    asyncio.run(asyncio.wait_for(use(), 120))
+
+
+def test_history_names_who_changed_the_cluster(cluster):
+    api, token = f"https://{cluster.config.api_door('a')}", cluster.directory / "primacy.token"
+    cli(cluster, "pause")
+    cli(cluster, "resume", "--api", api, "--token-file", token)
+    pause, resume = cli(cluster, "history", "--changes")[-2:]
+    assert (pause["action"], pause["who"].partition("@")[2]) == ("pause", socket.gethostname())
+    assert (resume["action"], resume["who"]) == ("POST /resume", "HTTP client 127.0.0.1")
+
+
+def test_the_server_does_not_run_as_root(cluster):
+    state_dir = cluster.config.state_dir("a")
+    if os.geteuid() == 0 and account_for("auto", state_dir) is None:
+        pytest.skip("this environment does not let root change users")
+    status = Path(f"/proc/{int((state_dir / 'run/db.pid').read_text())}/status").read_text()
+    assert "0" not in status.partition("Uid:")[2].split()[:4]
+
+
+def test_the_ca_rotates_under_a_writer_and_a_switchover_still_works(cluster, tmp_path):
+    old_ca = str(shutil.copy(ca_of(cluster), tmp_path))
+    old_admin = str(shutil.copy(cluster.config.admin_tls().cert_file, tmp_path))
+    before = {each["serial"] for each in cli(cluster, "certs")["certificates"]}
+    with writing(cluster.url, "ledger"):
+        cli(cluster, "certs", "rotate", "--ca", "--days", 10)
+        assert query(cluster.url, "SELECT 1", tls_ca=old_ca, tls_cert=old_admin)
+        cli(cluster, "certs", "retire")
+        with pytest.raises(PrimacyError):
+            query(cluster.url, "SELECT 1", tls_cert=old_admin, connect_timeout_s=0.5)
+        cluster.switchover()
+    after = {each["serial"] for each in cli(cluster, "certs")["certificates"]}
+    assert len(after - before) == len(after) == 5
+    port = cluster.config.node("a").api_port
+    lines = http(cluster, port, "/metrics", token=cluster.config.api_token())[1].splitlines()
+    expires_s = next(float(line.split()[-1]) for line in lines if 'certificate="node"' in line)
+    assert expires_s - time.time() == pytest.approx(10 * 86400, abs=3600)
