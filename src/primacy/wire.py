@@ -1,8 +1,7 @@
-"""Frames: how bytes on a TCP connection become payloads. See `docs/formats/wire.md`.
+"""Split a TCP stream into checksummed frames. See `docs/formats/wire.md`.
 
-Promises  A payload comes out exactly as it went in, or `Corrupt` is raised; what exceeds the
-          limit is refused before it is received.
-Does not  Know what a payload means: the caller encodes and decodes it with msgspec.
+A payload is returned unchanged or `Corrupt` is raised. An oversized frame is refused from its
+header, before the payload is received.
 """
 
 import struct
@@ -92,6 +91,6 @@ def _checked(head: bytes, payload: bytes, checksum: int) -> bytes:
         raise Corrupt(
             f"a frame of {len(payload)} bytes has a wrong checksum",
             hint="Close the connection and open a new one; if it happens again, check "
-            "the network hardware and what stands between the two ends.",
+            "the network hardware and any proxy between the two ends.",
         )
     return payload

@@ -1,5 +1,8 @@
-"""The process `primacy router`: the clients' doors. It outlives an agent that restarts, and begins
-without importing what an agent is made of: after a crash its clients wait for it."""
+"""The `primacy router` process.
+
+It keeps running while the agent restarts. It avoids the agent's imports in order to start quickly,
+because clients wait for it after a crash.
+"""
 
 import asyncio
 from contextlib import AsyncExitStack

@@ -1,4 +1,4 @@
-"""From a list of hosts to a logged-in connection with the server that is wanted. Sans-IO."""
+"""Find a server with the wanted role, start TLS if configured, and log in. No I/O."""
 
 from collections.abc import Callable
 

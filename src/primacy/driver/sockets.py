@@ -1,4 +1,4 @@
-"""Carries out the core's effects over a blocking socket."""
+"""Perform the driver's I/O effects on a blocking socket, with optional TLS."""
 
 import contextlib
 import math

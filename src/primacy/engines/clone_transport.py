@@ -1,7 +1,6 @@
-"""Both ends of a clone door, as far as all engines have them: listening, and who is there.
+"""Open and authenticate clone connections, for all engines.
 
-Promises  Nothing is given to, or taken from, an end that has not shown that it knows the cluster's
-          secret.
+No data is sent or accepted until the other end has proved that it knows the cluster secret.
 """
 
 import asyncio
@@ -114,7 +113,8 @@ async def give_piece(writer: asyncio.StreamWriter, piece: bytes, ends: Ends) -> 
             await wire.send_piece(writer, piece)
     except TimeoutError as error:
         raise Unavailable(
-            f"the receiver took nothing for {ends.silence_s:.0f} s", hint="It may come back."
+            f"the receiver took nothing for {ends.silence_s:.0f} s",
+            hint="Check the receiving node.",
         ) from error
 
 

@@ -1,18 +1,8 @@
-"""What goes through every engine's clone door: frames, and how both ends show that they know the
-cluster's secret. What is asked for and given behind that is each engine's own.
+"""The frames and handshake messages of the clone protocol. See `docs/formats/clone.md`.
 
-    receiver                         donor
-    Hello(node, nonce, ...) ->
-                            <-       Challenge(nonce)
-    Proof(mac)              ->
-                            <-       Header(mac, total_bytes)     both know the cluster's secret
-                            <-       what the Hello asks for
-                            <-       empty frame, Trailer(ok, words) where that was a stream
-
-Frames are a length of four bytes, big endian, and that many bytes. Control frames are JSON.
-A stream that ends without a Trailer is no copy. Format: `docs/formats/clone.md`.
-
-Does not: hide the data from the network. The secret never crosses it; the rows do, in clear.
+A frame is a 4-byte big-endian length and that many bytes; control frames hold JSON. This differs
+from `primacy.wire` because nodes of release 0.1 expect it. A stream without a `Trailer` is
+incomplete.
 """
 
 import asyncio
@@ -99,7 +89,7 @@ async def receive(
         return msgspec.json.decode(content, type=kind)
     except (msgspec.DecodeError, msgspec.ValidationError) as error:
         raise Rejected(
-            f"the clone door spoke in another way: {error}", hint="Is that port a clone door?"
+            f"invalid message on the clone port: {error}", hint="Check the node's clone_port."
         ) from error
 
 
@@ -113,7 +103,7 @@ async def receive_piece(
             if length > limit:
                 raise Rejected(
                     f"a frame of {length} bytes, at most {limit} are allowed",
-                    hint="Is that port a clone door?",
+                    hint="Check the node's clone_port.",
                 )
             return await reader.readexactly(length)
     except TimeoutError as error:

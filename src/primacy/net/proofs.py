@@ -1,8 +1,7 @@
-"""Knowing a secret, proven without saying it: what challenge-response doors share. Pure.
+"""HMAC proofs that a peer knows the cluster secret.
 
-Promises  A proof is worth nothing for another purpose, another role or another nonce.
-Assumes   Both nonces, and all that the two ends have said, are in `said`. The secret has 32 random
-          bytes, so that a proof cannot be turned into it by trying.
+A proof is valid only for one purpose and one message. To prevent replay, the message must contain
+the nonces of both ends.
 """
 
 import hashlib

@@ -1,13 +1,8 @@
-"""Messages between the members of one cluster over TCP. See `docs/formats/wire.md`.
+"""The TCP transport for consensus messages. See `docs/formats/wire.md`.
 
-Promises  A payload arrives as it was sent, or not at all. Between two members payloads of one
-          connection keep their order. `send` never waits.
-Assumes   Losses are tolerated: what finds no connection, or a full queue, is dropped and counted.
-Does not  Authenticate: until TLS is there, the port must be reachable by members only. It checks
-          the cluster's name and that the sender is a known peer, against mistakes.
-
-Each member connects to each peer and sends on that connection only; it receives on the
-connections that the peers have opened.
+Each member opens one connection to each peer for sending, and receives on the connections that its
+peers opened. Messages on a connection keep their order. Sending never waits: without a connection
+or queue space, a message is dropped and counted. Senders are authenticated only with TLS.
 """
 
 import asyncio
@@ -81,7 +76,7 @@ OnMessage = Callable[[NodeId, bytes], None]
 
 
 class TcpTransport:
-    """`async with` opens the door and keeps trying to reach every peer until the exit."""
+    """Listens and keeps reconnecting to every peer while used as an async context manager."""
 
     def __init__(  # noqa: PLR0913 - all that a transport is made of, once
         self,
@@ -227,7 +222,7 @@ class TcpTransport:
             hello = msgspec.msgpack.decode(payload, type=Hello)
             version = VERSIONS.agree(hello.version, hello.newest)
         except msgspec.DecodeError:
-            self.refuse("the first frame is no hello")
+            self.refuse("the first frame is not a hello")
             return None
         except Rejected as error:
             self.refuse(error.what)

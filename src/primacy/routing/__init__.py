@@ -1,1 +1,1 @@
-"""The clients' door: which connection goes where."""
+"""The TCP router that forwards clients to the primary or to a replica."""

@@ -1,7 +1,7 @@
-"""The listeners of one router: rw, ro and the peer door; each connection becomes a session.
+"""The router's read-write, read-only and peer ports.
 
-Promises: past a limit a client is refused at once, in words; the peer door takes connections
-from configured hosts only, each with a PROXY header of ours, within a time limit.
+Each accepted connection becomes a `Session`. A client beyond the limits gets an error at once. The
+peer port accepts only other routers, which must send a PROXY header in time.
 """
 
 import asyncio
@@ -54,7 +54,7 @@ class Counts:
 
 
 class Listeners:
-    """Opens in `open`, closes with the stack that it was given."""
+    """Opens the ports and tracks their sessions."""
 
     def __init__(
         self,
@@ -204,7 +204,9 @@ class _Entrance:
             return
         if self._timer is None:
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(HEADER_TIMEOUT_S, self._refuse, "no header came in time")
+            self._timer = loop.call_later(
+                HEADER_TIMEOUT_S, self._refuse, "the PROXY header timed out"
+            )
         early = self.side.early
         if early:
             self._read_header(early)

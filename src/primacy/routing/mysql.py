@@ -1,8 +1,7 @@
-"""The one thing that a router says in MariaDB's own protocol: the error packet of a refusal.
+"""Encode a router's refusal as a MySQL ERR_Packet.
 
-Sent in place of the server's greeting, as the server itself does when it has too many
-connections; every driver shows its text. Layout in docs/protocols/router.md.
-Source: MariaDB's protocol, ERR_Packet: 3 bytes length, sequence 0, 0xFF, code, '#', SQL state.
+It replaces the server's greeting, as when a server has too many connections, so every driver shows
+its text.
 """
 
 from primacy.routing.refusals import Refusal

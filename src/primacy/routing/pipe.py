@@ -1,13 +1,8 @@
-"""Two ends of one passage: bytes go through as they are, both ways, with back-pressure.
+"""Copy bytes between a client and a server, with back-pressure and half-close.
 
-    client <-> ClientSide --- passage --- ServerSide <-> database or peer router
-
-Promises: an end is read only while the other end's write buffer is below HIGH_WATER_BYTES, so a
-slow reader costs a fixed amount of memory; the end of one direction is passed on and leaves the
-other open (but a client that ends before a server has answered has left); bytes towards the client
-pass only while `may_pass()` is true, asked for each chunk, and once it is not nothing more is
-sent, not even what waits in the buffers.
-Does not: understand the bytes.
+A socket is read only while the other one's write buffer is below `HIGH_WATER_BYTES`. Each chunk for
+the client passes only if `may_pass()` is true; after that, buffered data is dropped too. A client
+that half-closes before a server has answered is treated as gone.
 """
 
 import asyncio

@@ -1,8 +1,7 @@
-"""Why a router sends a client away: said in place of the server's greeting, in the database's own
-protocol, so that the client's driver shows it.
+"""The reasons for which a router refuses a client.
 
-One module for each protocol: `mysql.py` (MariaDB), `sqlprotocol.py` (the SQLite engine). Nothing
-has been sent to a database when it is said; pools and drivers connect again.
+Each database protocol has a module that encodes them. Nothing has reached a database at that point,
+so the client can safely reconnect.
 """
 
 from collections.abc import Callable

@@ -1,13 +1,11 @@
-"""Which database a connection goes to: a pure function of the router's view.
+"""Choose the destination of a connection from the router's view. No I/O.
 
-    rw, the primary is on this host      the database here, under the primary's epoch
-    rw, the primary is elsewhere         the peer door of the router on the primary's host
-    ro                                   a replica within the lag bound: here first, else in turn;
-                                         also while there is no primary
-    nobody fits                          hold the connection, with the reason in words
+Read-write connections go to the primary, through the router on its host. Read-only connections go
+to a replica within the lag limit, preferably the local one. If no node is suitable, the connection
+waits.
 
-Promises: a connection that a peer router has sent is never sent on again, so there are no loops;
-under rw nothing goes anywhere while the view is older than one ttl.
+A forwarded connection is never forwarded again, and nothing goes to the primary while the view is
+older than one lease.
 """
 
 from collections.abc import Sequence, Set

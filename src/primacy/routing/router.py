@@ -1,11 +1,7 @@
-"""The router's process: it watches the store, keeps one view, and owns the doors.
+"""The router: it follows the store, keeps the current view and owns the ports.
 
-    store --watch--> view --review--> every open session
-      ^---- a linearizable read of the primary's key each ttl/4 confirms the view
-
-Promises: rw is closed, and its sessions are cut, when no such read that was sent less than one
-ttl ago has been answered; a new view reaches every session before the next byte is read.
-Assumes: `permits` reads the deadline page of this host's database, where it has one.
+A linearizable read confirms the view four times per lease. After one lease without confirmation,
+read-write connections are closed. Every session sees a new view before it reads another byte.
 """
 
 import asyncio
@@ -84,7 +80,7 @@ class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Router:
-    """`await run()` serves until it is cancelled. `listening` is set once all doors are open."""
+    """`run` serves until cancelled. `listening` is set once all ports are open."""
 
     def __init__(
         self,

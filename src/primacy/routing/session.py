@@ -1,11 +1,8 @@
-"""One client's connection, from the door to its end.
+"""One client connection through the router.
 
-    held --a route stands--> connecting --connected--> greeting --first byte--> passing --> ended
-      ^                          | failed                 | closed without a byte
-      +--------------------------+------------------------+        past hold_s: refused, in words
-
-Until a server's first byte has passed, the client has seen nothing, so another server may be
-tried without its knowledge. From then on the connection lives and dies with that one server.
+A session waits for a route, connects, and waits for the server's first byte. Until then it can try
+another server without the client noticing, and after `hold_s` it sends an error. Once that byte has
+passed, the session ends when either side does.
 """
 
 import asyncio

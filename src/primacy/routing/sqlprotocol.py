@@ -1,7 +1,6 @@
-"""The one thing that a router says in the SQL protocol of the SQLite engine: a failure.
+"""Encode a router's refusal for the SQLite engine's protocol.
 
-Sent in place of the server's greeting, as the server itself does when it has too many clients; the
-driver tries the next host and then this one again. See `docs/protocols/sql.md`.
+It replaces the server's greeting. The driver then tries its next host.
 """
 
 from typing import assert_never

@@ -1,6 +1,6 @@
-"""What a router says of itself: one JSON value to whoever connects to its socket on this host.
+"""The Unix socket on which a router reports its status as JSON, for the agent's metrics.
 
-The agent's metrics ask here. A router that does not answer in time is none.
+A router that does not answer in time counts as down.
 """
 
 import asyncio

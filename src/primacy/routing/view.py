@@ -1,8 +1,7 @@
-"""What a router knows of the cluster: one frozen value, made of the store's records. Pure.
+"""The router's immutable view of the cluster, built from store records. No I/O.
 
-Promises: the primary in it is never older than the newest linearizable read that was put in;
-a watch that runs behind such a read cannot bring an older primary back.
-Assumes: batches come in order, from the revision after the first read.
+Watch batches must arrive in order. A watch that lags behind a linearizable read cannot bring back
+an older primary.
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,9 +1,7 @@
-"""The login: both ends prove that they know a password, and neither sends it. Pure.
+"""Password authentication with SCRAM-SHA-256 (RFC 5802 and 7677), in primacy's own messages.
 
-Source    RFC 5802 and 7677 (SCRAM-SHA-256), with this protocol's own messages instead of its text.
-Promises  Who reads the users' file, or listens, cannot log in by what he learned, short of
-          guessing the password. A server that does not know the user cannot pose as one that does.
-Does not  Protect what follows: without TLS, whoever stands in between reads it.
+Both ends prove that they know the password without sending it. Neither the users file nor a
+recorded login is enough to log in. Protecting later traffic needs TLS.
 """
 
 import base64

@@ -244,7 +244,7 @@ def test_what_is_damaged_on_the_way_is_not_taken(tmp_path: Path) -> None:
         async with site(tmp_path) as at:
             fill(at, 3 * MB)
             at.relay.damages_at = 2 * MB
-            with pytest.raises(Unavailable, match="digest is another"):
+            with pytest.raises(Unavailable, match="checksum does not match"):
                 await at.fetch()
             reached = await at.fetch()
             assert at.server.copies == 2
@@ -278,7 +278,7 @@ def test_neither_end_speaks_to_one_without_the_secret(tmp_path: Path) -> None:
             await until(lambda: at.told("clone-refused"))
             assert at.server.copies == 0
             stranger = settings_of(A, tmp_path / "x", at.receiver.clone_doors)
-            with pytest.raises(Rejected, match="a is no donor for a"):
+            with pytest.raises(Rejected, match="a cannot be a donor for a"):
                 await at.fetch(stranger)
             request = Request(cluster="shop", node="z", nonce="00")
             with pytest.raises(Unavailable):

@@ -87,7 +87,7 @@ def test_status_history_and_decisions_of_an_empty_store(served: Served) -> None:
     assert status.status == 200
     assert status.json()["cluster"] == "shop"
     assert [each["node"] for each in status.json()["nodes"]] == ["a", "b", "w"]
-    assert served.ask("/history").json() == {"epochs": []}
+    assert served.ask("/history").json() == {"epochs": [], "changes": []}
     assert served.ask("/decisions?node=a").json() == {"nodes": {"a": []}}
 
 

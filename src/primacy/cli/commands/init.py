@@ -1,6 +1,7 @@
-"""`primacy init`: the cluster's file and its secret, and what to do with them.
+"""`primacy init`: write the configuration, secrets and certificates of a new cluster.
 
-Promises  Nothing is written where anything is wrong, and no file is ever overwritten.
+The options are validated before anything is written. An existing configuration file, secret or CA
+is never overwritten.
 """
 
 import os
@@ -314,7 +315,7 @@ def _pairs(
         if not (name and equals and host):
             problems.append(Problem(option, repr(each), "must be NAME=HOST, such as a=10.0.0.1"))
         elif name in pairs:
-            problems.append(Problem(option, repr(each), f"{name} is named already"))
+            problems.append(Problem(option, repr(each), f"{name} is named twice"))
         pairs[name] = host
     return tuple(pairs.items())
 

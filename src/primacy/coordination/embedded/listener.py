@@ -1,11 +1,10 @@
-"""One member's door for clients: requests in, answers and watches out, over TCP.
+"""The port on which a store member serves requests and watches.
 
-Promises  A watch hears every change that this member applies, in order, once, from the state of
-          this member: any member serves. It hears every `PROGRESS_S` that nothing happened, but
-          only while this member knows a leader. A connection that does not read is cut; its client
-          resumes its watches by revision, here or elsewhere, and asks again.
-Assumes   One event loop: `on_effect` and the connections run between each other's steps.
-Does not  Decide anything. Encrypt or authenticate: it listens where it is told to.
+A watch receives every change that this member applies, in order and once, and a progress message
+every `PROGRESS_S` while the member knows a leader. A client that stops reading is disconnected and
+resumes by revision. Requests of store users are checked by `access`.
+
+Not thread-safe: use it from the member's event loop.
 """
 
 import asyncio

@@ -1,9 +1,7 @@
-"""What clients of the store and its members say to each other: numbered requests and answers.
+"""The numbered requests and responses between store clients and members.
 
-Promises  Every request gets one response with its number, except `WatchKeys`, which gets many until
-          one of them is a `Failure`. Numbers are the client's and mean nothing beyond a connection.
-          A request that says nothing to this member, such as a text where bytes belong, is refused
-          alone: the connection is that of many callers, and stays.
+Each request gets one response with its number; a watch gets many, ending with a `Failure`. An
+invalid request is rejected without closing the connection, which other callers share.
 """
 
 import msgspec

@@ -1,10 +1,7 @@
-"""The donor's side of a clone: a copy of the running server's database, sent in pieces that may be
-asked for again.
+"""Send a copy of the running SQLite database to another node.
 
-    prove -> the server copies its file beside it, held in its log -> pieces -> digest -> forgotten
-
-Promises  What is sent is one point of the history, and the log behind it is kept until the receiver
-          has it. A receiver that comes back goes on where its connection was cut.
+The copy is consistent at one log position, and the log after it is retained for the receiver. An
+interrupted transfer can be resumed.
 """
 
 import asyncio
@@ -39,7 +36,7 @@ class Donor(Maker, Protocol):
 
 
 class CloneServer:
-    """Gives copies, and checksums of tables, to whoever knows the cluster's secret."""
+    """Serves copies and table checksums to nodes that know the cluster secret."""
 
     def __init__(
         self, settings: SqliteSettings, donor: Donor, *, clock: Clock, events: Sink
@@ -71,7 +68,7 @@ class CloneServer:
         ends = ends_of(self._settings)
         request, challenge = await admitted(reader, writer, ends, Request)
         if request.node not in self._settings.clone_doors:
-            raise Rejected(f"{request.node!r} is no data node", hint="Check its configuration.")
+            raise Rejected(f"{request.node!r} is not a data node", hint="Check its configuration.")
         total_bytes = await asyncio.to_thread(self._size_bytes)
         await wire.send(writer, header(ends, request, challenge, total_bytes=total_bytes))
         if request.compare:

@@ -1,11 +1,7 @@
-"""The receiver's side of a clone: the copy arrives in `incoming`, and a log begins behind it.
+"""Download a copy of a SQLite database into `incoming` and start a log at its position.
 
-    ask -> pieces, synced as they come -> the connection is cut: ask for the rest -> digest ->
-    the position row is the offer's -> `Log.begin` there -> synced, ready to become `data`
-
-Promises  When `fetch` returns, `incoming` is whole, checked and durable. What broke off is kept for
-          the next call, which goes on from there if the donor still has the copy; nothing else has
-          changed.
+When `fetch` returns, the directory is complete, verified and durable. A partial download is kept,
+and resumed if the donor still has the same copy.
 """
 
 import os
@@ -81,7 +77,9 @@ async def fetch(
     """Returns the place at which the copy stands. `Rejected` for what is no donor, `Unavailable`
     where it cannot be had now."""
     if donor == settings.node or donor not in settings.clone_doors:
-        raise Rejected(f"{donor} is no donor for {settings.node}", hint="Name another data node.")
+        raise Rejected(
+            f"{donor} cannot be a donor for {settings.node}", hint="Name another data node."
+        )
     path = database_in(settings.layout.incoming, settings.database)
     with closing(Download(path, donor)) as download:
         await to_its_end(download.begin, directory)
@@ -126,7 +124,9 @@ async def _receive(
         while True:
             status = await wire.receive(reader, Status, within_s=silence_s, limit=OFFER_BYTES_MAX)
             if status.words:
-                raise Declined(f"{donor} gives no copy: {status.words}", hint="Try again later.")
+                raise Declined(
+                    f"{donor} cannot provide a copy: {status.words}", hint="Try again later."
+                )
             await to_its_end(download.expect, status)
             if status.offer is not None:
                 break
@@ -202,9 +202,9 @@ class Download:
             self._start_anew()
         if offer.offset != self.done_bytes or self.done_bytes > offer.size_bytes:
             raise Rejected(
-                f"{self._donor} goes on at byte {offer.offset} of {offer.size_bytes}, here are "
+                f"{self._donor} resumes at byte {offer.offset} of {offer.size_bytes}, not at "
                 f"{self.done_bytes}",
-                hint="Clone again: a new copy is begun.",
+                hint="Clone the node again.",
             )
         _check_space(self._path.parent, offer.size_bytes - self.done_bytes)
 
@@ -228,11 +228,13 @@ class Download:
         """All of it has come, as it was sent. `Unavailable` where not: nothing is kept then."""
         offer = self.offer
         if offer is None or self.done_bytes != offer.size_bytes:
-            raise Unavailable(f"only {self.done_bytes} bytes came", hint="Try again.")
+            raise Unavailable(f"only {self.done_bytes} bytes arrived", hint="Try again.")
         if trailer.digest != self._hasher.hexdigest():
             self._start_anew()
             self._forget()
-            raise Declined("the copy arrived damaged: its digest is another", hint="Try again.")
+            raise Declined(
+                "the copy arrived damaged: its checksum does not match", hint="Try again."
+            )
         os.fsync(self._fd)
         self.is_whole = True
 
@@ -241,14 +243,14 @@ class Download:
         nothing is kept of it."""
         offer = self.offer
         if offer is None or not self.is_whole:
-            raise Unavailable("the copy is not whole", hint="Try again.")
+            raise Unavailable("the copy is incomplete", hint="Try again.")
         self._forget()
         with closing(Applier(self._path, settings.storage)) as applier:
             reached = applier.position
         if reached != offer.point:
             directory.clear_incoming()
             raise Corrupt(
-                f"the copy from {self._donor} stands at {reached}, it was offered as {offer.point}",
+                f"the copy from {self._donor} is at {reached}, but was offered as {offer.point}",
                 hint="Look at the donor's disk, and clone from another node.",
             )
         gtids = GtidSet.parse(offer.gtids)
@@ -288,5 +290,5 @@ def _check_space(folder: Path, needed_bytes: int) -> None:
 def _no_space(folder: Path) -> DiskFull:
     return DiskFull(
         f"no space in {folder} for the copy: {free_bytes(folder) >> 20} MiB are free",
-        hint="Make space on this node's disk: the old data are kept until the copy stands.",
+        hint="Free disk space on this node. The old data is kept until the copy is complete.",
     )

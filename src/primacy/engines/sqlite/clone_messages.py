@@ -1,16 +1,6 @@
-"""What a SQLite node asks a clone door for, and what it is answered. Pure.
+"""The SQLite engine's messages in the clone protocol. See `docs/formats/clone.md`.
 
-    receiver                          donor
-    Request(ticket, offset)  ->                                 Hello, Challenge, Proof, Header: as
-                             <-       Status(ticket, done)      `engines/clone_wire.py`; a Status
-                             <-       Status(offer)             each second while the copy is made
-                             <-       pieces from offer.offset on
-                             <-       empty frame, Trailer(ok, words, digest)
-    Received(ticket)         ->                                 the copy may go
-
-A receiver whose connection was cut asks again with the ticket and what it has. With `compare` it
-asks for checksums instead: the Header is followed by `control.Sums`, or by nothing.
-Format: `docs/formats/clone.md`.
+A receiver requests a copy, resumes one by ticket and offset, or asks for table checksums.
 """
 
 import msgspec

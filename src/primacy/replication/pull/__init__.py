@@ -1,1 +1,1 @@
-"""The pull protocol: a replica asks for the log behind its own end, and says how far it got."""
+"""The pull protocol, by which a replica fetches the log and reports its progress."""

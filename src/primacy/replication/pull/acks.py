@@ -1,17 +1,9 @@
-"""Which commits are acknowledged: rules 1 and 3 of the promotion rule, counted. Pure.
+"""Count the replicas' acknowledgements for one epoch: rules 1 and 3 of the promotion rule. No I/O.
 
-Promises  What is released is at that moment held durably by the primary and by k of those that
-          count: they acknowledge, and were not told away since. Nothing is released before `open`
-          or after `close`. A waiter is released once, in the order of the log.
-Assumes   What a node reports it holds durably, and its log up to there is this one: the pull
-          protocol compares both at connect. Who may acknowledge is decided elsewhere, and in time:
-          whoever is not in the durability record is silent, or excluded and forgotten here. The
-          transition of rule 2 is the brain's: it asks for more before the record does, and for less
-          only after it.
-Does not  Remember an earlier reign: another epoch is another `Acks`, and starts from nothing.
-Source    docs/protocols/failover.md, rules 1 to 3; docs/protocols/pull.md: who calls what, when.
-
-    OPENING --open--> OPEN --close--> CLOSED
+A commit is released once, in log order, when the primary and enough replicas hold it durably, and
+only between `open` and `close`. Reports are trusted. The planner must keep nodes outside the
+durability record silent or excluded, raise the requirement before that record does, and lower it
+only afterwards.
 """
 
 from collections import deque
@@ -93,7 +85,7 @@ class Acks(Generic[T]):
             raise Conflict(
                 f"{len(self._waiting)} commits wait for {known.acks} acknowledgement(s)"
                 f" ({known.ack_on}): fewer would answer them with success",
-                hint="Record first that fewer are asked for.",
+                hint="Update the durability record first.",
             )
         self.requirement = to
         self._count()
@@ -103,11 +95,11 @@ class Acks(Generic[T]):
         if self._is_closed:
             raise Conflict(
                 f"epoch {self.epoch} is closed: it cannot open again",
-                hint="A new epoch opens, never an old one.",
+                hint="Start a new epoch.",
             )
         if self.requirement is None:
             raise Conflict(
-                f"epoch {self.epoch}: nobody has said how many acknowledgements a commit waits for",
+                f"epoch {self.epoch}: the number of required acknowledgements is not set",
                 hint="Set that first.",
             )
         self._is_open = True

@@ -1,7 +1,7 @@
-"""How long a receiver waits before it tries its upstream again. Pure.
+"""How long a receiver waits before it reconnects. No I/O.
 
-Promises  A node that has just won is asked again at once: a failover waits for who follows it. An
-          upstream that is away is asked less and less often, one that refuses for good seldom.
+A newly elected source is retried at once, because the failover waits for it. An unreachable source
+is retried less and less often, and a permanent refusal rarely.
 """
 
 from primacy.replication.pull.limits import PullLimits

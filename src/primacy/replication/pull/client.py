@@ -1,4 +1,4 @@
-"""One connection of a door: the socket, the session on it, and what the door remembers of both."""
+"""The state that a pull server keeps for one connected receiver."""
 
 from primacy.replication.pull.lag import LEVEL, Growth, Lag
 from primacy.replication.pull.link import Link

@@ -1,8 +1,6 @@
-"""Where two logs part: the last common point, found with few questions. Pure.
+"""Find the last common point of two logs in few round trips. No I/O.
 
-Promises  `common` is the last point that both logs have, once `ask` has no more questions; None
-          where even the lowest differs.
-Assumes   The rolling hash: logs that agree at an index agree at every index below it.
+Records are hash-chained, so logs that agree at an index also agree below it.
 """
 
 from collections.abc import Mapping

@@ -1,16 +1,8 @@
-"""A node's receiver: pulls the log of an upstream into its own, until it is told to stop.
+"""Replicate an upstream's log into the local one, reconnecting as needed.
 
-Promises  One fdatasync for all that came while the last one ran; what it made durable, and nothing
-          else, is reported. When `stop` returns nothing more is written or reported, and it has
-          returned how far the log durably goes.
-Assumes   One event loop, and nobody else who appends to the log meanwhile. The node has noted
-          "below this epoch refused" before `follow`.
-Does not  Apply. Cut or save a log that has parted from its upstream's: it says where, and rests.
-
-    STOPPED --follow--> CONNECTING <--lost--> STREAMING
-       ^                    |   ^
-       |                    |   +--slow retry-- REJECTED
-       +-------stop---------+------------------ DIVERGED, PURGED (rest until `stop`)
+Only durable records are reported, and nothing is written or reported after `stop` returns. The
+caller must first durably refuse older epochs, and must not append to the log meanwhile. The
+receiver does not apply records. If the logs have diverged, it reports where and stays idle.
 """
 
 import asyncio
@@ -164,7 +156,7 @@ class Receiver:
         if known is not None and following.epoch < known.following.epoch:
             raise Conflict(
                 f"epoch {following.epoch} is over: {known.following.epoch} was followed already",
-                hint="An epoch never returns.",
+                hint="Use the current epoch.",
             )
         if self._task is not None and not self._task.done() and target == known:
             self.acknowledge(wanted=acknowledge)
@@ -244,7 +236,7 @@ class Receiver:
                 self._show(ReceiverState.REJECTED, reason)
                 self._status = replace(self._status, refusal=refusal)
             case HasParted(common, own_end, source_end, damage):
-                where = "nothing that is kept" if common is None else str(common.position)
+                where = "no retained record" if common is None else str(common.position)
                 where = f"what cannot be read here any more: {damage}" if damage else where
                 reason = f"this log ({own_end.position}) and that of {name} ({source_end.position})"
                 self._show(ReceiverState.DIVERGED, f"{reason} share {where}")

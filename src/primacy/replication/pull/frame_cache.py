@@ -1,7 +1,4 @@
-"""What was appended last, as frames: made once, sent to every receiver that is level.
-
-Promises  At most about `size_bytes_max` are kept; the oldest go first.
-"""
+"""A bounded cache of recently appended records, framed once for all receivers."""
 
 from collections import deque
 from dataclasses import dataclass

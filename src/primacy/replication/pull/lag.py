@@ -1,7 +1,7 @@
-"""How far behind: in transactions, bytes and seconds, by one node's own monotonic clock. Pure.
+"""Measure replication lag in transactions, bytes and seconds. No I/O.
 
-Promises  The seconds are the age of the oldest record that is missing, since it was appended here;
-          where that was longer ago than is remembered, they are at least so many.
+The seconds are the age of the oldest missing record on the local clock, or a lower bound if it is
+older than the samples.
 """
 
 from collections import deque

@@ -1,4 +1,4 @@
-"""What bounds a session: bytes, moments, counts."""
+"""The size and time limits of a pull session."""
 
 from dataclasses import dataclass
 

@@ -1,7 +1,6 @@
-"""One connection of the pull protocol: frames in, frames out, one timer. For both ends.
+"""A framed connection with one timer, used by both ends of the pull protocol.
 
-Promises  Payloads come whole and in order; after `end` or `abort` none comes any more.
-Does not  Know what a payload means.
+Payloads are delivered complete and in order, and never after `end` or `abort`.
 """
 
 import asyncio
@@ -31,7 +30,7 @@ class LinkOwner(Protocol):
 
 
 class Link(asyncio.Protocol):
-    """Takes messages of strangers only, until `allow` says how large a payload may be."""
+    """Accepts only small messages until `allow` raises the limit after authentication."""
 
     def __init__(self, owner: LinkOwner) -> None:
         self._owner = owner

@@ -1,16 +1,7 @@
-"""What a receiver and its source say to each other. See `docs/formats/pull.md`.
+"""The messages of the pull protocol. See `docs/formats/pull.md`.
 
-A payload of `primacy.wire` is one message in MessagePack behind the byte 0, or raw records of the
-log behind the byte 1: from the source only, exactly as they stand in its log.
-
-    receiver                          source
-    Hello(who, epoch, point) ->
-                             <-       Challenge(nonce, proof)       the source knows the secret
-    Proof                    ->                                     so does the receiver
-                             <-       Welcome | Parted | Gone | Refused
-    Report                   <->      records, Beat
-
-After Parted the receiver asks for points of the source's log until it knows where the two part.
+A payload is the byte 0 and one MessagePack message, or the byte 1 and raw log records. The values
+of `Refusal` are sent on the wire and must not change.
 """
 
 from enum import Enum
@@ -221,13 +212,14 @@ def from_source(payload: bytes) -> FromSource:
 def _decoded(payload: bytes, decoder: msgspec.msgpack.Decoder[M]) -> M:
     if payload[:1] != MESSAGE:
         raise Corrupt(
-            f"a payload of kind {payload[:1]!r} came out of turn", hint="Is that port a pull door?"
+            f"a payload of kind {payload[:1]!r} came out of turn",
+            hint="Check the node's pull_port.",
         )
     try:
         return decoder.decode(memoryview(payload)[1:])
     except msgspec.DecodeError as error:
         raise Corrupt(
-            f"not a message of the pull protocol: {error}", hint="Is that port a pull door?"
+            f"not a message of the pull protocol: {error}", hint="Check the node's pull_port."
         ) from error
 
 

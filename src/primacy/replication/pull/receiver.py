@@ -1,17 +1,8 @@
-"""The receiver's side of one session: is this the right source, what came, how far it is. Pure.
+"""The receiver's state machine for one pull session. No I/O.
 
-Promises  Records are taken only from a source that has proven the secret, is of exactly the epoch
-          that this node follows, and whose log has this log's last point. Nothing is reported as
-          received that the host has not said to be durable. After `stop` nothing is reported.
-Assumes   The node has durably noted "below this epoch refused" before it follows it. The host has
-          made its own log durable before the session, and hands in what it hears in order.
-Does not  Check records: the log does, when they are appended.
-
-    GREETING --Challenge--> PROVING --Welcome--> STREAMING
-                               |                     |
-                               | Parted              |
-                               v                     v
-                           COMPARING ------------> ENDED (lost, refused, behind, parted, gone)
+It accepts records only from a source that knows the cluster secret, is in the followed epoch and
+has this log's last point. It reports only what the caller has declared durable. Before the session,
+the caller must sync its log and durably refuse older epochs. The log itself validates the records.
 """
 
 from collections.abc import Sequence
@@ -392,7 +383,7 @@ class ReceiverSession:
     def _on_points(self, message: Points) -> Sequence[ReceiverEffect]:
         search, parted = self._search, self._parted
         if search is None or parted is None or len(message.points) != len(self._own):
-            return self._lost("points came that nobody asked for")
+            return self._lost("the source sent unrequested points")
         if not search.learn(self._own, dict(zip(self._own, message.points, strict=True))):
             return self._lost("one of the logs moved while they were compared")
         return self._ask(search)

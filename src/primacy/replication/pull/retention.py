@@ -1,10 +1,7 @@
-"""For whom the log is kept: whoever was served may come back for what follows.
+"""Keep the part of the log that receivers, and the nodes behind them, still need.
 
-Promises  No purge passes what a receiver has that is attached, or has left less than `kept_s` ago;
-          whoever was served before this process began has left when it began. What a receiver keeps
-          for others is kept here, too.
-Does not  Keep it for ever: a node that is gone for longer begins from a copy; and so does one that
-          is so far behind that the disk fills (`let_go_of_receivers`).
+A receiver's position is retained until `kept_s` after it disconnects or this process starts. A node
+that stays away longer, or lags until the disk fills, needs a new copy.
 """
 
 import asyncio

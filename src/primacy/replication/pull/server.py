@@ -1,13 +1,11 @@
-"""A node's door for receivers: serves the bytes of its log as they stand there.
+"""Serve a node's log to its replicas.
 
-Promises  A receiver gets what it has proven a right to, in order, once. A slow one holds up nobody
-          else and no append. When `exclude` returns, that node is not attached, cannot attach, and
-          no report of it is passed on; likewise for all of a reign when `withdraw` or another
-          `serve` returns. A cut of the log, from any thread, ends all sessions: nothing of the tail
-          that goes is sent, and everybody compares again.
-Assumes   One event loop; `offer` is called there, after each append, in the order of the log.
-Does not  Count acknowledgements (`acks.py`), encrypt, or wait for its own disk: a receiver may hold
-          what this log has not made durable yet. docs/protocols/pull.md has the argument.
+Records are sent in order and once, possibly before they are durable here; `docs/protocols/pull.md`
+explains why that is safe. A slow receiver delays nothing else. After `exclude`, `withdraw` or a
+change of epoch returns, no report from the affected sessions is passed on. Truncating the log ends
+all sessions.
+
+Call `offer` from the event loop after each append, in log order.
 """
 
 import asyncio
@@ -148,7 +146,7 @@ class PullServer:
     ) -> None:
         if self._server is not None:
             self._server.close()
-        self._end_all("the door closes")
+        self._end_all("the server is stopping")
         if self._releasing is not None:
             self._releasing.cancel()
         try:
@@ -167,7 +165,7 @@ class PullServer:
         if known is not None and known.epoch > reign.epoch:
             raise Conflict(
                 f"epoch {known.epoch} is served: {reign.epoch} is over",
-                hint="An epoch never returns.",
+                hint="Use the current epoch.",
             )
         self.withdraw()
         self._begin_anew()
@@ -177,7 +175,7 @@ class PullServer:
     def withdraw(self) -> None:
         """Serve nobody. When this returns no receiver is attached and no report is passed on."""
         self._reign = None
-        self._end_all(f"{self._identity.node} serves this epoch no longer")
+        self._end_all(f"{self._identity.node} no longer serves this epoch")
         self._recent.clear()
 
     def _begin_anew(self) -> None:
@@ -401,7 +399,7 @@ class PullServer:
         if not self._is_uncut() or client.link not in self._clients:
             return
         if not frame:
-            self._end(client, f"the log does not go on behind {fetch.after}: it was cut", None)
+            self._end(client, f"the log after {fetch.after} was truncated", None)
             return
         self._step(client, self._sent(client, frame, Fetched(end, size_bytes)))
 

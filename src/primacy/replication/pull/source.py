@@ -1,17 +1,8 @@
-"""The source's side of one session: who is there, may it have the log, what to send next. Pure.
+"""The source's state machine for one pull session. No I/O.
 
-Promises  Nothing of the log goes to anybody who has not proven the secret, who follows another
-          epoch, or whose log is no prefix of this one. At most `window_bytes` (and one batch) are
-          on their way; a receiver that stops reporting stops receiving, and nobody else notices.
-Assumes   The host hands in what it reads in the order in which it was asked for, ends the session
-          when its reign ends or its node is excluded, and passes nothing on after `Close`.
-Does not  Count acknowledgements: `Counted` says what was reported, `acks.py` decides what it means.
-
-    GREETING --Hello--> PROVING --Proof--> LOOKING --the point stands here--> STREAMING
-                                              |                                   |
-                                              | it does not                       |
-                                              v                                   v
-                                          COMPARING ------- anything else ----> CLOSED
+It sends records only to a receiver that knows the cluster secret, follows the same epoch and holds
+a prefix of this log. At most `window_bytes` and one batch are in flight. The caller must answer
+reads in order, and end the session when the epoch ends or the node is excluded.
 """
 
 import math
@@ -403,7 +394,7 @@ class SourceSession:
         limits = self._limits
         if self.state in (SourceState.GREETING, SourceState.PROVING):
             if now_s >= self._began_s + limits.stranger_s:
-                return [self._close("it did not say and prove who it is")]
+                return [self._close("it did not authenticate in time")]
             return ()
         if now_s >= self._heard_at_s + limits.silence_s:
             return [self._close(f"it was silent for {limits.silence_s:.1f} s")]
@@ -413,7 +404,7 @@ class SourceSession:
         return ()
 
     def _gone(self, first: Point, damage: str = "") -> Sequence[SourceEffect]:
-        reason = f"what it needs was purged: the log begins behind {first.position}"
+        reason = f"what it needs was purged: the log begins after {first.position}"
         if damage:
             reason = f"what it needs cannot be read: {damage}"
         return [Say(Gone(first=first, damage=damage)), self._close(reason, is_told=True)]

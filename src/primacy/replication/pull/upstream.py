@@ -1,8 +1,7 @@
-"""One connection to a source: its session on a real socket and a real disk.
+"""Run a receiver's session on a socket and a disk.
 
-Promises  Records are appended in the order in which they came, by one thread; all that came while a
-          sync ran goes into the next. After `silence` nothing is said, and nothing begins that
-          writes; what the disk was just doing is finished by it (`LogWriter.idle`).
+One thread appends records in order, and all that arrive during a sync share the next one. After
+`silence`, nothing is sent and no write starts; `LogWriter.idle` waits for the one in progress.
 """
 
 import asyncio

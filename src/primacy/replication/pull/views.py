@@ -1,4 +1,4 @@
-"""What a door shows of its receivers, to people and to the brain."""
+"""The status that a pull server reports about its receivers."""
 
 from dataclasses import dataclass
 

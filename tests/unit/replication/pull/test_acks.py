@@ -93,7 +93,7 @@ def test_nothing_is_acknowledged_before_the_doors_open() -> None:
 
 def test_doors_do_not_open_before_somebody_said_what_a_commit_waits_for() -> None:
     acks: Acks[str] = Acks(NOW, held=4)
-    with pytest.raises(Conflict, match="nobody has said"):
+    with pytest.raises(Conflict, match="is not set"):
         acks.open()
 
 

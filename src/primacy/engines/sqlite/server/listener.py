@@ -1,8 +1,7 @@
-"""The clients' door: greeting, login, frames. One asyncio.Protocol for each connection.
+"""The SQL port: greeting, optional TLS, login and framing.
 
-Promises  Speaks first. What is no frame, no message, or beyond a limit is answered in words where
-          that is possible, and ends that connection alone. Silence before the login ends it too.
-Does not  Encrypt: it listens where it is told to.
+The server speaks first. An invalid or oversized message, or a late login, gets an error and closes
+only that connection.
 """
 
 import asyncio
@@ -280,7 +279,7 @@ class Connection(asyncio.Protocol):
 
 
 class SqlListener:
-    """`async with` listens. It knows the connections, and nothing of their transactions."""
+    """Accepts and authenticates clients while used as an async context manager."""
 
     def __init__(
         self,

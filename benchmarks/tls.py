@@ -1,0 +1,87 @@
+"""Compare the throughput of two local SQLite clusters, one with TLS and one without.
+
+Rounds alternate between the clusters, and the median is reported. "Two routers" is the most
+expensive path, because traffic between the routers is encrypted twice.
+"""
+
+import argparse
+import asyncio
+import os
+import statistics
+import time
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import primacy
+from primacy.local.cluster import Cluster
+from primacy.runtime import loops
+
+WORKLOADS = {
+    "insert": "INSERT INTO t(v) VALUES ('" + "x" * 100 + "')",
+    "point read": "SELECT v FROM t WHERE id = 1",
+}
+
+
+def cpu_s(cluster: Cluster) -> float:
+    ticks = 0
+    for node in cluster.config.members:
+        for process in cluster.processes.all_of(node):
+            fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
+            ticks += int(fields[11]) + int(fields[12])
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+async def count_operations(url: str, sql: str, clients: int, seconds: float) -> int:
+    connections = [await primacy.connect_async(url, isolation_level=None) for _ in range(clients)]
+    deadline = time.monotonic() + seconds
+
+    async def client(number: int) -> int:
+        count = 0
+        while time.monotonic() < deadline:
+            await connections[number].execute(sql)
+            count += 1
+        await connections[number].close()
+        return count
+
+    return sum(await asyncio.gather(*map(client, range(clients))))
+
+
+def measure(
+    cluster: Cluster, sql: str, routers: int, options: argparse.Namespace
+) -> tuple[float, float]:
+    """Return operations per second, and the nodes' CPU microseconds per operation."""
+    node = cluster.primary if routers == 1 else cluster.replicas[0]
+    url = f"primacy://{cluster.config.node(node).rw}/db?{cluster.url.partition('?')[2]}"
+    before = cpu_s(cluster)
+    count = loops.run(count_operations(url, sql, options.clients, options.seconds))
+    return count / options.seconds, (cpu_s(cluster) - before) / count * 1e6
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--clients", type=int, default=16)
+    parser.add_argument("--seconds", type=float, default=1.0)
+    parser.add_argument("--rounds", type=int, default=5)
+    options = parser.parse_args()
+    with ExitStack() as stack:
+        clusters = [
+            stack.enter_context(primacy.local_cluster(tls=tls, partitions=False))
+            for tls in (False, True)
+        ]
+        for cluster in clusters:
+            with closing(primacy.connect(cluster.url, isolation_level=None)) as db:
+                db.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, v)")
+        print("workload    routers  plain/s    TLS/s  ratio  CPU us plain, TLS")
+        for name, sql in WORKLOADS.items():
+            for routers in (1, 2):
+                rounds = [
+                    [value for each in clusters for value in measure(each, sql, routers, options)]
+                    for _ in range(options.rounds)
+                ]
+                plain, plain_us, tls, tls_us = map(statistics.median, zip(*rounds, strict=True))
+                rates = f"{plain:8.0f} {tls:8.0f} {tls / plain:6.2f}"
+                print(f"{name:11} {routers:7} {rates}  {plain_us:.0f}, {tls_us:.0f}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
