@@ -22,6 +22,7 @@ from typing import Any  # The parts that a planted bug replaces, by name.
 import msgspec
 from tests.sim import planted_cluster as cluster
 from tests.sim import planted_late as late
+from tests.sim import planted_membership as membership
 from tests.sim import planted_raft as raft
 from tests.sim import planted_server as server
 from tests.sim import planted_sqlite as sqlite
@@ -94,6 +95,7 @@ MUTANTS: dict[str, Assembly] = {
     "snapshot-voids-nothing": with_store(raft=raft.RaftThatKeepsItsLog),
     "vote-forgotten": with_store(raft=raft.RaftThatForgetsItsVote),
     "votes-twice": with_store(raft=raft.RaftThatVotesAgain),
+    **{name: with_store(raft=mutant) for name, mutant in membership.RAFTS.items()},
     # the store's state, its clients, its leases
     "renewal-from-memory": with_store(member=store.RenewsFromMemory),
     "retry-applied-twice": with_store(member=store.member_with(store.ForgetsAnswers)),

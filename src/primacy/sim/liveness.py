@@ -67,6 +67,9 @@ class LivenessCheck:
         leaders = [name for name, member in members.items() if member.is_ready_leader]
         if len(leaders) != 1:
             return f"the store is led by {leaders}"
+        group = members[leaders[0]].kv.membership
+        if group is not None and (group.outgoing or set(group.voters) != set(self._nodes)):
+            return f"the store's members are still changing: {group}"
         newest = members[leaders[0]].kv.revision
         for name, member in members.items():
             if member.kv.revision < newest - STORE_LAG_MAX:

@@ -7,6 +7,7 @@ guard, the page, the router and everything between hosts are models.
 from dataclasses import dataclass
 
 from primacy.cluster.agent import Agent
+from primacy.cluster.policy import Policy
 from primacy.cluster.primary_lease import PrimaryLease
 from primacy.errors import Corrupt, InvariantBroken
 from primacy.model import NodeId
@@ -105,6 +106,8 @@ class Node:
         self._witness = witness
         self._loops: list[SimLoop] = []
         self._has_booted = False
+        self._agent: Agent | None = None
+        self.policy = setup.policy
         self.member.disk.on_failure = self._store_disk_failed
         self.router = self._new_router()
 
@@ -177,6 +180,7 @@ class Node:
     def crash_agent(self) -> None:
         self._world.kill(self.agent_process)
         self.member.crash()
+        self._agent = None
         self._network.forget_flows(self.name, STORE_FLOWS)
 
     def abandon(self) -> None:
@@ -184,6 +188,12 @@ class Node:
             loop.abandon()
 
     # ---- the agent
+
+    def set_policy(self, policy: Policy) -> None:
+        """Change the configuration under the running agent, as a change of nodes does."""
+        self.policy = policy
+        if self._agent is not None:
+            self._agent.set_policy(policy)
 
     def _run_agent(self, loop: SimLoop) -> None:
         loop.run_inside(self._assemble)
@@ -212,12 +222,12 @@ class Node:
         holding = self._parts.holding(
             node=self.name, store=store, engine=self.engine, clock=clock, events=tell
         )
-        agent = self._parts.agent(
+        self._agent = agent = self._parts.agent(
             node=self.name,
             store=store,
             engine=self.engine,
             holding=holding,
-            policy=self._setup.policy,
+            policy=self.policy,
             clock=clock,
             read_page=self.page.view,
             events=tell,

@@ -21,6 +21,7 @@ from primacy.sim.core.disk import DiskRates
 from primacy.sim.core.network import NetworkRates
 from primacy.sim.core.world import CLOCK_SKEW_MAX
 from primacy.sim.faults.injector import FAULTS, STORE_FAULTS
+from primacy.sim.faults.membership import MEMBERSHIP_FAULTS
 
 PARTS = ("network", "disk")
 """Parts of a setup whose rates, where they are not the default, are small misfortunes."""
@@ -84,6 +85,9 @@ WISHES_EVERY, WISHES_PLACE = 72, 54
 """And one of so many about people who ask for something every few moments."""
 
 WISHES: Kinds = (("operator", {"degrade_failover": "refuse"}),)
+
+MEMBERSHIP_EVERY, MEMBERSHIP_PLACE = 36, 23
+"""One Raft seed in 36 changes the members all the time."""
 
 EngineName = Literal["mariadb", "sqlite"]
 
@@ -156,6 +160,9 @@ def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft
         setup = _of_late_knowledge(setup)
     if seed % WISHES_EVERY == WISHES_PLACE:
         setup = _of_one_moment(setup, WISHES, every=WISHES_EVERY)
+    if seed % MEMBERSHIP_EVERY == MEMBERSHIP_PLACE and consensus == "raft":
+        faults, every_s = tuple(MEMBERSHIP_FAULTS.items()), setup.policy.lease_ttl_s * 0.7
+        setup = replace(_of_the_store(setup), faults=faults, fault_every_s=every_s)
     return replace(setup, ack_on=setup.policy.ack_on, consensus=consensus)
 
 

@@ -15,6 +15,7 @@ from primacy.sim.faults.data_loss import DataLossFaults
 from primacy.sim.faults.delays import DelayedRequests
 from primacy.sim.faults.disks import DiskFaults
 from primacy.sim.faults.elections import ElectionFaults
+from primacy.sim.faults.membership import MembershipFaults
 from primacy.sim.faults.operator import OperatorRequests
 from primacy.sim.faults.outages import Outages
 from primacy.sim.faults.partitions import Partitions
@@ -117,6 +118,7 @@ class FaultInjector:
             DiskFaults(scene, are_disks_returned=are_disks_returned),
         )
         self._wishes = OperatorRequests(scene)
+        self._membership = MembershipFaults(scene)
         flights = DelayedRequests(scene, outages)
         ambushes = FaultSequences(
             scene, outages=outages, cuts=cuts, damage=self._damage, flights=flights
@@ -130,6 +132,7 @@ class FaultInjector:
             **DataLossFaults(scene, cuts=cuts, damage=self._damage, flights=flights).kinds,
             **ambushes.kinds,
             **self._wishes.kinds,
+            **self._membership.kinds,
         }
         self._check_told()
 
@@ -164,6 +167,7 @@ class FaultInjector:
             scene.resume(name, scene.nodes[name].processes)
         self._damage.heal()
         self._wishes.heal()
+        self._membership.heal()
         for name in scene.names:
             scene.revive(name)
 

@@ -5,7 +5,7 @@ with virtual time. A crash keeps `MemberFiles` and nothing else.
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import assert_never
 
 from primacy.consensus.interface import Algorithm
@@ -44,6 +44,7 @@ from primacy.coordination.embedded.requests import (
     RequestBody,
     SnapshotDue,
 )
+from primacy.coordination.embedded.snapshot_chunks import membership_of
 from primacy.errors import Corrupt, InvariantBroken
 from primacy.model import LogIndex, NodeId, Term
 from primacy.sim.checks.invariants import Invariants
@@ -149,6 +150,7 @@ class MemberHost:
         parts = self._parts
         restored, pieces = self.files.restore()
         kv = SeenKv.from_pieces(iter(pieces)) if pieces else SeenKv()
+        restored = replace(restored, membership=kv.membership)
         kv.on_written = self._witness.on_written
         kv.on_expired = self._witness.on_expired
         chance = self._world.stream(f"raft/{self.node}").random
@@ -314,7 +316,11 @@ class MemberHost:
         self._network.send(
             self.node, sender.process, "snapshot", sender.on_snapshot_taken, self.node, meta
         )
-        self.step(SnapshotReceived(sender.node, term, meta))  # type: ignore[arg-type]  # A Term.
+        self.step(
+            SnapshotReceived(
+                sender.node, Term(term), meta, membership_of(pieces[0]) if pieces else None
+            )
+        )
 
     def on_snapshot_taken(self, to: NodeId, meta: SnapshotMeta) -> None:
         self.step(SnapshotSent(to, meta, is_delivered=True))

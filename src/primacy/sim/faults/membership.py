@@ -1,0 +1,130 @@
+"""Faults that change the members of the store and the nodes eligible for the sync set.
+
+They write the same target as `primacy node`, but do not wait for one change before the next.
+"""
+
+from collections.abc import Callable, Collection
+from dataclasses import replace
+
+import msgspec
+
+from primacy.coordination.api import Put
+from primacy.coordination.embedded.kv import Kv
+from primacy.coordination.embedded.member import TARGET_KEY
+from primacy.model import NodeId
+from primacy.sim.faults.context import FaultContext
+
+MEMBERSHIP_FAULTS: dict[str, float] = {
+    "change-voters": 4,
+    "interrupted-change": 4,
+    "replace-voter": 1,
+    "drain-node": 2,
+    "crash-leader": 1,
+    "crash-agent": 2,
+    "crash-host": 1,
+    "isolate-minority": 2,
+    "late-peers": 1,
+}
+"""The fault mix of the seeds that are about membership."""
+
+CHECKS_PER_LEASE = 100
+
+
+class MembershipFaults:
+    def __init__(self, scene: FaultContext) -> None:
+        self._scene = scene
+        self._serial = 0
+        self._value = b""
+        self._is_replacing = self._is_healed = False
+        self.kinds: dict[str, Callable[[NodeId], None]] = {
+            "change-voters": self._change_voters,
+            "interrupted-change": self._interrupt_change,
+            "replace-voter": self._replace_voter,
+            "drain-node": self._drain,
+        }
+
+    def heal(self) -> None:
+        """Make every node an active voter again."""
+        self._is_healed = True
+        for name, node in self._scene.nodes.items():
+            if node.policy.passive:
+                self._set_passive(name, frozenset())
+        if self._serial and not self._is_replacing:
+            self._want(self._scene.names)
+
+    def _change_voters(self, _name: NodeId) -> None:
+        names, chance = self._scene.names, self._scene.chance
+        if not self._is_replacing:
+            voters = chance.sample(names, chance.randint(1, len(names)))
+            self._want(voters, [n for n in names if n not in voters and chance.random() < 0.7])
+
+    def _interrupt_change(self, name: NodeId) -> None:
+        """Cut the leader off at about the moment when it appends a configuration."""
+        scene = self._scene
+
+        def cut() -> None:
+            if not self._is_healed and (leader := scene.leader()) is not None:
+                scene.world.trace.sometimes("membership change interrupted")
+                scene.cut(scene.both_ways(leader))
+
+        self._change_voters(name)
+        delay_s = scene.chance.choice([0.0, scene.ttl_s / 5 * scene.chance.random()])
+        self._when(lambda _: True, lambda: scene.after(delay_s, cut))
+
+    def _replace_voter(self, name: NodeId) -> None:
+        """Wipe the disk of a voter, remove it, and add the empty disk under the same name."""
+        scene = self._scene
+        others = [each for each in scene.names if each != name]
+
+        def wipe() -> None:
+            if not self._is_healed:
+                scene.nodes[name].crash_agent()
+                scene.nodes[name].member.wipe()
+                scene.later(0.02, scene.ttl_s, scene.revive, name)
+            self._change_to(others, add_again)
+
+        def add_again() -> None:
+            scene.world.trace.sometimes("voter replaced")
+            self._is_replacing = False
+            self._want(scene.names)
+
+        if not self._is_replacing:
+            self._is_replacing = True
+            self._change_to(scene.names, wipe)
+
+    def _drain(self, name: NodeId) -> None:
+        """Make one node passive. The agents learn of it at different times."""
+        scene = self._scene
+        if name in scene.data and len(scene.data) - 1 > scene.nodes[name].policy.acks:
+            scene.world.trace.sometimes("node drained")
+            for each in scene.data:
+                scene.later(0.0, scene.ttl_s, self._set_passive, each, frozenset({name}))
+
+    def _set_passive(self, name: NodeId, passive: frozenset[NodeId]) -> None:
+        node = self._scene.nodes[name]
+        node.set_policy(replace(node.policy, passive=frozenset() if self._is_healed else passive))
+
+    def _want(self, voters: Collection[NodeId], learners: Collection[NodeId] = ()) -> None:
+        self._serial += 1  # Tells this write apart from earlier ones that are still queued.
+        target = {"voters": sorted(voters), "learners": sorted(learners), "serial": self._serial}
+        self._value = msgspec.msgpack.encode(target)
+        self._scene.write(Put(TARGET_KEY, self._value))
+
+    def _change_to(self, voters: list[NodeId], then: Callable[[], None]) -> None:
+        def is_reached(kv: Kv) -> bool:
+            now = kv.membership
+            is_settled = now is not None and not now.outgoing and not now.learners
+            return is_settled and now is not None and list(now.voters) == voters
+
+        self._want(voters)
+        self._when(is_reached, then)
+
+    def _when(self, holds: Callable[[Kv], bool], then: Callable[[], None]) -> None:
+        """Wait until a leader has applied the latest target and its state satisfies `holds`."""
+        scene, leader = self._scene, self._scene.leader()
+        member = None if leader is None else scene.nodes[leader].member.member
+        item = None if member is None else member.kv.get(TARGET_KEY)
+        if member and item and item.value == self._value and holds(member.kv):
+            then()
+        else:
+            scene.after(scene.ttl_s / CHECKS_PER_LEASE, self._when, holds, then)
