@@ -95,4 +95,12 @@ FOUND_AT: dict[str, int] = {
     "clone-keeps-its-name": 1228,
     "sent-swap-given-up": 1516,
     "swap-after-its-lease": 1708,
+    "no-joint-consensus": 23,
+    "overlapping-changes": 23,
+    "outgoing-voters-ignored": 23,
+    "learners-counted": 23,
+    "truncated-configuration-kept": 23,
+    "snapshot-configuration-ignored": 23,
+    "restart-with-initial-voters": 23,
+    "empty-disk-takes-old-place": 95,
 }

@@ -1,8 +1,7 @@
-"""What is different between two files, and what a running cluster can take over one node at a time.
+"""Compares two configurations and decides which differences a running cluster can apply.
 
-Promises  Whatever is not named here is refused: names, addresses, directories, secrets and programs
-          are not changed under a running cluster, and nothing that comes over the store names a
-          program to be run.
+Anything not listed here is refused. In particular, a file distributed through the store cannot
+change a program that a node runs.
 """
 
 import hashlib
@@ -104,14 +103,14 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
         and not TAKEN_OVER.fullmatch(each.key)
     ]
     found += [
-        Problem(each.key, each.after, "makes the server load or run something: only by hand")
+        Problem(each.key, each.after, "makes the server load or run code, so edit it by hand")
         for each in changes(before, after)
         if each.key.startswith(SETTINGS) and _loads_code(each.key.removeprefix(SETTINGS))
     ]
     found += _security_refusals(before, after)
     old_s, new_s = before.lease_ttl_s, after.lease_ttl_s
     if max(old_s, new_s) > LEASE_FACTOR_MAX * min(old_s, new_s):
-        rule = f"from {old_s} s: at most threefold at once. Go in two steps"
+        rule = f"from {old_s} s: the lease can change at most threefold at once. Use two steps"
         found.append(Problem("cluster.lease_ttl_s", f"{new_s}", rule))
     return found
 

@@ -1,9 +1,8 @@
-"""Every safety property of Raft, by name, with its source; and the two ways to check them.
+"""Raft's safety properties, and two checkers for tests and the simulator.
 
-`check_group` looks at members as they stand, and costs as much as their logs are long.
-`RaftHistory` watches every step, costs as much as the step changed, and sees what looking cannot:
-what was promised, and whether it was durable then. It believes the effects of the machines and
-the answers of the disks, never the machines' own idea of what is durable.
+`check_group` compares the members' current logs. `RaftHistory` observes every step, so it can also
+check that data was durable when it was acknowledged. It relies on effects and disk replies, not on
+a member's own record of what is durable.
 """
 
 from collections.abc import Collection, Sequence

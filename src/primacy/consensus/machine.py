@@ -1,17 +1,11 @@
-"""What goes into a consensus machine and what comes out of it.
+"""The events that a consensus state machine receives and the effects that it returns.
 
-A machine is a function with memory: `step(now_s, event)` changes its state and returns the
-effects that the outside world owes it. It never reads a clock, draws a random number or
-touches a socket or a disk, so a host can run it over a network and a simulator can run it
-over a seed, and neither run differs from the other.
+`step(now_s, event)` reads no clock and does no I/O, so the same code runs on a real host and in the
+simulator. `now_s` is the member's monotonic time. Disk writes are asynchronous: the machine returns
+`Persist`, keeps running, and later receives `Persisted`.
 
-- Time is an argument: seconds on the monotonic clock of this member.
-- The disk is a peer. The machine asks for a write (`Persist`) and later hears `Persisted`.
-  Nothing that promises durability is sent before that; a machine that waits for the disk
-  goes on receiving.
-- Effects are carried out in the order in which they are returned.
-- After each step the host reads `wake_at_s` and delivers a `Tick` at that time. A tick that
-  comes early, late or twice is harmless.
+The host carries out effects in order. After each step it reads `wake_at_s` and delivers a `Tick` at
+that time. Early, late and repeated ticks are harmless.
 """
 
 from typing import Generic, Protocol, TypeVar

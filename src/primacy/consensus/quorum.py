@@ -1,4 +1,4 @@
-"""Majorities: how many, and how far a majority has come."""
+"""Majority calculations for a fixed set of voters."""
 
 from collections.abc import Iterable
 

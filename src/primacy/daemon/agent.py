@@ -1,8 +1,8 @@
-"""The process `primacy run`: the store's member, the brain beside the database, and the router's
-keeper.
+"""The `primacy run` process: the store member, the failover agent and the router's supervisor.
 
-Stopping it (SIGTERM, SIGINT) leaves database, guard and router running: an upgrade of
-the agent is no outage. A primary whose agent stays away is killed by its guard at the deadline.
+SIGTERM and SIGINT leave the database, guard and router running, so the agent can be upgraded
+without an outage. If a primary's agent does not return within the lease, the guard kills the
+database.
 """
 
 import asyncio

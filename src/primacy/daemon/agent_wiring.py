@@ -1,4 +1,4 @@
-"""From a configuration to running objects: every constructor call, as a parts list."""
+"""Builds the agent's components from the configuration."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

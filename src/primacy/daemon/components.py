@@ -1,4 +1,4 @@
-"""What both long-lived processes of a host are built from: the agent and the router."""
+"""The dependencies and file locations that the agent and the router share."""
 
 import random
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ from primacy.telemetry import Sink
 ATTEMPTS_PER_LEASE = 4
 """A member of the store that froze or was cut off must not use up a lease by its silence."""
 
-OF_THE_BRAIN = {
+PLANNER_KEYS = {
     "failovers_before_back_off",
     "never_promote",
     "preferred_site",
@@ -29,7 +29,7 @@ OF_THE_BRAIN = {
 
 @dataclass(frozen=True, slots=True)
 class Components:
-    """What the rooms are built from."""
+    """What every component of a node's process is built from."""
 
     config: Config
     path: Path
@@ -65,11 +65,11 @@ def router_pid_file(config: Config, node: NodeId) -> Path:
 
 def router_digest(config: Config) -> str:
     """Names the settings by which a router runs: one with others is started again, which costs its
-    clients their connections. So neither what only the brain reads is in it, nor a default, such
+    clients their connections. So neither what only the planner reads is in it, nor a default, such
     as that of a key that a later release knows."""
     shown = config.model_dump_json(
         include={"router", "tls", "nodes", "cluster"},
-        exclude={"nodes": {"__all__": OF_THE_BRAIN}, "cluster": OF_THE_BRAIN},
+        exclude={"nodes": {"__all__": PLANNER_KEYS}, "cluster": PLANNER_KEYS},
         exclude_defaults=True,
     )
     return digest(shown)

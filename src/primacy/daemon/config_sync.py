@@ -1,13 +1,9 @@
-"""Keeps this host's configuration file as the cluster has agreed: written beside, then renamed.
+"""Keeps this host's configuration file equal to the one published in the store.
 
-    operator --apply--> store: ConfigRecord --watch--> each host's keeper --> primacy.toml
-                                                             |
-                        store: ConfigSeen of each node <-----+
-
-Promises  A file is replaced only where it is the very one that the change was made from, by a text
-          that passes every rule here, and that changes nothing a running cluster cannot take over.
-          The one before stays beside it as `.previous`. What is in the way is looked at again.
-Does not  Restart anything: a process reads its file when it starts.
+The file is replaced only if the change was made from it, or has a newer node list, and only by a
+valid file that a running cluster can apply. The old file is kept with the suffix `.previous`. Each
+node reports its file in a `ConfigSeen` record and retries after a problem. Nothing is restarted
+here.
 """
 
 import asyncio
@@ -164,8 +160,8 @@ def _take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
     has_nodes = before is not None and is_node_change(before, record)
     if digest(here) != record.base and not has_nodes:
         return False, (
-            f"{path} is not the file that the change was made from: it is left alone. Compare it"
-            " with the others' and apply again"
+            f"{path} is not the file that the change was made from, so it was not replaced."
+            " Compare it with the other hosts' files and apply again"
         )
     problems = after[1]
     if before is not None and after[0] is not None:

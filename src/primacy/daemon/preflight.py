@@ -1,8 +1,7 @@
-"""Is this host fit for what the file asks of it? Asked before anything is started or written.
+"""Checks that a node can run on this host, before anything is started or written.
 
-Promises  Every mistake at once, each with key, value and rule, and nothing changed on disk.
-Does not  Hold what it checked: a port may be taken a moment later, and the agent then says so.
-          Object to ports that this node's own server or router holds: they outlive an agent.
+All problems are reported together. Ports are probed but not reserved. Ports held by the node's own
+database or router are accepted, because those processes outlive the agent.
 """
 
 import os
@@ -29,7 +28,7 @@ def check_run(config: Config, node: str) -> None:
     has_database = config.node(node).database
     agent = noted(config.state_dir(node) / "run" / "agent.pid", {"run", node}.issubset)
     if agent is not None:
-        rule = f"it runs here already, as process {agent.pid}"
+        rule = f"the node is already running, as process {agent.pid}"
         raise ConfigRejected(f"node {node} cannot start here", (Problem("--node", node, rule),))
     keys = set(door_keys(config.cluster.engine, has_database=has_database)) - {"api_port"}
     if _has_router(config, node):
@@ -119,7 +118,7 @@ def _state_dir_problems(config: Config, node: str) -> Iterator[Problem]:
     key, shown = f"nodes.{node}.state_dir", repr(str(place))
     standing = next(each for each in (place, *place.parents) if each.exists())
     if not standing.is_dir():
-        yield Problem(key, shown, f"{standing} is no directory")
+        yield Problem(key, shown, f"{standing} is not a directory")
     elif not os.access(standing, os.W_OK | os.X_OK):
         rule = f"{standing} is not writable for this user. Set cluster.state_dir, or run as root"
         yield Problem(key, shown, rule)
@@ -127,7 +126,7 @@ def _state_dir_problems(config: Config, node: str) -> Iterator[Problem]:
         user = adapter_for(config).unix_user(config)
         closed = [each for each in (standing, *standing.parents) if not each.stat().st_mode & 0o001]
         if user and closed and not _is_owner(closed, user):
-            rule = f"{user}, whom the server runs as, may not enter {closed[-1]}"
+            rule = f"the server runs as {user}, who may not enter {closed[-1]}"
             yield Problem(key, shown, rule)
 
 

@@ -1,4 +1,4 @@
-"""What a program of this host says of itself, for a report."""
+"""Captures the output of installed programs for `primacy report`."""
 
 import shutil
 import subprocess

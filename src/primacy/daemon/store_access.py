@@ -1,4 +1,4 @@
-"""The commands' way to the store: its client, pointed at the members that the file names."""
+"""Connects commands to the store that the configuration file describes."""
 
 import random
 from collections.abc import AsyncIterator, Mapping

@@ -1,10 +1,8 @@
-"""The two service units of a node, as text. Pure.
+"""Generates the two systemd units of a node.
 
-    primacy-CLUSTER-NODE-guard.service   the launcher; guards, databases and the router are in it
-    primacy-CLUSTER-NODE.service         the agent: stopped, upgraded and started without the others
-
-Promises  Stopping or killing the agent's unit reaches nothing of the guard's. Stopping the guard's
-          unit ends the database. Neither takes a capability away that the guard needs (CAP_KILL).
+`primacy-CLUSTER-NODE.service` runs the agent and can be restarted alone.
+`primacy-CLUSTER-NODE-guard.service` runs the launcher with the guard, database and router; stopping
+it stops the database. Neither unit drops CAP_KILL, which the guard needs.
 """
 
 from collections.abc import Iterable

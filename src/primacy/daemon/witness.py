@@ -1,7 +1,4 @@
-"""A witness has no brain: what an operator asks of its agent is done here.
-
-Does not  Decide anything: the only task of a node without data is to begin again.
-"""
+"""Handles operator tasks on a witness, which has no planner. Only an agent restart applies."""
 
 import msgspec
 
@@ -18,7 +15,7 @@ AGAIN_AFTER_S = 1.0
 
 
 class WitnessTasks:
-    """Of this life of the agent."""
+    """Watches one witness's task key on behalf of one agent process."""
 
     def __init__(
         self, node: NodeId, life: str, *, store: Store, clock: Clock, events: Sink

@@ -19,6 +19,7 @@ from primacy.model import Incarnation
 from primacy.runtime.files import free_bytes, replace_file, sync_directory
 
 MARK_NAME = "primacy.json"
+MARK_FORMAT = 1
 MARK_MODE = 0o644
 
 FULL_BYTES = 8 << 20
@@ -30,7 +31,7 @@ FREE_AGAIN_BYTES = 3 * FULL_BYTES
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
     """Stands in every data directory that primacy made. Engines add fields with defaults."""
 
-    format: int = 1
+    format: int = MARK_FORMAT
     engine: str = "mariadb"
     """Marks of the first releases do not say it."""
     cluster: str
@@ -67,6 +68,11 @@ class DataDirectory(Generic[M]):
         mark = self.mark()
         if mark is None:
             return ServerState.FOREIGN, f"{data} has data and no mark of primacy"
+        if mark.format != MARK_FORMAT:
+            return (
+                ServerState.FOREIGN,
+                f"{data} has format version {mark.format}, from a later release",
+            )
         if (mark.cluster, mark.node) != (self.cluster, self.node):
             whose = f"node {mark.node} of cluster {mark.cluster}"
             return ServerState.FOREIGN, f"{data} belongs to {whose}"

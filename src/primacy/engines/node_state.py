@@ -11,6 +11,7 @@ import msgspec
 from primacy.engines.api import Branch
 from primacy.errors import Corrupt
 from primacy.model import ORIGIN, Epoch, Position
+from primacy.runtime.features import check_version
 from primacy.runtime.files import PRIVATE, replace_file
 
 NOTE_NAME = "replication.json"
@@ -58,7 +59,9 @@ class NodeStateFile:
     def notes(self) -> NodeState:
         """As last saved; read from the disk once. `Corrupt` names the file."""
         if self._notes is None:
-            self._notes = self._read()
+            notes = self._read()
+            check_version(self._path, notes.format, FORMAT)
+            self._notes = notes
         return self._notes
 
     def save(self, notes: NodeState) -> None:

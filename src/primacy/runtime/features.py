@@ -39,6 +39,15 @@ def level_too_low(what: str, needed: int, level: int) -> Rejected:
     )
 
 
+def check_version(what: object, version: int, newest: int) -> None:
+    """Raise `Rejected` for a stored or reported format version that this release cannot read."""
+    if not 1 <= version <= newest:
+        raise Rejected(
+            f"{what} has format version {version}, but this release reads only up to {newest}",
+            hint="Nothing was changed. Install the release that wrote it.",
+        )
+
+
 class FeatureGate:
     """The cluster's feature level as last recorded in one node's state directory."""
 

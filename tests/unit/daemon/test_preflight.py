@@ -122,7 +122,7 @@ def test_a_node_that_runs_already_is_said_to(config: Config, tmp_path: Path, age
     begun = process_start_time(agent)
     for text in (f"{agent}\n", f"{agent} started={begun}\n"):
         (tmp_path / "state/a/run/agent.pid").write_text(text)
-        expected = {"--node": f"it runs here already, as process {agent}"}
+        expected = {"--node": f"the node is already running, as process {agent}"}
         assert mistakes(config, "a") == expected
 
 

@@ -11,8 +11,9 @@ import typer
 from primacy.cli.format import complain, console, say, say_json, table, when
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.clock import SystemClock
-from primacy.config import Config
+from primacy.config import Config, path_of
 from primacy.coordination.jobs import Job, Jobs, Step
+from primacy.daemon.membership.request import refresh_file
 from primacy.daemon.store_access import store_of
 from primacy.errors import Rejected
 
@@ -83,6 +84,7 @@ async def _finish(path: Path | None, job_id: str, how: str, *, is_json: bool) ->
     config = loaded(path)
     async with store_of(config) as store:
         jobs = Jobs(store, SystemClock())
+        await refresh_file(store, config, path_of(path))
         job = await jobs.get(job_id)
         if job.kind not in JOB_KINDS:
             raise Rejected(
@@ -92,7 +94,9 @@ async def _finish(path: Path | None, job_id: str, how: str, *, is_json: bool) ->
         module = importlib.import_module(JOB_KINDS[job.kind])
         steps: Sequence[Step] = module.job_steps(config, store, job)
         finish = jobs.cancel if how == "cancel" else jobs.run
-        return await finish(job.id, steps, report=complain if is_json else say)
+        job = await finish(job.id, steps, report=complain if is_json else say)
+        await refresh_file(store, config, path_of(path))
+        return job
 
 
 async def _described(config: Config, job_id: str | None) -> list[dict[str, Any]]:

@@ -16,9 +16,11 @@ from primacy.config.sections import PORT_OFFSETS, PORTS_PER_NODE
 from primacy.daemon.membership.change import NodeChange, Table, checked
 from primacy.daemon.membership.records import reachable_members
 from primacy.daemon.membership.request import change_nodes, refresh_file
+from primacy.daemon.membership.steps import WAIT_FOR
 from primacy.daemon.store_access import store_of
 from primacy.errors import Rejected
-from primacy.local.setup import is_local
+from primacy.local.setup import existing, is_local
+from primacy.model import NodeId
 from primacy.security import bundles
 
 TIMEOUT_S = 3600.0
@@ -172,7 +174,18 @@ def _run(given: Path | None, change: NodeChange, timeout_s: float | None, *, is_
             for name in change.nodes:
                 show(_write_bundle(change, name, before.directory))
 
-    job = run_to_end(change_nodes(path, change, prepare=prepare, report=show, timeout_s=timeout_s))
+    unstarted = set(change.nodes) if change.action in ("add", "replace") else set()
+
+    def report(line: str) -> None:
+        show(line)
+        if unstarted and WAIT_FOR in line and is_local(before.directory):
+            for name in unstarted:
+                existing(before.directory).start(NodeId(name))
+            unstarted.clear()
+
+    job = run_to_end(
+        change_nodes(path, change, prepare=prepare, report=report, timeout_s=timeout_s)
+    )
     print_result(job, is_json=is_json)
     if job.is_finished:
         for warning in warnings(loaded(given)):
@@ -186,7 +199,7 @@ def _write_bundle(change: NodeChange, name: str, directory: Path) -> str:
     if config.tls.mode != "off" and (directory / bundles.CA_KEY_FILE).exists():
         bundles.issue_node(config, name)
     if is_local(directory):
-        return f"If {name} is not running, start it with `primacy up` in another terminal."
+        return f"Node {name} runs on this machine, in {config.state_dir(name)}."
     shutil.rmtree(directory / bundles.BUNDLES / name, ignore_errors=True)
     bundle = bundles.write_bundle(config, text, name)
     return f"Copy {bundle} to {config.node(name).host} and run there: primacy run --node {name}"

@@ -1,1 +1,1 @@
-"""Raft as one pure machine, split by question: who leads, what is agreed, what may be read."""
+"""Raft as a pure state machine. See docs/protocols/raft.md."""

@@ -1,32 +1,12 @@
-"""Admission: no disk votes twice, not even one that was wiped in between.
+"""Prevents a member whose disk was wiped from voting twice.
 
-Every member durably notes which life (incarnation) of each peer it deals with, before it says
-anything that depends on it. A message from another life is refused, with the reason. A member
-that starts blank asks every other voter whether it is known, and takes part in nothing until
-every one of them has answered that it knows no other life of it.
+Every message carries the incarnation of its sender's disk. In the initial configuration, members
+durably record each other's incarnations and refuse any other. An empty disk takes part only after
+every voter has accepted it, and until it sees a leader commit it supports no candidate whose log is
+shorter than theirs. A member records its admission by storing its own incarnation.
 
-Why every one and not a majority: take the voters a, b, c. a votes for c in term 5; c's election
-rests on a and c. Now a and b lose their disks while c is away. If a majority sufficed, the two
-blank disks would admit each other, elect a leader of term 1 and overwrite what c and the old a
-had committed. Only c knows the old life of a, so only c's answer is worth anything; and which
-peer is the one that knows, nobody can tell beforehand.
-
-Nobody promises anything to a member that was not admitted: it has led nothing. So it holds no
-earlier life against a peer, and disks may be wiped until a group is founded. Any peer that was
-promised something was admitted, and does.
-
-Where members are added to a group (on a stopped cluster), the blank ones may be a majority: one
-node that becomes three. They would elect each other and overwrite what the old ones have. So each
-notes how far the logs reached of those who let it in, and neither leads nor votes for whoever has
-less, until an entry of a leader's own term is committed here: everything before stands in this log
-then. Where whoever had more is gone for good, the way out is a configuration without it.
-
-The admission itself is noted by writing the own incarnation into `HardState.incarnations`: a
-member that crashes while it still asks goes on asking.
-
-    ASKING --- every voter answered, durably noted ---> ADMITTED
-       |                                                   |
-       +----------------- a voter refused -----------------+---> EXCLUDED, for this life
+Once a configuration is stored in the log, it names each member's disk, and only a leader can admit
+a new one. docs/protocols/raft.md gives the reasons for these rules.
 """
 
 import math
@@ -135,8 +115,8 @@ class Admission:
     def _refuse(self, sender: NodeId, known: str, message: Message) -> None:
         core = self._core
         reason = (
-            f"{sender} was {known[:6]} and now says {message.incarnation[:6]}: its disk was"
-            " wiped, replaced or restored, and it may have voted before"
+            f"the disk of {sender} was wiped, replaced or restored ({known[:6]} is now"
+            f" {message.incarnation[:6]}). Run `primacy node replace {sender}`"
         )
         core.reply_soon(sender, Refusal(core.term, core.incarnation, message.incarnation, reason))
 

@@ -1,13 +1,8 @@
-"""What all parts of a Raft member share: its term, its log, and the order of its promises.
+"""The state shared by the parts of a Raft member, and the ordering of writes and messages.
 
-Nothing leaves before what it promises is durable. A part changes the state and says what must
-be sent; `flush` ends the step: it asks for one write that holds everything changed, and holds
-back the replies until the disk has answered for it.
-
-    reply()        after every write asked for so far: votes, acknowledgements
-    reply_soon()   after the last write of term, vote and incarnations only: a slow disk that is
-                   busy with entries must not make a follower look dead
-    send()         at once: what promises nothing
+`flush` ends each step with one write of everything that changed. `reply` holds a message until all
+writes so far are durable. `reply_soon` waits only for term, vote and incarnations, so that a disk
+busy with entries does not make a follower look dead. `send` does not wait.
 """
 
 import math
@@ -61,7 +56,7 @@ class Restored:
 
 
 class Core:
-    """The shared state. Its parts change it; nothing else does."""
+    """A member's term, vote, log and configuration. Only the other Raft modules change it."""
 
     def __init__(  # noqa: PLR0913 - all that a member is made of, once
         self,

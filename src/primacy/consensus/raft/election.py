@@ -1,18 +1,8 @@
-"""Elections: timeouts, pre-vote, votes, and the planned hand-over.
+"""Raft elections, with pre-vote and leadership transfer (paper 5.2, 5.4.1; thesis 3.10, 9.6).
 
-Source    Ongaro and Ousterhout 2014, sections 5.2 and 5.4.1; Ongaro's thesis, 3.10 (transfer)
-          and 9.6 (pre-vote)
-Promises  At most one vote for each term, durable before it is sent; the own vote counts, and
-          the requests leave, only after it is durable. Nobody's term changes by a pre-vote. A
-          member that has heard its leader within the shortest election timeout votes for
-          nobody, unless that leader asked for the election.
-
-                 timeout                pre-votes of a majority            votes of a majority
-     FOLLOWER ------------> PRE_CANDIDATE ------------------> CANDIDATE ------------> LEADER
-        ^  |                     |  ^        timeout             |                       |
-        |  |                     |  +----------------------------+                       |
-        |  +-- TimeoutNow -------|------------------------------>|                       |
-        +---- a leader, a higher term, or refusals of a majority; no majority heard -----+
+A member votes once per term, and a vote is durable before it is sent or counted. A pre-vote changes
+no term. A member that has heard from its leader within the minimum election timeout grants no vote,
+unless that leader asked for the election.
 """
 
 import math

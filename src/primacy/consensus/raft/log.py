@@ -1,10 +1,7 @@
-"""The log of one member, in memory: entries behind a compacted beginning.
+"""The in-memory Raft log: the entries after a compacted prefix.
 
-Source    D. Ongaro, J. Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014,
-          sections 5.3 and 7
-Promises  Indices are dense: the entry behind index i has index i + 1. Terms never fall. A batch
-          that the log already holds changes nothing, however late or often it arrives.
-Does not  Know what is durable or committed; the member that owns it does.
+Indices are consecutive and terms never decrease. Receiving entries that the log already has changes
+nothing. The owner tracks what is durable and committed.
 """
 
 from bisect import bisect_right

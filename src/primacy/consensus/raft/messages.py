@@ -1,9 +1,7 @@
-"""Every message of Raft, one Struct each.
+"""The messages between Raft members.
 
-Each carries the sender's term and the sender's incarnation, so that a receiver can tell an old
-leader from a new one, and one life of a disk from the next, before it believes anything else.
-`msgspec.msgpack.Decoder(Message)` reads them back. The structs are arrays on the wire: a later
-version may add fields at the end, with defaults, and nowhere else.
+Each carries the sender's term and incarnation. They are encoded as arrays, so a new field must come
+last and have a default. Earlier releases ignore such fields.
 """
 
 import msgspec

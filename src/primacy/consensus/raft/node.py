@@ -1,21 +1,9 @@
-"""Raft: a log that a majority agrees on, and the leader that extends it.
+"""One Raft member. Dispatches events to admission, election, replication, reads and
+reconfiguration.
 
-Source    D. Ongaro, J. Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014;
-          D. Ongaro, "Consensus: Bridging Theory and Practice", 2014
-Promises  The properties of `primacy.consensus.invariants`: one leader for each term, equal
-          logs up to the commit index, nothing committed is ever lost while a majority of disks
-          keeps what it has synced. Once a majority is connected and timers settle, there is a
-          leader.
-Assumes   A disk keeps what it has acknowledged, or starts a new life under a new incarnation.
-          `now_s` is monotonic; how fast it runs is a matter of liveness only.
-Does not  Change the set of voters, or remember which proposals it has seen.
-
-This module decides which part sees which event, in which state and term:
-
-    admission    is the sender who it was, and am I?          raft/admission.py
-    election     who leads                                    raft/election.py
-    replication  what is in the log, and what is committed    raft/replication.py
-    reads        what may be answered now                     raft/reads.py
+It keeps the properties in `primacy.consensus.invariants`, provided that a disk either retains what
+it has synced or gets a new incarnation. Clock speed affects only liveness. Proposals are not
+deduplicated. See docs/protocols/raft.md.
 """
 
 import math
@@ -70,7 +58,7 @@ __all__ = ["Limits", "Message", "Raft", "Restored", "State", "Timing"]
 
 
 class Raft:
-    """One member. `step` is all that happens to it; the properties are for looking only."""
+    """A Raft member, driven by `step`. Its properties are read-only views."""
 
     def __init__(  # noqa: PLR0913 - the contract of every host, and the limits that tests lower
         self,
@@ -217,7 +205,7 @@ class Raft:
             case Propose():
                 reason = self._why_not()
                 if self._election.transfer_to is not None:
-                    reason = f"the lead is being handed to {self._election.transfer_to}"
+                    reason = f"leadership is being transferred to {self._election.transfer_to}"
                 if reason is None:
                     self._replication.propose(event)
                 else:
@@ -236,7 +224,7 @@ class Raft:
         if core.state is State.LEADER:
             return None
         if core.excluded_by is not None:
-            return f"{core.excluded_by} refuses this member: its disk is another than it knew"
+            return f"{core.excluded_by} refuses this member: its disk has changed"
         if not core.is_admitted:
             return "this member's disk is blank, and not every voter has answered yet"
         return "this member does not lead"

@@ -1,13 +1,8 @@
-"""What a leader knows of one follower, and how much it may send there.
+"""The leader's flow control for one follower.
 
-PROBE        one append at a time, until it is known where the logs agree
-REPLICATE    appends follow one another unanswered, within a window
-SNAPSHOT     the follower needs what was compacted; nothing is appended meanwhile
-
-         match found                    behind the compacted log
-  PROBE ------------> REPLICATE    PROBE ----------------------> SNAPSHOT
-        <------------                    <----------------------
-          a rejection                     sent, or given up
+In PROBE, one append is sent at a time until the logs are found to match. In REPLICATE, appends are
+pipelined within a window; a rejection returns to PROBE. In SNAPSHOT, the follower needs compacted
+entries and gets no appends until the transfer has ended.
 """
 
 from collections import deque

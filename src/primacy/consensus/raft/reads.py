@@ -1,11 +1,7 @@
-"""Linearizable reads without a log write.
+"""Linearizable reads without a log write (ReadIndex, thesis 6.4).
 
-Source    Ongaro's thesis, section 6.4 (ReadIndex)
-Promises  A read becomes ready only after a majority has confirmed, in a round of heartbeats that
-          began after the read was asked for, that this member still leads; so a leader that was
-          paused or cut off never answers from the past. No read is answered before an entry of
-          the leader's own term is committed: until then it may not know what is.
-Does not  Rest on clocks or leases.
+A read completes when a quorum has answered a round of heartbeats that started after it, and the
+leader has committed an entry of its own term. It does not depend on clocks.
 """
 
 from primacy.consensus.machine import ReadReady, Refused

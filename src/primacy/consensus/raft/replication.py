@@ -1,12 +1,8 @@
-"""Replication: how the leader's log becomes everybody's, and when it is committed.
+"""Raft log replication and commitment (paper 5.3, 5.4.2, 7; thesis 10.2).
 
-Source    Ongaro and Ousterhout 2014, sections 5.3, 5.4.2 and 7; Ongaro's thesis, 10.2 (the
-          leader writes in parallel with its followers, appends are batched and pipelined)
-Promises  An entry counts as committed only when a majority holds it durably and it is of the
-          leader's own term, or stands before one that is. The leader counts itself only after
-          its own disk has answered. A follower never learns of a commit index beyond what its
-          log is known to share with the leader's.
-Assumes   Messages may be lost, repeated, delayed and reordered.
+An entry is committed when a quorum has durably stored it, or a later entry, from the leader's own
+term. The leader counts itself only after its own write. A follower commits only entries that it is
+known to share with the leader. Messages may be lost, repeated or reordered.
 """
 
 from primacy.consensus.machine import (

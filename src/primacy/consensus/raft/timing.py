@@ -1,11 +1,11 @@
-"""How long a Raft member waits, and how much it holds. Values only."""
+"""The timeouts and size limits of a Raft member."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Promises liveness only: no setting here can make two leaders of one term."""
+    """Raft's timeouts. They affect liveness only, never safety."""
 
     heartbeat_s: float
     election_timeout_min_s: float

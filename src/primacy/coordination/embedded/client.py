@@ -1,11 +1,10 @@
-"""A client of the embedded store over TCP: finds the leader, and tells the truth about answers.
+"""The TCP client of the embedded store. It finds the leader and caches nothing.
 
-Promises  What `api.Store` promises. A write is sent again under its session and sequence until it
-          has an answer or `within_s` has passed: it takes effect at most once. Past that, an answer
-          that may have been lost is `OutcomeUnknown`; `Unavailable` says that nothing was applied.
-          `renew` goes to one leader once. A watch goes on at another member without gap or repeat.
-Assumes   One event loop.
-Does not  Cache: every read asks a member.
+A write is resent under the same session and sequence number, so it takes effect at most once. After
+`within_s` it raises `OutcomeUnknown` if it may have been applied and `Unavailable` if it was not. A
+renewal is never resent. Watches move between members without gaps or repeats.
+
+Use a client from one event loop.
 """
 
 import asyncio
@@ -289,7 +288,7 @@ class StoreClient:
                     session.end(sequence)
                 if answer is not None:
                     return answer
-            raise Unavailable("the store forgot two sessions in a row", hint="Retry shortly.")
+            raise Unavailable("the store evicted two sessions in a row", hint="Retry shortly.")
 
     async def _write_once(self, session: _Session, sequence: int, body: Body) -> Answer | None:
         """None: the session is gone, and this write has certainly not taken effect under it."""
@@ -326,7 +325,7 @@ class StoreClient:
         if is_lost_on_the_way and last is not None:
             raise OutcomeUnknown(
                 f"a write had no answer within {self._within_s:.1f} s ({last.what})",
-                hint="Read what it would have changed, then decide anew.",
+                hint="Read the keys to see whether the write took effect.",
             )
         raise self._gave_up(last)
 

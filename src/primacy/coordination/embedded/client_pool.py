@@ -1,7 +1,7 @@
-"""What the tasks of one client share: turns, and the connections of their watches.
+"""Connection sharing among the tasks of one store client.
 
-A member serves 1,000 connections, to everybody. A process whose tasks wait for as many locks would
-leave none for those who renew a lease, were each of its watches to have one.
+A member accepts 1,000 connections in total. Watches share one, so that a process waiting for many
+locks cannot crowd out lease renewals.
 """
 
 import asyncio

@@ -1,7 +1,6 @@
-"""What the store's log holds, and what applying it answers. Values, and their check at the door.
+"""The commands in the store's log, their replies, and the limits of a single request.
 
-Promises  A command that passes `problem_with` is within every limit of a single request.
-Does not  Know time: a lease's end is a command (`Expire`) that the leader proposes.
+Commands contain no times. A lease ends through an `Expire` command that the leader proposes.
 """
 
 from enum import Enum
@@ -237,7 +236,7 @@ def _problem_with_txn(txn: Txn) -> Failure | None:
         weight += len(op.value) if isinstance(op, Put) else 0
     if weight > TXN_BYTES_MAX:
         return rejected(
-            f"a transaction weighs {weight} bytes", f"At most {TXN_BYTES_MAX}: split it."
+            f"a transaction contains {weight} bytes", f"At most {TXN_BYTES_MAX}: split it."
         )
     return None
 

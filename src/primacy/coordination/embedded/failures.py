@@ -1,4 +1,4 @@
-"""Refusals as values, and the errors that a caller sees. The one place where they meet. Pure."""
+"""Converts the store's `Failure` replies into exceptions."""
 
 from typing import assert_never
 
@@ -13,7 +13,7 @@ from primacy.errors import (
     Unavailable,
 )
 
-READ_FIRST = "Read what it would have changed, then decide anew."
+READ_FIRST = "Read the keys to see whether the write took effect."
 
 
 def raised_by(failure: Failure) -> PrimacyError:

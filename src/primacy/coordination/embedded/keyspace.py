@@ -1,7 +1,6 @@
-"""Revisioned keys in order, and the history of their changes. Pure.
+"""The store's sorted, revisioned keys and the bounded history of their changes.
 
-Promises  The same writes at the same revisions give the same state. A prefix is found by
-          bisection; memory is bounded by the limits below.
+The same writes always produce the same state.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -47,7 +46,7 @@ KEY_OVERHEAD_BYTES = 200
 
 
 class KeySpace:
-    """All keys as they stand."""
+    """The current value of every key."""
 
     def __init__(self) -> None:
         self._items: dict[str, KeyValue] = {}

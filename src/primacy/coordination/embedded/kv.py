@@ -1,13 +1,8 @@
-"""The store's state: a function of the log, the same on every member. Pure.
+"""The store's replicated state machine, with the data model of etcd v3.
 
-Promises  `apply` of the same entries in the same order gives the same state and the same replies.
-          A write transaction takes effect whole, at the next revision, or not at all. A write of
-          a session takes effect once. The end of a lease deletes its keys in one revision.
-          A snapshot holds keys, leases with their renewals, and sessions with their answers.
-Assumes   Entries come in order, each once.
-Does not  Know time. Keep its history of changes in the snapshot: a restored state answers watches
-          from its own revision on, and says `Compacted` about what is older.
-Source    The data model is etcd's v3 (revision, create, mod, version, lease).
+Applying the same entries in order gives the same state and replies on every member. A transaction
+is atomic, a session's write takes effect once, and the end of a lease deletes its keys in one
+revision. Snapshots hold keys, leases, sessions and the Raft configuration, but no watch history.
 """
 
 from collections.abc import Iterator
@@ -73,7 +68,7 @@ from primacy.model import LogIndex, Revision, Term
 
 
 class Kv:
-    """Keys, leases and sessions at one place of the log."""
+    """The keys, leases and sessions as of one log index."""
 
     def __init__(self, *, ttl_min_s: float = LEASE_TTL_MIN_S) -> None:
         """`ttl_min_s` is the same on all members; lower than the default only in tests."""

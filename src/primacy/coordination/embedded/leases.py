@@ -1,14 +1,8 @@
-"""Leases: what the members agree on, and what each alone knows of time. Pure.
+"""The replicated lease table, and each member's local renewal times.
 
-Promises  A lease is named by the log index of its grant and its renewals by theirs; neither
-          returns. No lease ends before the leader's stamp of its last applied renewal + ttl; a
-          change of leader, a restart and an installed snapshot may end it later, never earlier.
-Assumes   Clocks run within 2.5 % of true.
-Does not  End a lease: it names those that may end, and the log decides (`Expire`).
-
-    granted ---> renewed ---> renewed ...      each by an entry of the log
-       |            |
-       +-- stamp + ttl passes on the leader, or revoked ---> gone, with its keys
+A lease may expire one ttl after the leader appended its last applied renewal. An election, restart
+or snapshot can delay that but never advance it. This module only finds expired leases; an `Expire`
+entry ends them. See docs/protocols/lease.md.
 """
 
 import heapq

@@ -1,13 +1,11 @@
-"""One voting member of the store: Raft, the state, the leases and who waits for what. Pure.
+"""One member of the store as a pure state machine: consensus, keys, leases and open requests.
 
-Promises  A write is answered with the outcome of applying it, a linearizable read by a state that
-          ReadIndex has confirmed, a renewal by its own entry. Whoever waits is answered once:
-          also when the lead is lost, then with UNKNOWN (or UNAVAILABLE where nothing was appended).
-          Only a leader that has applied an entry of its own term lets leases end.
-Assumes   The host delivers `Tick` at `wake_at_s`, which is "now" while requests wait: everything
-          that arrived in between becomes one proposal, one read confirmation, one renewal entry.
-Does not  Write snapshots. `SnapshotDue` asks for one; `Install` hands one over, and until
-          `install` has been called with it, entries are held back and nothing is applied.
+Every request is answered once. A write is answered when it is applied, and a linearizable read
+after leadership is confirmed. If leadership is lost, appended writes fail as UNKNOWN. Requests that
+arrive between two ticks share one proposal and one read confirmation.
+
+The host writes a snapshot on `SnapshotDue`. After `Install`, nothing is applied until it calls
+`install`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -99,7 +97,7 @@ class _Slot:
 
 UNKNOWN = Failure(
     Refusal.UNKNOWN,
-    "the lead was lost before the entry was applied",
+    "leadership was lost before the entry was applied",
     "Send it again under the same session and sequence.",
 )
 OTHER_CLUSTER = Failure(
@@ -108,12 +106,12 @@ OTHER_CLUSTER = Failure(
     "The cluster was recovered or restored. Use its current configuration file.",
 )
 BUSY = Failure(
-    Refusal.UNAVAILABLE, f"{REQUESTS_MAX} requests wait already", "Retry a little later."
+    Refusal.UNAVAILABLE, f"{REQUESTS_MAX} requests are already waiting", "Retry a little later."
 )
 
 
 class StoreMember:
-    """`step(now_s, event) -> effects`, and `wake_at_s`: a machine like Raft, and Raft inside it."""
+    """Wraps a consensus member, and is driven in the same way through `step` and `wake_at_s`."""
 
     def __init__(  # noqa: PLR0913 - the parts of a member.
         self,

@@ -1,4 +1,4 @@
-"""What goes into a member of the store beside Raft's events, and what comes out. Values only."""
+"""The client requests that a store member receives, and the effects that it returns."""
 
 from dataclasses import dataclass
 

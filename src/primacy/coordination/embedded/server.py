@@ -1,10 +1,7 @@
-"""One member of the store, whole: disk, peers, state and the door for clients.
+"""A running member of the embedded store, with its disk, peer connections and client port.
 
-Promises  Once `run` has begun, it goes on until it is cancelled or the disk fails. Where the disk
-          is only full (`DiskFull`), it may be run again. What was
-          acknowledged is there after any crash. No step holds the loop for longer than a piece of
-          a snapshot takes.
-Assumes   Its directory belongs to this node alone; the others' addresses are those of voters.
+It runs until it is cancelled or the disk fails, and can be run again after `DiskFull`. Acknowledged
+writes survive a crash. Its directory must belong to this node alone.
 """
 
 import asyncio
@@ -60,7 +57,7 @@ _MESSAGE_TYPES = {"raft": Message, "paxos": paxos.Message}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreSettings:
-    """What one member needs to know. `members` holds every voter's peer address, its own too."""
+    """The settings of one member. `members` has every peer address, including its own."""
 
     cluster: str
     node: NodeId

@@ -1,10 +1,7 @@
-"""Client sessions: each write takes effect once, however often it is sent. Pure.
+"""Client sessions, which make a resent write take effect once (Ongaro's thesis, section 6.3).
 
-Source    D. Ongaro, "Consensus: Bridging Theory and Practice", section 6.3.
-Promises  A write whose answer is kept is answered again from here. One whose session or answer is
-          gone is refused, and never executed a second time.
-Assumes   A client sends no sequence below a `done_below` that it has sent.
-Does not  Use time. The session that was idle longest, counted in log entries, is evicted first.
+A repeated write gets its stored reply. If the session or the reply is gone, the write is refused.
+The session that has been idle for the most log entries is evicted first.
 """
 
 from collections.abc import Iterator
@@ -73,7 +70,7 @@ class Sessions:
             return Failure(
                 Refusal.SESSION_UNKNOWN,
                 f"session {write.session} is not known, or was idle too long",
-                "Read what the write would have changed, then decide anew.",
+                "Read the keys to see whether the write took effect.",
             )
         self._sessions[write.session] = session  # Now the one used last.
         self._forget_below(session, write.done_below)
@@ -81,7 +78,7 @@ class Sessions:
             return Failure(
                 Refusal.ANSWER_GONE,
                 f"write {write.sequence} of session {write.session} was given up by its client",
-                "Read what the write would have changed, then decide anew.",
+                "Read the keys to see whether the write took effect.",
             )
         known = session.answers.get(write.sequence)
         # The oldest open write always passes: only its answer lets go of those that are kept.
@@ -89,7 +86,7 @@ class Sessions:
         if known is None and is_full:
             return Failure(
                 Refusal.UNAVAILABLE,
-                f"session {write.session} keeps {ANSWERS_MAX} answers already",
+                f"session {write.session} already has {ANSWERS_MAX} unconfirmed replies",
                 "Wait for earlier writes before sending more.",
             )
         return known

@@ -1,8 +1,7 @@
-"""A snapshot of the store in pieces: small enough that none holds the loop. Pure.
+"""Encodes and decodes the store's state in pieces small enough for the event loop.
 
-Promises  What `pieces_of` writes, a `Restorer` reads back; a missing, foreign or surplus piece is
-          refused with `Corrupt`. The format is in docs/protocols/lease.md.
-Does not  Checksum: the snapshot file does that.
+A missing, unknown or extra piece raises `Corrupt`. The snapshot file adds the checksums. See
+docs/formats/snapshot.md.
 """
 
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ from primacy.coordination.embedded.leases import LeaseRecord, LeaseTable
 from primacy.coordination.embedded.sessions import SessionRecord, Sessions
 from primacy.errors import Corrupt
 from primacy.model import LogIndex, Revision
+from primacy.runtime.features import check_version
 
 FORMAT = 1
 FORMAT_WITH_MEMBERSHIP = 2
@@ -130,8 +130,7 @@ class Restorer:
         piece = self._next(data)
         match piece:
             case Head():
-                if piece.format not in (FORMAT, FORMAT_WITH_MEMBERSHIP):
-                    raise _corrupt(f"it has format {piece.format}, which this release cannot read")
+                check_version("the store's snapshot", piece.format, FORMAT_WITH_MEMBERSHIP)
                 self._head = piece
             case Keys(items):
                 self._keys.load(items)
@@ -162,7 +161,7 @@ class Restorer:
             raise _corrupt(f"it holds {counts} where it says {self._tail}")
         for item in self._held:
             if self._leases.get(item.lease) is None:
-                raise _corrupt(f"key {item.key!r} hangs on lease {item.lease}, which is not there")
+                raise _corrupt(f"key {item.key!r} refers to the missing lease {item.lease}")
             self._leases.attach(item.lease, item.key)
         return Whole(
             self._head.index,
@@ -177,5 +176,5 @@ class Restorer:
 def _corrupt(what: str) -> Corrupt:
     return Corrupt(
         f"the snapshot of the store is damaged: {what}",
-        hint="Remove it and let this member take one from its peers.",
+        hint="Remove the store's directory and run `primacy node replace`.",
     )

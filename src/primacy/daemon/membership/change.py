@@ -1,5 +1,7 @@
 """A requested change of nodes, and the configuration files that it leads to."""
 
+import contextlib
+import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal
@@ -56,8 +58,21 @@ def edited(text: str, nodes: Mapping[str, Table | None], *, acks: int | str | No
 
     `cluster.nodes_version` is raised if anything changed, so repeating an edit has no effect.
     """
-    document: Any = tomlkit.parse(text)
-    before = document.unwrap()
+    document, expected = tomlkit.parse(text), tomllib.loads(text)
+    for each in (document, expected):
+        _edit(each, nodes, acks)
+    if expected == tomllib.loads(text):
+        return text
+    version = expected["cluster"].get("nodes_version", 0) + 1
+    for each in (document, expected):
+        update_table(each["cluster"], {"nodes_version": version})
+    with contextlib.suppress(tomllib.TOMLDecodeError):
+        if tomllib.loads(result := tomlkit.dumps(document)) == expected:
+            return result
+    return tomlkit.dumps(expected)  # tomlkit misplaces a new table among top-level dotted keys.
+
+
+def _edit(document: Any, nodes: Mapping[str, Table | None], acks: int | str | None) -> None:
     for name, table in nodes.items():
         if table is None:
             document["nodes"].pop(name, None)
@@ -67,10 +82,6 @@ def edited(text: str, nodes: Mapping[str, Table | None], *, acks: int | str | No
             update_table(document["nodes"][name], table)
     if acks is not None:
         document.setdefault("durability", {})["acks"] = acks
-    if document.unwrap() == before:
-        return text
-    document["cluster"]["nodes_version"] = before["cluster"].get("nodes_version", 0) + 1
-    return tomlkit.dumps(document)
 
 
 def update_table(table: Any, values: Table) -> None:

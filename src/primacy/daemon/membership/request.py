@@ -16,11 +16,17 @@ from primacy.coordination.api import Store
 from primacy.coordination.jobs import Job, Jobs, Report
 from primacy.daemon.config_sync import is_node_change, take_over
 from primacy.daemon.membership import checks, records
-from primacy.daemon.membership.change import JOB_GROUP, JOB_KIND, NodeChange
+from primacy.daemon.membership.change import JOB_GROUP, JOB_KIND, NodeChange, checked
 from primacy.daemon.membership.steps import job_steps
 from primacy.daemon.store_access import store_of
 from primacy.errors import Conflict, PrimacyError, Unavailable
-from primacy.replication.records import CONFIG_KEY, POLICY_KEY, ConfigRecord, DurabilityPolicy
+from primacy.replication.records import (
+    CONFIG_KEY,
+    POLICY_KEY,
+    ConfigRecord,
+    DurabilityPolicy,
+    decoded,
+)
 from primacy.runtime.features import Level
 from primacy.textfile import read_text
 
@@ -76,10 +82,18 @@ async def change_nodes(
 
 async def refresh_file(store: Store, config: Config, path: Path) -> None:
     """Bring the node list of a file that no agent maintains up to date."""
-    record, _ = await records.read(store, CONFIG_KEY, ConfigRecord)
+    try:
+        record, _ = await records.read(store, CONFIG_KEY, ConfigRecord)
+    except Unavailable:  # The leader may be a node that the file does not name yet.
+        items = (await store.range(CONFIG_KEY, is_serializable=True)).items
+        record = decoded(ConfigRecord, items[0].value) if items else None
+        if record is None or not is_node_change(config, record):
+            raise
     if record is not None and is_node_change(load(path), record):
-        await asyncio.to_thread(take_over, path, record)
-    adopt_nodes(config, load(path))
+        with contextlib.suppress(OSError):  # The file may be read-only for this user.
+            await asyncio.to_thread(take_over, path, record)
+    if record is not None and is_node_change(config, record):
+        adopt_nodes(config, checked(record.text, config.directory))
 
 
 async def _same_job(jobs: Jobs, change: NodeChange) -> Job | None:

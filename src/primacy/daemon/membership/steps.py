@@ -36,6 +36,9 @@ from primacy.replication.records import ConfigRecord, DurabilityRecord, PrimaryR
 SWITCHOVER_WITHIN_S = 60.0
 STOP_WITHIN_S = 20.0
 
+WAIT_FOR = "Wait for"
+"""Starts the name of the step during which new nodes have to be started."""
+
 NODE_PREFIXES = (
     keys.NODES_PREFIX,
     keys.SEALS_PREFIX,
@@ -69,7 +72,7 @@ class NodeJob:
         first = partial(self._publish, change.first_text)
         final = partial(self._publish, change.final_text)
         leave = partial(self._set_role, "none")
-        join = Step(f"Wait for {names} to join", partial(self._set_role, "learner"))
+        join = Step(f"{WAIT_FOR} {names} to join", partial(self._set_role, "learner"))
         copy = Step("Copy the data and catch up", self._catch_up)
         vote = Step("Update the voters", partial(self._set_role, "configured"))
         match change.action:

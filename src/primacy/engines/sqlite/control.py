@@ -451,7 +451,11 @@ def request_in(payload: bytes) -> tuple[int, Request | Failed]:
 def reply_in(payload: bytes) -> tuple[int, Reply]:
     """`Corrupt` for what no server says."""
     numbered = _decoded(payload, _numbered)
-    return numbered.number, _decoded(bytes(numbered.message), _replies)
+    reply = _decoded(bytes(numbered.message), _replies)
+    if isinstance(reply, Shown) and reply.version != CONTROL_VERSION:
+        what = f"the server uses control protocol version {reply.version}, not {CONTROL_VERSION}"
+        return numbered.number, Failed(ErrorBranch.REJECTED, what, _SAME_RELEASE)
+    return numbered.number, reply
 
 
 def failed(error: PrimacyError) -> Failed:

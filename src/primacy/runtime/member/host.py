@@ -1,11 +1,10 @@
-"""Runs one machine on a real disk, real sockets and real time, until it is cancelled.
+"""Runs a consensus state machine on a real disk, network and clock.
 
-Promises  One task owns the machine: `step` never runs twice at once. Effects are carried out in
-          order. All that waits is handed to the machine before the host waits again.
-Assumes   `on_effect` returns soon. The owner has opened the transport and the storage, and closes
-          them after `run`.
-Does not  Go on when the disk fails: `run` raises (inside an ExceptionGroup), and the process must
-          stop; where it is only full (`DiskFull`), storage and machine may be made anew from it.
+One task steps the machine and carries out its effects in order, so `on_effect` must not block. The
+caller opens and closes the transport and the storage.
+
+If the disk fails, `run` raises inside an ExceptionGroup and the process must stop. After
+`DiskFull`, storage and machine can be opened again.
 """
 
 import asyncio
@@ -244,7 +243,7 @@ class MachineHost(Generic[M, E, F]):
             kind = DiskFull if is_full(error) else Unavailable
             raise kind(
                 f"snapshot {meta.index} could not be written: {error}",
-                hint="This member stops. Look at the disk (space, errors), then start it again.",
+                hint="Check the disk for errors and free space, then restart the node.",
             ) from error
         finally:
             self._saving.discard(meta)

@@ -1,9 +1,7 @@
-"""Snapshot files: written in pieces, verified, sent and received. See `docs/formats/snapshot.md`.
+"""Writes, verifies and receives snapshot files. See docs/formats/snapshot.md.
 
-Promises  A file with a snapshot's name is whole and durable. The event loop is held for one piece
-          of the writer's iterator at a time and for no disk access.
-Assumes   A piece takes the iterator less than 20 ms; one process has the directory.
-Does not  Know what a piece means.
+A file gets its final name only when it is complete and durable. Pieces are opaque here. They are
+produced on the event loop and should take under 20 ms each; saving does its disk access in threads.
 """
 
 import asyncio
@@ -17,6 +15,7 @@ from primacy.clock import Clock
 from primacy.consensus.machine import SnapshotMeta
 from primacy.errors import Corrupt, Rejected
 from primacy.model import LogIndex, Term
+from primacy.runtime.features import check_version
 from primacy.runtime.files import PRIVATE, sync_directory
 from primacy.runtime.threads import to_its_end
 
@@ -128,7 +127,7 @@ class SnapshotFile:
         if offset != self.offset:
             raise Rejected(
                 f"a snapshot's piece for offset {offset} came at {self.offset}",
-                hint="The sender begins again.",
+                hint="The sender will restart the transfer.",
             )
         if offset + len(data) > SNAPSHOT_BYTES_MAX:
             raise Rejected(
@@ -187,6 +186,7 @@ def _read_pieces(path: Path, meta: SnapshotMeta) -> Iterator[bytes]:
         checksum = zlib.crc32(header[: _HEADER.size])
         if len(header) < _HEADER_BYTES or header[_HEADER.size :] != checksum.to_bytes(4, "little"):
             raise _corrupt(path, 0, "the header is damaged")
+        check_version(path, _HEADER.unpack_from(header)[1], _VERSION)
         if _HEADER.unpack_from(header) != (_MAGIC, _VERSION, meta.index, meta.term):
             raise _corrupt(path, 0, "the header is of another format or another snapshot")
         offset = _HEADER_BYTES
@@ -206,12 +206,12 @@ def _read_pieces(path: Path, meta: SnapshotMeta) -> Iterator[bytes]:
             yield piece
             offset += _PIECE.size + length
         if file.read(1):
-            raise _corrupt(path, offset, "something follows the end")
+            raise _corrupt(path, offset, "there is data after the end marker")
 
 
 def _corrupt(path: Path, offset: int, what: str) -> Corrupt:
     return Corrupt(
         f"{path}, offset {offset}: {what}",
-        hint="Remove the file if an older snapshot and the log are there; otherwise let this "
-        "member join with a new disk.",
+        hint="Remove the file if an older snapshot and the log are there. Otherwise remove the "
+        "directory and run `primacy node replace`.",
     )

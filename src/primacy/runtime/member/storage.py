@@ -1,8 +1,7 @@
-"""All that one member keeps on its disk: identity, write-ahead log, snapshots.
+"""The directory of one store member: its identity, write-ahead log and snapshots.
 
-Promises  A directory serves one node of one cluster in one process. What `restored` says is what
-          the machine had been told to be durable, and perhaps more that it had asked for.
-Source    `docs/formats/wal.md`
+One process uses it at a time. Recovery returns at least everything that was reported as durable.
+See docs/formats/wal.md.
 """
 
 import asyncio
@@ -86,7 +85,7 @@ class MemberStorage:
             if is_full(error):
                 raise DiskFull(
                     f"no space in {directory}: {error}",
-                    hint="This member stands aside until there is space. Make some.",
+                    hint="Free some disk space. The member then rejoins by itself.",
                 ) from error
             raise Rejected(
                 f"{directory} cannot be used: {error}",
@@ -195,8 +194,8 @@ def _check_identity(directory: Path, cluster: str, node: NodeId) -> bool:
     if not segment_numbers(directory):
         raise Corrupt(
             f"{directory} has an identity and no log: {segment_path(directory, 1)} is missing",
-            hint="Nothing was changed. Restore the log, or remove the directory and let this "
-            "member join with a new disk.",
+            hint="Nothing was changed. Restore the log, or remove the directory "
+            "and run `primacy node replace`.",
         )
     return True
 
@@ -208,8 +207,7 @@ def _read_identity(directory: Path) -> Identity:
     except msgspec.DecodeError as error:
         raise Corrupt(
             f"{path}, offset 0: {error}",
-            hint="Nothing was changed. Remove the directory and let this member join with a new "
-            "disk.",
+            hint="Nothing was changed. Remove the directory and run `primacy node replace`.",
         ) from error
     if identity.version != _VERSION:
         raise Rejected(
@@ -226,8 +224,8 @@ def _write_identity(
     if image != Image() or any(directory.glob("snapshot-*.snap")):
         raise Corrupt(
             f"{directory} holds a log and no {_IDENTITY}",
-            hint="Nothing was changed. Restore the file, or remove the directory and let this "
-            "member join with a new disk.",
+            hint="Nothing was changed. Restore the file, or remove the directory "
+            "and run `primacy node replace`.",
         )
     identity = Identity(_VERSION, cluster, node, secrets.token_hex(16), algorithm)
     replace_file(directory / _IDENTITY, [msgspec.json.encode(identity)])
@@ -255,8 +253,8 @@ def _newest_usable(snapshots: SnapshotStore, image: Image, sink: Sink) -> Snapsh
     if not _goes_on_from(SnapshotMeta(), image):
         raise Corrupt(
             f"the log begins behind index {image.snapshot.index}, and no snapshot reaches it",
-            hint="Nothing was changed. Restore the snapshot file, or remove the directory and let "
-            "this member join with a new disk.",
+            hint="Nothing was changed. Restore the snapshot file, or remove the directory "
+            "and run `primacy node replace`.",
         )
     return SnapshotMeta()
 

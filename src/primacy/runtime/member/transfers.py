@@ -1,9 +1,7 @@
-"""Snapshots on their way between two members, a piece at a time.
+"""Transfers snapshot files between members.
 
-Promises  At most one piece per peer is under way, so a heartbeat waits for one piece at most. A
-          transfer counts as delivered when the receiver holds the file durably.
-Does not  Resume: a transfer that stops is given up, and the machine asks for another.
-Source    `docs/formats/wire.md`
+Only one piece per peer is in flight, which bounds the delay of heartbeats. A transfer is complete
+when the receiver has the file on disk. An interrupted transfer starts again from the beginning.
 """
 
 import asyncio
@@ -150,7 +148,7 @@ class SnapshotReceiver:
         elif file is None or transfer != piece.transfer:
             raise Rejected(
                 f"a piece of transfer {piece.transfer}, which is not under way",
-                hint="The sender begins again.",
+                hint="The sender will restart the transfer.",
             )
         file.write(piece.offset, piece.data)
         if file.offset < piece.size:

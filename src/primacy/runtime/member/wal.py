@@ -1,13 +1,9 @@
-"""The write-ahead log on disk. The format, and what recovery does, is `docs/formats/wal.md`.
+"""The store's write-ahead log, with group commit. See docs/formats/wal.md.
 
-Promises  A write is reported durable after `fdatasync` of everything up to it. Writes keep their
-          order. What is asked for while a sync runs goes into the next one, as one record.
-          A torn tail is cut and reported; other damage is refused with file and offset.
-Assumes   One process has the directory (the identity's lock sees to that). A rename is atomic.
-Does not  Try again: after a failed write or sync it reports `Unavailable` once and does nothing
-          more, since the kernel may have dropped the pages that it could not write. Where there was
-          no space for a write it reports `DiskFull`: nothing is in doubt, and the log may be opened
-          again.
+Writes become durable in order. Recovery truncates a torn last record and refuses other damage.
+
+A failed write or sync is reported once as `Unavailable` and never retried, because the kernel may
+have dropped the pages. After `DiskFull` the log can be opened again.
 """
 
 import os
@@ -28,6 +24,7 @@ from primacy import telemetry
 from primacy.consensus.machine import Entry, HardState, Persist, SnapshotMeta
 from primacy.consensus.raft.log import tail_start
 from primacy.errors import Corrupt, InvariantBroken, Unavailable
+from primacy.runtime.features import check_version
 from primacy.runtime.files import DiskFull, is_full, replace_file
 from primacy.telemetry import Event, Sink
 
@@ -195,7 +192,7 @@ class Wal:
         except OSError as error:
             failure = Unavailable(
                 f"the write-ahead log in {self._directory} cannot be written: {error}",
-                hint="This member stops. Look at the disk (space, errors), then start it again.",
+                hint="Check the disk for errors and free space, then restart the node.",
             )
             failure.__cause__ = error
             on_failure(failure)
@@ -257,7 +254,7 @@ class Wal:
                 raise
             raise DiskFull(
                 f"no space for the write-ahead log in {self._directory}",
-                hint="This member stands aside until there is space. Make some.",
+                hint="Free some disk space. The member then rejoins by itself.",
             ) from error
 
 
@@ -338,7 +335,7 @@ def _recovered(path: Path, number: int, sink: Sink) -> Image:
             _apply_record(path, offset, data[offset + _RECORD_BYTES : end], image)
             offset = end
     if offset < head_end:
-        raise _corrupt(path, offset, "the head is not whole")
+        raise _corrupt(path, offset, "the segment's head is incomplete")
     if is_torn:
         fields: dict[str, telemetry.Value] = {
             "file": str(path),
@@ -356,8 +353,7 @@ def _read_header(path: Path, data: bytes, number: int) -> tuple[int, int]:
     checksum = int.from_bytes(data[_SEGMENT.size : _SEGMENT_BYTES], "little")
     if magic != _MAGIC or checksum != zlib.crc32(data[: _SEGMENT.size]):
         raise _corrupt(path, 0, "the header is damaged")
-    if version != _VERSION:
-        raise _corrupt(path, 8, f"the format has version {version}, not {_VERSION}")
+    check_version(path, version, _VERSION)
     if stored_number != number:
         raise _corrupt(path, 12, f"the header says segment {stored_number}")
     return head_end, salt
@@ -370,7 +366,7 @@ def _sound_record_end(
     header = _read_record_header(data, offset, salt)
     if header is None:
         if offset < head_end or _sound_header_follows(data, offset + 1, salt):
-            raise _corrupt(path, offset, "a record's header is damaged and sound records follow")
+            raise _corrupt(path, offset, "a record's header is damaged and valid records follow")
         return None
     length, checksum = header
     end = offset + _RECORD_BYTES + length
@@ -406,12 +402,14 @@ def _apply_record(path: Path, offset: int, payload: bytes, image: Image) -> None
         for write in _DECODER.decode(payload):
             image.apply(write)
     except (msgspec.DecodeError, InvariantBroken) as error:
-        raise _corrupt(path, offset, f"a record with a right checksum is wrong: {error}") from error
+        raise _corrupt(
+            path, offset, f"a record has a valid checksum but is invalid: {error}"
+        ) from error
 
 
 def _corrupt(path: Path, offset: int, what: str) -> Corrupt:
     return Corrupt(
         f"{path}, offset {offset}: {what}",
-        hint="Nothing was changed. Keep a copy of the directory; then remove it and let this "
-        "member join with a new disk, as the manual says under 'A member lost its disk'.",
+        hint="Nothing was changed. Keep a copy of the directory; then remove it and "
+        "run `primacy node replace`.",
     )

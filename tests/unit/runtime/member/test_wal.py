@@ -261,7 +261,7 @@ def test_a_write_that_fails_is_final_and_nothing_is_reported_durable_after_it(
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     assert isinstance(writer.failures[0], Unavailable)
-    assert "Look at the disk" in str(writer.failures[0])
+    assert "Check the disk" in str(writer.failures[0])
     writer.wal.write(Persist(9, entries=entries(2, 2)))
     writer.wal.close()
     assert len(writer.failures) == 1
