@@ -47,7 +47,7 @@ class NodeSync:
         self._node = node
         self._clock = clock
         self._events = events
-        self._records = Records(store, config.secret(), clock)
+        self._records = Records(store, config.base_secret(), clock)
         self._tls = config.network(node).tls
         self._next_key = new_key()
         self._request = self._problem = self._error = ""

@@ -26,7 +26,7 @@ from primacy.local.processes import kill_all, processes_under
 from primacy.local.readiness import cluster_problems, read_view
 from primacy.runtime.ports import PortBlocks
 
-TIMEOUT_S = 180
+TIMEOUT_S = 120
 PRIMACY = [sys.executable, "-P", "-m", "primacy.cli.main"]
 
 

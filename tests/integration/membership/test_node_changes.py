@@ -125,6 +125,21 @@ def test_cancelled_addition_and_editing_a_stopped_cluster(hosts):
         hosts.wait_until_healthy()
 
 
+@pytest.mark.soak
+def test_synchronous_cluster_with_a_founding_non_voter_shrinks():
+    settings = {
+        "cluster": {"lease_ttl_s": 8.0},
+        "durability": {"acks": "all"},
+        "nodes": {"b": {"voter": False}},
+    }
+    with primacy.local_cluster(nodes=4, settings=settings, partitions=False) as local:
+        assert local.config.acks == 2
+        with Ledger(lambda: connect(local.url)).writing():
+            local.resize(3)
+            local.kill("b")
+        assert local.config.acks == 1
+
+
 def connect(url):
     if url.startswith("primacy:"):
         return primacy.connect(url)

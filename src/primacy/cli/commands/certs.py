@@ -148,7 +148,7 @@ def retire(
 def _run(config: Config, timeout_s: float, step: Callable[[Rotation], Awaitable[None]]) -> None:
     async def run() -> None:
         async with store_of(config) as store:
-            records = Records(store, config.secret(), SystemClock())
+            records = Records(store, config.base_secret(), SystemClock())
             await step(Rotation(config, records, timeout_s, complain))
 
     bundles.authority_of(config)
@@ -176,7 +176,7 @@ def _bundle(config: Path | None, node: str, days: int) -> Path:
 async def _reported(config: Config) -> dict[NodeId, x509.Certificate]:
     try:
         async with store_of(config) as store:
-            records = Records(store, config.secret(), SystemClock())
+            records = Records(store, config.base_secret(), SystemClock())
             reports = await records.reports(config.members, lambda each: bool(each.chain), 0)
     except PrimacyError as error:
         complain(f"showing only the files on this host, because {error.what}")

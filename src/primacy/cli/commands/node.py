@@ -188,17 +188,25 @@ def _run(given: Path | None, change: NodeChange, timeout_s: float | None, *, is_
     )
     print_result(job, is_json=is_json)
     if job.is_finished:
-        for warning in warnings(loaded(given)):
-            complain(f"note: {warning}")
+        _print_notes(before, loaded(given))
+
+
+def _print_notes(before: Config, after: Config) -> None:
+    notes = warnings(after)
+    new_hosts = set(bundles.certified_hosts(after)) - set(bundles.certified_hosts(before))
+    if after.tls.mode != "off" and new_hosts:
+        notes.append("run `primacy certs rotate` to add the new address to every certificate.")
+    for note in notes:
+        complain(f"note: {note}")
 
 
 def _write_bundle(change: NodeChange, name: str, directory: Path) -> str:
     """Write the files that the node needs, and return what the operator has to do with them."""
     text = change.first_text(change.text)
     config = checked(text, directory)
-    if config.tls.mode != "off" and (directory / bundles.CA_KEY_FILE).exists():
-        bundles.issue_node(config, name)
     if is_local(directory):
+        if config.tls.mode != "off":
+            bundles.issue_node(config, name)
         return f"Node {name} runs on this machine, in {config.state_dir(name)}."
     shutil.rmtree(directory / bundles.BUNDLES / name, ignore_errors=True)
     bundle = bundles.write_bundle(config, text, name)

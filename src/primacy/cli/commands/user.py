@@ -182,7 +182,7 @@ def _change_grants(
 def _run(config: Config, work: Callable[[Records], Awaitable[T]]) -> T:
     async def run() -> T:
         async with store_of(config) as store:
-            return await work(Records(store, config.secret(), SystemClock()))
+            return await work(Records(store, config.base_secret(), SystemClock()))
 
     return run_to_end(run())
 

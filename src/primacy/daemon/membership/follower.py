@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.config.changes import changes, digest, is_moved
 from primacy.config.live import adopt_nodes
@@ -22,14 +23,14 @@ from primacy.coordination.embedded.server import StoreServer
 from primacy.coordination.jobs import ACTIVE_PREFIX
 from primacy.daemon.components import Components
 from primacy.daemon.config_sync import is_node_change, parsed, take_over
-from primacy.daemon.lifecycle import ProcessLifecycle, noted
+from primacy.daemon.lifecycle import Noted, ProcessLifecycle, noted
 from primacy.daemon.membership import records
 from primacy.daemon.membership.change import JOB_GROUP, REMOVED_PREFIX
 from primacy.daemon.store_access import singles_of
 from primacy.errors import PrimacyError
 from primacy.replication.records import CONFIG_KEY, ConfigRecord, decoded, encoded
 from primacy.runtime.files import replace_file
-from primacy.runtime.processes import watch
+from primacy.runtime.processes import ProcessName, find_processes, watch
 from primacy.telemetry import Event
 from primacy.textfile import read_text
 
@@ -37,6 +38,8 @@ CHECK_EVERY_S = 2.0
 ASK_PEERS_EVERY = 15
 """While the store has a leader, the other nodes are asked only on every so many checks."""
 STOP_WITHIN_S = 30.0
+EXEC_WITHIN_S = 0.2
+"""A process shows no arguments for a moment after it was started."""
 
 
 def removal_file(config: Config, node: str) -> Path:
@@ -142,9 +145,19 @@ class NodeFollower:
 async def stop_services(config: Config, node: str) -> None:
     """Stop the node's router and database, which otherwise outlive the agent."""
     state_dir = config.state_dir(node)
+
+    def is_service(arguments: list[str]) -> bool:
+        """By its arguments, because a process that is still starting has no pid file."""
+        folders = {Path(each).parent for each in arguments}
+        if {"primacy.cli.main", "router", node}.issubset(arguments):
+            return config.directory in folders
+        return "primacy.engines.guard" in arguments and state_dir / "guard" in folders
+
+    await SystemClock().sleep(EXEC_WITHIN_S)
     router = noted(state_dir / "run" / "router.pid", {"router", node}.issubset)
     database = noted(state_dir / "run" / "db.pid", lambda words: str(state_dir) in " ".join(words))
-    for found in (router, database):
+    services: list[Noted | ProcessName | None] = [router, database, *find_processes(is_service)]
+    for found in services:
         process = None if found is None else watch(found.pid, started=found.started)
         if process is not None:
             exited = process.exit_future(asyncio.get_running_loop())

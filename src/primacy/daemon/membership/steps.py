@@ -32,6 +32,7 @@ from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.replication import records as keys
 from primacy.replication.records import ConfigRecord, DurabilityRecord, PrimaryRecord, encoded
+from primacy.security.records import REPORTS_PREFIX, REQUESTS_PREFIX
 
 SWITCHOVER_WITHIN_S = 60.0
 STOP_WITHIN_S = 20.0
@@ -45,6 +46,8 @@ NODE_PREFIXES = (
     keys.TASKS_PREFIX,
     keys.CONFIG_SEEN_PREFIX,
     SUPPORT_PREFIX,
+    REPORTS_PREFIX,
+    REQUESTS_PREFIX,
 )
 
 Role = Literal["none", "learner", "configured"]

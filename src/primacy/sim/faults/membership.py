@@ -77,7 +77,9 @@ class MembershipFaults:
         others = [each for each in scene.names if each != name]
 
         def wipe() -> None:
-            if not self._is_healed:
+            # A voter that was never admitted is as good as wiped, and two are too many.
+            disks = {each: node.member.files for each, node in scene.nodes.items()}
+            if not self._is_healed and all(each in disks[each].hard.incarnations for each in disks):
                 scene.nodes[name].crash_agent()
                 scene.nodes[name].member.wipe()
                 scene.later(0.02, scene.ttl_s, scene.revive, name)
