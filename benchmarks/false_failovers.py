@@ -1,12 +1,10 @@
-"""Failovers that nobody needed: a busy machine, and processes that stand still for a moment.
+"""Count unnecessary failovers on an overloaded machine.
 
-    .venv/bin/python benchmarks/false_failovers.py --minutes 60 [--profile fast] [--busy 20]
+    python benchmarks/false_failovers.py --minutes 60 [--profile fast] [--busy 20]
 
-Three real nodes as in `primacy demo`, kept to `--cores` cores together with `--busy` processes that
-only burn time. At random moments the agent or the database of a random node is stopped for half a
-second. Nothing fails: every epoch that begins is one too many. Clients write all the while, and
-their ledger says how long a write had to wait, and that none was lost. The bar: none in the default
-profile, at most one an hour in `fast`, and no acknowledged write lost.
+Three nodes share `--cores` cores with `--busy` spinning processes. Random agents and databases are
+suspended for half a second while clients write. The targets are no failover with the default
+profile, at most one per hour with `fast`, and no lost write.
 """
 
 import argparse
@@ -152,7 +150,7 @@ class Hour:
         if not self._is_measuring:
             return
         ago_s = self._clock.now_s() - self._seen.last_stop_s
-        if "may be primary of epoch" in what:
+        if "is elected primary for epoch" in what:
             self._seen.epochs.append(f"{what}; {ago_s:.1f} s after {self._seen.last_stop} stood")
         self._say(f"{who}: {what} ({ago_s:.1f} s after the stop of {self._seen.last_stop})")
 
@@ -258,7 +256,7 @@ async def measure(options: Options) -> dict[str, object]:
 
 def parsed() -> Options:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--engine", default="sqlite", choices=("sqlite", "mariadb"))
+    parser.add_argument("--engine", default="sqlite")
     parser.add_argument("--minutes", type=float, default=60.0)
     parser.add_argument("--profile", default="default", choices=sorted(PROFILES))
     parser.add_argument("--busy", type=int, default=20)

@@ -1,10 +1,9 @@
-"""What the router's door costs, against the same server asked directly in the same run.
+"""Measure the router's overhead against direct connections to the same server.
 
     python benchmarks/router.py [--seconds 3] [--megabytes 400]
 
-Three processes: an echo server, a router over the store in memory, and the client that measures.
-Rounds alternate between the two ways, so that other load on the machine falls on both. Read the
-ratios: the times are those of this machine at this moment.
+An echo server, a router and the client run as separate processes. Rounds alternate between the two
+paths, so that other load on the machine affects both.
 """
 
 import argparse
@@ -103,6 +102,7 @@ def route(told: Connection, database_port: int) -> None:
             ro=anywhere,
             peer=anywhere,
             policy=RoutePolicy(ttl_s=3.0),
+            words=lambda _refusal, message: message.encode(),
             send_proxy_header=False,
         )
         router = Router(settings, store=store, clock=SystemClock(), permits=Always(), events=ignore)
@@ -164,7 +164,7 @@ def measure(direct: int, door: int, *, seconds: float, size: int) -> None:
             bulk[port].append(bulk_bytes_per_s(port, size // ROUNDS // len(BULK) * len(BULK)))
             opens[port].append(connections_per_s(port, seconds / ROUNDS))
     print(f"load {os.getloadavg()[0]:.1f}, {os.cpu_count()} processors, {ROUNDS} rounds each way")
-    print(f"{'':24}{'direct':>12}{'door':>12}{'ratio':>8}")
+    print(f"{'':24}{'direct':>12}{'router':>12}{'ratio':>8}")
     for name, at in (("round trip p50, us", 0.5), ("round trip p99, us", 0.99)):
         a, b = (sorted(trips[p])[int(len(trips[p]) * at)] * 1e6 for p in (direct, door))
         print(f"{name:24}{a:12.1f}{b:12.1f}{b / a:8.2f}")

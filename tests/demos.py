@@ -1,4 +1,4 @@
-"""`primacy demo`, as a stranger runs it."""
+"""Run `primacy demo` as a subprocess and check its results."""
 
 import json
 import subprocess

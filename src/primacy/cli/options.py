@@ -14,7 +14,10 @@ R = TypeVar("R")
 ConfigOption = Annotated[
     Path | None,
     typer.Option(
-        "--config", "-c", help="The cluster's file. Else $PRIMACY_CONFIG, else ./primacy.toml."
+        "--config",
+        "-c",
+        help="Configuration file. Defaults to $PRIMACY_CONFIG, then ./primacy.toml,"
+        " then the cluster of `primacy up`.",
     ),
 ]
 ConsensusOption = Annotated[
@@ -24,16 +27,18 @@ ConsensusOption = Annotated[
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
 ApiOption = Annotated[
     str | None,
-    typer.Option("--api", help="Ask one agent, such as http://10.0.0.1:7104, not the store."),
+    typer.Option("--api", help="Use an agent's HTTP API, such as http://10.0.0.1:7104."),
 ]
 TokenFileOption = Annotated[
     Path | None,
-    typer.Option("--token-file", help="What --api shows for requests that change something."),
+    typer.Option("--token-file", help="File containing the token for --api."),
 ]
 StepTimeoutOption = Annotated[
-    float, typer.Option("--timeout", help="Seconds for each step of each node.")
+    float, typer.Option("--timeout", help="Seconds to wait for each step on each node.")
 ]
-NodeOption = Annotated[str, typer.Option("--node", "-n", help="Which node of the file this is.")]
+NodeOption = Annotated[
+    str, typer.Option("--node", "-n", help="Name of this node in the configuration.")
+]
 
 
 def loaded(config: Path | None) -> Config:

@@ -1,4 +1,4 @@
-"""How a long-lived process of a host begins and ends: its pid file, its events, its signals."""
+"""Pid files, signal handling and event logging for the agent and the router."""
 
 import asyncio
 import contextlib
@@ -25,11 +25,10 @@ earlier releases do not have it, nor have those of database servers."""
 
 
 class ProcessLifecycle:
-    """Of this process: its name for `status`, and how it ends: for good, or to begin again with
-    whatever is installed by then.
+    """Identifies this run of the process and coordinates its exit or restart.
 
-    What takes its time to end goes first, while the lease is still renewed: the time without an
-    agent is what a primary must outlive.
+    Slow components stop first, while the lease is still being renewed, to keep the time without
+    renewals short.
     """
 
     def __init__(self) -> None:

@@ -1,8 +1,6 @@
-"""What the demo asks of a database, and what some of its faults do to one: one contract, an
-implementation for each engine.
+"""The engine-specific part of the demo: its table, its queries and faults inside a server.
 
-The agents know nothing of it: here is an application with its table, and a clumsy person at the
-servers.
+These operations act as an application or a careless operator would, without telling the agents.
 """
 
 from collections.abc import Collection
@@ -23,8 +21,7 @@ class Held(Protocol):
 
 
 class DemoDatabase(Protocol):
-    """Of one cluster. Everything blocks: call it in a thread. `Unavailable` where a server does not
-    answer or refuses."""
+    """The demo's access to one cluster's servers. Methods block and may raise `Unavailable`."""
 
     settings: ClassVar[str]
     """Lines of the configuration for servers that share one small machine."""
@@ -32,7 +29,7 @@ class DemoDatabase(Protocol):
     """Its server looks at the deadline page before each answer, also where no router stands between
     it and the client."""
     bears_room: ClassVar[bool]
-    """Its agents and servers run where they are taken for root and are not (`demo_disks`)."""
+    """Its agents and servers run where they are taken for root and are not (`local.disks`)."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         """Before the cluster is started: it may write what the configuration names."""

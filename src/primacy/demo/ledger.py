@@ -1,4 +1,4 @@
-"""What the demo's clients were told, and what became of it. Pure, but for reading the ledger."""
+"""Read the ledger of acknowledged writes and compute outages, lost writes and late answers."""
 
 from bisect import bisect_left
 from collections.abc import Collection, Iterable
@@ -11,7 +11,7 @@ from primacy.demo.writers import RW_DOOR, LedgerLine
 
 
 class Account(msgspec.Struct, frozen=True):
-    """Of one fault: what the issue's table shows."""
+    """The effect of one fault on clients."""
 
     acknowledged: int
     lost: int

@@ -1,4 +1,4 @@
-"""What the demo does inside MariaDB with a plain driver: a table, a user, the rows, checksums."""
+"""The demo's table, user and faults for MariaDB."""
 
 import secrets
 from collections.abc import Collection
@@ -44,7 +44,7 @@ class Unreadable:
 
 
 class MariaDbDemo:
-    """See `demo_database.DemoDatabase`."""
+    """Implements `DemoDatabase` for MariaDB."""
 
     settings: ClassVar[str] = "[mariadb]\ninnodb_buffer_pool_mb = 32"
     answers_by_page: ClassVar[bool] = False

@@ -1,4 +1,4 @@
-"""One writer's way to MariaDB, by a plain driver."""
+"""A demo writer's connection to MariaDB."""
 
 import pymysql
 
@@ -15,7 +15,7 @@ TABLE = "primacy_demo.writes"
 
 
 class MariaDbClient:
-    """See `demo_writers.Client`."""
+    """Implements `writers.Client` with PyMySQL."""
 
     def __init__(self, spec: WriterSpec, whole: WritersSpec) -> None:
         self._spec = spec

@@ -1,4 +1,4 @@
-"""One round of the demo: a fault, or two at once, and the account of what the clients were told."""
+"""Run one fault, or a pair of faults, and check the acknowledged writes afterwards."""
 
 import asyncio
 from collections.abc import Callable
@@ -30,7 +30,7 @@ class FaultResult(msgspec.Struct, frozen=True):
 
 
 class Rounds:
-    """Plays one round after another on one stage."""
+    """Runs successive rounds of faults on the same cluster."""
 
     def __init__(self, stage: FaultContext, ledger: Path) -> None:
         self._stage = stage
@@ -89,7 +89,7 @@ class Rounds:
         """The other fault may have taken away what this one would break: then it does nothing."""
         await self._stage.pause(after_s)
         now = self._stage.scene.primary or primary
-        self._stage.say("demo", f"{fault.name} strikes (the primary is {now})")
+        self._stage.say("demo", f"injecting {fault.name} (the primary is {now})")
         try:
             await fault.run(self._stage, now)
         except PrimacyError as error:
@@ -133,6 +133,7 @@ class Rounds:
         while not holds():
             if clock.now_s() > deadline_s:
                 raise Unavailable(
-                    f"not within {WRITING_WITHIN_S:.0f} s: {what}", hint="See the timeline."
+                    f"timed out after {WRITING_WITHIN_S:.0f} s waiting for {what}",
+                    hint="See the timeline.",
                 )
             await clock.sleep(LOOK_S)

@@ -1,8 +1,8 @@
-"""`primacy demo`: a cluster on this machine, the faults one after another, and an account of each.
+"""`primacy demo`: inject faults into a local cluster and report their effect on clients.
 
-Four clients write through the routers and one is attached directly to each server. A write counts
-when its OK arrived and stands in a ledger outside the cluster. After each fault every acknowledged
-row is looked for on the new primary with a plain driver.
+Four clients write through the routers, and one writes directly to each server. Acknowledged writes
+are recorded in a ledger outside the cluster. After each fault, every row in the ledger must exist
+on the primary.
 """
 
 import asyncio
@@ -95,6 +95,8 @@ async def _until_told(play: Coroutine[None, None, int]) -> int:
 
 
 class Demo:
+    """One run of the demo, from starting the cluster to printing the results."""
+
     def __init__(self, options: DemoOptions, plan: FaultSchedule, chance: random.Random) -> None:
         """`chance` chooses the victims of a fault."""
         self._options = options

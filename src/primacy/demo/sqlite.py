@@ -1,5 +1,4 @@
-"""What the demo does to SQLite servers: a table and a user, by primacy's own driver; and what a
-clumsy person may do to the files of one, by a plain SQLite."""
+"""The demo's table, user and faults for SQLite. Faults edit the database file directly."""
 
 import os
 import secrets
@@ -47,7 +46,7 @@ class Away:
 
 
 class SqliteDemo:
-    """See `demo_database.DemoDatabase`."""
+    """Implements `DemoDatabase` for SQLite."""
 
     settings: ClassVar[str] = f'[sqlite]\nusers_file = "{USERS_FILE}"'
     answers_by_page: ClassVar[bool] = True

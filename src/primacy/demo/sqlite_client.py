@@ -1,4 +1,4 @@
-"""One writer's way to a SQLite server, by primacy's own driver."""
+"""A demo writer's connection to a SQLite server."""
 
 import primacy
 from primacy.demo.writers import (
@@ -15,7 +15,7 @@ TABLE = "writes"
 
 
 class SqliteClient:
-    """See `demo_writers.Client`."""
+    """Implements `writers.Client` with primacy's driver."""
 
     def __init__(self, spec: WriterSpec, whole: WritersSpec) -> None:
         self._url = url_of(spec.host, spec.port, user=whole.user, password=whole.password)

@@ -1,9 +1,8 @@
-"""The demo's clients, in a process of their own: `python -m primacy.demo.writers SPEC.json`.
+"""The demo's clients, run as a separate process: `python -m primacy.demo.writers SPEC.json`.
 
-Each writer inserts rows with ids of its own, one after another, on a plain driver connection; it
-never sends an id twice. A write counts when its OK has arrived *and* stands in the ledger, a file
-outside the cluster. Writers to `rw` doors reconnect at once; writers attached directly to one
-server never stop trying, whatever that server is.
+Each writer inserts rows with unique ids and never sends an id twice. A write counts as acknowledged
+once it is in the ledger file. Writers reconnect after any error, including those that connect
+directly to a server that is not the primary.
 """
 
 import os
@@ -83,8 +82,7 @@ def at_doors(nodes: Sequence[LocalNode]) -> tuple[WriterSpec, ...]:
 
 
 class Client(Protocol):
-    """One writer's way to its door. A `PrimacyError` where anything goes wrong: then `connect`
-    again."""
+    """A writer's connection. After a `PrimacyError`, call `connect` again."""
 
     def connect(self) -> None:
         """Where it is connected already, nothing happens."""

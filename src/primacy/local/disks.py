@@ -1,9 +1,7 @@
-"""A small disk for one node of a demo: a tmpfs of its own over the node's directory.
+"""A small tmpfs over a node's directory, for testing a full disk.
 
-Promises  `fill` leaves no free block, `free` gives the space back, `close` removes the disk with
-          all that is on it: the place is empty at once, the memory free when the last user is gone.
-          The kernel holds what a killed server had under way (io_uring) a moment longer than it.
-Assumes   Linux, and that this process may mount: as root, or in a room of its own (`in_room`).
+Mounting needs root or a user namespace. Unmounting is lazy, because the kernel may hold a killed
+server's pending io_uring requests for a moment after the process has exited.
 """
 
 import os

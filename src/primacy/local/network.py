@@ -1,17 +1,9 @@
-"""The network of a demo: loopback for all, or a host of its own for each node.
+"""Networks for a local cluster: plain loopback, or one network namespace per node.
 
-Who may not have the second has a third, in `demo_relayed`.
-
-                  clients, observer (this network namespace)
-                       | 10.x.y.254
-            [ hub: a bridge in a namespace of its own ]
-             |              |              |
-            [ a ] 10.x.y.1  [ b ] .2       [ c ] .3      namespaces, one for each node
-
-Promises  What one node hears of another can be cut in one direction and on chosen ports, and healed
-          again; clients still reach everybody. Names and addresses are made up for each run, so two
-          demos do not meet. `close` removes all of it.
-Assumes   Linux, root, and the programs ip, nft and nsenter. No process is left inside at `close`.
+Namespaces are joined by a bridge and get random names and addresses, so that clusters can run side
+by side. Traffic between two nodes can be dropped by direction and by port, while clients still
+reach every node. This needs root, ip, nft and nsenter; `relay_network` works without them. Stop all
+nodes before closing a network.
 """
 
 import os
@@ -33,7 +25,7 @@ CLIENTS = 254
 
 
 class Network(Protocol):
-    """Where the nodes of a cluster on this machine live."""
+    """The addresses of a local cluster's nodes, and how to run a program on one of them."""
 
     clients_host: str
     """The address from which clients of this machine come."""
@@ -101,7 +93,7 @@ class Namespaces:
         """`Rejected` where this machine does not allow it; nothing is left behind then."""
         missing = why_no_namespaces()
         if missing:
-            raise Rejected(f"no network of its own for each node: {missing}", hint=_HINT)
+            raise Rejected(f"cannot create network namespaces: {missing}", hint=_HINT)
         self._nodes = [NodeId(name) for name in names]
         self._tag = ""
         for _ in range(TRIES):

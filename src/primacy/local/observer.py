@@ -1,4 +1,4 @@
-"""What the demo sees of its cluster: the store's records, watched, and a live timeline of them."""
+"""Watch a local cluster's records in the store and report changes as a timeline."""
 
 import asyncio
 import random
@@ -71,21 +71,22 @@ class ClusterObserver:
 
     def _tell(self, change: Change) -> None:
         if change.key == PRIMARY_KEY and change.after is None:
-            self._say("store", "no primary: the lease ended or was given up")
+            self._say("store", "no primary: the lease expired or was released")
         elif change.after is None:
             return
         elif change.key == PRIMARY_KEY:
             record = decoded(PrimaryRecord, change.after.value)
             self._note_primary(record)
-            self._say("store", f"{record.node} may be primary of epoch {record.epoch}")
+            self._say("store", f"{record.node} is elected primary for epoch {record.epoch}")
         elif change.key == DURABILITY_KEY:
             durability = decoded(DurabilityRecord, change.after.value)
-            self._say("store", f"epoch {durability.epoch}: acknowledged by {shown(durability)}")
+            if durability.epoch >= max(self.primaries, default=0):
+                self._say("store", f"epoch {durability.epoch}: writes wait for {shown(durability)}")
         elif change.key.startswith(HISTORY_PREFIX):
             history = decoded(HistoryRecord, change.after.value)
             self.history[history.epoch] = history
             if history.lost_count:
-                self._say(history.node, f"{history.lost_count} transaction(s) saved aside")
+                self._say(history.node, f"{history.lost_count} diverged transaction(s) saved")
         elif change.key.startswith(DECISIONS_PREFIX):
             decision = decoded(Decision, change.after.value)
             if decision.action != "Wait":
@@ -129,8 +130,9 @@ class ClusterObserver:
             left_s = deadline_s - self._clock.now_s()
             if left_s <= 0:
                 raise Unavailable(
-                    f"not within {within_s:.0f} s: {what}. Still: {'; '.join(self.ailments())}",
-                    hint="The agents' logs in the demo's directory say why (--keep keeps it).",
+                    f"timed out after {within_s:.0f} s waiting for {what}: "
+                    f"{'; '.join(self.ailments())}",
+                    hint="Run the demo with --keep and read the agents' logs.",
                 )
             self._changed.clear()
             try:

@@ -1,4 +1,4 @@
-"""The system's own programs, as the demo runs them: ip, nft, mount, umount."""
+"""Run system programs such as ip, nft, mount and systemctl, with a time limit."""
 
 import subprocess
 from collections.abc import Sequence

@@ -1,17 +1,12 @@
-"""The relay of a demo, in a process of its own: `python -m primacy.local.relay`.
+"""A TCP relay that simulates partitions: `python -m primacy.local.relay`.
 
-    a --> 127.x.y.12, "b as a sees it" ==[ relay ]== from 127.x.y.21, "a as b sees it" --> b
+The relay listens on a separate loopback address for each ordered pair of nodes. It reads `Open`,
+`Cut` and `Heal` commands as JSON lines and exits when its standard input closes.
 
-For each pair of nodes and each door there is a listening address of its own, so that it is known
-who talks to whom. Told by lines on standard input, and answered by lines on standard output: `Open`
-once, then `Cut` and `Heal`. It ends with its input.
-
-Promises  What a cut direction carries is held, as a network that drops packets has it sent again,
-          and passed on at the next heal in order. Against it only a first window comes through, for
-          lack of acknowledgements: then that direction is held as well. A connection that is begun
-          while either direction is cut is not heard of before the heal, and never where whoever
-          began it has gone.
-Does not  Refuse: who is nobody's door looks like one that accepts and closes at once.
+Data sent across a cut is held and delivered in order after healing, like retransmitted packets. The
+opposite direction stalls after one TCP window. A connection opened during a cut reaches the server
+only after healing, if the client is still there. A closed port appears to accept and then
+disconnect.
 """
 
 import asyncio
@@ -214,7 +209,7 @@ class Pair:
 
 
 class Relay:
-    """All doors, and what is cut."""
+    """The relay's listeners, connections and current cuts."""
 
     def __init__(self) -> None:
         self.cuts = Cuts()

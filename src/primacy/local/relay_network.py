@@ -1,12 +1,7 @@
-"""A demo's network where namespaces cannot be made: all on loopback, through a relay that cuts.
+"""A network that can be partitioned without root, by passing traffic through a relay.
 
-    clients, observer --> 127.0.0.1                      every node, directly
-    node a            --> 127.x.y.12 --[ relay ]-->      node b, to whom it comes from 127.x.y.21
-
-Promises  As `demo_network.Namespaces`: what one node hears of another can be cut in one direction
-          and on chosen doors, and healed; clients still reach everybody.
-Assumes   Linux: all of 127.0.0.0/8 is this machine. The addresses are made up for each run, and the
-          ports are the cluster's own, so two demos do not meet.
+Clients connect directly to 127.0.0.1. Each node sees every other node at a separate address in a
+random part of 127.0.0.0/8, where the relay listens.
 """
 
 import itertools
@@ -109,7 +104,7 @@ class RelayNetwork:
         except BrokenPipeError:
             line = b""
         if not line:
-            raise Unavailable("the relay has ended", hint="Its own words are above.")
+            raise Unavailable("the relay has exited", hint="See its output above.")
         problem = msgspec.json.decode(line, type=Done).problem
         if problem:
             raise Unavailable(f"the relay: {problem}", hint="Run the demo again.")
@@ -121,7 +116,7 @@ def why_no_relay() -> str:
         try:
             probe.bind((PROBE, 0))
         except OSError as error:
-            return f"{PROBE} is no address of this machine ({error.strerror})"
+            return f"{PROBE} is not a local address ({error.strerror})"
     return ""
 
 
@@ -141,4 +136,4 @@ def cuttable(
         return Namespaces(names, chance), ""
     return RelayNetwork(
         names, chance
-    ), f"a relay cuts, and no network of its own for each node: {missing}"
+    ), f"partitioning with a relay instead of network namespaces ({missing})"

@@ -5,12 +5,15 @@ from pathlib import Path
 
 from primacy.clock import SystemClock
 from primacy.config import CONFIG_NAME, Config, ConfigRejected, load, parse
+from primacy.config.loader import LOCAL_DIRECTORY
 from primacy.daemon.adapter import adapter_for
 from primacy.errors import NotFound, Rejected
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import ClusterOptions, Settings, merged
+from primacy.local.processes import processes_under
 from primacy.local.relay_network import RelayNetwork
 from primacy.runtime.files import make_open_folder
+from primacy.runtime.processes import ProcessName
 
 MARKER = "local-cluster"
 """The file that distinguishes a local cluster's directory from a real deployment's."""
@@ -19,6 +22,12 @@ MARKER = "local-cluster"
 def is_local(directory: Path) -> bool:
     """Whether `directory` holds a local cluster."""
     return (directory / MARKER).exists() and (directory / CONFIG_NAME).exists()
+
+
+def orphans(directory: Path) -> list[ProcessName]:
+    """Return the processes of a cluster whose configuration was deleted or broken while it ran."""
+    is_ours = directory.name == LOCAL_DIRECTORY or not directory.exists()
+    return processes_under(directory) if is_ours or (directory / MARKER).exists() else []
 
 
 def existing(directory: Path) -> LocalCluster:
@@ -46,6 +55,11 @@ def prepared(directory: Path, options: ClusterOptions, *, partitions: bool) -> L
 
 def _create(directory: Path, options: ClusterOptions) -> Config:
     """Validate the options, then write every file except the configuration and the secret."""
+    if orphans(directory):
+        raise Rejected(
+            f"processes of a deleted cluster are still running in {directory}",
+            hint="Stop them with `primacy down` first.",
+        )
     for name in (CONFIG_NAME, *options.names):
         if (directory / name).exists():
             raise Rejected(

@@ -1,7 +1,7 @@
-"""Nodes on this machine as their service units run them, without a service manager.
+"""Run local nodes from their systemd unit files, without systemd.
 
-The unit files are written as `primacy service install` writes them, and their ExecStart lines are
-run. What a service manager would end with the agent's unit, its process tree, is ended with it.
+The units are generated as for `primacy service install`, and their ExecStart lines are executed.
+Stopping an agent also kills its process tree, as systemd would.
 """
 
 import configparser
@@ -78,7 +78,7 @@ class UnitCluster(LocalCluster):
         try:
             self._agents[node].wait(GONE_WITHIN_S)
         except subprocess.TimeoutExpired as error:
-            raise Unavailable(f"the agent of {node} does not end", hint="See its log.") from error
+            raise Unavailable(f"the agent of {node} did not exit", hint="See its log.") from error
         for name in tree:
             if process_start_time(name.pid) == name.started:
                 os.kill(name.pid, signal.SIGKILL)

@@ -1,1 +1,1 @@
-"""Machines meet sockets, disks and clocks here, and nowhere else."""
+"""Operating system support: processes, files, sockets and event loops."""

@@ -1,4 +1,4 @@
-"""How many files and sockets this process may have open at once."""
+"""Raise the process's limit on open file descriptors."""
 
 import resource
 

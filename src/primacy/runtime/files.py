@@ -1,4 +1,4 @@
-"""Files that appear whole or not at all."""
+"""Atomic file replacement, syncing, directory locks and detection of a full disk."""
 
 import errno
 import fcntl
@@ -13,8 +13,7 @@ PRIVATE = 0o600
 
 
 class DiskFull(Unavailable):
-    """There was no space, and nothing that was written before is in doubt. With space it goes on
-    from what the disk holds."""
+    """The disk is full. Earlier writes are intact, and work can resume once there is space."""
 
 
 def is_full(error: OSError) -> bool:
@@ -96,6 +95,6 @@ def lock_directory(directory: Path) -> int:
     except OSError as error:
         os.close(fd)
         raise Conflict(
-            f"another process uses {directory}", hint="Stop it first; a node runs once."
+            f"another process uses {directory}", hint="Wait for it to finish, or stop it."
         ) from error
     return fd

@@ -1,16 +1,10 @@
-"""The launcher: starts what must outlive the agent, in a service unit of its own.
+"""Start the processes that must outlive the agent: `python -S -P -m primacy.runtime.launcher
+SOCKET`.
 
-`python -S -P -m primacy.runtime.launcher SOCKET`. Guards (and with them the databases) and the
-router are its children, so that the agent's unit can be stopped, upgraded and started without them.
-One thread, one poll(), no event loop, standard library only; it knows nothing of leases.
-
-    serving --launch--> a child more
-       |    --a child exits--> reaped
-       +--SIGTERM--> SIGTERM to each child --all exited--> end
-
-Promises  Only its own user (or root) is served. What it started lives on when it is killed; the
-          next launcher knows them by `launched.json` and ends them when it is told to end.
-Does not  Start anything by itself, or again.
+The launcher has its own systemd unit and is the parent of the guard and the router, so the agent's
+unit can restart without them. It serves only root and its own user, and never restarts anything. On
+SIGTERM it terminates its children and waits for them. If it is killed they keep running, and the
+next launcher finds them in `launched.json`. It uses only the standard library.
 """
 
 import json
@@ -33,6 +27,8 @@ LAUNCHED_NAME = "launched.json"
 
 
 class Launcher:
+    """Serves launch requests and reaps children in a single poll loop."""
+
     def __init__(self, path: Path) -> None:
         self._path = path
         self._children: dict[int, Watched] = {}
@@ -72,7 +68,7 @@ class Launcher:
                 self._bury(child)
             if self._is_ending:
                 self._end_children()
-        _tell("ended, and everything that was started has")
+        _tell("all child processes have exited")
 
     # ---- one request
 
@@ -86,7 +82,7 @@ class Launcher:
             try:
                 wanted, files = received(connection)
             except OSError as error:
-                _tell(f"a request that could not be read: {error}")
+                _tell(f"cannot read a request: {error}")
                 return
             try:
                 answer = self._launched(wanted)
@@ -96,7 +92,7 @@ class Launcher:
             try:
                 connection.send(json.dumps(answer).encode())
             except OSError as error:
-                _tell(f"an answer that nobody waits for: {error}")
+                _tell(f"cannot send an answer: {error}")
 
     def _launched(self, wanted: Launch | None) -> dict[str, int | str]:
         if wanted is None or not wanted.argv:
@@ -188,7 +184,7 @@ def _tell(line: str) -> None:
 
 def main(arguments: list[str]) -> int:
     if len(arguments) != 1:
-        _tell("is given one argument: the path of its socket")
+        _tell("expected one argument: the socket path")
         return 2
     Launcher(Path(arguments[0])).run()
     return 0

@@ -1,12 +1,8 @@
-"""Connections that another process has opened, cut from outside.
+"""Shut down another process's outgoing TCP connections.
 
-A program that waits for a host which says nothing, with a timeout of its own that is too long, is
-woken by shutting its socket down: it sees a connection that has ended, or one that could not be
-made. Nothing is closed: the descriptor stays the program's own.
-
-Source    pidfd_getfd(2), proc(5). Linux 5.6; the permission is that of ptrace(2): root has it
-          (CAP_SYS_PTRACE), others for processes of their own user unless a security module says no.
-Does not  Touch connections that others have opened to the process.
+This wakes a program that would wait too long for an unresponsive host. Its descriptors stay open,
+and incoming connections are untouched. It uses pidfd_getfd(2), which needs Linux 5.6 and permission
+to ptrace the process.
 """
 
 import ctypes

@@ -1,16 +1,13 @@
-"""The deadline page: may this host's database answer its clients at this moment?
+"""The deadline page, which says whether this host's database may answer clients right now.
 
-64 bytes of shared memory, written by the guard and read by agent and router. The bytes are
-described in docs/formats/page.md.
+The page is 64 bytes of shared memory on tmpfs (docs/formats/page.md). The guard writes it; the
+agent and the router read it. All of them must share a time namespace.
 
     closed(e) --arm(f > e)--> armed(f) --open(f)--> open(f) --close(f)--> closed(f)
 
-Promises: an epoch is opened at most once, by whichever guard; a reader lets nothing pass at or
-after the deadline, in another boot, under another epoch, or on a torn page.
-Assumes: the file is on tmpfs, and readers and writer share one time namespace.
-Does not: tell what happens to bytes that passed the check before the process was frozen.
-
-Standard library only: the guard imports this module.
+An epoch opens at most once, even across guards. Readers refuse after the deadline, for another boot
+or epoch, and on a torn page. An answer that passed the check just before a freeze can still be sent
+late. The guard imports this module, so it uses only the standard library.
 """
 
 import fcntl
@@ -112,7 +109,7 @@ def decode(raw: bytes) -> Page | None:
 
 
 class PageReader:
-    """For agent and router. One mapping, kept; `permits` costs about a microsecond."""
+    """A read-only mapping of the page. `permits` takes about a microsecond."""
 
     def __init__(self, path: Path, *, now_ns: Callable[[], int] = boottime_ns) -> None:
         """`Unavailable` where no guard has made the page yet."""
@@ -196,7 +193,7 @@ class PageWriter:
         if self.page.state is not PageState.CLOSED:
             raise _refused(
                 f"epoch {self.page.epoch} is {self._state}: epoch {epoch} cannot be armed",
-                "Close the epoch that stands first.",
+                "Close the current epoch first.",
             )
         if epoch <= self.page.highest_closed:
             raise _refused(
@@ -217,7 +214,7 @@ class PageWriter:
         """armed(epoch) -> open(epoch). Open already: nothing changes."""
         self._require(epoch)
         if now_ns >= self.page.deadline_ns:
-            raise _refused(f"the deadline of epoch {epoch} has passed", "The database must go.")
+            raise _refused(f"the deadline of epoch {epoch} has passed", "Stop the database.")
         if self.page.state is PageState.ARMED:
             self._write(state=PageState.OPEN)
 

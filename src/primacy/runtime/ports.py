@@ -1,13 +1,9 @@
-"""Ports on which servers can be started a little later, for clusters that live on one machine.
+"""Reserve ports for servers that will start shortly on this machine.
 
-Asking the kernel for port 0 gives a number that the next outgoing connection of anybody may get
-before the server binds it. So:
-
-Promises  Every number is below the range from which the kernel takes ports for outgoing
-          connections, was free when it was handed out, and is handed out to nobody else on this
-          network namespace who asks this class, until the object is closed or its process ends.
-Assumes   Linux: a block of numbers is held by a socket with an abstract name, which the kernel
-          gives back when its owner dies. Nobody else listens on ports of his own choice meanwhile.
+A port obtained by binding to port 0 could be taken by an outgoing connection before the server
+starts. These ports therefore lie below the kernel's ephemeral range. Each block is reserved by an
+abstract Unix socket, which the kernel releases when its owner exits. The reservation binds only
+other users of this module in the same network namespace.
 """
 
 import random
@@ -87,7 +83,7 @@ class PortBlocks:
             return list(range(start, start + BLOCK_PORTS))
         raise Unavailable(
             f"all {len(starts)} blocks of ports from {FIRST_PORT} to {last} are held",
-            hint="End what runs here, or lower net.ipv4.ip_local_port_range.",
+            hint="Stop other local clusters, or raise the start of net.ipv4.ip_local_port_range.",
         )
 
 

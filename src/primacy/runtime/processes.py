@@ -1,13 +1,10 @@
-"""Processes by name, and their end as an event.
+"""Identify processes, find them in /proc and wait for their exit.
 
-A pid alone is no name: it is given again. A pid with its start time is one, within one boot.
-`Watched` holds a pidfd, so that a signal can never reach somebody else and an exit is heard at
-once, without polling.
+Process ids are reused, so a process is identified by its id and start time. `Watched` holds a
+pidfd, which cannot signal the wrong process and reports an exit without polling. Zombies count as
+exited. A descendant that has left both its parent and its session is not found.
 
-Promises: `has_exited` is the kernel's word (a zombie has exited).
-Does not: know of a descendant that left both its parents and its session.
-
-Standard library only, and no event loop until `exited` is awaited: the guard imports this module.
+The guard imports this module, so it uses only the standard library and loads asyncio lazily.
 """
 
 import os

@@ -1,10 +1,8 @@
-"""Starting a process that outlives its starter: directly, or by the host's launcher.
+"""Start a process that outlives its parent, either directly or through the launcher.
 
-Directly, the child is in a session of its own, but in the starter's control group: a service
-manager that ends the one ends the other. The launcher (`launcher.py`) is a service of its own, so
-what it starts stays when the agent's service is stopped or replaced.
-
-Standard library only, and no event loop: the launcher imports this module.
+A direct child has its own session but shares the parent's control group, so systemd stops both
+together. The launcher is a separate service, and its children survive a restart of the agent's. The
+launcher imports this module, so it uses only the standard library.
 """
 
 import array
@@ -153,5 +151,5 @@ def peer_uid(sock: socket.socket) -> int:
 def _away(path: Path, reason: str) -> Unavailable:
     return Unavailable(
         f"the launcher at {path} does not answer: {reason}",
-        hint="Is the unit that keeps it (primacy-...-guard.service) running?",
+        hint="Check that the node's primacy-...-guard.service is running.",
     )

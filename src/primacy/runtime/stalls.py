@@ -1,4 +1,4 @@
-"""How late the event loop is: a stall delays every renewal on this host, so it is counted."""
+"""Measure event loop stalls, which delay lease renewals."""
 
 import asyncio
 from types import TracebackType
@@ -15,7 +15,7 @@ of PERIOD_S or more always."""
 
 
 class StallMeter:
-    """`with` it, in the event loop: it looks until the exit."""
+    """A context manager that samples the running event loop's delay."""
 
     def __init__(self, *, sink: Sink = telemetry.ignore) -> None:
         self.stall_count = 0

@@ -1,4 +1,4 @@
-"""Lines on standard error that never hold their writer up. Standard library only."""
+"""Write log lines to standard error without disrupting the caller. Standard library only."""
 
 import select
 import sys

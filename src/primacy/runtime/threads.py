@@ -1,4 +1,4 @@
-"""Work of a thread that a cancelled caller does not leave behind."""
+"""Run blocking work in a thread and wait for it to finish even if the caller is cancelled."""
 
 import asyncio
 from collections.abc import Callable

@@ -47,7 +47,10 @@ class Units:
         self._config = str(config)
 
     def service(self, verb: str, node: NodeId) -> tuple[int, str]:
-        line = [sys.executable, "-m", "primacy.cli.main", "service", verb]
+        return self.primacy(node, "service", verb)
+
+    def primacy(self, node: NodeId, *arguments: str) -> tuple[int, str]:
+        line = [sys.executable, "-m", "primacy.cli.main", *arguments]
         done = self._world.run(*line, "--node", node, "--config", self._config)
         return done.returncode, done.stdout + done.stderr
 
@@ -106,8 +109,9 @@ def test_agents_come_and_go_and_a_database_ends_with_its_guards_unit() -> None:
             for node in live.scene.nodes:
                 assert await rows(live, node, token) == [1, 2, 3]
 
-            gone = live.replicas[0]
-            await units.systemctl("stop", agent_of(gone), guard_of(gone))
+            gone = live.primary
+            code, said = await asyncio.to_thread(units.primacy, gone, "stop")
+            assert (code, "The primary is now" in said) == (0, True), said
             code, said = units.service("uninstall", gone)
             assert (code, said.count("removed: ")) == (0, 2), said
 

@@ -19,7 +19,8 @@ from primacy.errors import Rejected
 from primacy.local.cluster import TIMEOUT_S, Cluster
 from primacy.local.engines import local_engine
 from primacy.local.options import ClusterOptions, merged, nested
-from primacy.local.setup import existing, is_local, prepared
+from primacy.local.processes import kill_all
+from primacy.local.setup import existing, is_local, orphans, prepared
 from primacy.local.shutdown import hand_over
 from primacy.runtime.files import lock_directory
 
@@ -108,7 +109,17 @@ def down(
     as_json: JsonOption = False,
 ) -> None:
     """Stop the cluster that `primacy up` started, or one of its nodes. Data is kept."""
-    processes = existing(_directory(directory))
+    root = _directory(directory)
+    try:
+        processes = existing(root)
+    except Rejected:
+        if node is not None or not orphans(root):
+            raise
+        run_to_end(kill_all(lambda: orphans(root), SystemClock()))
+        complain(f"the configuration is missing or invalid; killed the processes in {root}")
+        if as_json:
+            say_json({"stopped": [], "config": None})
+        return
     cluster = Cluster(processes)
     running = [name for name in processes.nodes if node in (None, name) and processes.all_of(name)]
     if node is not None:

@@ -1,4 +1,4 @@
-"""`run`, `router` and `demo`: the long-lived processes. What they are made of is elsewhere."""
+"""The commands that keep running in the foreground: `run`, `router` and `demo`."""
 
 from pathlib import Path
 from typing import Annotated, Literal
@@ -23,10 +23,10 @@ def run(
     launcher: LauncherOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """This host's agent: it votes, decides, and keeps its database and its router running.
+    """Run a node's agent, which manages its database and router.
 
-    Its events go to stderr, one per line; with --json each is one JSON object. Stopping it leaves
-    database and router alone: an upgrade of the agent is no outage if it is back within the lease.
+    Events are logged to standard error. Stopping the agent leaves the database and router running,
+    so a restart within the lease causes no outage. `primacy stop` stops the whole node.
     """
     found = loaded(config)
     check_run(found, node)
@@ -38,7 +38,7 @@ def run(
 
 
 def router(*, node: NodeOption, config: ConfigOption = None, as_json: JsonOption = False) -> None:
-    """This host's doors for clients: `rw` to the primary, `ro` to replicas. `run` starts it."""
+    """Run a node's connection router. `primacy run` starts it automatically."""
     found = loaded(config)
     check_router(found, node)
     from primacy.daemon.router import run_router
@@ -78,7 +78,7 @@ def demo(  # noqa: PLR0913 - one parameter per option is typer's way.
     promote_laggard: Annotated[bool, typer.Option("--promote-laggard", hidden=True)] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Three servers on this machine, one fault after another, and a ledger of every write."""
+    """Inject faults into a temporary cluster and check that no write is lost."""
     from primacy.demo.runner import DemoOptions, run_demo
 
     options = DemoOptions(

@@ -1,13 +1,5 @@
-"""The faults of the demo: what bad days do to processes, networks, disks and whole clusters.
+"""The faults that the demo injects into processes, networks and disks.
 
-    context.py      what a fault may touch, and what it waits for
-    primary.py    the primary's processes
-    replicas.py     replicas, winners and the store's leader
-    network.py    what one host hears of another
-    disks.py      full
-    cluster.py    everything at once
-    catalogue.py  all of them by name; which can happen here; which are drawn by chance
-
-Each fault is a function of the stage and the node that is primary when it begins. It ends when all
-that it broke is repaired, whatever became of it meanwhile.
+Each fault is a coroutine that takes a `FaultContext` and the current primary. It repairs what it
+broke before it returns, even after an error.
 """

@@ -1,4 +1,4 @@
-"""All faults by name: what each needs, which can happen here, which are drawn by chance."""
+"""The list of faults, what each needs from the machine, and the schedule of a demo run."""
 
 import random
 from collections.abc import Callable, Mapping, Sequence
@@ -101,7 +101,9 @@ def programme(asked: str, *, engine: str, rounds: int, chance: random.Random) ->
         need = FAULTS[name].need
         why = NEEDS[need](engine) if need else ""
         if why:
-            raise Rejected(f"--fault {name} cannot happen here: {why}", hint="Leave it out.")
+            raise Rejected(
+                f"--fault {name} is not possible on this machine: {why}", hint="Leave it out."
+            )
     return FaultSchedule(tuple((FAULTS[name],) for name in names) * rounds, {})
 
 

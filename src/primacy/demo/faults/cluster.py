@@ -1,4 +1,4 @@
-"""Everything on all hosts at once."""
+"""Faults that take down all hosts at once."""
 
 import shutil
 

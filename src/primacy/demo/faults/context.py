@@ -1,4 +1,4 @@
-"""What a fault may touch, and what it waits for."""
+"""The operations and waits that all faults share."""
 
 import random
 from collections.abc import Awaitable, Callable
@@ -27,7 +27,7 @@ IN_A_PAIR_WITHIN_S = 10.0
 
 @dataclass(slots=True, kw_only=True)
 class FaultContext:
-    """One cluster, its observer and its clients, under one fault at a time or two."""
+    """The cluster, observer and database that a fault acts on."""
 
     cluster: LocalCluster
     scene: ClusterObserver
@@ -58,7 +58,9 @@ class FaultContext:
         """`Rejected` where all nodes live on loopback."""
         found = self.cut
         if found is None:
-            raise Rejected("this cluster's network cannot be cut", hint="Give it one that can.")
+            raise Rejected(
+                "this cluster's network cannot be cut", hint="Use namespaces or a relay."
+            )
         return found
 
     def replicas(self, primary: NodeId) -> list[NodeId]:
@@ -74,7 +76,7 @@ class FaultContext:
 
     async def healed(self) -> None:
         """Until every node is healthy again. `Unavailable` where that takes too long."""
-        what = "every node healthy again"
+        what = "all nodes to be healthy"
         await self.scene.wait_until(lambda: not self.scene.ailments(), what, HEALED_WITHIN_S)
 
     async def calm(self) -> None:
@@ -86,7 +88,7 @@ class FaultContext:
                 lambda: self.scene.lag() <= CALM_LAG, "replicas that have caught up", CALM_WITHIN_S
             )
         except Unavailable:
-            self.say("demo", f"a replica is {self.scene.lag()} transactions behind: going on")
+            self.say("demo", f"a replica is {self.scene.lag()} transactions behind; continuing")
 
     async def led(self) -> NodeId:
         """Whose doors are open. On a busy machine a lease may have ended that no fault was aimed
@@ -111,13 +113,13 @@ class FaultContext:
         except Unavailable:
             if not self.is_paired:
                 raise
-            self.say("demo", f"not within {within_s:.0f} s: {what}; repairing all the same")
+            self.say("demo", f"waited {within_s:.0f} s for {what}; repairing anyway")
 
     async def pause(self, for_s: float) -> None:
         await self.clock.sleep(for_s)
 
     def start(self, node: NodeId) -> None:
-        self.say("demo", f"{node} comes back")
+        self.say("demo", f"starting {node} again")
         self.cluster.start(node)
 
 

@@ -1,4 +1,4 @@
-"""A node's disk is full: the small disk that one of the nodes has."""
+"""The fault that fills a node's disk."""
 
 from primacy.demo.faults.context import HOST_AWAY_S, FaultContext
 from primacy.demo.faults.primary import hand_over

@@ -1,4 +1,4 @@
-"""What one host hears of another. Clients on this machine still reach every host."""
+"""Network partitions between nodes. Clients can still reach every node."""
 
 from collections.abc import Iterable
 
@@ -13,18 +13,18 @@ Link = tuple[NodeId, NodeId]
 async def partition(stage: FaultContext, primary: NodeId) -> None:
     """The primary's host is cut from all other hosts, both ways."""
     out, back = _links(stage, primary)
-    await _cut(stage, [*out, *back], f"{primary} is cut from all other hosts")
+    await _cut(stage, [*out, *back], f"{primary} is cut off from all other hosts")
 
 
 async def one_way(stage: FaultContext, primary: NodeId) -> None:
     """The primary's host is heard but does not hear; then, after it has healed, the reverse."""
     _, back = _links(stage, primary)
-    await _cut(stage, back, f"{primary} is heard and does not hear")
+    await _cut(stage, back, f"{primary} can send but not receive")
     await stage.healed()
     await stage.calm()
     next_primary = stage.scene.primary or primary
     out, _ = _links(stage, next_primary)
-    await _cut(stage, out, f"{next_primary} hears and is not heard")
+    await _cut(stage, out, f"{next_primary} can receive but not send")
 
 
 async def store_cut(stage: FaultContext, primary: NodeId) -> None:
@@ -32,7 +32,7 @@ async def store_cut(stage: FaultContext, primary: NodeId) -> None:
     out, back = _links(stage, primary)
     nodes = stage.cluster.nodes.values()
     ports = {node.ports[name] for node in nodes for name in STORE_PORTS}
-    await _cut(stage, [*out, *back], f"{primary} is cut from the store", ports=ports)
+    await _cut(stage, [*out, *back], f"{primary} is cut off from the store", ports=ports)
 
 
 async def log_cut(stage: FaultContext, primary: NodeId) -> None:
@@ -40,7 +40,7 @@ async def log_cut(stage: FaultContext, primary: NodeId) -> None:
     out, back = _links(stage, primary)
     node = stage.cluster.nodes[primary]
     port = next(node.ports[name] for name in LOG_PORTS if name in node.ports)
-    await _cut(stage, [*out, *back], f"{primary} is cut from its replicas", ports={port})
+    await _cut(stage, [*out, *back], f"{primary} is cut off from its replicas", ports={port})
 
 
 def _links(stage: FaultContext, node: NodeId) -> tuple[list[Link], list[Link]]:
@@ -62,4 +62,4 @@ async def _cut(
         await stage.pause(HOST_AWAY_S)
     finally:
         network.heal()
-        stage.say("demo", "the network is whole again")
+        stage.say("demo", "the network is repaired")

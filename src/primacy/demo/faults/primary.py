@@ -1,4 +1,4 @@
-"""What happens to the primary's own processes."""
+"""Faults that kill or suspend the primary's processes, and the planned switchover."""
 
 import asyncio
 import signal
@@ -17,6 +17,7 @@ AWAY_S = 20.0
 async def crash(stage: FaultContext, primary: NodeId) -> None:
     """SIGKILL of the primary's database server."""
     epoch = stage.epoch
+    stage.say("demo", f"killing {primary}'s database server")
     stage.cluster.signal_part(primary, "database", signal.SIGKILL)
     await stage.replaced(epoch)
 
@@ -25,6 +26,7 @@ async def host(stage: FaultContext, primary: NodeId) -> None:
     """SIGKILL, at one instant, of agent, guard, router and database; the host comes back later."""
     epoch = stage.epoch
     try:
+        stage.say("demo", f"killing all of {primary}'s processes")
         stage.cluster.kill_host(primary)
         await stage.replaced(epoch)
         await stage.pause(HOST_AWAY_S)
@@ -37,7 +39,7 @@ async def switchover(stage: FaultContext, primary: NodeId) -> None:
     view = stage.scene.view()
     able = sorted(member.node for member in view.durability.members) if view.durability else []
     if not able:
-        raise Unavailable(f"nobody can take over from {primary}", hint="See the sync set.")
+        raise Unavailable(f"no replica can take over from {primary}", hint="See the sync set.")
     await hand_over(stage, primary, stage.chance.choice(able))
 
 
@@ -56,7 +58,7 @@ async def freeze(stage: FaultContext, primary: NodeId) -> None:
         stage.cluster.signal_parts(pids, signal.SIGSTOP)
         await stage.pause(AWAY_S)
     finally:
-        stage.say("demo", f"{primary} thaws")
+        stage.say("demo", f"{primary} resumes")
         for part in ("database", "router", "guard", "agent"):
             if stage.cluster.pids(primary).get(part) == pids.get(part, 0):
                 stage.cluster.signal_part(primary, part, signal.SIGCONT)

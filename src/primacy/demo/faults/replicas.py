@@ -1,4 +1,4 @@
-"""What happens to replicas, to winners and to the store's leader."""
+"""Faults of replicas, of a node being promoted, and of the store's leader."""
 
 import asyncio
 import signal
@@ -77,9 +77,9 @@ async def store_leader(stage: FaultContext, primary: NodeId) -> None:
         await stage.healed()
         leader = await _leader_of_the_store(stage)
     if leader == stage.scene.primary:
-        raise Unavailable(f"{leader} leads the store, and the data", hint="Run the fault again.")
+        raise Unavailable(f"{leader} is both store leader and primary", hint="Run the fault again.")
     stage.begin()
-    stage.say("demo", f"{leader}'s agent leads the store: it is killed")
+    stage.say("demo", f"killing {leader}'s agent, the store's leader")
     try:
         stage.cluster.signal_part(leader, "agent", signal.SIGKILL)
         await stage.pause(HOST_AWAY_S)
@@ -93,8 +93,8 @@ async def _leader_of_the_store(stage: FaultContext) -> NodeId:
     while (leader := (await stage.scene.store.status()).leader) is None:
         if stage.clock.now_s() > deadline_s:
             raise Unavailable(
-                f"no member of the store leads it after {LEADER_WITHIN_S:.0f} s",
-                hint="The agents' logs in the demo's directory say why (--keep keeps it).",
+                f"the store has no leader after {LEADER_WITHIN_S:.0f} s",
+                hint="Run the demo with --keep and read the agents' logs.",
             )
         await stage.clock.sleep(0.1)
     return leader
@@ -116,11 +116,11 @@ async def replica_restart(stage: FaultContext, primary: NodeId) -> None:
             lambda: stage.cluster.pids(replica).get("database") not in (old_pid, None),
             f"{replica}'s server is started again",
         )
-        stage.say("demo", f"{replica}'s server was killed and is back; now {primary}'s")
+        stage.say("demo", f"{replica}'s server has restarted; killing {primary}'s")
         try:
             stage.cluster.signal_part(primary, "database", signal.SIGKILL)
         except Unavailable:  # Where the other replica was out of the sync set, commits were stuck.
-            stage.say("demo", f"{primary} has just given up the lead itself")
+            stage.say("demo", f"{primary} has already stepped down")
         await stage.replaced(epoch)
     finally:
         lock.close()
@@ -134,12 +134,14 @@ async def mid_promotion(stage: FaultContext, primary: NodeId) -> None:
     await stage.until(lambda: stage.winner_after(epoch) is not None, "a new primary record")
     winner = stage.winner_after(epoch)
     if winner is None or winner == primary:
-        stage.say("demo", f"{primary} won again: nobody to kill")
+        stage.say("demo", f"{primary} was elected again; skipping the second crash")
         return
     try:
         stage.cluster.signal_parts(pids[winner], signal.SIGKILL)
         stage.cluster.kill_host(winner)
-        opened = "after it had opened" if stage.scene.primary == winner else "before it opened"
+        opened = (
+            "after enabling writes" if stage.scene.primary == winner else "before enabling writes"
+        )
         stage.say("demo", f"{winner}'s host dies {opened}")
         await stage.replaced(epoch + 1)
         await stage.pause(HOST_AWAY_S)
@@ -177,5 +179,5 @@ async def broken_replica(stage: FaultContext, primary: NodeId) -> None:
     await asyncio.to_thread(stage.database.put_in_the_way, replica, rows)
     await stage.until(
         lambda: stage.scene.view().nodes[replica].incarnation not in (before, None),
-        "the broken replica is cloned anew",
+        "a new clone of the broken replica",
     )
