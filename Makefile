@@ -47,7 +47,7 @@ demo: install  ## Show a cluster surviving four faults (ENGINE=..., ARGS="--faul
 test: check sim integration  ## Run the tests that need only Python
 
 test-servers: servers  ## Install outside servers and test against them (Debian, as root)
-	$(PYTEST) tests/integration tests -m "servers and not soak" $(PARALLEL) --durations=15 $(ARGS)
+	$(PYTEST) tests -m "servers and not soak" $(PARALLEL) --durations=15 $(ARGS)
 
 soak: install  ## Run one part of the exhaustive tests (PART=...), or list the parts
 ifeq ($(PART),)

@@ -22,10 +22,14 @@ FAULTS = (
     "power",
     *OF_NO_SERVER,
 )
-"""All else is `make demo`'s, and MariaDB's tests': these do something of their own to this engine's
-servers, or are of no server."""
+"""The faults that are specific to SQLite or independent of the engine."""
 
 
+def test_fencing_under_write_load_loses_no_write() -> None:
+    nothing_is_lost_by("sqlite", ["crash", "guard", "partition"], "default", "--relay")
+
+
+@pytest.mark.soak
 def test_no_fault_loses_a_write() -> None:
     able = programme("all", engine="sqlite", rounds=1, chance=random.Random(1)).rounds
     names = {named(each) for each in able}

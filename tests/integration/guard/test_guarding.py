@@ -179,7 +179,7 @@ def test_kill_works_on_a_frozen_guard(stubborn_spec: GuardSpec) -> None:
             await guarded.open(E1)
             reader = PageReader(guarded.page_path)
             await freeze(guarded)
-            with pytest.raises(Conflict, match="lives"):
+            with pytest.raises(Conflict, match="is running"):
                 guarded.close_page_of_dead_guard()
             async with asyncio.timeout(WITHIN_S):
                 await guarded.kill()

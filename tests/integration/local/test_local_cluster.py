@@ -11,7 +11,10 @@ from primacy.errors import NotFound
 
 pytestmark = pytest.mark.integration
 
+LONG_LEASE = {"cluster": {"lease_ttl_s": 6}}
 
+
+@pytest.mark.primacy_cluster(settings=LONG_LEASE)
 def test_url_and_rows_survive_every_fault(primacy_cluster):
     cluster = primacy_cluster
 
@@ -34,7 +37,7 @@ def test_url_and_rows_survive_every_fault(primacy_cluster):
 
 
 @pytest.mark.servers
-@pytest.mark.primacy_cluster(engine="mariadb")
+@pytest.mark.primacy_cluster(engine="mariadb", settings=LONG_LEASE)
 def test_single_host_url_survives_the_loss_of_the_first_node(primacy_cluster):
     url = urlsplit(primacy_cluster.url)
 

@@ -102,7 +102,7 @@ def test_the_engine_follows_by_way_of_a_replica_and_acknowledges_only_to_the_pri
             await trio.start()
             await trio.lead(A, 1, B)
             c = trio[C].engine
-            with pytest.raises(Rejected, match="a leads"):
+            with pytest.raises(Rejected, match="a is the primary"):
                 await c.follow(A, Epoch(1), acknowledge=True, upstream=B)
             await c.follow(A, Epoch(1), acknowledge=False, upstream=B)
             await trio[A].write("CREATE TABLE t (id INTEGER PRIMARY KEY)")
