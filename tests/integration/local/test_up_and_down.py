@@ -6,6 +6,7 @@ import subprocess
 import sys
 import urllib.request
 from pathlib import Path
+from urllib.parse import urljoin
 
 import pytest
 from tests import servers
@@ -54,8 +55,8 @@ def crash_and_restart(shell):
     second = shell.json("up")
     assert second["primary"] != first["primary"]
     assert all(second[key] == first[key] for key in ("url", "read_url", "config"))
-    with urllib.request.urlopen(second["dashboard_url"], timeout=60) as page:
-        assert b"<html" in page.read()
+    with urllib.request.urlopen(urljoin(second["dashboard_url"], "/metrics"), timeout=60) as page:
+        assert b"primacy_epoch" in page.read()
     return second["primary"]
 
 
