@@ -21,6 +21,7 @@ SOAK = (
     "spec/",
     "integration/cluster/test_all_faults.py",
     "integration/cluster/test_load.py",
+    "integration/cluster/test_haproxy.py",
     "integration/cluster/test_units.py",
     "integration/cluster/test_operations.py",
     "integration/cluster/test_degrading.py",

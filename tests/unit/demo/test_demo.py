@@ -43,7 +43,7 @@ def test_what_this_machine_cannot_do_is_left_out_with_the_reason(
     assert [named(each) for each in found.rounds] == able * 2
     assert set(found.skipped) == set(FAULTS) - set(able)
     assert set(found.skipped.values()) == {"mariadb needs root"}
-    with pytest.raises(Rejected, match="partition is not possible .*: mariadb needs root"):
+    with pytest.raises(Rejected, match=r"partition is not possible .*: mariadb needs root"):
         programme("crash,partition", engine="mariadb", rounds=1, chance=random.Random(1))
 
 
