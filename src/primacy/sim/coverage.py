@@ -1,6 +1,6 @@
 """What a large budget of runs must have reached: a check that never ran has found nothing."""
 
-from primacy.sim.settings import EngineName
+from primacy.sim.parameters import EngineName
 
 COMMON = (
     "store election",

@@ -18,7 +18,7 @@ from primacy.sim.core.network import STORE_FLOWS, Network
 from primacy.sim.core.world import NodeClock, World
 from primacy.sim.engines.engine_model import ModelEngine
 from primacy.sim.engines.guard_model import Page, SimGuard
-from primacy.sim.settings import Setup
+from primacy.sim.parameters import Setup
 from primacy.sim.store.member_host import MemberHost, StoreParts
 from primacy.sim.store.store_client import SimStore
 from primacy.sim.workload import RouterModel

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from primacy.sim.core.choices import Choices
 from primacy.sim.coverage import EXPECTED
-from primacy.sim.settings import EngineName, Setup
+from primacy.sim.parameters import EngineName, Setup
 
 DURATION_S = 60.0
 """Of a run, unless it is told otherwise."""

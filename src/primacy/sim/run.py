@@ -35,8 +35,9 @@ from primacy.sim.faults.context import FaultContext
 from primacy.sim.faults.injector import FaultInjector
 from primacy.sim.liveness import LivenessCheck
 from primacy.sim.node import Node, Parts
+from primacy.sim.parameters import EngineName, Setup
 from primacy.sim.report import DURATION_S, Break, Report, Verdict
-from primacy.sim.settings import EngineName, Setup, draw, narrowed
+from primacy.sim.settings import draw, narrowed
 from primacy.sim.store.contention import Contest
 from primacy.sim.store.member_host import StoreParts
 from primacy.sim.store.store_client import SimStore

@@ -6,7 +6,7 @@ are not drowned by common ones.
 
 import random
 from collections.abc import Mapping
-from dataclasses import MISSING, dataclass, fields, replace
+from dataclasses import MISSING, fields, replace
 from typing import Literal
 
 from primacy.cluster.policy import Policy
@@ -22,6 +22,7 @@ from primacy.sim.core.network import NetworkRates
 from primacy.sim.core.world import CLOCK_SKEW_MAX
 from primacy.sim.faults.injector import FAULTS, STORE_FAULTS
 from primacy.sim.faults.membership import MEMBERSHIP_FAULTS
+from primacy.sim.parameters import EngineName, Setup
 
 PARTS = ("network", "disk")
 """Parts of a setup whose rates, where they are not the default, are small misfortunes."""
@@ -89,7 +90,6 @@ WISHES: Kinds = (("operator", {"degrade_failover": "refuse"}),)
 MEMBERSHIP_EVERY, MEMBERSHIP_PLACE = 36, 23
 """One Raft seed in 36 changes the members all the time."""
 
-EngineName = Literal["mariadb", "sqlite"]
 
 APPLIED_SHARE = 0.3
 """Of the seeds of an engine that can wait until a write is applied: so many do."""
@@ -102,51 +102,6 @@ CASCADE_NODES_MIN = 3
 
 FAULT_EVERY_TTLS = (1.0, 2.0, 3.0, 6.0)
 """A cluster that is struck again before it has healed shows less than one that is not."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Setup:
-    """One run's configuration."""
-
-    seed: int
-    engine: EngineName = "mariadb"
-    consensus: Algorithm = "raft"
-    ack_on: AckOn = "received"
-    nodes: tuple[NodeId, ...]
-    data_nodes: tuple[NodeId, ...]
-    policy: Policy
-    timing: Timing
-    limits: Limits
-    member_limits: MemberLimits
-    network: NetworkRates
-    disk: DiskRates
-    clock_rates: tuple[float, ...]
-    faults: tuple[tuple[str, float], ...]
-    """Weights: what may happen, and how often beside the others."""
-    fault_every_s: float
-    wall_rate: float
-    """People's clocks may run fast: so that the back-off against flapping ends within a run."""
-    write_every_s: float
-    store_patience_s: float
-    """How long a client of the store looks for an answer before it says that nobody knows."""
-    are_disks_returned: bool = True
-    """A data disk that was taken away comes back at the end of the run."""
-    follow_s: float = 0.0
-    """How long a server takes to turn to its source."""
-    are_requests_bound: bool = False
-    """What an operator asks for is bound to a lease, as the commands do it."""
-
-    def __str__(self) -> str:
-        policy = self.policy
-        of = "" if self.engine == "mariadb" else f"{self.engine}, "
-        of += "" if self.consensus == "raft" else f"{self.consensus}, "
-        on = f" {self.ack_on}" if self.ack_on == "applied" else ""
-        below = "".join(f", {node} below {above}" for node, above in policy.upstreams.items())
-        return (
-            f"{of}{len(self.nodes)} nodes ({len(self.data_nodes)} data), ttl {policy.lease_ttl_s},"
-            f" acks {policy.acks}{on} {policy.on_timeout}{below},"
-            f" fault every {self.fault_every_s:.1f} s"
-        )
 
 
 def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft") -> Setup:

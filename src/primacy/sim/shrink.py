@@ -21,8 +21,9 @@ import msgspec
 from primacy.consensus.interface import Algorithm
 from primacy.errors import Rejected
 from primacy.sim.core.choices import Choices, Mishaps, Strike
+from primacy.sim.parameters import EngineName
 from primacy.sim.run import Assembly, genuine, run_seed
-from primacy.sim.settings import EngineName, draw, misfortunes
+from primacy.sim.settings import draw, misfortunes
 
 OWN_LUCK = (0,)
 OTHER_LUCKS = (1, 2, 3)

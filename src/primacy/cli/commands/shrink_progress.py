@@ -6,8 +6,8 @@ from primacy.cli.format import Json, complain
 from primacy.clock import Clock
 from primacy.consensus.interface import Algorithm
 from primacy.sim.core.choices import encoded
+from primacy.sim.parameters import EngineName
 from primacy.sim.run import Assembly, genuine
-from primacy.sim.settings import EngineName
 from primacy.sim.shrink import Effort, Outcome, shrink_seed
 
 PROGRESS_EVERY_S = 10.0

@@ -6,7 +6,6 @@ note on its disk, are. What a client was told is compared with what stood behind
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from primacy.cluster.policy import Policy
 from primacy.model import Epoch, Incarnation, Member, NodeId
@@ -16,9 +15,7 @@ from primacy.replication.records import DurabilityRecord, SealNote
 from primacy.sim.core.triggers import Trigger, Triggers
 from primacy.sim.core.world import World
 from primacy.sim.engines.engine_log import Files, Record
-
-if TYPE_CHECKING:
-    from primacy.sim.engines.server_model import ModelServer
+from primacy.sim.engines.observers import ObservedServer
 
 Fail = Callable[[str, str], None]
 """Name of the invariant, and what was seen."""
@@ -28,7 +25,7 @@ class Ledger:
     """The memory of a run: which writes were promised to whom, and under which record."""
 
     def __init__(self, world: World, fail: Fail, moments: Triggers, policy: Policy) -> None:
-        self.engines: dict[NodeId, ModelServer] = {}
+        self.engines: dict[NodeId, ObservedServer] = {}
         self.ack_on: AckOn = "received"
         self.durability: dict[Epoch, DurabilityRecord] = {}
         self.acknowledged: dict[int, Record] = {}
@@ -91,7 +88,7 @@ class Ledger:
     def _may_lose(self, record: DurabilityRecord) -> bool:
         return record.is_lossy or (record.is_degraded and self._is_degraded_lossy)
 
-    def _set_loss(self, engine: "ModelServer", is_in_force: bool) -> None:  # noqa: FBT001 - the fact
+    def _set_loss(self, engine: ObservedServer, is_in_force: bool) -> None:  # noqa: FBT001 - the fact
         """A loss may happen from now on; or what this primary holds is safe from now on."""
         if self._is_loss_in_force and not is_in_force:
             self._forget_lost(frozenset(record.uid for record in engine.files.log))
@@ -105,7 +102,7 @@ class Ledger:
 
     # ---- disks
 
-    def disk_replaced(self, engine: "ModelServer") -> None:
+    def disk_replaced(self, engine: ObservedServer) -> None:
         """Called before the content of a data directory goes."""
         files = engine.files
         if files.incarnation is not None:
@@ -168,7 +165,7 @@ class Ledger:
 
     # ---- the log
 
-    def on_counted(self, engine: "ModelServer", node: NodeId, incarnation: Incarnation) -> None:
+    def on_counted(self, engine: ObservedServer, node: NodeId, incarnation: Incarnation) -> None:
         """An acknowledgement of `node` counts at a primary: it is in the recorded set."""
         if engine.is_read_only or not engine.epoch:
             return
@@ -179,7 +176,7 @@ class Ledger:
                 f"{engine.node}, epoch {engine.epoch}, counts {node}#{incarnation}; D is {record}",
             )
 
-    def on_open(self, engine: "ModelServer") -> None:
+    def on_open(self, engine: ObservedServer) -> None:
         record = self.durability.get(engine.epoch)
         self._world.note(engine.node, "doors-open", f"epoch {engine.epoch}")
         self._opened.add(engine.epoch)
@@ -190,12 +187,12 @@ class Ledger:
             )
         self._moments.has_come(Trigger.OPENED, engine.node)
 
-    def on_append(self, engine: "ModelServer", record: Record) -> None:
+    def on_append(self, engine: ObservedServer, record: Record) -> None:
         """A primary writes: into the log of its own epoch, behind everything older."""
         if record.epoch < engine.files.position(record.sequence - 1).epoch:
             self._fail("one-primary-per-epoch", f"{engine.node} writes {record} behind a newer one")
 
-    def on_marker(self, engine: "ModelServer") -> None:
+    def on_marker(self, engine: ObservedServer) -> None:
         self._moments.has_come(Trigger.MARKED, engine.node)
 
     def on_locked(self, node: NodeId, *, is_out: bool) -> None:
@@ -205,10 +202,10 @@ class Ledger:
         """It acknowledges, and is counted from now on."""
         self._moments.has_come(Trigger.COUNTED, node)
 
-    def on_welcomed(self, source: "ModelServer", engine: "ModelServer") -> None:
+    def on_welcomed(self, source: ObservedServer, engine: ObservedServer) -> None:
         self._welcomed[engine.node] = _history_of(source), engine.starts
 
-    def on_reported(self, source: "ModelServer", node: NodeId, epoch: Epoch) -> None:
+    def on_reported(self, source: ObservedServer, node: NodeId, epoch: Epoch) -> None:
         """A report is taken from a session that its replica began as a follower of `epoch`. Between
         two roles a source still hears those whom it served in the first, and counts nobody."""
         served = _history_of(source)
@@ -218,7 +215,7 @@ class Ledger:
                 f"{source.node} of epoch {served} hears {node}, which follows {epoch}",
             )
 
-    def on_applied(self, engine: "ModelServer") -> None:
+    def on_applied(self, engine: ObservedServer) -> None:
         """A tail goes into the database once its role is known: its primary has compared it in this
         life of the server, or the node itself has won an epoch above it."""
         won = max(
@@ -233,16 +230,20 @@ class Ledger:
                 f" {engine.following_epoch}; it was compared in {self._welcomed.get(engine.node)}",
             )
 
-    def on_cut(self, engine: "ModelServer") -> None:
+    def on_cut(self, engine: ObservedServer) -> None:
         """Records are about to be removed that were durable."""
         if not engine.files.is_cut:
             self._fail("a-cut-is-noted", f"{engine.node} cuts its log and has not noted that")
 
-    def on_cloned(self, engine: "ModelServer") -> None:
+    def on_cloned(self, engine: ObservedServer) -> None:
         self._moments.has_come(Trigger.CLONED, engine.node)
 
     def on_received(
-        self, engine: "ModelServer", source: "ModelServer", first: int, records: tuple[Record, ...]
+        self,
+        engine: ObservedServer,
+        source: ObservedServer,
+        first: int,
+        records: tuple[Record, ...],
     ) -> None:
         del records
         theirs = source.files.log
@@ -255,7 +256,9 @@ class Ledger:
                 f" {source.node} has {theirs[first - 2]}",
             )
 
-    def on_acknowledge(self, engine: "ModelServer", source: "ModelServer", followed: Epoch) -> None:
+    def on_acknowledge(
+        self, engine: ObservedServer, source: ObservedServer, followed: Epoch
+    ) -> None:
         """A replica acknowledges to `source`, of which it believes that it leads `followed`."""
         epoch = source.epoch or followed
         seal = self._seals.get(engine.node)
@@ -269,7 +272,7 @@ class Ledger:
                 f" {source.node} of epoch {epoch}",
             )
 
-    def on_epoch(self, engine: "ModelServer", epoch: Epoch) -> None:
+    def on_epoch(self, engine: ObservedServer, epoch: Epoch) -> None:
         """The epoch row stands: the log before it holds every write of an older epoch that was
         acknowledged. A row may come late, after a newer epoch's: that branch then ends there."""
         if self._primaries.get(epoch) != engine.node:
@@ -303,7 +306,7 @@ class Ledger:
                 f"{where} lacks {len(missing)}, the first is {missing[0]}",
             )
 
-    def on_commit(self, engine: "ModelServer", record: Record, holders: list[NodeId]) -> None:
+    def on_commit(self, engine: ObservedServer, record: Record, holders: list[NodeId]) -> None:
         """The primary tells a client that its write is committed."""
         self.commits_count += 1
         self._committed.add(record.uid)
@@ -353,12 +356,12 @@ class Ledger:
                 f"write {uid} was answered OK and never committed",
             )
 
-    def check_end(self, primary: "ModelServer") -> None:
+    def check_end(self, primary: ObservedServer) -> None:
         """Everything is repaired: the last primary's log has all that it must have."""
         held = frozenset(record.uid for record in primary.files.log)
         self._check_held(held, Epoch(primary.epoch + 1), f"after the repair {primary.node}")
 
 
-def _history_of(source: "ModelServer") -> Epoch:
+def _history_of(source: ObservedServer) -> Epoch:
     """Which epoch a server leads, or gets the log of."""
     return source.epoch or source.following_epoch

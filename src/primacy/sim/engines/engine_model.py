@@ -6,7 +6,6 @@ Assumes   One agent calls one method at a time; a call ends with the life of the
 
 import asyncio
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
 
 from primacy.engines.api import Branch, Capabilities, Diverged, Observation, ProgressSink
 from primacy.errors import Conflict, Rejected, Unavailable
@@ -14,10 +13,8 @@ from primacy.model import Epoch, NodeId
 from primacy.replication.pull.acks import AckOn
 from primacy.sim.core.loop import fail, resolve
 from primacy.sim.engines.engine_log import Kind
+from primacy.sim.engines.guard_model import SimGuard
 from primacy.sim.engines.server_model import ModelServer
-
-if TYPE_CHECKING:
-    from primacy.sim.engines.guard_model import SimGuard
 
 CALL_WITHIN_S = 2.0
 """A server that does not answer within this is `Unavailable`."""
@@ -47,7 +44,7 @@ class ModelEngine(ModelServer):
     # ---- what the agent sees
 
     @property
-    def guardian(self) -> "SimGuard | None":
+    def guardian(self) -> SimGuard | None:
         """Also of a server that has just exited, while its page is not closed."""
         guard = self.guard
         if guard is None or (not self.process.is_up and guard.page.state == "closed"):

@@ -8,16 +8,22 @@ Assumes   The page lives in memory: a host that starts anew finds it empty.
 """
 
 import asyncio
+from typing import Protocol
 
 from primacy.cluster.view import PageView
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch
 from primacy.sim.core.loop import SimClock
 from primacy.sim.core.world import Process, World
-from primacy.sim.engines.engine_model import ModelEngine
 
 ANSWER_WITHIN_S = 0.5
 LOCAL_S = 0.0002
+
+
+class Guarded(Protocol):
+    """The database server that a guard can kill."""
+
+    def crash(self) -> None: ...
 
 
 class Page:
@@ -52,7 +58,7 @@ class SimGuard:
     """The guard of one host's database: `Guardian` for the agent, an executioner for the server."""
 
     def __init__(
-        self, world: World, *, process: Process, agent: Process, engine: ModelEngine, page: Page
+        self, world: World, *, process: Process, agent: Process, engine: Guarded, page: Page
     ) -> None:
         self.process = process
         self.page = page

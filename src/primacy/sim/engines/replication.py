@@ -6,15 +6,17 @@ its own log ends, on this very connection. A source whose log does not hold that
 the receiver stops: its log is no prefix.
 """
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+from typing import Protocol
 
 from primacy.engines.api import Replication
 from primacy.model import Epoch, Incarnation, NodeId, Position
+from primacy.replication.pull.acks import AckOn
+from primacy.sim.core.disk import Disk
+from primacy.sim.core.network import Network
+from primacy.sim.core.world import World
 from primacy.sim.engines.engine_log import Record
-
-if TYPE_CHECKING:
-    from primacy.sim.engines.server_model import ModelServer
+from primacy.sim.engines.observers import LogObservers, ObservedServer
 
 BATCH_MAX = 64
 """Records of one message."""
@@ -42,10 +44,30 @@ class Stream:
         self.incarnation = Incarnation("")
 
 
+class ReplicatingServer(ObservedServer, Protocol):
+    """What the two ends of a stream need from their server."""
+
+    world: World
+    network: Network
+    disk: Disk
+    witnesses: LogObservers
+    ack_on: AckOn
+    receiver: "Receiver"
+
+    @property
+    def sender(self) -> "Sender": ...
+    @property
+    def fleet(self) -> Mapping[NodeId, "ReplicatingServer"]: ...
+    def position(self) -> Position: ...
+    def received(self, records: tuple[Record, ...]) -> None: ...
+    def release(self) -> None: ...
+    def schedule_apply(self) -> None: ...
+
+
 class Sender:
     """The source's side of all streams."""
 
-    def __init__(self, engine: "ModelServer") -> None:
+    def __init__(self, engine: ReplicatingServer) -> None:
         self._engine = engine
         self._streams: dict[NodeId, Stream] = {}
         self._logins: dict[NodeId, int] = {}
@@ -181,7 +203,7 @@ class Sender:
         self._keep_alive()
 
     def _tell(
-        self, receiver: "ModelServer", action: Callable[..., None], *arguments: object
+        self, receiver: ReplicatingServer, action: Callable[..., None], *arguments: object
     ) -> None:
         engine = self._engine
         engine.network.stream(engine.node, receiver.process, "log", action, *arguments)
@@ -190,7 +212,7 @@ class Sender:
 class Receiver:
     """The replica's side of its one stream."""
 
-    def __init__(self, engine: "ModelServer") -> None:
+    def __init__(self, engine: ReplicatingServer) -> None:
         self._engine = engine
         self.upstream: NodeId | None = None
         self.is_acknowledging = False
@@ -282,7 +304,7 @@ class Receiver:
             self._connect()  # Something before this was lost with a cut.
 
     def on_records(
-        self, connection: int, source: "ModelServer", first: int, records: tuple[Record, ...]
+        self, connection: int, source: ReplicatingServer, first: int, records: tuple[Record, ...]
     ) -> None:
         engine = self._engine
         if connection != self._connection:

@@ -12,7 +12,6 @@ Does not  Check who may lead or acknowledge: that is what is being tested.
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from primacy.engines.api import Observation, Replication, Sending, ServerState
 from primacy.errors import Unavailable
@@ -23,12 +22,9 @@ from primacy.sim.core.loop import SimClock, fail
 from primacy.sim.core.network import Network
 from primacy.sim.core.world import Process, World
 from primacy.sim.engines.engine_log import Commit, Files, Kind, Record
+from primacy.sim.engines.guard_model import SimGuard
 from primacy.sim.engines.observers import LogObservers
 from primacy.sim.engines.replication import Receiver, Sender
-
-if TYPE_CHECKING:
-    from primacy.sim.engines.guard_model import SimGuard
-
 
 COMMITS_FORGOTTEN = (0, 0, 1, 3)
 """A server that was killed may find its last commits in its log only: its tables were not synced.

@@ -9,12 +9,11 @@ Promises  One group at a time: nothing reaches the log behind one that waits. No
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 from primacy.sim.engines.engine_log import Commit, Kind, Record
-
-if TYPE_CHECKING:
-    from primacy.sim.engines.sqlite_model import SqliteModel
+from primacy.sim.engines.replication import ReplicatingServer
+from primacy.sim.engines.sqlite_files import SqliteFiles
 
 Reply = Callable[[Record | None], None]
 
@@ -27,10 +26,23 @@ class Job(NamedTuple):
     reply: Reply | None = None
 
 
+class WritingServer(ReplicatingServer, Protocol):
+    """What the pipeline needs from its server."""
+
+    acks: int
+    is_in_doubt: bool
+
+    @property
+    def data(self) -> SqliteFiles: ...
+    def is_permitted(self) -> bool: ...
+    def has_committed(self, commit: Commit) -> None: ...
+    def end_reign(self, why: str) -> None: ...
+
+
 class Pipeline:
     """Its group under way is `engine.commits`."""
 
-    def __init__(self, engine: "SqliteModel") -> None:
+    def __init__(self, engine: WritingServer) -> None:
         self.inbox: deque[Job] = deque()
         self.is_open = False
         self._engine = engine

@@ -10,18 +10,14 @@ Promises  A session belongs to one epoch: it begins between two that agree on it
 """
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
 
 from primacy.engines.api import Replication
 from primacy.model import Epoch, Incarnation, Member, NodeId
 from primacy.replication.pull.acks import Acks, Requirement
 from primacy.sim.engines.engine_log import Record
-from primacy.sim.engines.replication import Receiver, Sender, Stream
-
-if TYPE_CHECKING:
-    from primacy.sim.engines.server_model import ModelServer
-    from primacy.sim.engines.sqlite_files import SqliteFiles
-    from primacy.sim.engines.sqlite_model import SqliteModel
+from primacy.sim.engines.replication import Receiver, ReplicatingServer, Sender, Stream
+from primacy.sim.engines.sqlite_files import SqliteFiles
 
 SILENCE_S = 2.0
 """A receiver that says nothing for so long is not attached any more."""
@@ -60,7 +56,7 @@ class Session(Stream):
 class PullSource(Sender):
     """The door of a primary, or of a replica in a cascade."""
 
-    def __init__(self, engine: "ModelServer") -> None:
+    def __init__(self, engine: ReplicatingServer) -> None:
         super().__init__(engine)
         self.serving = Epoch(0)
         self._held: dict[NodeId, int] = {}
@@ -121,7 +117,7 @@ class PullSource(Sender):
         engine, receiver = self._engine, self._receiver(node)
         if self._logins.get(node) != connection:
             return
-        files = cast("SqliteFiles", engine.files)
+        files = cast(SqliteFiles, engine.files)
         end = greeting.end.sequence if greeting.end is not None else 0
         if not self._may_have(node, greeting.epoch):
             del self._logins[node]
@@ -145,7 +141,7 @@ class PullSource(Sender):
 
     def compares(self, end: Record | None) -> bool:
         """Whether a log that ends so is a beginning of this one."""
-        return cast("SqliteFiles", self._engine.files).stands(end)
+        return cast(SqliteFiles, self._engine.files).stands(end)
 
     def _shipped_end(self) -> int:
         """While the own disk syncs, so that the slower of the two decides and not their sum."""
@@ -193,7 +189,7 @@ class PullReceiver(Receiver):
     """The replica's side. `confirmed` is the epoch of whose history this log is a beginning, as an
     upstream has found since this node rested last: before that nothing is applied."""
 
-    def __init__(self, engine: "ModelServer") -> None:
+    def __init__(self, engine: ReplicatingServer) -> None:
         super().__init__(engine)
         self.confirmed = Epoch(0)
         self._is_parted = False
@@ -214,7 +210,7 @@ class PullReceiver(Receiver):
     @property
     def trouble(self) -> str | None:
         """Why nothing more is applied."""
-        return cast("SqliteFiles", self._engine.files).unfit
+        return cast(SqliteFiles, self._engine.files).unfit
 
     @property
     def may_apply(self) -> bool:
@@ -241,7 +237,7 @@ class PullReceiver(Receiver):
         engine = self._engine
         if connection != self._connection or self.upstream is None:
             return
-        files = cast("SqliteFiles", engine.files)
+        files = cast(SqliteFiles, engine.files)
         if files.synced < len(files.log):
             return  # Its end is not durable yet: the next attempt shows it.
         incarnation = files.incarnation or Incarnation("")
@@ -253,7 +249,7 @@ class PullReceiver(Receiver):
             return
         super().on_attached(connection)
         self.confirmed = self._epoch
-        cast("SqliteModel", self._engine).door.serve(self._epoch)
+        cast(PullSource, self._engine.sender).serve(self._epoch)
         self._engine.schedule_apply()
         self.report()
 
@@ -267,7 +263,7 @@ class PullReceiver(Receiver):
         """Where the source's log is a beginning of this one it may still get the rest."""
         if connection != self._connection:
             return
-        files = cast("SqliteFiles", self._engine.files)
+        files = cast(SqliteFiles, self._engine.files)
         is_unknown = source_end is not None and source_end.sequence <= files.first
         if is_unknown or files.stands(source_end):
             self._engine.world.trace.sometimes("ahead of its source")
@@ -310,7 +306,7 @@ class PullReceiver(Receiver):
         engine = self._engine
         if self.upstream is None:
             return
-        source = cast("SqliteModel", engine.fleet[self.upstream])
+        source = engine.fleet[self.upstream]
         action = getattr(source.sender, what)
         engine.network.stream(
             engine.node, source.process, "acks", action, engine.node, self._connection, message

@@ -7,7 +7,6 @@ as they were.
 
 import random
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
 
 from primacy.coordination.api import Op
 from primacy.model import NodeId
@@ -15,9 +14,7 @@ from primacy.sim.checks.ledger import Ledger
 from primacy.sim.core.network import Network
 from primacy.sim.core.triggers import Trigger, Triggers
 from primacy.sim.core.world import Process, World
-
-if TYPE_CHECKING:
-    from primacy.sim.node import Node
+from primacy.sim.node import Node
 
 Action = Callable[..., None]
 

@@ -9,14 +9,11 @@ What such a disk leaves behind is: a place in the middle of the log that is not 
 """
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
 
 from primacy.model import NodeId
 from primacy.sim.core.disk import Disk
+from primacy.sim.engines.engine_log import Files
 from primacy.sim.faults.context import FaultContext
-
-if TYPE_CHECKING:
-    from primacy.sim.engines.engine_log import Files
 
 SLOW = 50.0
 VERY_SLOW = 300.0

@@ -1,0 +1,60 @@
+"""The parameters of one simulated run. `settings` derives them from the seed."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+from primacy.cluster.policy import Policy
+from primacy.consensus.interface import Algorithm
+from primacy.consensus.raft.node import Limits, Timing
+from primacy.coordination.embedded.member import MemberLimits
+from primacy.model import NodeId
+from primacy.replication.pull.acks import AckOn
+from primacy.sim.core.disk import DiskRates
+from primacy.sim.core.network import NetworkRates
+
+EngineName = Literal["mariadb", "sqlite"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Setup:
+    """One run's configuration."""
+
+    seed: int
+    engine: EngineName = "mariadb"
+    consensus: Algorithm = "raft"
+    ack_on: AckOn = "received"
+    nodes: tuple[NodeId, ...]
+    data_nodes: tuple[NodeId, ...]
+    policy: Policy
+    timing: Timing
+    limits: Limits
+    member_limits: MemberLimits
+    network: NetworkRates
+    disk: DiskRates
+    clock_rates: tuple[float, ...]
+    faults: tuple[tuple[str, float], ...]
+    """Weights: what may happen, and how often beside the others."""
+    fault_every_s: float
+    wall_rate: float
+    """People's clocks may run fast: so that the back-off against flapping ends within a run."""
+    write_every_s: float
+    store_patience_s: float
+    """How long a client of the store looks for an answer before it says that nobody knows."""
+    are_disks_returned: bool = True
+    """A data disk that was taken away comes back at the end of the run."""
+    follow_s: float = 0.0
+    """How long a server takes to turn to its source."""
+    are_requests_bound: bool = False
+    """What an operator asks for is bound to a lease, as the commands do it."""
+
+    def __str__(self) -> str:
+        policy = self.policy
+        of = "" if self.engine == "mariadb" else f"{self.engine}, "
+        of += "" if self.consensus == "raft" else f"{self.consensus}, "
+        on = f" {self.ack_on}" if self.ack_on == "applied" else ""
+        below = "".join(f", {node} below {above}" for node, above in policy.upstreams.items())
+        return (
+            f"{of}{len(self.nodes)} nodes ({len(self.data_nodes)} data), ttl {policy.lease_ttl_s},"
+            f" acks {policy.acks}{on} {policy.on_timeout}{below},"
+            f" fault every {self.fault_every_s:.1f} s"
+        )
