@@ -97,6 +97,7 @@ spec-soak:  ## Check the TLA+ models at larger bounds, which takes hours
 soak-seeds: install
 	$(BIN)/primacy sim run --seeds $(SOAK_SEEDS) $(ARGS)
 	$(BIN)/primacy sim run --engine sqlite --seeds $(SOAK_SEEDS) $(ARGS)
+	$(BIN)/primacy sim run --engine sqlite --consensus paxos --seeds 50 $(ARGS)
 
 soak-faults:
 	$(MAKE) demo ARGS="--fault all $(ARGS)"

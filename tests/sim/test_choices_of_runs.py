@@ -124,10 +124,10 @@ def test_a_file_of_choices_is_replayed_by_the_command(
     assert exit_code_of(["sim", "replay", "4", "--choices", str(path)]) == 0
     assert "was saved with election-safety broken; now it is nothing" in capsys.readouterr().err
     assert exit_code_of(["sim", "replay", "5", "--choices", str(path)]) == 2
-    assert "seed 4, not of 5" in capsys.readouterr().err
+    assert "seed 4, not 5" in capsys.readouterr().err
     path.write_text("{}")
     assert exit_code_of(["sim", "replay", "4", "--choices", str(path)]) == 2
-    assert "holds no choices" in capsys.readouterr().err
+    assert "is not a choices file" in capsys.readouterr().err
 
 
 def test_a_fault_or_a_client_that_is_unknown_is_refused(

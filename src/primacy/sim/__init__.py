@@ -1,1 +1,1 @@
-"""The world, from one seed."""
+"""A deterministic simulator that runs a whole cluster from one seed. See `docs/simulator.md`."""

@@ -1,4 +1,4 @@
-"""What a large budget of runs must have reached: a check that never ran has found nothing."""
+"""The situations that a large batch of seeds should reach, so that every check is exercised."""
 
 from primacy.sim.parameters import EngineName
 

@@ -1,8 +1,8 @@
-"""The liveness phase: everything is repaired, so everything must become whole again by itself.
+"""Checks that a simulated cluster recovers by itself once all faults are repaired.
 
-Not "some write went through": one primary with its own record and open doors, every other data node
-a healthy replica that holds its log and is in the sync set, every voter that kept its disk up to
-date. Read off disks, links and the store; nobody's word for it is taken.
+There must be one writable primary with its own durability record. Every other data node must be a
+healthy replica in the sync set, and every voter that kept its disk must be up to date. The check
+reads disks, connections and the store, not the nodes' own status.
 """
 
 from collections.abc import Collection, Mapping
@@ -18,7 +18,7 @@ STORE_LAG_MAX = 50
 
 
 class LivenessCheck:
-    """Ask `lacking` from time to time. Empty: the cluster is whole."""
+    """Poll `lacking` until it returns an empty string, which means the cluster has recovered."""
 
     def __init__(
         self,

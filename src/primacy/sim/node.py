@@ -1,7 +1,7 @@
-"""One simulated host: the store member and the agent, the database, its guard, and the router.
+"""One simulated host.
 
-The agent with its hands and its plan, Raft and the store are the real ones. The database, the
-guard, the page, the router and everything between hosts are models.
+The agent, planner, executor and store member are the real code. The database, guard, deadline page
+and router are models.
 """
 
 from dataclasses import dataclass
@@ -47,7 +47,7 @@ RESTART_AFTER_S = 1.0
 
 
 class Node:
-    """A host across its lives. Hosts without data are witnesses: a member, and nothing else."""
+    """A host, across reboots. A witness runs only a store member."""
 
     def __init__(  # noqa: PLR0913  # The parts of a host: each is handed in.
         self,

@@ -1,4 +1,4 @@
-"""What came of a run, and of a budget of runs: for people, and for whoever counts."""
+"""The result of one simulated run, and the summary of a batch of runs."""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -56,7 +56,7 @@ class Verdict:
 
 @dataclass(slots=True)
 class Report:
-    """What came of a budget of seeds."""
+    """The totals and failures of a batch of seeds."""
 
     engine: EngineName = "mariadb"
     verdicts_count: int = 0
@@ -99,10 +99,10 @@ class Report:
             f"{self.verdicts_count} seeds, {len(self.failures)} failed;"
             f" {self.simulated_s:.0f} simulated s in {self.cpu_s:.1f} CPU s"
             f" ({self.simulated_per_cpu_s:.0f} per CPU second), {self.events_count} events",
-            f"{self.commits_count} commits, {self.checked_count} answers of the store checked,"
+            f"{self.commits_count} commits, {self.checked_count} store responses checked,"
             f" {self.lost_count} unprotected writes lost (acks = 0)",
-            "sometimes:",
+            "situations reached:",
             *seen,
-            *(f"NEVER: {name}" for name in self.never_seen),
+            *(f"never reached: {name}" for name in self.never_seen),
             *(f"FAILED {verdict}" for verdict in self.failures),
         ]

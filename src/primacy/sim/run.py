@@ -1,7 +1,7 @@
-"""A seed in, a verdict out: one run, a budget of runs, and the replay of one.
+"""Runs one seed, a batch of seeds, or a replay.
 
-Two phases. In the first anything may happen, and nothing may break. In the second all faults are
-repaired, and within `CONVERGE_WITHIN_S` everything must be whole again (`healing`): no dead end.
+In the first phase of a run, faults are injected and no invariant may be violated. In the second,
+all faults are repaired and the cluster must recover within `CONVERGE_WITHIN_S`.
 """
 
 import asyncio
@@ -87,7 +87,7 @@ def genuine(setup: Setup) -> Parts:
 
 
 class Run:
-    """One seed's world, put together and ready to go."""
+    """The cluster, clients and faults of one seed."""
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
-"""What a seed draws before its run: the cluster, its policy, its network and its bad luck.
+"""Derives a run's cluster, policy, network and fault weights from its seed.
 
-Every run has another mix (swarm testing): some faults often, some never, so that rare combinations
-are not drowned by common ones.
+Each run makes some faults frequent and omits others (swarm testing), so that common faults do not
+hide rare combinations.
 """
 
 import random
@@ -292,7 +292,7 @@ def narrowed(setup: Setup, choices: Choices) -> Setup:
         raise Rejected(
             f"the choices name {', '.join(foreign + unknown)}, which the run of seed {setup.seed}"
             f" does not have ({setup})",
-            hint="The file is of another seed, or of another version of primacy.",
+            hint="The file is for another seed or another version of primacy.",
         )
     kept = [place for place, node in enumerate(setup.nodes) if node in choices.nodes]
     data_nodes = tuple(node for node in setup.data_nodes if node in choices.nodes)

@@ -1,14 +1,10 @@
-"""The smallest choices that still break what a failing seed broke: delta debugging of `Choices`.
+"""Reduces the choices of a failing run by delta debugging (Zeller and Hildebrandt, "Simplifying and
+Isolating Failure-Inducing Input", 2002).
 
-Faults go first, since a run with two faults can be read and one with forty cannot; then clients,
-nodes, rates, time, what each fault drew, and single mishaps. A candidate counts if its run breaks
-the invariant of the same name. Whatever is taken away shifts every later delay of the network, so
-candidates that broke nothing are asked again under some other luck (`salt`) in the end.
-
-Source    A. Zeller, R. Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002
-Promises  The result is the record of a run that was made and broke the invariant. The passes are
-          repeated until none finds anything smaller, or time is up.
-Does not  Find the smallest of all: only one from which nothing single can be taken away.
+It removes faults first, then clients, nodes, rates, time, random draws and single mishaps. A
+candidate is kept if it violates the same invariant. Removing anything shifts later delays, so
+rejected candidates are finally retried with other salts. Passes repeat until none makes progress or
+time runs out. The result is a run that did fail, and is only locally minimal.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

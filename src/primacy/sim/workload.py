@@ -1,7 +1,7 @@
-"""Clients: writers through the routers, writers attached directly, and a client of the store.
+"""Simulated clients: writers that use routers, writers that bypass them, and a store client.
 
-A writer sends one write at a time, with an id that nobody else uses, and waits for its answer or
-gives up; it does not know which, and goes on with another id.
+A writer sends one write at a time, each with a unique id. After a timeout the outcome is unknown,
+and it continues with a new id.
 """
 
 import asyncio

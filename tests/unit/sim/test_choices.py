@@ -119,8 +119,8 @@ def test_a_file_of_choices_comes_back_as_it_was() -> None:
 
 
 REFUSED = {
-    "no JSON": (b"{", "file holds no choices"),
-    "a field that nobody knows": (b'{"seed": 1, "sed": 2}', "file holds no choices"),
+    "no JSON": (b"{", "file is not a choices file"),
+    "a field that nobody knows": (b'{"seed": 1, "sed": 2}', "file is not a choices file"),
     "a missing field": (b'{"seed": 1}', "duration_s"),
     "a negative time": (
         encoded(msgspec.structs.replace(CHOICES, clients=(Client(name="x", start_s=-1.0),))),

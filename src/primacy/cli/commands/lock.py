@@ -1,11 +1,9 @@
-"""`lock` and `elect`: a command that runs only while this host holds something in the store.
+"""`primacy lock` and `primacy elect`: run a command only while this host holds a lease.
 
-Promises  The command is stopped before anybody else can hold the name: SIGTERM when renewals have
-          failed for so long that the lease might end, SIGKILL before it can. It dies with primacy,
-          by the kernel's hand, if primacy is killed. Its exit code is ours.
-Assumes   Clocks within 2.5 % of true, and a host that runs. A host that freezes thaws its command
-          too: what it writes to must compare `PRIMACY_TOKEN`, which grows with each holder.
-Does not  Stop what the command left behind in a session of its own.
+If renewals fail, the command gets SIGTERM, and SIGKILL before the lease can expire. This assumes
+clock rates within 2.5% of true. The kernel kills the command if primacy is killed. Processes that
+the command moves to another session are not stopped. A frozen host can resume its command too late,
+so the protected resource must check the fencing token in `PRIMACY_TOKEN`.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Shrinking a failing seed for a person who waits: progress, the file, and what is left to read."""
+"""Progress and output for `primacy sim shrink`."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ PROGRESS_EVERY_S = 10.0
 
 
 class ShrinkProgress:
-    """One seed, and the file of the smallest choices so far: an interruption loses nothing."""
+    """Shrinks one seed and saves every improvement, so that an interruption loses nothing."""
 
     def __init__(
         self, seed: int, path: Path, clock: Clock, *, within_s: float, replay: str
@@ -64,12 +64,12 @@ class ShrinkProgress:
     def lines(self) -> list[str]:
         """For people: from what to what, the faults that are left, and how to replay them."""
         smallest, effort = self.smallest, self.effort
-        ended = "time is up" if effort.is_out_of_time else "nothing more can be taken away"
+        ended = "time is up" if effort.is_out_of_time else "nothing more can be removed"
         return [
             f"from {self.first.record}",
             f"to   {smallest.record}; {effort.runs_count} runs, {ended}",
             *(
-                f"  {strike.at_s:8.3f} s  {strike.fault:<18} {strike.node or 'nobody yet'}"
+                f"  {strike.at_s:8.3f} s  {strike.fault:<18} {strike.node or 'no node'}"
                 for strike in smallest.record.strikes
             ),
             f"at {smallest.at_s:.3f} s {smallest.text}",

@@ -1,4 +1,4 @@
-"""`primacy sim`: the cluster under a seed. The simulator is imported only when it is asked for."""
+"""`primacy sim`: run, replay and shrink simulations. The simulator is imported lazily."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -18,26 +18,28 @@ PROGRESS_EVERY = 25
 """Seeds between two lines of progress: a few a minute."""
 
 EngineOption = Annotated[
-    Literal["mariadb", "sqlite"], typer.Option("--engine", help="Whose servers are modelled.")
+    Literal["mariadb", "sqlite"], typer.Option("--engine", help="The database engine to model.")
 ]
 ConsensusOption = Annotated[
     Literal["raft", "paxos"], typer.Option("--consensus", help="The algorithm of the store.")
 ]
 
-app = typer.Typer(help="Run the cluster in a simulated world, from a seed.", no_args_is_help=True)
+app = typer.Typer(help="Test a cluster in the deterministic simulator.", no_args_is_help=True)
 
 
 @app.command()
 def run(
     *,
-    seeds: Annotated[int, typer.Option(min=1, help="How many seeds.")] = 10,
-    first_seed: Annotated[int, typer.Option(min=0, help="The first of them.")] = 1,
-    duration_s: Annotated[float, typer.Option("--seconds", help="Simulated seconds each.")] = 60.0,
+    seeds: Annotated[int, typer.Option(min=1, help="Number of seeds to run.")] = 10,
+    first_seed: Annotated[int, typer.Option(min=0, help="The first seed to run.")] = 1,
+    duration_s: Annotated[
+        float, typer.Option("--seconds", help="Simulated seconds per seed.")
+    ] = 60.0,
     engine: EngineOption = "mariadb",
     consensus: ConsensusOption = "raft",
     as_json: JsonOption = False,
 ) -> None:
-    """Many seeds, all invariants after each step. Exits with 1 where one of them was broken."""
+    """Simulate a batch of seeds. Exits with code 1 if an invariant is violated."""
     from primacy.sim.run import run_seeds
 
     done = 0
@@ -64,17 +66,17 @@ def run(
 @app.command()
 def replay(  # noqa: PLR0913 - one for each option
     *,
-    seed: Annotated[int, typer.Argument(help="The seed.")],
-    trace: Annotated[bool, typer.Option("--trace", help="Every event, one line each.")] = False,
+    seed: Annotated[int, typer.Argument(help="The seed to replay.")],
+    trace: Annotated[bool, typer.Option("--trace", help="Print one line per event.")] = False,
     duration_s: Annotated[float, typer.Option("--seconds", help="Simulated seconds.")] = 60.0,
     engine: EngineOption = "mariadb",
     consensus: ConsensusOption = "raft",
     choices: Annotated[
-        Path | None, typer.Option("--choices", help="A file of `sim shrink`: what to choose.")
+        Path | None, typer.Option("--choices", help="A file written by `sim shrink`.")
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """One seed again, exactly as it was; or as a file of choices says, the engine too."""
+    """Repeat the run of one seed exactly, or the run saved in a choices file."""
     from primacy.sim import run as simulator
 
     told = None if choices is None else _choices_in(choices, seed)
@@ -92,7 +94,7 @@ def replay(  # noqa: PLR0913 - one for each option
     if told is not None and told.broken != found:
         complain(
             f"{choices} was saved with {told.broken or 'nothing'} broken; now it is"
-            f" {found or 'nothing'}: the code has changed, or the file"
+            f" {found or 'nothing'}: the code or the file has changed"
         )
     if as_json:
         say_json(verdict_json(verdict) | {"replay": command})
@@ -100,7 +102,7 @@ def replay(  # noqa: PLR0913 - one for each option
         say(str(verdict))
     else:
         ended = "nothing broke" if verdict.broken is None else str(verdict.broken)
-        say(f"seed {seed} by {choices} ({told}): at {verdict.at_s:.3f} s {ended}")
+        say(f"seed {seed} with {choices} ({told}): at {verdict.at_s:.3f} s {ended}")
     raise typer.Exit(0 if verdict.broken is None else 1)
 
 
@@ -112,14 +114,14 @@ def shrink(  # noqa: PLR0913 - one for each option
     engine: EngineOption = "mariadb",
     consensus: ConsensusOption = "raft",
     within_s: Annotated[
-        float, typer.Option("--within-s", min=0.0, help="Stop after so many real seconds.")
+        float, typer.Option("--within-s", min=0.0, help="Time limit in real seconds.")
     ] = 120.0,
     out: Annotated[
-        Path | None, typer.Option("--out", help="Where to; else ./seed-SEED.choices.json.")
+        Path | None, typer.Option("--out", help="Output file. Default: seed-SEED.choices.json.")
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Take away faults, clients and nodes while the seed still breaks what it broke."""
+    """Reduce a failing seed to the faults, clients and nodes that the failure needs."""
     from primacy.cli.commands.shrink_progress import ShrinkProgress
 
     path = out or Path(f"seed-{seed}.choices.json")
@@ -140,8 +142,8 @@ def _choices_in(path: Path, seed: int) -> "Choices":
     choices = decoded(path.read_bytes(), str(path))
     if choices.seed != seed:
         raise Rejected(
-            f"{path} is of seed {choices.seed}, not of {seed}",
-            hint=f"Say: primacy sim replay {choices.seed} --choices {path}",
+            f"{path} is for seed {choices.seed}, not {seed}",
+            hint=f"Run: primacy sim replay {choices.seed} --choices {path}",
         )
     return choices
 

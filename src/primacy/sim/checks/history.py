@@ -1,9 +1,8 @@
-"""What clients of the store were told, held against what the log says happened.
+"""Checks the store's responses against its own log.
 
-The cheap form of a linearizability check, complete for what it looks at: every answer names a
-revision, revisions are the order in which things happened, and that order must agree with the
-clients' own (what finished before something began comes before it), and with the values read.
-An operation without an answer says nothing.
+This is the cheap linearizability check. Every response names a revision. The order of revisions
+must agree with the real-time order of the requests and with the values read. Requests that got no
+response are ignored.
 """
 
 from bisect import bisect_right
@@ -16,7 +15,7 @@ NAME = "linearizable-store"
 
 
 class StoreHistory:
-    """Values of every key at every revision, and the newest revision that anybody was told of."""
+    """The value of every key at every revision, and the newest revision that a client has seen."""
 
     def __init__(self) -> None:
         self.revision = Revision(0)

@@ -1,26 +1,8 @@
-"""What must hold after every step of the simulator, checked where it could break.
+"""The invariants of a simulated cluster, each checked at the events that could violate it.
 
-name                               where it is looked at (`ledger` has those of the log)
-election-safety, log-matching,     each step of a Raft member, by consensus.invariants
-  leader-append-only, leader-completeness, state-machine-safety
-linearizable-store                 each revision on each member; each answer to a client
-one-primary-per-epoch              each primary record; each epoch row
-acks-come-from-the-recorded-set    each commit; each opening of doors; each change of D
-old-epochs-are-refused             each published seal; each acknowledgement that a replica sends
-no-acknowledged-write-lost         each epoch row; each commit of an older epoch after it; the end
-fenced-before-replaced             each end of a primary record; each answer through a router
-replica-is-a-prefix                each batch that a replica takes; the end
-tail-waits-for-its-role            each COMMIT of received records (SQLite)
-a-cut-is-noted                     each cut of a log (SQLite)
-a-session-has-one-epoch            each report that a primary takes (SQLite)
-a-lease-lives-its-ttl              each lease that a member ends
-a-lease-ends-with-its-keys         the same, and each that is revoked
-a-snapshot-is-the-state            each snapshot, where they are close together
-exactly-once                       each numbered write of the store's test client
-watch-has-no-gap                   each batch that a watch hands over
-no-dead-end                        the end of the run, by `healing`
-
-The first break stops the world. Every check costs as much as what changed.
+This module checks consensus, the store, leases and fencing; `ledger` checks the database log.
+`docs/simulator.md` lists all invariants. The first violation stops the run. The cost of a check is
+proportional to what the step changed.
 """
 
 from collections.abc import Sequence
@@ -87,7 +69,7 @@ class History(Protocol[C_contra]):
 
 
 class Invariants:
-    """The memory of a run: who led, what the store said, and by `ledger` what was promised."""
+    """Records the leaders, primaries and store revisions of a run, and checks each new one."""
 
     def __init__(
         self, world: World, voters: Sequence[NodeId], policy: Policy, consensus: Algorithm = "raft"

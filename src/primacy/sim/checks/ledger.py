@@ -1,8 +1,7 @@
-"""What was written, shipped, acknowledged and told: held against disks, messages and clients.
+"""Checks the invariants of the database log against disks, messages and client responses.
 
-A primary's own count of its acknowledgements is not believed: the disks of those that it counts are
-looked at. A replica's idea of what it refuses is not believed: the seal that the store has, and the
-note on its disk, are. What a client was told is compared with what stood behind it.
+A node's own bookkeeping is not trusted. A commit is checked against the replicas' disks, and an
+acknowledgement against the seal in the store and on the replica's disk.
 """
 
 from collections.abc import Callable
@@ -22,7 +21,7 @@ Fail = Callable[[str, str], None]
 
 
 class Ledger:
-    """The memory of a run: which writes were promised to whom, and under which record."""
+    """Records which writes were acknowledged, and under which durability record."""
 
     def __init__(self, world: World, fail: Fail, moments: Triggers, policy: Policy) -> None:
         self.engines: dict[NodeId, ObservedServer] = {}

@@ -1,22 +1,18 @@
-"""Is there one order of these operations that explains every answer? Wing, Gong and Lowe's search.
+"""A linearizability checker: searches for an order of operations that explains every response.
 
-Source    J. Wing, C. Gong, "Testing and Verifying Concurrent Objects", 1993: the search, and the
-          list from which an operation is lifted and into which it is put back (undone).
-          G. Lowe, "Testing for Linearizability", 2017: the memo on (which are done, the state).
-Promises  `check` is exact for its model: True with an order, or False. An operation without an
-          answer stays open for ever: it may take effect at any moment after its call, or never.
-Assumes   Refused operations (nothing was applied) are not part of the history. Calls and answers
-          carry times of one clock; at equal times both count as under way together.
-Does not  Know keys: partition first (`components`), since the parts of an object that no operation
-          joins can be checked one by one (Herlihy and Wing's locality).
+It uses the backtracking search of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993)
+with Lowe's memoization ("Testing for Linearizability", 2017), and is exact for its model. An
+operation without a response stays open: it may take effect at any time after its call, or never.
+Leave refused operations out of the history. All times must come from one clock, and equal times
+count as concurrent. Use `components` first to split off independent keys.
 
-Four things keep the search small. An operation that fits and never changes anything is taken at
-once, and nothing else instead of it: no order is lost by that. Of equal operations with equal
-answers the one that was answered first goes first. An open operation is tried only where an
-answered one has to come next; nothing is put before that one if the model says that it can then
-never fit. Of
-two ways to one state with the same answers given, the one that used fewer open operations can do
-all that the other can.
+Four rules prune the search:
+
+- A read-only operation that fits is taken at once, and no alternative is tried.
+- Of equal operations with equal responses, the one answered first goes first.
+- An open operation is tried only when an answered one must come next, and not if the model says
+  that the answered one could then never fit.
+- Of two paths to the same state, the one that used fewer open operations subsumes the other.
 """
 
 from abc import ABC, abstractmethod
@@ -93,10 +89,10 @@ class Finding(Generic[Request, Answer]):
 
 
 class Search(Generic[State, Request, Answer]):
-    """One history, and all that is undone and done again while it is searched.
+    """The backtracking search over one history.
 
-    Answered operations stand in one list of calls and answers, by time; what has been put into the
-    order is lifted out of it. Whoever stands before the first answer can come next.
+    Calls and responses are kept in one list, sorted by time. An operation is removed when it is
+    linearized. Any call before the first remaining response can come next.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Sequential objects that clients may believe in: what each answer may be, and what it changes."""
+"""Sequential models for the linearizability checker: a register, lock, queue and counter."""
 
 from collections.abc import Hashable, Sequence
 

@@ -1,8 +1,8 @@
-"""Three checks of a member's state. What was read back from a snapshot goes on as the state that it
-was taken of; one write of one session is carried out at one place of the log; and a lease ends with
-the keys that are bound to it, and with no other.
+"""Checks of a store member's state machine.
 
-A state whose snapshots are far apart is not compared: it would cost as much as the run itself.
+A state restored from a snapshot must behave like the original, each write of a session must take
+effect at one log index, and a lease must delete exactly its own keys. Snapshots that are far apart
+are not compared, because that would cost as much as the run.
 """
 
 from collections.abc import Callable
@@ -20,7 +20,7 @@ COMPARED_MAX = 50
 
 
 class SeenKv(Kv):
-    """The same state, which remembers what it carried out since its last snapshot."""
+    """A `Kv` that records the entries applied since its last snapshot."""
 
     on_written: Callable[[Write, LogIndex], None] | None = None
     """Hears each write that changed something."""

@@ -1,13 +1,9 @@
-"""The store as its clients may understand it: revisioned keys, transactions, ranges.
+"""A sequential model of the store for the linearizability checker. It shares no logic with it.
 
-A sequential specification, written for the checker and shared with nothing that the store runs.
-It holds against each answer everything that the answer says: values, versions, the revisions of
-creation and of the last write, counts, the branch that was taken, and revisions that only grow.
-
-Assumes   Every change of these keys is an operation of the history: no lease of theirs ends.
-Does not  Know which revision a write got whose answer was lost. It knows the least that it can be,
-          and learns the rest from the first answer that shows it; until then a comparison with
-          that revision may go either way. Know of other keys: revisions may skip any number.
+The model checks everything in a response: values, versions, revisions, counts and the branch taken.
+Every change to the modelled keys must be in the history, so their leases must not expire. Revisions
+may skip, because other keys exist. For a write whose response was lost, only a lower bound of the
+revision is known, and comparisons with it may go either way until a later response reveals it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -64,7 +60,7 @@ class StoreState(msgspec.Struct, frozen=True):
 
 
 class StoreModel(Model[StoreState, StoreRequest, StoreAnswer]):
-    """Some keys of the store, from its beginning."""
+    """Models a group of keys that start out absent."""
 
     initial = StoreState()
 

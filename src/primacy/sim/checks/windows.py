@@ -1,15 +1,11 @@
-"""Histories of the store's clients, checked for linearizability while they are made.
+"""Checks the histories of store clients for linearizability while the simulation runs.
 
-A moment at which none of a group's operations is under way cuts its history: what lies before it is
-one window. A window is checked at once, from every configuration in which those before it may have
-left the keys; so a check costs as much as the window, and a break is noticed where it happens.
-Groups are keys that transactions join; groups are joined by nothing, and are checked one by one.
+Keys that transactions connect form a group, and each operation belongs to one group. Whenever a
+group has no operation in progress, the window since the last such moment is checked from every
+state that earlier windows may have left. The result equals one check of the whole history.
 
-Promises  The same verdict as one check of the whole history of each group.
-Assumes   An operation is part of one group. Times are the world's.
-Does not  Look at the store's own log (`history.StoreHistory` does): it believes clients alone, so
-          it also judges what no answer speaks of: a write that was refused and is there, or one
-          that took effect twice.
+Unlike `history`, this check uses only what clients saw. It therefore also finds a refused write
+that took effect, and a write that took effect twice.
 """
 
 from collections.abc import Callable, Iterable
@@ -55,7 +51,7 @@ class Call:
 
 
 class Histories:
-    """All groups of a run."""
+    """The client histories of all key groups in a run."""
 
     def __init__(self, now_s: Callable[[], float], sometimes: Callable[[str], None]) -> None:
         self.checked_count = 0

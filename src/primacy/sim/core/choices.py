@@ -1,16 +1,15 @@
-"""What chance decided in a run, written down: so that it can be replayed, edited and made smaller.
+"""Records the random choices of a run, so that it can be replayed, edited and shrunk.
 
-A run without `Choices` draws them from its seed and records them; a run with them does as they say.
-Told its own record, a run goes the same way event by event, to the same digest.
+A run without `Choices` draws them from its seed. A run given its own record repeats every event.
 
-    strikes   which fault, when, on which node, and every further draw of it (how long, whom else)
-    clients   who starts, and when
-    nodes     who there is
-    mishaps   which messages are lost, repeated or slow, and which fsyncs stall: by their numbers
-    quiet     which of the run's rates and skews are as if nothing had been drawn for them
-    salt      another number gives other network delays, fsync times and election timeouts
+    strikes   each fault, with its time, its node and its further random draws
+    clients   which clients start, and when
+    nodes     the nodes of the cluster
+    mishaps   the numbers of lost, repeated or slow messages and of stalled fsyncs
+    quiet     the fault rates and clock skews that are reset to their defaults
+    salt      varies network delays, fsync times and election timeouts
 
-What is not told comes from the seed: the policy, the rates, and each message's delay.
+The policy, the rates and ordinary delays always come from the seed.
 """
 
 import random
@@ -165,7 +164,7 @@ class Striking:
 
 @dataclass(slots=True)
 class Chooser:
-    """Where a run asks for its choices: drawn, or told; on record either way."""
+    """Supplies a run's choices, drawn or replayed, and records them."""
 
     seed: int
     told: Choices | None = None
@@ -214,7 +213,7 @@ class Chooser:
         if unknown:
             raise Rejected(
                 f"the choices start {', '.join(unknown)}; the clients are {', '.join(names)}",
-                hint="Correct the file of choices.",
+                hint="Correct the choices file.",
             )
 
     def start_of(self, name: str, drawn_s: float) -> float | None:
@@ -264,14 +263,14 @@ def decoded(data: bytes, source: str) -> Choices:
         choices = msgspec.json.decode(data, type=Choices)
     except msgspec.DecodeError as error:
         raise Rejected(
-            f"{source} holds no choices: {error}", hint="Take one that `sim shrink` wrote."
+            f"{source} is not a choices file: {error}", hint="Use a file written by `sim shrink`."
         ) from error
     times_s = [choices.duration_s, choices.heal_at_s, *(each.at_s for each in choices.strikes)]
     times_s += [each.start_s for each in choices.clients]
     draws = [draw for strike in choices.strikes for draw in strike.draws]
     if min(times_s) < 0.0 or not all(0.0 <= draw < 1.0 for draw in draws):
         raise Rejected(
-            f"{source}: a time is negative, or a draw is not from 0 to below 1",
+            f"{source}: a time is negative, or a draw is outside the range [0, 1)",
             hint="Correct it by hand, or shrink the seed again.",
         )
     if any(later.at_s < sooner.at_s for sooner, later in pairwise(choices.strikes)):

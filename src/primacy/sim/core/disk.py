@@ -1,12 +1,8 @@
-"""One disk of one process: a write is durable only after its fsync, and a crash loses the rest.
+"""A simulated disk on which a write is durable only after its fsync.
 
-What arrives while an fsync runs goes into the next one. A crash keeps some first part of what was
-not synced, as page caches do: a write may survive that nobody was told about, and the one behind it
-is torn: its checksum is wrong, and recovery cuts it.
-
-    slow       an fsync takes longer
-    full       nothing can be written until there is space again
-    failing    the next fsync reports an error; what it should have written may stand there or not
+Writes that arrive during an fsync join the next one. A crash keeps a random prefix of the unsynced
+writes; the next is torn and recovery truncates it. A disk can also be slow, be full, or fail an
+fsync, in which case the data may or may not have been written.
 """
 
 import random
@@ -37,7 +33,7 @@ class Write(NamedTuple):
 
 
 class Disk:
-    """Belongs to one process. Its content lives in whatever the commits change."""
+    """The disk of one process. Each write's callback changes the files."""
 
     def __init__(self, world: World, owner: Process, rates: DiskRates) -> None:
         self.slowness = 1.0

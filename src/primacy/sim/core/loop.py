@@ -1,10 +1,8 @@
-"""asyncio under virtual time: one event loop per simulated process, driven by the world's heap.
+"""An asyncio event loop in virtual time, on which the real agent runs unchanged.
 
-The agent, its hands and whatever else is written for asyncio run here unchanged: a callback is an
-event of its process, so it waits while the process is paused and is lost when the process dies.
-
-Promises  Callbacks run in the order in which they were scheduled; `time()` is the process's clock.
-Does not  Offer sockets, threads, signals or subprocesses: what needs those is modelled instead.
+Each simulated process has its own loop and clock. Callbacks run in the order scheduled, wait while
+the process is paused, and are dropped when it dies. There are no sockets, threads, signals or
+subprocesses; code that needs them is modelled.
 """
 
 import asyncio
@@ -49,7 +47,7 @@ class SimTask(asyncio.Task[T]):
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """The loop of one life of one process. Nothing runs after the life has ended."""
+    """The event loop of one process instance. Nothing runs after the process has died."""
 
     def __init__(self, world: World, process: Process) -> None:
         self._world = world

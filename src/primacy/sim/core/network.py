@@ -1,8 +1,7 @@
-"""The network between hosts: delays, loss, repeats, and links that are cut one way or both.
+"""The simulated network: delay, loss, duplication, and one-way or two-way partitions.
 
-A message is a value and an action that its receiver performs on arrival; nothing is encoded.
-Messages of one flow keep their order unless they are repeated; a flow is a connection, so what
-a lost connection still carried may arrive late.
+A message is a callback that runs in the receiver; nothing is encoded. A flow models a connection
+and keeps its order, except for duplicates. Messages of an abandoned connection may arrive late.
 """
 
 import random

@@ -1,7 +1,6 @@
-"""What happened in a simulated run: one fixed-width line per event, counters, and a digest.
+"""The trace of a simulated run: one line per event, coverage counters and a digest.
 
-Promises  Two runs of one seed have the same digest, or the simulator is not deterministic.
-Does not  Build any text unless somebody wants it: `is_on` is asked first.
+Two runs of one seed must have the same digest. Check `is_on` before building expensive text.
 """
 
 from collections import Counter
@@ -11,7 +10,7 @@ DIGEST_MASK = (1 << 61) - 1
 
 
 class Trace:
-    """Lines and counters of one run. `listener` hears every line where one is given."""
+    """The trace of one run. An optional `listener` receives every line."""
 
     def __init__(self, *, listener: Callable[[str], None] | None = None) -> None:
         self.is_on = listener is not None

@@ -1,7 +1,7 @@
-"""Moments that matter, for faults that strike at exactly one of them.
+"""Named protocol steps at which a fault can be injected.
 
-A random moment seldom hits the millisecond between two steps of a protocol. A fault that waits for
-a named moment does, and still knows nothing of what a machine is about to do.
+A fault at a random time rarely hits the millisecond between two steps of a protocol. A fault that
+waits for a trigger does, without looking inside the code under test.
 """
 
 from collections.abc import Callable
@@ -11,8 +11,7 @@ from primacy.model import NodeId
 
 
 class Trigger(Enum):
-    """What a database, a voter, or the first member to apply a revision has just made true; or
-    what a node is about to ask the store for."""
+    """A step that a database or store member has just completed, or a request about to be sent."""
 
     CLAIMED = "a primary record was created"
     VACANT = "a primary record ended"

@@ -1,8 +1,8 @@
-"""Virtual time and seeded chance: one heap of events, no thread, no real clock.
+"""The simulator's scheduler: virtual time, seeded random streams and processes.
 
-Promises  Events run in order of (time, number of the event); a run is a function of its seed.
-Assumes   Whatever runs in an event draws chance only from `stream` and iterates over no set.
-Does not  Know what a node is: it knows processes, which live, stop for a while, and die.
+Events run in one thread, ordered by time and then by creation. Processes can be started, paused and
+killed. To keep a run deterministic, draw random numbers only from `stream` and never iterate over a
+set.
 """
 
 import heapq
@@ -75,7 +75,7 @@ class Process:
 
 
 class World:
-    """Time, chance and the queue of one run."""
+    """The clock, random streams and event queue of one run."""
 
     def __init__(self, seed: int, *, trace: Trace, salt: int = 0, luck: Luck | None = None) -> None:
         """Another `salt` gives other streams under the same seed."""

@@ -1,7 +1,7 @@
-"""What a modelled database keeps on its disk: one log, and the notes beside it.
+"""The disk contents of a modelled database: its log and its persisted node state.
 
-The log is a list of records, numbered from 1; a record's epoch is that of the primary that wrote
-it. Two records are the same only if they are equal in all; engines compare (epoch, sequence).
+Records are numbered from 1 and carry the epoch of the primary that wrote them. Engines compare
+(epoch, sequence), while the checks compare whole records.
 """
 
 from collections.abc import Callable, Sequence

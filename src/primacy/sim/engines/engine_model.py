@@ -1,7 +1,6 @@
-"""The engine contract over a modelled server, under virtual time.
+"""The engine interface for a modelled server, with the behaviour and errors of `engines.mariadb`.
 
-Promises  What `engines.mariadb` does in the same call, refusals included.
-Assumes   One agent calls one method at a time; a call ends with the life of the server.
+One agent calls one method at a time. A call fails if the server exits.
 """
 
 import asyncio
@@ -30,7 +29,7 @@ POLL_S = 0.01
 
 
 class ModelEngine(ModelServer):
-    """The agent's hand on the server of its host."""
+    """The engine through which a simulated agent controls its database."""
 
     capabilities = Capabilities(
         name="model",

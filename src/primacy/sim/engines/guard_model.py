@@ -1,10 +1,9 @@
-"""A model of the guard and its deadline page: what kills a database whose lease has run out.
+"""A model of the guard, the watchdog that kills a database when its lease deadline passes.
 
     closed(e) --arm(f > e)--> armed(f) --open(f)--> open(f) --close(f) | deadline--> closed(f)
 
-Promises  An epoch is opened at most once. The deadline only rises, and the guard kills at it. When
-          the guard dies, its database dies with it, and the page stays as it was.
-Assumes   The page lives in memory: a host that starts anew finds it empty.
+An epoch is opened at most once, and its deadline only increases. If the guard dies, the database
+dies too and the deadline page is left unchanged. A reboot clears the page.
 """
 
 import asyncio
@@ -55,7 +54,7 @@ class Page:
 
 
 class SimGuard:
-    """The guard of one host's database: `Guardian` for the agent, an executioner for the server."""
+    """The guard of one simulated database. It implements `Guardian` for the agent."""
 
     def __init__(
         self, world: World, *, process: Process, agent: Process, engine: Guarded, page: Page

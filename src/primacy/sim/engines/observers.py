@@ -1,4 +1,4 @@
-"""Who looks on while a modelled log is written, shipped and acknowledged."""
+"""The interface through which modelled servers report to the invariant checks."""
 
 from collections import deque
 from collections.abc import Iterable
@@ -30,7 +30,7 @@ class ObservedServer(Protocol):
 
 
 class LogObservers(Protocol):
-    """Who checks the invariants of a log: told of every step that could break one."""
+    """Receives every step that could violate an invariant of the database log."""
 
     def on_append(self, engine: ObservedServer, record: Record) -> None: ...
     def on_received(

@@ -1,9 +1,8 @@
-"""How a modelled log travels: a sender with one stream per receiver, a receiver with one source.
+"""Log shipping between modelled servers.
 
-A stream is a connection: ordered, and broken when the link is cut or either end dies. Whoever
-receives first logs in, which a source refuses to those that it locks out; then it asks from where
-its own log ends, on this very connection. A source whose log does not hold that place says so, and
-the receiver stops: its log is no prefix.
+A stream is an ordered connection that breaks on a partition or when either end dies. A receiver
+logs in, unless it is locked out, and asks on the same connection for the records after its last
+one. If the source does not have that record, the logs have diverged and the receiver stops.
 """
 
 from collections.abc import Callable, Mapping

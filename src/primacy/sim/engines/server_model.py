@@ -1,12 +1,10 @@
-"""A model of a database server that ships its log: the process, its memory and its disk.
+"""A model of a replicating database server: its process, memory and disk.
 
-    client write -> append -> fsync -> ship -> receiver appends -> fsync -> acknowledge -> OK
-                                                              \\-> applies, some time later
+    write -> append -> fsync -> ship -> replica appends -> fsync -> acknowledge -> reply
 
-Promises  What MariaDB's semi-synchronous replication promises with AFTER_SYNC, for any number of
-          acknowledgements: any k acknowledging receivers end a commit's wait, whoever they are.
-          What another engine does otherwise stands in `sqlite_model`.
-Does not  Check who may lead or acknowledge: that is what is being tested.
+This is MariaDB's semi-synchronous replication with AFTER_SYNC, generalized to any k
+acknowledgements. Replicas apply records later. The server does not check who may be primary or
+acknowledge, since that is the job of the code under test. `sqlite_model` overrides what differs.
 """
 
 import asyncio
@@ -32,7 +30,7 @@ A start as a primary commits them anew, a start as a replica takes them for unac
 
 
 class ModelServer:
-    """One server on one host. `process` lives and dies apart from the agent that calls."""
+    """One database server. Its process starts and dies independently of the agent's."""
 
     files_type: type[Files] = Files
     sender_type: type[Sender] = Sender

@@ -1,10 +1,10 @@
-"""What a modelled SQLite server keeps on its disk: a log, and a database that is never ahead of it.
+"""The disk contents of a modelled SQLite server: a log, and a database that is never ahead of it.
 
     log         1 ... first | first + 1 ... synced | in the page cache
-    database    1 ... applied, as its position row says: what follows is the tail
+    database    1 ... applied, according to its position row
 
-The log is durable before the database commits, so a crash takes back commits and no record. What
-stands behind the position row waits until it is known which history the node belongs to.
+The log is durable before the database commits, so a crash can undo commits but loses none of their
+records. Records after the position row (the tail) wait until the node's role is known.
 """
 
 from collections.abc import Sequence

@@ -1,13 +1,9 @@
-"""A model of the SQLite server and of the engine's hand on it: what it does otherwise than MariaDB.
+"""A model of the SQLite server and its engine, as differences from the MariaDB model.
 
-    start --> RESTING --follow--> following --rest--> RESTING --begin_epoch--> reigning --open_doors
-                 ^                                                                |
-                 +---------------- demote, or a group in doubt -------------------+
-
-Promises  A start neither cuts nor applies: the tail behind the position row waits. Whoever follows
-          applies what its source has compared, whoever is to lead applies what its log has. Cut or
-          taken back is only what was saved, and that is noted first.
-Source    engines/sqlite/server (roles, replica), replication/pull, docs/engines/sqlite.md.
+A server starts idle, and becomes a replica by `follow` or the primary by `begin_epoch`. A primary
+returns to idle when it is demoted or a commit is in doubt. Starting neither truncates nor applies
+the log's tail. A replica applies it after its source has compared the logs, and a new primary
+applies all of it. Records are saved, and the fact persisted, before they are truncated or undone.
 """
 
 from collections.abc import Sequence

@@ -1,10 +1,9 @@
-"""The one writer of a modelled SQLite server, for one reign.
+"""The write pipeline of a modelled SQLite primary, for one epoch.
 
-    what waits -> a group: append -> fsync | the network, at the same time -> acknowledgements
-      -> the deadline page -> COMMIT, answers -> the next group
+    append a group -> fsync and ship -> acknowledgements -> deadline page -> COMMIT and reply
 
-Promises  One group at a time: nothing reaches the log behind one that waits. No answer and no
-          COMMIT before the record is durable and acknowledged, or without the page's permission.
+One group is in progress at a time. It commits only when it is durable and acknowledged and the
+deadline page still allows it.
 """
 
 from collections import deque
@@ -40,7 +39,7 @@ class WritingServer(ReplicatingServer, Protocol):
 
 
 class Pipeline:
-    """Its group under way is `engine.commits`."""
+    """Queues writes and commits them in groups. The current group is `engine.commits`."""
 
     def __init__(self, engine: WritingServer) -> None:
         self.inbox: deque[Job] = deque()

@@ -1,12 +1,9 @@
-"""The pull protocol between modelled servers: who gets the log, and what is said of it.
+"""The pull protocol between modelled SQLite servers.
 
-    receiver: hello -> source: challenge -> receiver: my epoch, my last record
-    source:   welcome, then records as they are appended | parted | purged | go away
-    receiver: so much is durable here, so much applied, and it counts (or not)
-
-Promises  A session belongs to one epoch: it begins between two that agree on it, and ends with the
-          reign. Logs are compared by their chains. A report replaces all before it. Whoever was
-          welcomed serves that epoch in turn.
+After a handshake the receiver sends its epoch and last record. The source compares the logs by
+their chains, and either streams records or reports divergence, a purged log or a refusal. The
+receiver reports what is durable and applied; each report replaces the previous one. A session
+belongs to one epoch and ends with it. An accepted replica can serve that epoch to others.
 """
 
 from collections.abc import Mapping
@@ -54,7 +51,7 @@ class Session(Stream):
 
 
 class PullSource(Sender):
-    """The door of a primary, or of a replica in a cascade."""
+    """Serves the log of a primary, or of a replica in a cascade."""
 
     def __init__(self, engine: ReplicatingServer) -> None:
         super().__init__(engine)

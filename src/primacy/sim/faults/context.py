@@ -1,8 +1,7 @@
-"""The stage on which faults act: who is there, what may be done to them, and when it is undone.
+"""What faults have in common: access to the nodes, basic failures, and scheduling of repairs.
 
-Every fault has a lot of its own: chance that only this fault draws from. What a fault does later
-(`after`, `later`, `at_next`) draws from the same lot, so one fault more or less leaves the others
-as they were.
+Each fault has its own random stream, which its delayed steps (`after`, `later`, `at_next`) also
+use. Adding or removing a fault therefore does not change the draws of the others.
 """
 
 import random
@@ -23,7 +22,7 @@ SETTLED_TRIES = 64
 
 
 class FaultContext:
-    """What all faults share. `chance` is the lot of the fault that acts at this moment."""
+    """The cluster as faults see it. `chance` is the random stream of the running fault."""
 
     def __init__(  # noqa: PLR0913  # What can break: each part is handed in.
         self,

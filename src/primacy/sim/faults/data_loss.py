@@ -1,9 +1,8 @@
-"""What the brain has to get right at one moment each: data that are gone for good, an offer that is
-taken as it is withdrawn, a record that its own primary hears of late, a lead that ends as it began.
-And what a server does at one: past its deadline, without space, with a log that was cut. And who
-acts by what it knew a moment ago.
+"""Targeted faults that each test one narrow race in failover.
 
-These strike in seeds of their own, in which disks that may be lost stay lost (`settings.py`).
+They include permanent loss of a disk, a handover accepted as it is withdrawn, a missed deadline, a
+full disk, and decisions based on stale state. They run in dedicated seeds (see `settings`), in
+which a lost disk is not returned.
 """
 
 from collections.abc import Callable, Mapping
@@ -43,7 +42,7 @@ READS_LATE = (50.0, 400.0)
 
 
 class DataLossFaults:
-    """By name, what strikes a settled cluster."""
+    """Targeted faults by name. They start from a healthy cluster."""
 
     def __init__(
         self, scene: FaultContext, *, cuts: Partitions, damage: DiskFaults, flights: DelayedRequests

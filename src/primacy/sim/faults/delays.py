@@ -1,8 +1,7 @@
-"""Requests that are on their way for long: what was asked takes effect when it is not wanted any
-more, when its answer is not expected, or when whoever asked has died.
+"""Faults that delay a request until it is no longer wanted or its sender has died.
 
-A cut loses what it meets. A connection that stalls keeps it: the sender gives up, connects anew and
-asks for something else, and what the old connection still carried arrives behind all that.
+Unlike a partition, a stalled connection keeps its messages. The sender reconnects and sends new
+requests, and the old ones arrive after them.
 """
 
 import math
@@ -34,7 +33,7 @@ Cut = list[tuple[str, str, str]]
 
 
 class DelayedRequests:
-    """By name, what strikes a node."""
+    """The delayed-request faults, by name."""
 
     def __init__(self, scene: FaultContext, outages: Outages) -> None:
         self._scene = scene

@@ -1,11 +1,8 @@
-"""Faults of disks. Never more at once than is promised to be survived:
+"""Disk faults, limited to what the guarantees cover.
 
-    data disks    one is taken away only while every acknowledged write is on another, too; it is
-                  given back at the end, unless its node was cloned meanwhile
-    store disks   fewer than half of the voters lose theirs; they stay out, as their peers demand
-
-A disk that acknowledges what it has not written is not simulated: nobody promises anything on it.
-What such a disk leaves behind is: a place in the middle of the log that is not as it was written.
+A data disk is removed only while every acknowledged write is also on another, and is returned at
+the end unless the node was cloned. Fewer than half of the voters lose their store disk, and they
+stay excluded. A disk that lies about fsync is not simulated, but corruption within a log is.
 """
 
 from collections.abc import Callable, Mapping
@@ -21,7 +18,7 @@ SLOW_APPLIER = 200.0
 
 
 class DiskFaults:
-    """By name, what strikes a node."""
+    """The disk faults, by name."""
 
     def __init__(self, scene: FaultContext, *, are_disks_returned: bool = True) -> None:
         """`are_disks_returned`: at the end, also where every write is elsewhere."""

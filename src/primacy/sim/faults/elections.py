@@ -1,4 +1,4 @@
-"""What goes wrong while the store elects: who may lead is slow, behind, or too sure of itself."""
+"""Faults in the store's elections: slow voters, stale candidates and late messages."""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -15,7 +15,7 @@ PEER_FLOWS = ("raft", "snapshot")
 
 
 class ElectionFaults:
-    """By name, what strikes a member, or whoever leads the store."""
+    """The election faults, by name."""
 
     def __init__(self, scene: FaultContext, damage: DiskFaults) -> None:
         self._scene = scene

@@ -95,7 +95,7 @@ STORE_FAULTS: dict[str, float] = {
 
 
 class FaultInjector:
-    """Strikes at random moments until told to stop; `heal` repairs what is left."""
+    """Injects faults at random times until `heal` stops it and repairs everything."""
 
     def __init__(
         self,
@@ -148,9 +148,9 @@ class FaultInjector:
         for strike in self._chooser.told_strikes:
             if strike.fault not in self.kinds or strike.node not in (None, *self._scene.names):
                 raise Rejected(
-                    f"fault {strike.number} is {strike.fault!r} of {strike.node!r}; there are"
-                    f" {', '.join(self.kinds)}, and the nodes {', '.join(self._scene.names)}",
-                    hint="Correct the file of choices.",
+                    f"fault {strike.number} is {strike.fault!r} on {strike.node!r}; the faults are"
+                    f" {', '.join(self.kinds)}, and the nodes are {', '.join(self._scene.names)}",
+                    hint="Correct the choices file.",
                 )
 
     def _fault_of(self, lot: random.Random) -> str:

@@ -1,5 +1,7 @@
-"""What people ask of a running cluster, however things stand: a new copy of the data of a node, a
-restart of its server, a pause, another policy. In the end all of it is taken back."""
+"""Operator requests at random times: reinit, restart, pause and policy changes.
+
+All are withdrawn when the faults are repaired.
+"""
 
 from collections.abc import Callable, Mapping
 
@@ -22,7 +24,7 @@ STANDS_TTLS = 8.0
 
 
 class OperatorRequests:
-    """By name, as faults are: the node that is struck does not matter."""
+    """Operator requests, scheduled like faults. They ignore the node that was drawn."""
 
     def __init__(self, scene: FaultContext) -> None:
         self._scene = scene

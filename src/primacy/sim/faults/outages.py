@@ -1,4 +1,4 @@
-"""Faults of processes and hosts: they die, they stop for a while, they do not start again."""
+"""Process and host faults: crashes, pauses and failures to start."""
 
 from collections.abc import Callable, Mapping
 
@@ -12,7 +12,7 @@ STAYS_DOWN_TTLS = 6.0
 
 
 class Outages:
-    """By name, what strikes a node."""
+    """The process and host faults, by name."""
 
     def __init__(self, scene: FaultContext) -> None:
         self._scene = scene

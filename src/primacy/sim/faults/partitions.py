@@ -1,5 +1,4 @@
-"""Faults of the network between hosts. Clients reach every host all the while: a primary that is
-cut off from the others is not cut off from those who write to it."""
+"""Network partitions between hosts. Clients can still reach every host, even an isolated one."""
 
 from collections.abc import Callable, Mapping
 
@@ -17,7 +16,7 @@ the sync set after some more."""
 
 
 class Partitions:
-    """By name, what strikes a node."""
+    """The network faults, by name."""
 
     def __init__(self, scene: FaultContext) -> None:
         self._scene = scene

@@ -1,4 +1,4 @@
-"""Faults in a row, each at the worst moment: what random moments hit too seldom."""
+"""Sequences of faults timed to protocol steps that random timing rarely hits."""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -19,7 +19,7 @@ FREEZE_TTLS = 4.0
 
 
 class FaultSequences:
-    """By name, what strikes a node, or whoever the moment is about."""
+    """The fault sequences, by name."""
 
     def __init__(
         self,

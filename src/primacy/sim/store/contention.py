@@ -1,8 +1,7 @@
-"""Clients of the store that want the same few keys at the same time: what `windows` checks.
+"""Store clients that contend for a few keys, to produce histories for `checks.windows`.
 
-One sits beside each of three hosts and is cut off with it; one sits outside. All act at the ticks
-of one clock, so that their operations overlap: they read, put, compare and swap, delete, and write
-two keys at once.
+Three run on cluster hosts and are partitioned with them, and one runs outside. They act on the same
+clock ticks, so their reads, puts, swaps, deletes and two-key transactions overlap.
 """
 
 import asyncio

@@ -16,7 +16,7 @@ ROT = b"\xff"
 
 
 class MemberFiles:
-    """What survives: one life of one disk."""
+    """The durable contents of one store disk."""
 
     def __init__(self, incarnation: str) -> None:
         self.incarnation = incarnation

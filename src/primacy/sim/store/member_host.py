@@ -1,7 +1,6 @@
-"""Runs one store member in the simulated world: its disk, its timer, its peers and its clients.
+"""Runs a real store member with a simulated disk, timer and network.
 
-The machine is the real one; what a host does around it (write, send, snapshot, wake) is done here
-with virtual time. A crash keeps `MemberFiles` and nothing else.
+Only `MemberFiles` survives a crash.
 """
 
 from collections.abc import Callable, Iterable
@@ -110,7 +109,7 @@ class StoreParts:
 
 
 class MemberHost:
-    """One member and its surroundings, across its lives."""
+    """Carries out the effects of one store member, across its restarts."""
 
     def __init__(  # noqa: PLR0913  # The parts of a host: each is handed in.
         self,

@@ -1,8 +1,8 @@
-"""The store as the agent sees it: the `Store` contract over the simulated network.
+"""A `Store` client on the simulated network.
 
-Finds the leader, sends a write again under its session and sequence, never repeats a renewal, and
-obeys the error tree. Watches are served by the member of the own host while it takes part, else by
-another.
+Like the real client, it finds the leader, retries a write with the same session and sequence
+number, never repeats a renewal, and raises the same errors. Watches use the local member while it
+is available, and another member otherwise.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ NOTHING_APPENDED = {Refusal.NOT_LEADER, Refusal.UNAVAILABLE}
 
 
 class SimStore:
-    """One client: one session, and a belief about who leads."""
+    """One store client with its own session."""
 
     def __init__(  # noqa: PLR0913  # The parts of a client: each is handed in.
         self,
