@@ -28,6 +28,7 @@ class Cluster:
         self.nodes = [NodeId(name) for name in "abc"]
         self.limits = MemberLimits(snapshot_entries=snapshot_entries)
         self.directory = directory
+        self.consensus = "raft"
         self.peers = dict(zip(self.nodes, free_addresses(3), strict=True))
         self.doors = dict(zip(self.nodes, free_addresses(3), strict=True))
         self.events: list[tuple[NodeId, Event]] = []
@@ -55,6 +56,7 @@ class Cluster:
             directory=self.directory / node,
             timing=TIMING,
             limits=self.limits,
+            consensus=self.consensus,
             ttl_min_s=0.2,
         )
         server = StoreServer(
