@@ -400,6 +400,15 @@ def test_latin_1_is_refused_with_the_line(folder):
         load(folder / "primacy.toml")
 
 
+@pytest.mark.parametrize(
+    ("line", "name"), [("a\u00a0= 1", "NO-BREAK SPACE"), ("a = “x”", "QUOTATION")]
+)
+def test_a_lookalike_character_is_named(folder, line, name):
+    (folder / "primacy.toml").write_text(THREE_NODES + line, encoding="utf-8")
+    with pytest.raises(ConfigRejected, match=name):
+        load(folder / "primacy.toml")
+
+
 ONE_NODE = 'cluster = {name = "x", engine = "sqlite"}\ndurability.acks = 0\n[nodes.a]\n'
 
 

@@ -2,7 +2,9 @@
 
 import difflib
 import os
+import re
 import tomllib
+import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -44,12 +46,23 @@ def read_config_text(path: Path, *, bytes_max: int = CONFIG_BYTES_MAX) -> str:
         raise ConfigRejected(str(path), (Problem("file", "", rule),)) from error
 
 
+def syntax_problem(text: str, error: Exception) -> Problem:
+    """Describe a TOML error. Curly quotes and no-break spaces are named, being hard to see."""
+    rule = f"not TOML: {error}"
+    if place := re.search(r"at line (\d+), column (\d+)\)$", rule):
+        found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
+        if not found.isascii():
+            rule += f". Replace the character U+{ord(found):04X} {unicodedata.name(found, '')}"
+    return Problem("file", "", rule)
+
+
 def load(path: Path) -> Config:
     """Read, parse and check the file, the secret's file mode included."""
+    text = read_config_text(path)
     try:
-        tree: dict[str, object] = tomllib.loads(read_config_text(path))
+        tree: dict[str, object] = tomllib.loads(text)
     except (ValueError, RecursionError) as error:
-        raise ConfigRejected(str(path), (Problem("file", "", f"not TOML: {error}"),)) from error
+        raise ConfigRejected(str(path), (syntax_problem(text, error),)) from error
     config, problems = parse(tree, path.absolute().parent)
     if config is not None:
         problems += secret_problems(config.secret_path)

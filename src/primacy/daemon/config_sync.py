@@ -23,6 +23,7 @@ from primacy.clock import Clock
 from primacy.config import Config, Problem, parse
 from primacy.config.changes import digest, is_moved, refusals
 from primacy.config.live import adopt_nodes
+from primacy.config.loader import syntax_problem
 from primacy.coordination.api import Put, Store, Txn
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import NodeId, Revision
@@ -203,7 +204,7 @@ def parsed(text: str, directory: Path) -> tuple[Config | None, list[Problem]]:
     try:
         return parse(tomllib.loads(text), directory)
     except (ValueError, RecursionError) as error:
-        return None, [Problem("file", "", f"not TOML: {error}")]
+        return None, [syntax_problem(text, error)]
 
 
 def _digest_at(path: Path) -> str:

@@ -114,3 +114,30 @@ def test_actions_locks_and_stale_data_on_a_narrow_screen(cluster):
         expect(page.get_by_role("button", name="Pause failovers")).to_be_disabled()
         page.context.set_offline(offline=False)
         expect(page.locator("#freshness")).to_contain_text("Live")
+
+
+def test_a_secured_cluster_shows_nothing_before_sign_in():
+    settings = {"cluster": {"lease_ttl_s": 8.0}}
+    with (
+        primacy.local_cluster(nodes=1, tls=True, settings=settings, partitions=False) as secured,
+        browser_page(expected_errors=["401"], ignore_https_errors=True) as page,
+    ):
+        page.goto(secured.dashboard_url)
+        assert page.url.startswith("https://")
+        for route in ("overview", "timeline", "locks", "jobs", "preview?kind=pause"):
+            assert page.evaluate("url => fetch(url).then(r => r.status)", f"api/{route}") == 401
+        page.fill("#sign-in input", "wrong")
+        click(page, "Sign in")
+        expect(page.locator("#sign-in")).to_contain_text("token is wrong")
+        page.fill("#sign-in input", secured.config.api_token())
+        click(page, "Sign in")
+        expect(page.locator(".verdict strong")).to_have_text(["Yes", "Not guaranteed"])
+        click(page, "Pause failovers")
+        click(page, "Confirm")
+        expect(page.locator("#notices")).to_contain_text("Pause failovers: done")
+        click(page, "Election lab", "link")
+        expect(page.locator("#events li").first).to_be_visible()
+        page.go_back()
+        click(page, "Sign out")
+        expect(page.locator("#sign-in")).to_be_visible()
+        expect(page.locator("#page")).to_be_empty()
