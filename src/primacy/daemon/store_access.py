@@ -3,6 +3,7 @@
 import random
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
+from urllib.parse import quote
 
 from primacy.clock import SystemClock
 from primacy.cluster.control.audit import audited
@@ -12,6 +13,7 @@ from primacy.config.live import NodeMap
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.guarantees import DeclaredStore
+from primacy.coordination.url import EMBEDDED
 from primacy.model import NodeId
 from primacy.replication.records import DurabilityPolicy
 
@@ -40,6 +42,15 @@ def configured_durability(config: Config) -> DurabilityPolicy:
         timeout_s=config.durability.timeout_s,
         degrade_failover=config.durability.degrade_failover,
     )
+
+
+def store_url(config: Config) -> str:
+    """The URL of the cluster's store, with the credentials that commands on this host use."""
+    url = f"{EMBEDDED}://{','.join(f'{name}={config.node(name).store}' for name in config.members)}"
+    if (tls := config.admin_tls()) is None:
+        return url
+    files = {"tls_ca": tls.ca_file, "tls_cert": tls.cert_file, "tls_key": tls.key_file}
+    return f"{url}?{'&'.join(f'{key}={quote(path)}' for key, path in files.items() if path)}"
 
 
 @asynccontextmanager

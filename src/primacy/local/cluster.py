@@ -18,7 +18,7 @@ from primacy.cluster.control import requests
 from primacy.cluster.view import StoreView
 from primacy.config import Config, load
 from primacy.daemon.adapter import adapter_for
-from primacy.daemon.store_access import roster, store_of
+from primacy.daemon.store_access import roster, store_of, store_url
 from primacy.errors import Conflict, NotFound, OutcomeUnknown, Rejected, Unavailable
 from primacy.local.engines import local_engine
 from primacy.local.forwarder import UNREACHABLE_FILE
@@ -80,6 +80,11 @@ class Cluster:
         return local_engine(self.config.cluster.engine).url(self.config, is_read=True)
 
     @property
+    def store_url(self) -> str:
+        """The URL for locks, elections and keys."""
+        return store_url(self.config)
+
+    @property
     def primary(self) -> str:
         """The name of the primary. During a failover, this waits for the new one."""
         return self._wait(lambda view: primary_problems(view, self._reachable(), self._changed_s))
@@ -105,6 +110,7 @@ class Cluster:
         return {
             "url": self.url,
             "read_url": self.read_url,
+            "store_url": self.store_url,
             "config": str(self.config_path),
             "primary": self.primary,
             "dashboard_url": self.dashboard_url,

@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 
 from primacy.cli.format import Json, complain, printable, say, say_json
-from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
-from primacy.config import Config
+from primacy.cli.options import ConfigOption, JsonOption, run_to_end
+from primacy.cli.store_option import OpeningStore, StoreOption, chosen_store
 from primacy.coordination.api import (
     Delete,
     Done,
@@ -22,7 +22,6 @@ from primacy.coordination.api import (
     TxnResult,
 )
 from primacy.coordination.pagination import read_all
-from primacy.daemon.store_access import store_of
 from primacy.errors import Rejected
 from primacy.model import Revision
 from primacy.replication.records import PREFIX
@@ -33,9 +32,15 @@ KeyArgument = Annotated[str, typer.Argument(help="The key.")]
 
 
 @app.command()
-def get(*, key: KeyArgument, config: ConfigOption = None, as_json: JsonOption = False) -> None:
+def get(
+    *,
+    key: KeyArgument,
+    store: StoreOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
     """Print a key's value. Exits with 1 if the key does not exist."""
-    found = run_to_end(_range(loaded(config), key, is_prefix=False))
+    found = run_to_end(_range(chosen_store(store, config), key, is_prefix=False))
     if not found.items:
         if as_json:
             say_json(None)
@@ -53,11 +58,12 @@ def get(*, key: KeyArgument, config: ConfigOption = None, as_json: JsonOption = 
 def list_(
     *,
     prefix: Annotated[str, typer.Argument(help="Key prefix. Omit it to list all keys.")] = "",
+    store: StoreOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Print the keys below a prefix, in order."""
-    found = run_to_end(_range(loaded(config), prefix, is_prefix=True))
+    found = run_to_end(_range(chosen_store(store, config), prefix, is_prefix=True))
     if as_json:
         say_json({"revision": found.revision, "items": [shown(each) for each in found.items]})
         return
@@ -70,13 +76,17 @@ def put(
     *,
     key: KeyArgument,
     value: Annotated[str, typer.Argument(help="The value, as text.")],
+    store: StoreOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Set a key."""
     _check_free(key)
     result = run_to_end(
-        _txn(loaded(config), Txn(then=(Put(key, value.encode(errors="surrogateescape")),)))
+        _txn(
+            chosen_store(store, config),
+            Txn(then=(Put(key, value.encode(errors="surrogateescape")),)),
+        )
     )
     if as_json:
         say_json({"revision": result.revision})
@@ -85,10 +95,16 @@ def put(
 
 
 @app.command()
-def delete(*, key: KeyArgument, config: ConfigOption = None, as_json: JsonOption = False) -> None:
+def delete(
+    *,
+    key: KeyArgument,
+    store: StoreOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
     """Remove a key. A missing key is not an error."""
     _check_free(key)
-    result = run_to_end(_txn(loaded(config), Txn(then=(Delete(key),))))
+    result = run_to_end(_txn(chosen_store(store, config), Txn(then=(Delete(key),))))
     count = sum(each.count for each in result.results if isinstance(each, Done))
     if as_json:
         say_json({"revision": result.revision, "count": count})
@@ -101,11 +117,14 @@ def watch(
     *,
     prefix: Annotated[str, typer.Argument(help="Key prefix to watch.")],
     from_revision: Annotated[int, typer.Option(help="Revision to start from; 0 means now.")] = 0,
+    store: StoreOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Print each change as it happens, until Ctrl-C."""
-    run_to_end(_watch(loaded(config), prefix, Revision(from_revision), is_json=as_json))
+    run_to_end(
+        _watch(chosen_store(store, config), prefix, Revision(from_revision), is_json=as_json)
+    )
 
 
 def shown(item: KeyValue) -> dict[str, Json]:
@@ -123,8 +142,8 @@ def shown(item: KeyValue) -> dict[str, Json]:
     }
 
 
-async def _watch(config: Config, prefix: str, start: Revision, *, is_json: bool) -> None:
-    async with store_of(config) as store:
+async def _watch(opening: OpeningStore, prefix: str, start: Revision, *, is_json: bool) -> None:
+    async with opening as store:
         if start == 0:
             now = await store.range(prefix, is_prefix=True)
             start = Revision(now.revision + 1)
@@ -143,13 +162,13 @@ async def _watch(config: Config, prefix: str, start: Revision, *, is_json: bool)
                         say(printable(f"{batch.revision} {change.key} = {after['value']}"))
 
 
-async def _range(config: Config, key: str, *, is_prefix: bool) -> RangeResult:
-    async with store_of(config) as store:
+async def _range(opening: OpeningStore, key: str, *, is_prefix: bool) -> RangeResult:
+    async with opening as store:
         return await (read_all(store, key) if is_prefix else store.range(key))
 
 
-async def _txn(config: Config, txn: Txn) -> TxnResult:
-    async with store_of(config) as store:
+async def _txn(opening: OpeningStore, txn: Txn) -> TxnResult:
+    async with opening as store:
         return await store.txn(txn)
 
 
