@@ -176,3 +176,8 @@ def _without(tree: Mapping[str, object], places: list[tuple[int | str, ...]]) ->
         elif all(inner) and isinstance(value, dict):
             left[key] = _without(value, inner)
     return left
+
+
+def environment() -> dict[str, str]:
+    """Return a copy of the environment variables, to pass on to a child process."""
+    return dict(os.environ)

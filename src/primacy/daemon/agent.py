@@ -28,6 +28,7 @@ from primacy.daemon.job_resumer import resume_jobs
 from primacy.daemon.lifecycle import ProcessLifecycle, event_sink, pid_file, until_signal
 from primacy.daemon.membership.follower import NodeFollower, removal_file, stop_services
 from primacy.daemon.router_supervisor import RouterSupervisor
+from primacy.daemon.service_supervisor import supervise_services
 from primacy.daemon.witness import WitnessTasks
 from primacy.engines.layout import Layout
 from primacy.model import NodeId
@@ -120,6 +121,7 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
         keeper = RouterSupervisor(parts)
         nodes.on_change.append(lambda: tasks.create_task(keeper.check_adopted()))
         tasks.create_task(keeper.run(), name="router-keeper")
+        tasks.create_task(supervise_services(parts), name="services")
         if parts.node in parts.config.data_nodes:
             hooks = hooks_of(parts)
             agent = await stack.enter_async_context(

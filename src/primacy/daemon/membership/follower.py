@@ -149,7 +149,8 @@ async def stop_services(config: Config, node: str) -> None:
     def is_service(arguments: list[str]) -> bool:
         """By its arguments, because a process that is still starting has no pid file."""
         folders = {Path(each).parent for each in arguments}
-        if {"primacy.cli.main", "router", node}.issubset(arguments):
+        programs = ({"primacy.cli.main", "router"}, {"primacy.daemon.services"})
+        if node in arguments and any(each.issubset(arguments) for each in programs):
             return config.directory in folders
         return "primacy.engines.guard" in arguments and state_dir / "guard" in folders
 

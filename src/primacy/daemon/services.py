@@ -1,0 +1,82 @@
+"""The optional side processes of a node, and the program that runs one of them.
+
+A service does work that must stay out of the agent's process, where it could delay lease renewal.
+To add one, write a module with `async def serve(parts, listener)` and list it in `SERVICES`. The
+coroutine is cancelled on SIGTERM. `daemon/service_supervisor.py` keeps the processes running.
+"""
+
+import argparse
+import asyncio
+import importlib
+import os
+import socket
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from primacy.clock import SystemClock
+from primacy.config import Config, load
+from primacy.daemon.components import Components
+from primacy.daemon.config_sync import adopted_node_changes
+from primacy.daemon.lifecycle import event_sink, until_signal
+from primacy.errors import PrimacyError
+from primacy.model import NodeId
+from primacy.runtime import loops
+from primacy.telemetry import Event
+
+PROGRAM = "primacy.daemon.services"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Service:
+    """How to run one kind of side process."""
+
+    module: str
+    """The module that defines `serve`. Only the service's own process imports it."""
+    is_enabled: Callable[[Config, NodeId], bool]
+    sections: tuple[str, ...] = ()
+    """Configuration sections, besides `tls`, whose change restarts the service."""
+    port: Callable[[Config, NodeId], int] | None = None
+    """If set, the agent opens this port and starts the process at the first connection. `serve`
+    then gets the listening socket; otherwise it gets None and is started at once."""
+
+
+SERVICES: dict[str, Service] = {}
+
+
+async def _serve(service: Service, parts: Components, listener: socket.socket | None) -> None:
+    async def follow_nodes() -> None:
+        async for _ in adopted_node_changes(parts.config, parts.path, parts.node, parts.clock):
+            pass
+
+    follower = asyncio.get_running_loop().create_task(follow_nodes())
+    try:
+        await importlib.import_module(service.module).serve(parts, listener)
+    finally:
+        follower.cancel()
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description="Run a side process. The agent starts this.")
+    parser.add_argument("--config", type=Path, required=True)
+    parser.add_argument("--node", required=True)
+    parser.add_argument("name", choices=SERVICES)
+    parser.add_argument("digest", help="Identifies the settings to the next agent.")
+    options = parser.parse_args()
+    service, clock, listener = SERVICES[options.name], SystemClock(), None
+    if service.port is not None:  # The launcher can pass a socket only as standard output.
+        listener = socket.socket(fileno=os.dup(1))
+        os.dup2(2, 1)
+    events = event_sink(clock, options.node, is_json=False)
+    try:
+        parts = Components(load(options.config), options.config, options.node, clock, events)
+        loops.run(until_signal(lambda: _serve(service, parts, listener)))
+    except PrimacyError as error:
+        events(Event("service-failed", {"service": options.name, "reason": str(error)}))
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
