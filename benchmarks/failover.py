@@ -11,6 +11,7 @@ import os
 import statistics
 import subprocess
 import sys
+from importlib import import_module
 
 
 def percentile(values: list[float], share: float) -> float:
@@ -52,7 +53,10 @@ def main() -> int:
     parser.add_argument("--engine", default="sqlite")
     parser.add_argument("--fault", default="all")
     parser.add_argument("--json", action="store_true")
+    parser.add_argument("--peer", choices=("patroni",), help="compare with it on PostgreSQL")
     options = parser.parse_args()
+    if options.peer:
+        return import_module("failover_patroni").compare(options)
     command = [sys.executable, "-m", "primacy.cli.main", "demo", "--json"]
     command += ["--rounds", str(options.rounds), "--profile", options.profile]
     command += ["--fault", options.fault, "--engine", options.engine]

@@ -44,6 +44,8 @@ class Policy:
     """Automatic failovers within five minutes that wait for nothing."""
     member_out_after_s: float = 0.4
     """A member that has been unfit for this long leaves the sync set, if the rest can carry on."""
+    position_unit: str = "transactions"
+    """What log positions, `join_lag_max` and `handover_lag_max` count."""
     join_lag_max: int = 1000
     """Transactions behind at which a replica may come into the sync set."""
     hung_kill_after_s: float = 10.0

@@ -32,6 +32,8 @@ class EngineKeys:
     """Its `DemoDatabase` class."""
     demo_client: str = ""
     """The client class of the demo's writers."""
+    router_session: str = "primacy.routing.session:Session"
+    """The class that routes one client connection."""
     driver: str = ""
     """A Python module that the engine needs."""
     requirement: str = ""
@@ -61,6 +63,7 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         adapter="primacy.daemon.adapters.postgresql:PostgresAdapter",
         demo="primacy.demo.postgresql:PostgresDemo",
         demo_client="primacy.demo.postgresql_client:PostgresClient",
+        router_session="primacy.routing.postgresql:PostgresSession",
         driver="psycopg",
         requirement="primacy[postgresql]",
         changeable_keys=rf"hba|clone_mb_s|settings\.(?!{RUNS_CODE}$).+",

@@ -35,6 +35,7 @@ def policy(config: Config) -> Policy:
         failovers_before_back_off=config.cluster.failovers_before_back_off,
         priority={name: config.node(name).priority for name in data_nodes},
         never_promote=frozenset(name for name in data_nodes if config.node(name).never_promote),
+        position_unit=engine.position_unit,
         join_lag_max=engine.distance(defaults.join_lag_max),
         handover_lag_max=engine.distance(defaults.handover_lag_max),
         passive=frozenset(data_nodes) - frozenset(config.active_nodes),

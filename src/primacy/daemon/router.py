@@ -7,9 +7,10 @@ because clients wait for it after a crash.
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path
+from pkgutil import resolve_name
 
 from primacy.clock import SystemClock
-from primacy.config import ENGINES, Config
+from primacy.config import ENGINE_KEYS, ENGINES, Config
 from primacy.config.live import NodeMap
 from primacy.coordination.api import Store
 from primacy.daemon.adapter import adapter_for
@@ -123,6 +124,7 @@ def router_of(parts: Components, store: Store, *, connections_max: int) -> Route
             ro_to_primary=config.router.ro_to_primary,
         ),
         words=adapter_for(config).words,
+        session_type=resolve_name(ENGINE_KEYS[engine.name].router_session),
         send_proxy_header=engine.accepts_proxy_header,
         hold_s=config.router.hold_s,
         limits=ListenerLimits(connections_max=connections_max),

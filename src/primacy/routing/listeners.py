@@ -118,7 +118,7 @@ class Listeners:
         if self.held_count >= limits.held_max:
             self._turn_away(side, arrival, f"{limits.held_max} connections wait for a database")
             return None
-        session = Session(side, arrival, self._around)
+        session = self._around.session_type(side, arrival, self._around)
         self._sessions.add(session)
         self._tasks.create_task(self._serve(session))
         return session

@@ -22,7 +22,7 @@ from primacy.routing.listeners import ListenerLimits, Listeners, PortKind
 from primacy.routing.reachability import watch_primary
 from primacy.routing.refusals import RefusalEncoder
 from primacy.routing.route import RoutePolicy, is_confirmed, state_of_rw
-from primacy.routing.session import Permits, SessionContext
+from primacy.routing.session import Permits, Session, SessionContext
 from primacy.routing.view import RouterView, confirmed, followed, listed, with_election_time
 from primacy.telemetry import Event, Sink
 
@@ -55,6 +55,7 @@ class RouterSettings:
     """How a refusal is said, in the databases' protocol."""
     hold_s: float = 10.0
     send_proxy_header: bool = True
+    session_type: type[Session] = Session
     network: Network = PLAIN
     secret: bytes = field(default=b"", repr=False)
     """The cluster secret, by which routers recognise each other without TLS."""
@@ -166,6 +167,7 @@ class Router:
             policy=settings.policy,
             hold_s=settings.hold_s,
             send_proxy_header=settings.send_proxy_header,
+            session_type=settings.session_type,
             words=settings.words,
             network=settings.network,
             secret=settings.secret,

@@ -60,6 +60,7 @@ class SessionContext:
     hold_s: float
     send_proxy_header: bool
     words: RefusalEncoder
+    session_type: "type[Session]"
     network: Network
     secret: bytes = field(repr=False)
     databases: Mapping[NodeId, Address]
@@ -92,6 +93,8 @@ class Outcome:
 
 class Session:
     """Owned by one task, which runs `run` to its end. `review` may be called at any moment."""
+
+    server_side: type[ServerSide] = ServerSide
 
     def __init__(self, client: ClientSide, arrival: Arrival, around: SessionContext) -> None:
         self._client = client
@@ -189,7 +192,7 @@ class Session:
         if found.epoch is not None:
             until_s = max(until_s, deadline_s)
         self._destination, self._is_withheld = found, False
-        server = ServerSide(self, is_replica=found.epoch is None)
+        server = self.server_side(self, is_replica=found.epoch is None)
         self._server = server
         async with asyncio.TaskGroup() as tasks:
             connecting = tasks.create_task(self._connect(server, found))

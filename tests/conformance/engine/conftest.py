@@ -12,8 +12,10 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from tests import servers
 from tests.conformance.engine.harness import Harness
 from tests.conformance.engine.mariadb import MariaDbHarness
+from tests.conformance.engine.postgresql import PostgresHarness
 from tests.conformance.engine.sqlite import SqliteHarness
 from tests.conformance.engine.stage import Stage
 from tests.integration.mariadb.conftest import folder_for_all
@@ -41,12 +43,20 @@ async def sqlite(root: Path) -> Harness:
     return SqliteHarness(root)
 
 
-MAKERS = {"mariadb": mariadb, "sqlite": sqlite}
+async def postgresql(root: Path) -> Harness:
+    servers.directory("postgresql")
+    harness = PostgresHarness(root)
+    await harness.make_template()
+    return harness
+
+
+MAKERS = {"postgresql": postgresql, "mariadb": mariadb, "sqlite": sqlite}
 
 
 @pytest.fixture(
     scope="session",
     params=[
+        pytest.param("postgresql", marks=[pytest.mark.integration, pytest.mark.servers]),
         pytest.param("sqlite", marks=pytest.mark.integration),
         pytest.param(
             "mariadb",

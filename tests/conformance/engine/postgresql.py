@@ -2,7 +2,7 @@
 
 import asyncio
 import subprocess
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 
 import msgspec
@@ -43,7 +43,7 @@ class PostgresHarness:
                 secret=b"test",
                 bin_dir=bin_dir,
                 initdb_options=("--wal-segsize=1", "--no-sync"),
-                parameters=PARAMETERS,
+                parameters=dict(PARAMETERS),
                 health_s=PATIENT_S,
             )
             for node in NODES
@@ -80,7 +80,9 @@ class PostgresHarness:
 
     async def make(self, node):
         self.engine(node).server.make_directories()
-        await asyncio.to_thread(subprocess.check_call, ["cp", "-a", self._template, self.data(node)])
+        await asyncio.to_thread(
+            subprocess.check_call, ["cp", "-a", self._template, self.data(node)]
+        )
         mark = Mark(engine="postgresql", cluster="suite", node=node, incarnation=new_incarnation())
         (self.data(node) / MARK_NAME).write_bytes(msgspec.json.encode(mark))
         await self.engine(node).attach()
@@ -134,6 +136,9 @@ class PostgresHarness:
         return self.settings[node].login(node) | {"user": "app", "password": "app"}
 
     async def write(self, node, row, *, within_s):
+        with suppress(Unavailable, TimeoutError):  # The tests are faster than the periodic task.
+            async with asyncio.timeout(within_s):
+                await self.engine(node).upkeep.checkpoint_new_timeline()
         pool = Pool(lambda: nullcontext(self.login(node)))
         is_applied = self.engine(node).server.role.ack_on == "applied"
         level, is_sent = "remote_apply" if is_applied else "on", False

@@ -38,6 +38,16 @@ class Stage:
     def __getitem__(self, node: NodeId) -> Engine:
         return self.harness.engine(node)
 
+    @property
+    def is_physical(self) -> bool:
+        """The log holds page changes: it also grows without commits, and demotion is a restart."""
+        return self[A].capabilities.position_unit == "bytes"
+
+    def is_level(self, now: Position, before: Position) -> bool:
+        """Whether a log has not grown, except for the records that a server writes by itself."""
+        slack = self[A].capabilities.distance(8) if self.is_physical else 0
+        return before <= now <= Position(before.epoch, before.sequence + slack)
+
     # -- looking
 
     async def seen(self, node: NodeId) -> Observation:
@@ -208,7 +218,8 @@ class Stage:
         epoch = self.next_epoch()
         for node in (primary, *followers):
             await self[node].seal(epoch)
-        await self.up(primary)
+        for node in (primary, *followers) if self.is_physical else (primary,):
+            await self.up(node)
         first = await self.begin(primary, acks=acks)
         await self.attach(primary, *followers, acknowledge=acks > 0)
         for node in followers:
@@ -237,9 +248,13 @@ class Stage:
         self._leader = None
         if not (await self.seen(node)).is_read_only:
             await self[node].close_doors()
+            if self.is_physical:
+                await self.caught_up(node, *(await self.seen(node)).sending.receivers)
             await self[node].demote()
             guardian, epoch = self._pages.pop(node)
-            await guardian.close(epoch)
+            if self[node].guardian is not None:
+                await guardian.close(epoch)
+            await self.up(node)
 
     async def hand_over(self, source: NodeId, target: NodeId, *others: NodeId) -> None:
         """A switchover."""

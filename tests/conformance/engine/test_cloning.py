@@ -106,8 +106,9 @@ def test_a_clone_without_a_donor_changes_nothing(run: Run) -> None:
         for nobody in (C, NodeId("nobody")):
             with pytest.raises(Rejected):
                 await stage[C].clone(nobody, quiet)
-        with pytest.raises(Unavailable):
-            await stage[C].clone(B, quiet)  # Its door is shut.
+        if not stage.is_physical:  # A physical copy comes from the server's own port.
+            with pytest.raises(Unavailable):
+                await stage[C].clone(B, quiet)  # Its door is shut.
         async with stage.harness.serving(B):
             await stage[B].kill()
             with pytest.raises(Unavailable):

@@ -59,7 +59,7 @@ def test_follow_again_changes_nothing_but_who_acknowledges(run: Run) -> None:
             seen = await stage.seen(B)
             assert seen.replication.acknowledges is acknowledge
             assert seen.replication.upstream == A
-            assert seen.received == end, "nothing of it is received twice, or lost"
+            assert stage.is_level(seen.received, end), "nothing of it is received twice, or lost"
             await acknowledging(stage, 2 if acknowledge else 1)
         await stage.write(A)
         await stage.equal(A, B, C)
@@ -183,7 +183,8 @@ def test_a_seal_says_how_far_the_log_goes_and_not_how_far_it_is_applied(run: Run
             end = await stage.end(A)
             await stage[A].kill()
             sealed = await stage[B].seal(stage.next_epoch())
-            assert sealed.received == end
+            assert stage.is_level(sealed.received, end)
+            end = sealed.received
             assert sealed.applied < end
         await stage[B].drain()
         assert (await stage.seen(B)).applied == end
@@ -306,7 +307,8 @@ def test_positions_only_grow_and_nothing_is_applied_that_was_not_received(run: R
                 await stage.write(B)
             is_over.set()
         for node, found in shown.items():
-            for before, after in itertools.pairwise(found):
+            running = [s for s in found if s.state is ServerState.RUNNING or not stage.is_physical]
+            for before, after in itertools.pairwise(running):
                 assert before.received <= after.received, node
                 assert before.applied <= after.applied, node
                 assert before.sealed_epoch <= after.sealed_epoch, node

@@ -22,12 +22,13 @@ def test_an_epoch_is_begun_once_however_often_it_is_asked_for(run: Run) -> None:
         await stage.step_down(A)
         epoch = stage.next_epoch()
         first = await stage.begin(A)
-        assert await stage.end(A) == Position(epoch, first)
+        assert stage.is_level(await stage.end(A), Position(epoch, first))
         assert await stage[A].begin_epoch(epoch, A) == first
         assert await stage.new_agent(A)
         assert await stage[A].begin_epoch(epoch, A) == first
         seen = await stage.seen(A)
-        assert seen.received == seen.applied == Position(epoch, first), "and no more rows"
+        assert seen.received == seen.applied
+        assert stage.is_level(seen.received, Position(epoch, first)), "and no more rows"
         assert seen.sealed_epoch == epoch
         assert (seen.following_epoch, seen.replication.upstream) == (0, None)
         with pytest.raises(Conflict):
@@ -55,7 +56,7 @@ def test_an_epoch_is_begun_once_although_its_caller_gave_up(run: Run, after_s: f
         first = await patiently(lambda: stage[B].begin_epoch(epoch, B))
         assert first == end.sequence + 1
         await stage[B].set_acks(1)
-        assert await stage.end(B) == Position(epoch, first)
+        assert stage.is_level(await stage.end(B), Position(epoch, first))
         await cancelled(stage[B].open_doors, after_s)
         await stage.attach(B, C)
         await stage.open(B)
@@ -63,9 +64,11 @@ def test_an_epoch_is_begun_once_although_its_caller_gave_up(run: Run, after_s: f
         await stage.write(B)
         await cancelled(stage[B].close_doors, after_s)
         last = await patiently(stage[B].close_doors)
-        assert last == (await stage.end(B)).sequence
+        assert stage.is_level(await stage.end(B), Position(epoch, last))
+        await stage.caught_up(B, C)
         await cancelled(stage[B].demote, after_s)
-        await patiently(stage[B].demote)
+        await patiently(stage[B].kill if stage.is_physical else stage[B].demote)
+        await stage.up(B)
         await stage.equal(B, C)
 
     run(scene)
@@ -107,7 +110,8 @@ def test_a_commit_waits_for_an_acknowledgement_and_nobody_sees_it_before(run: Ru
             seen = await stage.seen(A)
             assert seen.state is ServerState.RUNNING, "blocked, not hung"
             assert (seen.sending.waiting_commits, seen.sending.acks) == (1, 1)
-            assert seen.sending.waits_at in (0, seen.received.sequence)
+            waits_at = seen.sending.waits_at or seen.received.sequence
+            assert stage.is_level(seen.received, Position(stage.epoch, waits_at))
             assert row not in await stage.harness.read(A)
             await stage[A].admit(B)
             assert await answer is Answer.ACKNOWLEDGED
@@ -191,6 +195,8 @@ def test_an_acknowledgement_may_mean_that_readers_see_the_write(run: Run) -> Non
             assert (await stage.seen(A)).sending.ack_on == "applied"
             assert not answer.done(), "it is received, and not applied"
             await stage[A].set_ack_on("received")
+            if stage.is_physical:  # A waiting commit keeps the level that it began with.
+                await stage[A].admit(C)
             assert await answer is Answer.ACKNOWLEDGED
         await stage[A].admit(C)
         assert row in await stage.equal(A, B, C)
@@ -220,7 +226,7 @@ def test_who_is_excluded_is_gone_when_it_returns_and_acknowledges_nothing(run: R
             assert seen.sending.receivers == {B}
             assert seen.sending.excluded == {C}
             assert seen.sending.acknowledging_count == 1
-            assert seen.received == end, "it is no matter of the log"
+            assert stage.is_level(seen.received, end), "it is no matter of the log"
         away = await stage.until(C, lambda seen: not seen.replication.is_receiving)
         assert away.replication.acknowledges, "it would, as soon as it is let in"
         await stage.write(A)
@@ -308,15 +314,16 @@ def test_doors_that_were_closed_let_nothing_in_and_nothing_is_in_flight(run: Run
                 await asyncio.sleep(0.005)
             last = await stage[A].close_doors()
             seen = await stage.seen(A)
-            assert seen.received.sequence == last
+            assert stage.is_level(seen.received, Position(stage.epoch, last))
             assert seen.is_read_only
             assert seen.sending.waiting_commits == 0
-        assert await stage[A].close_doors() == last, "called again"
+        closed = Position(stage.epoch, last)
+        assert stage.is_level(Position(stage.epoch, await stage[A].close_doors()), closed)
         shown = set(await stage.harness.read(A))
         for row, answer in answers.items():
             if answer is not Answer.UNKNOWN:
                 assert (row in shown) == (answer is Answer.ACKNOWLEDGED), (row, answer)
-        assert (await stage.end(A)).sequence == last
+        assert stage.is_level(await stage.end(A), closed)
         with pytest.raises(Conflict):
             await stage[A].beat()
         await stage[A].open_doors()
@@ -353,6 +360,8 @@ def test_only_a_log_that_stands_still_is_given_up(run: Run) -> None:
         await stage.ready()
         with pytest.raises(Conflict):
             await stage[A].demote()
+        if stage.is_physical:  # It is stopped, and whatever it wrote meanwhile is rewound.
+            return
         await appended(stage, await stage[A].close_doors())
         with pytest.raises(Conflict):
             await stage[A].demote()

@@ -132,7 +132,8 @@ def test_a_server_that_crashed_is_stopped_and_starts_with_all_that_it_had(run: R
         assert stage[B].guardian is None
         await stage[B].start(as_primary=True)
         seen = await stage.seen(B)
-        assert (seen.state, seen.received) == (ServerState.RUNNING, end)
+        assert seen.state is ServerState.RUNNING
+        assert stage.is_level(seen.received, end)
         assert not seen.is_cut
         assert seen.is_read_only
         assert seen.replication.upstream is None

@@ -60,12 +60,15 @@ def test_an_old_primarys_unacknowledged_commit_is_counted_saved_and_cut(run: Run
         assert found.parts_at == stage.branches[-1].first_sequence
         assert "" not in (found.ident, found.first, found.last)
         assert len(found.tables) == 1
-        assert str(lost) in Path(found.path).read_text(errors="replace")
+        saved = Path(found.path).read_text(errors="replace")
+        assert ("desc: INSERT" if stage.is_physical else str(lost)) in saved
         assert await stage.save_diverged(A) == found, "called again"
         assert (await stage.seen(A)).state is ServerState.STOPPED
 
         assert not (await stage.seen(A)).is_cut
         await stage[A].start(as_primary=False)
+        if stage.is_physical:
+            await stage.rejoin(A, found)
         seen = await stage.seen(A)
         assert seen.is_cut, "it may not lead by right of its own record any more"
         assert seen.is_read_only
@@ -135,7 +138,10 @@ def test_what_an_old_primary_alone_has_committed_is_saved_and_taken_back(run: Ru
         assert found.is_reversible
         files = [path for path in Path(found.path).parent.rglob("*") if path.is_file()]
         saved = "".join(path.read_text(errors="replace") for path in files)
-        assert all(str(row) in saved for row in rows)
+        if stage.is_physical:
+            assert saved.count("desc: INSERT_LEAF") == len(rows)
+        else:
+            assert all(str(row) in saved for row in rows)
         async with stage.harness.serving(B):
             await stage.rejoin(A, found)
         seen = await stage.seen(A)
@@ -169,6 +175,10 @@ def test_what_has_no_reverse_is_not_begun_and_the_node_is_cloned(run: Run) -> No
         rows = await asynchronous(stage, "ALTER TABLE {t} ADD COLUMN more INT")
         found = await stage.save_diverged(A)
         assert found.count == 5
+        if stage.is_physical:  # Pages can be rewound whatever changed them.
+            await stage.rejoin(A, found)
+            assert not set(rows) & set(await stage.equal(B, A, C))
+            return
         assert not found.is_reversible
         assert found.obstacle
         await stage[A].start(as_primary=False)
@@ -206,6 +216,7 @@ def test_a_rewind_that_was_given_up_is_done_again_or_shows_that_it_was_begun(
                     with pytest.raises(Conflict):
                         await call
                 return  # Only a clone makes something of these data again.
+            await stage.up(A)
             if await stage.is_parted(B, A):
                 await stage[A].rewind(found, B, stage.epoch)
                 await stage.attach(B, A)

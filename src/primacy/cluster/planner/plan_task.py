@@ -23,7 +23,8 @@ def plan_task(view: View) -> Plan | None:
         case "restart-agent":
             if task.of == view.agent:
                 return act(RestartAgent(reason=f"requested by an operator ({task.request_id})"))
-            return _ended(view, task, is_done=True, reason="the agent has restarted")
+            error = view.engine.settings_error  # An engine may reload its settings here.
+            return _ended(view, task, is_done=not error, reason=error or "the agent has restarted")
         case "restart-database":
             return _restart_database(view, record, task)
         case "reinit":

@@ -23,7 +23,7 @@ _SESSION = {
     "target_session_attrs": "any",
     "options": "-c synchronous_commit=local -c statement_timeout=0 -c idle_session_timeout=0"
     " -c search_path=pg_catalog -c default_transaction_read_only=off -c jit=off"
-    r" -c default_transaction_isolation=read\ committed -c log_statement=none",
+    r" -c default_transaction_isolation=read\ committed",
 }
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
@@ -77,7 +77,8 @@ class Pool:
     def close(self) -> None:
         """Close the idle connections. The pool remains usable."""
         while self._idle:
-            self._idle.pop().pgconn.finish()
+            connection = self._idle.pop()
+            connection.pgconn.finish()
 
     async def _connect(self) -> Connection:
         with self._login() as login:

@@ -63,20 +63,20 @@ async def save_diverged(server: Server, branches: Sequence[Branch]) -> Diverged:
     wal, newest = server.wal, max(branches, key=lambda each: each.epoch, default=None)
     try:
         ours = wal.history()
-        if newest is None or ours.timeline == wal.base + newest.epoch:
+        if newest is None or ours.epoch == newest.epoch:
             return Diverged()
-        end, timeline = await wal.end(), wal.base + newest.epoch
+        end = await wal.end()
     except (Corrupt, Unavailable) as error:
         return Diverged(is_certain=False, obstacle=error.what)
     with peer_pool(server.settings, newest.node) as sql:
-        state = await read_upstream(sql, timeline)
-    if not state.history:
-        raise Unavailable(f"{newest.node} has not begun epoch {newest.epoch}", hint="Try again.")
-    theirs = History.parse(timeline, state.history)
+        state = await read_upstream(sql)
+    theirs = state.history
+    if theirs.epoch != newest.epoch:
+        raise Unavailable(f"{newest.node} is not in epoch {newest.epoch}", hint="Try again.")
     fork = ours.fork_from(theirs, end)
     if fork is None or state.system != wal.system_identifier:
         return Diverged()
-    epoch = Epoch(min(each for each, _ in set(theirs.starts) - set(ours.starts)) - wal.base)
+    epoch = Epoch(min(each for _, _, each in theirs.branches - ours.branches))
     digest = hashlib.sha256(f"{ours.timeline} {fork} {end}".encode()).hexdigest()[:8]
     ident = f"{server.settings.node}-{epoch}-{digest}"
     listing = server.layout.diverged / ident / LISTING_NAME

@@ -36,17 +36,17 @@ class PostgresEngine:
         self._settings, self._events, self._seals = settings, events, server.seals
         self._directory = settings.data_directory()
         self._primary, self._standby = Primary(server), Standby(server)
+        self.upkeep = Maintenance(server, self._primary)
         self._provisioner = Provisioner(server, self._directory)
         self._observer = Observer(server, self._standby, self._directory)
 
     @asynccontextmanager
     async def serve(self) -> AsyncIterator[None]:
         """Run the background tasks. Leaving the context does not stop the server."""
-        upkeep = Maintenance(self.server, self._primary)
         work = [
             self._repeat(self._standby.repair, REPAIR_EVERY_S),
-            self._repeat(upkeep.run_once, MAINTAIN_EVERY_S),
-            self._repeat(upkeep.checkpoint_new_timeline, MAINTAIN_EVERY_S),
+            self._repeat(self.upkeep.run_once, MAINTAIN_EVERY_S),
+            self._repeat(self.upkeep.checkpoint_new_timeline, MAINTAIN_EVERY_S),
         ]
         if files := self._settings.tls_files:
             work.append(files.keep_current(self._reload, self.server.clock, self._events))
@@ -91,6 +91,7 @@ class PostgresEngine:
             await to_its_end(self.server.make_directories)
             async with asyncio.timeout(self._settings.health_s):
                 await self.server.configure(holds_commits=False)
+                await self.server.check_reload()
         return True
 
     async def observe(self) -> Observation:
@@ -164,6 +165,10 @@ class PostgresEngine:
         if self.server.role.is_primary:
             await self.demote()
             await self.start(as_primary=True)
+        is_new = epoch != self.server.role.epoch or self.server.role.upstream is None
+        if is_new and self.server.wal.later_files(await self._standby.detach()):
+            await self.server.kill()  # It targets a timeline that may have been abandoned.
+            await self.start(as_primary=True)
         await to_its_end(self._seals.follow, epoch)
         await to_its_end(self._seals.forget_lead, published=self._seals.notes.published)
         await self._standby.follow(
@@ -196,12 +201,16 @@ class PostgresEngine:
         """The first record of the epoch's timeline serves as its epoch row."""
         server = self.server
         self._seals.check_may_lead(epoch, primary, self._settings.node)
-        if (await server.sample()).in_recovery:
+        sample = await server.sample()
+        if sample.in_recovery and self._primary.is_promoting:
+            await self._primary.until_promoted()
+        elif sample.in_recovery:
             await to_its_end(self._seals.lead, epoch)
             await self.drain()
             await self._primary.promote(epoch)
-        timeline, start = server.wal.history().starts[-1]
-        if timeline != server.wal.base + epoch:
+        history = server.wal.history()
+        timeline, start = history.starts[-1]
+        if history.epoch != epoch:
             await server.kill()
             raise Conflict(
                 f"timeline {timeline} does not belong to epoch {epoch}",
@@ -226,10 +235,17 @@ class PostgresEngine:
         return await self._primary.write_marker()
 
     async def exclude(self, node: NodeId) -> None:
+        self._check_known(node)
         await self._primary.exclude(node)
 
     async def admit(self, node: NodeId) -> None:
+        self._check_known(node)
         await self.server.configure(excluded=self.server.role.excluded - {node})
+
+    def _check_known(self, node: NodeId) -> None:
+        """A node that has just been removed may still be in the sync set."""
+        if node not in self.upkeep.nodes_seen | self.server.role.excluded:
+            self._settings.peer(node)
 
     async def cut_strangers(self, accounts: Collection[str]) -> frozenset[str]:
         return await self._primary.lock_out(accounts)

@@ -24,12 +24,14 @@ class Maintenance:
         self._server = server
         self._primary = primary
         self._peers = dict(server.settings.peers)
+        self.nodes_seen = set(self._peers)
         self._unused_since_s: dict[str, float] = {}
         self._checkpointed_epoch = 0
 
     async def run_once(self) -> None:
         server, settings = self._server, self._server.settings
         peers = dict(settings.peers)
+        self.nodes_seen.update(peers)
         had_overrides = await asyncio.to_thread(remove_overrides, settings, server.layout.pgdata)
         if had_overrides or peers != self._peers:
             await server.configure()
@@ -48,7 +50,7 @@ class Maintenance:
         role, sql = self._server.role, self._server.sql
         if role.is_open and role.epoch != self._checkpointed_epoch:
             timeline = await sql.value("SELECT timeline_id FROM pg_control_checkpoint()")
-            if timeline != self._server.wal.base + role.epoch:
+            if timeline != self._server.wal.history().timeline:
                 await sql.value("CHECKPOINT", within_s=None)
             self._checkpointed_epoch = role.epoch
 

@@ -71,11 +71,16 @@ class Observer:
         return replace(
             self.from_files(ServerState.RUNNING, ""),
             is_read_only=not sample.role.is_open and (sample.in_recovery or sample.role.is_primary),
-            received=server.wal.position(received, history),
-            applied=server.wal.position(applied, history),
+            received=history.position(received),
+            applied=history.position(applied),
             position_text=f"{format_lsn(applied)} (timeline {history.timeline_at(applied)})",
             replication=self._replication(sample),
             sending=self._sending(sample),
+            settings_error=server.settings_error,
+            warnings=tuple(
+                f"{name} is {value}, not as configured: it cannot be below the primary's value"
+                for name, value in sample.role.minimums.items()
+            ),
             heartbeat=sample.heartbeat,
             heartbeat_age_s=self.liveness.heartbeat_age_s(sample.heartbeat),
         )

@@ -12,7 +12,7 @@ from contextlib import suppress
 from primacy.engines.postgresql import catalog
 from primacy.engines.postgresql.config_file import SLOT_SYNC_VERSION, write_owned
 from primacy.engines.postgresql.connection import APPLICATION, QUERY_S
-from primacy.engines.postgresql.server import POLL_FIRST_S, Server
+from primacy.engines.postgresql.server import POLL_FIRST_S, PROMOTING_NAME, Server
 from primacy.engines.postgresql.settings import AGENT_ROLE, NODE_PREFIX, node_role
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import Epoch, NodeId
@@ -42,7 +42,6 @@ class Primary:
     async def promote(self, epoch: Epoch) -> None:
         """Promote a detached, fully replayed standby to the epoch's timeline, closed for writes."""
         server = self._server
-        timeline = server.wal.base + epoch
         await server.configure(is_primary=True, epoch=epoch)
         if not server.lacks_snapshot:
             await self._disconnect(_WRITERS)
@@ -50,7 +49,17 @@ class Primary:
             await catalog.create_slots(self._sql, sorted(slots))
             if server.version >= SLOT_SYNC_VERSION:
                 await server.configure(slots=slots)
-        await to_its_end(server.wal.fill_histories, timeline)
+        await to_its_end(server.wal.prepare_timeline, epoch)
+        (server.layout.run / PROMOTING_NAME).touch()
+        await self.until_promoted()
+
+    @property
+    def is_promoting(self) -> bool:
+        """Whether this server has been asked to promote, possibly by a previous agent."""
+        return (self._server.layout.run / PROMOTING_NAME).exists()
+
+    async def until_promoted(self) -> None:
+        server = self._server
         write_owned(server.layout.pgdata / "promote", "", self._settings.owner)
         server.signal(signal.SIGUSR1)
         await server.until(lambda sample: not sample.in_recovery, "finish promotion", PROMOTE_S)

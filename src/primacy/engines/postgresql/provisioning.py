@@ -13,7 +13,7 @@ from primacy.engines.postgresql import catalog
 from primacy.engines.postgresql.config_file import Role, remove_overrides, write_files
 from primacy.engines.postgresql.programs import VERSION_MIN, data_version
 from primacy.engines.postgresql.server import Server
-from primacy.engines.postgresql.wal import BASE_NAME
+from primacy.engines.postgresql.timelines import EPOCH_COMMENT
 from primacy.errors import Rejected
 from primacy.model import ORIGIN, NodeId
 from primacy.runtime.files import replace_file
@@ -34,7 +34,7 @@ class Provisioner:
         self._directory = directory
 
     async def initialise(self, fill: Fill | None) -> None:
-        """Create the first data directory of a cluster. Its timeline becomes that of epoch 0."""
+        """Create the first data directory of a cluster."""
         if self._directory.state()[0] is ServerState.STOPPED:
             return
         self._directory.check_is(ServerState.ABSENT)
@@ -60,8 +60,7 @@ class Provisioner:
                 *("--exit-on-error=on", "--synchronous-commit=local", "postgres"),
                 stdin=script,
             )
-        base = (await programs.control_data(pgdata))["Latest checkpoint's TimeLineID"]
-        await to_its_end(replace_file, pgdata / BASE_NAME, [base.encode()], owner=settings.owner)
+        await to_its_end(self._forget_epochs, pgdata)
         await to_its_end(self._adopt)
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
@@ -87,6 +86,12 @@ class Provisioner:
         await server.kill()
         await to_its_end(self._adopt)
         await to_its_end(server.seals.stand_at, server.wal.position(await server.wal.end()))
+
+    def _forget_epochs(self, pgdata: Path) -> None:
+        """The epochs of the cluster that the data came from mean nothing in this one."""
+        for path in pgdata.glob("pg_wal/*.history"):
+            if text := EPOCH_COMMENT.sub("", path.read_text()):
+                replace_file(path, [text.encode()], owner=self._settings.owner)
 
     def _make_incoming(self) -> Path:
         self._server.make_directories()

@@ -30,12 +30,23 @@ from primacy.errors import Conflict, Unavailable
 from primacy.runtime.files import make_open_folder
 from primacy.runtime.threads import to_its_end
 
+PROMOTING_NAME = "promoting"
 START_S = 3600.0
 STOP_S = 60.0
 POLL_FIRST_S, POLL_MAX_S = 0.002, 0.05
 SNAPSHOT_WAIT_S = 3.0
 LOG_BYTES_MAX = 64 << 20
 LOG_TAIL_BYTES = 64 << 10
+
+_RELOAD_ERRORS = """
+SELECT string_agg(problem, '; ') FROM (
+  SELECT format('pg_hba.conf line %s: %s', line_number, coalesce(error, 'invalid rule'))
+  FROM pg_hba_file_rules WHERE type IS NULL
+  UNION ALL
+  SELECT format('%s: %s', name, error) FROM pg_file_settings LEFT JOIN pg_settings USING (name)
+  WHERE error IS NOT NULL AND name IS NOT NULL AND context IS DISTINCT FROM 'postmaster'
+) AS found (problem)
+"""
 
 
 class Server:
@@ -65,6 +76,7 @@ class Server:
         """Recovery is consistent, but accepts no connections until it gets more WAL or is promoted.
         This happens if a transaction with many subtransactions spans the last checkpoint."""
         self._consistent_since_s: float | None = None
+        self.settings_error = ""
         self._log_start = 0
         self._writing = asyncio.Lock()
 
@@ -135,7 +147,7 @@ class Server:
         self.make_directories()
         # Every process of the previous server is gone, but its PID may be a zombie's or reused.
         stale = [layout.pgdata / "postmaster.pid", layout.pgdata / "promote"]
-        stale += layout.sockets.glob(".s.PGSQL.*")
+        stale += [layout.run / PROMOTING_NAME, *layout.sockets.glob(".s.PGSQL.*")]
         for path in stale + (self.wal.later_files(self.wal_end) if self.wal_end else []):
             path.unlink(missing_ok=True)
         self.wal.fill_histories(self.wal.history().timeline)
@@ -231,6 +243,10 @@ class Server:
             pause_s = min(1.2 * pause_s, POLL_MAX_S)
         return sample
 
+    async def check_reload(self) -> None:
+        """Record why the configured settings could not be loaded. A reload only logs that."""
+        self.settings_error = await self.sql.value(_RELOAD_ERRORS) or ""
+
     def rotate_log(self) -> None:
         log = self.layout.log
         if log.stat().st_size > LOG_BYTES_MAX:
@@ -244,5 +260,5 @@ class Server:
 
     def _last_error(self) -> str:
         log = self._log_tail()
-        errors = re.findall(r"(?:FATAL|PANIC|DETAIL): +(.*)", log)
+        errors = re.findall(r"(?:FATAL|PANIC|DETAIL):  (?!the database system is)(.*)", log)
         return " ".join(errors[-3:] or log.splitlines()[-3:])

@@ -16,7 +16,7 @@ from primacy.engines.postgresql.connection import Pool, peer_pool
 from primacy.engines.postgresql.sample import Sample
 from primacy.engines.postgresql.server import POLL_FIRST_S, Server
 from primacy.engines.postgresql.settings import node_role
-from primacy.engines.postgresql.timelines import History, format_lsn, history_name, segment_name
+from primacy.engines.postgresql.timelines import History, format_lsn, segment_name
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, NodeId
 
@@ -26,13 +26,18 @@ BUSY_REPLAY_S = 0.2
 """How long a standby that is still replaying must be without a receiver to count as detached."""
 
 _UPSTREAM = """
+WITH newest AS (
+  SELECT coalesce(max(name COLLATE "C"), '00000001.history') AS name FROM pg_ls_waldir()
+  WHERE name ~ '^[0-9A-F]{8}.history$' AND size > 0)
 SELECT json_build_object(
   'system', (SELECT system_identifier::text FROM pg_control_system()),
   'segment_bytes', (SELECT bytes_per_wal_segment FROM pg_control_init()),
   'in_recovery', pg_is_in_recovery(),
-  'history', coalesce(pg_read_file('pg_wal/' || %s, 0, 16777216, true), ''),
+  'history_name', newest.name,
+  'history_text', coalesce(pg_read_file('pg_wal/' || newest.name, 0, 16777216, true), ''),
   'oldest', (SELECT min(substr(name, 9) COLLATE "C") FROM pg_ls_dir('pg_wal') name
              WHERE name ~ '^[0-9A-F]{24}$'))::text
+FROM newest
 """
 
 
@@ -40,14 +45,18 @@ class UpstreamState(msgspec.Struct, frozen=True):
     system: str
     segment_bytes: int
     in_recovery: bool
-    history: str
-    """The history file of the requested timeline. Empty if the server does not have it yet."""
+    history_name: str
+    history_text: str
     oldest: str
     """The name of its oldest segment, without the timeline."""
 
+    @property
+    def history(self) -> History:
+        return History.parse(int(self.history_name[:8], 16), self.history_text)
 
-async def read_upstream(sql: Pool, timeline: int) -> UpstreamState:
-    text = await sql.value(_UPSTREAM, history_name(timeline))
+
+async def read_upstream(sql: Pool) -> UpstreamState:
+    text = await sql.value(_UPSTREAM)
     return msgspec.json.decode(text, type=UpstreamState)
 
 
@@ -168,17 +177,17 @@ class Standby:
 
     async def _attach(self, target: Target) -> None:
         server = self._server
-        timeline = server.wal.base + target.epoch
         with peer_pool(server.settings, target.upstream) as sql:
             pause_s = POLL_FIRST_S
             while True:
-                state = await read_upstream(sql, timeline)
-                if state.history and (target.is_cascaded or not state.in_recovery):
+                state = await read_upstream(sql)
+                is_ready = target.is_cascaded or not state.in_recovery
+                if is_ready and state.history.epoch == target.epoch:
                     break
                 if self.target is not target or pause_s > 1:
                     return
                 await server.clock.sleep(pause_s := 1.2 * pause_s)
-            await self._compare(target, state, History.parse(timeline, state.history))
+            await self._compare(target, state)
             if target.error is not None:
                 return
             await catalog.create_slots(sql, [node_role(server.settings.node)])
@@ -193,7 +202,7 @@ class Standby:
                 is_cascaded=target.is_cascaded,
             )
 
-    async def _compare(self, target: Target, state: UpstreamState, theirs: History) -> None:
+    async def _compare(self, target: Target, state: UpstreamState) -> None:
         server, name = self._server, target.upstream
         sample = await server.sample()
         end = max(server.wal_end, sample.replayed)
@@ -201,7 +210,7 @@ class Standby:
         target.error, target.is_purged = None, False
         if state.system != server.wal.system_identifier:
             target.error, target.is_diverged = f"{name} holds a different database system", True
-        elif (fork := server.wal.history().fork_from(theirs, end)) is not None:
+        elif (fork := server.wal.history().fork_from(state.history, end)) is not None:
             target.error = f"the WAL after {format_lsn(fork)} is not in the history of {name}"
             target.is_diverged = True
         elif needed < state.oldest:

@@ -1,13 +1,23 @@
 """LSNs and timeline histories.
 
-Every epoch has its own timeline, whose ID is the epoch plus a constant. PostgreSQL would give two
-standbys that are promoted independently the same ID; with this rule an ID names one history, and
-the epoch of any LSN follows from the history file.
+Every epoch has its own timeline. A comment in the history file, which PostgreSQL copies to later
+timelines and to standbys, records the epoch, so the epoch of any LSN can be read from that file.
 """
 
+import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Self
+
+from primacy.model import ORIGIN, Epoch, Position
+
+EPOCH_COMMENT = re.compile(r"^# primacy: timeline (\d+) is epoch (\d+)\n", re.MULTILINE)
+TIMELINE_CYCLE = 256
+
+
+def epoch_comment(timeline: int, epoch: int) -> str:
+    return f"# primacy: timeline {timeline} is epoch {epoch}\n"
 
 
 def parse_lsn(text: str) -> int:
@@ -32,6 +42,8 @@ class History:
     """A timeline and its ancestors, oldest first, each with the LSN at which it begins."""
 
     starts: tuple[tuple[int, int], ...]
+    epochs: Mapping[int, int]
+    """The epoch of each timeline that primacy began."""
 
     @classmethod
     def parse(cls, timeline: int, text: str) -> Self:
@@ -42,11 +54,34 @@ class History:
                 parent, switch, *_ = line.split()
                 starts.append((int(parent), start))
                 start = parse_lsn(switch)
-        return cls((*starts, (timeline, start)))
+        epochs = {int(each): int(epoch) for each, epoch in EPOCH_COMMENT.findall(text)}
+        return cls((*starts, (timeline, start)), epochs)
 
     @property
     def timeline(self) -> int:
         return self.starts[-1][0]
+
+    @property
+    def epoch(self) -> Epoch:
+        return Epoch(self.epochs.get(self.timeline, 0))
+
+    @property
+    def branches(self) -> set[tuple[int, int, int]]:
+        """The first LSN, ID and epoch of each timeline."""
+        return {(start, each, self.epochs.get(each, 0)) for each, start in self.starts}
+
+    def next_timeline(self, epoch: Epoch) -> int:
+        """Choose the timeline for a new epoch. It is `epoch + 1` unless the epochs have jumped.
+
+        PostgreSQL would give two standbys that are promoted independently the same ID, and
+        pg_rewind could not tell their histories apart.
+        """
+        return self.timeline + 1 + (epoch - self.timeline) % TIMELINE_CYCLE
+
+    def position(self, end: int) -> Position:
+        """Return the position of a log that ends at `end`."""
+        epoch = self.epochs.get(self.timeline_at(end))
+        return Position(Epoch(epoch), end) if epoch else ORIGIN
 
     def timeline_at(self, end: int) -> int:
         """Return the timeline of the last record in a log that ends at `end`."""
@@ -57,12 +92,13 @@ class History:
         if timeline not in dict(self.starts):
             return ""
         return "".join(
-            f"{parent}\t{format_lsn(start)}\tno recovery target specified\n"
+            (epoch_comment(child, self.epochs[child]) if child in self.epochs else "")
+            + f"{parent}\t{format_lsn(start)}\tno recovery target specified\n"
             for (parent, _), (child, start) in pairwise(self.starts)
             if child <= timeline
         )
 
     def fork_from(self, other: "History", end: int) -> int | None:
         """Return the LSN at which a log that ends at `end` leaves `other`, if it does."""
-        fork = min((start for _, start in set(self.starts) ^ set(other.starts)), default=end)
+        fork = min((start for start, _, _ in self.branches ^ other.branches), default=end)
         return fork if fork < end else None

@@ -10,18 +10,16 @@ from primacy.engines.postgresql.programs import Programs
 from primacy.engines.postgresql.settings import PostgresSettings
 from primacy.engines.postgresql.timelines import (
     History,
+    epoch_comment,
     format_lsn,
     history_name,
     parse_lsn,
     segment_name,
 )
 from primacy.errors import Corrupt, Unavailable
-from primacy.model import ORIGIN, Epoch, Position
-from primacy.runtime.files import sync_file
+from primacy.model import Epoch, Position
+from primacy.runtime.files import replace_file, sync_file
 from primacy.runtime.threads import to_its_end
-
-BASE_NAME = "primacy_base_timeline"
-"""A file in PGDATA with the timeline of epoch 0. Copies of the directory inherit it."""
 
 _SEGMENT = re.compile(r"[0-9A-F]{24}")
 _END_OF_WAL = ("error in WAL record at", "could not find a valid record after")
@@ -35,13 +33,6 @@ class Wal:
         self._programs = programs
         self._pgdata = settings.layout.pgdata
         self.directory = self._pgdata / "pg_wal"
-
-    @property
-    def base(self) -> int:
-        try:
-            return int((self._pgdata / BASE_NAME).read_text())
-        except (OSError, ValueError) as error:
-            raise _damaged(error) from error
 
     @property
     def system_identifier(self) -> str:
@@ -59,9 +50,17 @@ class Wal:
         except (OSError, ValueError) as error:
             raise _damaged(error) from error
 
-    def position(self, end: int, history: History | None = None) -> Position:
-        epoch = (history or self.history()).timeline_at(end) - self.base
-        return Position(Epoch(epoch), end) if epoch > 0 else ORIGIN
+    def position(self, end: int) -> Position:
+        return self.history().position(end)
+
+    def prepare_timeline(self, epoch: Epoch) -> None:
+        """Make the next promotion begin the timeline of `epoch`."""
+        history = self.history()
+        timeline = history.next_timeline(epoch)
+        self.fill_histories(timeline)
+        text = history.file_text(history.timeline) + epoch_comment(timeline, epoch)
+        parent = self.directory / history_name(history.timeline)
+        replace_file(parent, [text.encode()], owner=self._settings.owner)
 
     async def end(self, *, known: int = 0) -> int:
         """Return the end of the last complete record, and make the WAL durable up to there.

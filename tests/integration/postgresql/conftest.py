@@ -1,0 +1,66 @@
+"""Local PostgreSQL clusters, and helpers to query them."""
+
+import subprocess
+import sys
+import time
+
+import psycopg
+import pytest
+from tests import servers
+
+import primacy
+from primacy.engines.postgresql.programs import find_bin_dir
+from primacy.errors import Unavailable
+from primacy.local.engines.postgresql import superuser
+
+WITHIN_S = 120
+
+
+def start_cluster(settings=None, **options):
+    servers.directory("postgresql")
+    settings = {"cluster": {"lease_ttl_s": 20.0}, **(settings or {})}
+    return primacy.local_cluster(
+        engine="postgresql", partitions=False, settings=settings, timeout_s=WITHIN_S, **options
+    )
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with start_cluster() as running:
+        yield running
+
+
+def first_value(cursor):
+    row = cursor.fetchone() if cursor.description else None
+    return row[0] if row else None
+
+
+def query(url, statement, **options):
+    with psycopg.connect(url, autocommit=True, **options) as connection:
+        return first_value(connection.execute(statement))
+
+
+def admin(cluster, node, statement):
+    with superuser(cluster.config, node, "app") as connection:
+        return first_value(connection.execute(statement))
+
+
+def eventually(check):
+    deadline, failure = time.monotonic() + WITHIN_S, None
+    while time.monotonic() < deadline:
+        try:
+            if found := check():
+                return found
+        except (psycopg.Error, Unavailable) as error:
+            failure = error
+        time.sleep(0.1)
+    raise TimeoutError("the condition did not become true") from failure
+
+
+def tool(name, *arguments):
+    return subprocess.check_output([find_bin_dir() / name, *arguments], text=True, timeout=WITHIN_S)
+
+
+def command(cluster, *arguments):
+    argv = [sys.executable, "-m", "primacy.cli.main", *arguments, "--config", cluster.config_path]
+    return subprocess.run(argv, text=True, capture_output=True, check=False)

@@ -1,0 +1,150 @@
+"""PostgreSQL clients through the router, and a failover, on one shared cluster."""
+
+import asyncio
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import asyncpg
+import psycopg
+import pytest
+from tests.integration.postgresql.conftest import (
+    WITHIN_S,
+    admin,
+    eventually,
+    query,
+    start_cluster,
+    tool,
+)
+
+from primacy.daemon.adapters.postgresql import postgres_settings
+from primacy.engines.postgresql.backends import find_backends
+
+pytestmark = [pytest.mark.integration, pytest.mark.servers]
+
+
+@pytest.fixture(scope="module", params=["plain", pytest.param("tls", marks=pytest.mark.soak)])
+def cluster(request):
+    with start_cluster(**({"tls": True} if request.param == "tls" else {})) as running:
+        yield running
+
+
+def waits_for(cluster, node, pid, event):
+    statement = f"SELECT wait_event = '{event}' FROM pg_stat_activity WHERE pid = {pid}"
+    eventually(lambda: admin(cluster, node, statement))
+
+
+def test_command_line_tools_work_through_the_router(cluster):
+    tool("psql", "-Xc", "CREATE TABLE visits (n int)", cluster.url)
+    script = cluster.config_path.with_name("script.sql")
+    script.write_text("INSERT INTO visits VALUES (7);")
+    assert "processed: 20/20" in tool("pgbench", "-n", "-c2", "-t10", "-f", script, cluster.url)
+    assert "7\n" * 20 in tool("pg_dump", "--table=visits", cluster.url)
+
+
+def test_copy_works_in_both_directions(cluster):
+    rows = b"".join(b"%d\n" % number for number in range(50_000))
+    with psycopg.connect(cluster.url) as connection, connection.cursor() as cursor:
+        assert connection.pgconn.ssl_in_use == ("sslmode" in cluster.url)
+        cursor.execute("CREATE TEMP TABLE copied (n int)")
+        with cursor.copy("COPY copied FROM STDIN") as copy:
+            copy.write(rows)
+        with cursor.copy("COPY (SELECT n FROM copied ORDER BY n) TO STDOUT") as copy:
+            assert b"".join(map(bytes, copy)) == rows
+
+
+@pytest.mark.parametrize("port", ["rw_port", "ro_port"])
+def test_every_router_cancels_a_query_exactly_once(cluster, port):
+    cluster.wait_until_ready()
+    for node in cluster.config.nodes.values():
+        with (
+            psycopg.connect(cluster.url, port=getattr(node, port), autocommit=True) as connection,
+            ThreadPoolExecutor() as pool,
+        ):
+            (server,) = connection.execute("SHOW primacy.node").fetchone()
+            sleeping = pool.submit(connection.execute, f"SELECT pg_sleep({WITHIN_S})")
+            waits_for(cluster, server, connection.info.backend_pid, "PgSleep")
+            connection.cancel_safe()
+            assert isinstance(sleeping.exception(), psycopg.errors.QueryCanceled)
+            connection.execute("SELECT pg_sleep(0.1)")
+
+
+def test_asyncpg_copies_and_cancels(cluster):
+    async def scenario():
+        connection = await asyncpg.connect(cluster.url)
+        await connection.execute("CREATE TEMP TABLE pairs (n int)")
+        await connection.copy_records_to_table("pairs", records=[(1,), (2,)])
+        sleeping = asyncio.create_task(connection.execute("SELECT pg_sleep(1000)"))
+        pid = connection.get_server_pid()
+        await asyncio.to_thread(waits_for, cluster, cluster.primary, pid, "PgSleep")
+        sleeping.cancel()
+        await asyncio.wait([sleeping])
+        assert await connection.fetchval("SELECT sum(n) FROM pairs") == 3
+        await connection.close()
+
+    asyncio.run(asyncio.wait_for(scenario(), WITHIN_S))
+
+
+def test_the_router_address_grants_no_trust(cluster):
+    for user in ("postgres", "primacy_agent", "primacy_node_a"):
+        with pytest.raises(psycopg.OperationalError, match=r"authentication failed|certificate"):
+            query(cluster.url, "SELECT 1", user=user)
+
+
+@contextmanager
+def commits_blocked(cluster):
+    receivers = {
+        node: admin(cluster, node, "SELECT pid FROM pg_stat_wal_receiver")
+        for node in cluster.replicas
+    }
+    cluster.processes.signal_parts(receivers, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        cluster.processes.signal_parts(receivers, signal.SIGCONT)
+
+
+def test_a_cancelled_commit_is_not_reported_as_successful(cluster):
+    if "sslmode" in cluster.url:
+        pytest.skip("the router cannot read an encrypted session")
+    primary = cluster.wait_until_ready()
+    with (
+        psycopg.connect(cluster.url, autocommit=True) as connection,
+        ThreadPoolExecutor() as pool,
+        commits_blocked(cluster),
+    ):
+        pid = connection.info.backend_pid
+        commit = pool.submit(connection.execute, "CREATE TABLE unreplicated (n int)")
+        waits_for(cluster, primary, pid, "SyncRep")
+        admin(cluster, primary, f"SELECT pg_cancel_backend({pid})")
+        assert isinstance(commit.exception(WITHIN_S), psycopg.OperationalError)
+
+
+def test_failover_kills_busy_backends_and_keeps_commits_and_prepared_transactions(cluster):
+    old = cluster.wait_until_ready()
+    query(cluster.url, "CREATE TABLE kept AS SELECT 1 AS n")
+    query(cluster.url, "BEGIN; INSERT INTO kept VALUES (2); PREPARE TRANSACTION 'two'")
+    ports = {name: node.database_port for name, node in cluster.config.nodes.items()}
+    settings = postgres_settings(cluster.config, old)
+    with psycopg.connect(cluster.url, port=ports[old], autocommit=True) as direct:
+        direct.execute(f"SET statement_timeout = '{2 * WITHIN_S}s'")
+        # A backend that never waits does not notice that the postmaster has died.
+        direct.pgconn.send_query(b"DO $$ BEGIN LOOP END LOOP; END $$")
+        pid = direct.info.backend_pid
+        is_busy = f"SELECT state = 'active' FROM pg_stat_activity WHERE pid = {pid}"
+        eventually(lambda: admin(cluster, old, is_busy))
+        (busy,) = (each for each in find_backends(settings) if each.pid == pid)
+        cluster.processes.signal_part(old, "guard", signal.SIGKILL)
+        eventually(lambda: cluster.primary != old)
+        assert busy not in find_backends(settings)
+        direct.close()
+    new = cluster.wait_until_ready()
+    query(cluster.url, "COMMIT PREPARED 'two'")
+    eventually(lambda: admin(cluster, old, "SELECT sum(n) FROM kept") == 3)
+
+    hosts = {"host": ",".join(["127.0.0.1"] * 3), "port": ",".join(map(str, ports.values()))}
+    found = {
+        wanted: query(cluster.url, "SHOW primacy.node", target_session_attrs=wanted, **hosts)
+        for wanted in ("read-write", "standby")
+    }
+    assert found["read-write"] == new != found["standby"]
