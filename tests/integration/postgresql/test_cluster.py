@@ -1,6 +1,7 @@
 """PostgreSQL clients through the router, and a failover, on one shared cluster."""
 
 import asyncio
+import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -25,7 +26,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.servers]
 
 @pytest.fixture(scope="module", params=["plain", pytest.param("tls", marks=pytest.mark.soak)])
 def cluster(request):
-    with start_cluster(**({"tls": True} if request.param == "tls" else {})) as running:
+    with start_cluster(tls=request.param == "tls") as running:
         yield running
 
 
@@ -97,11 +98,13 @@ def commits_blocked(cluster):
         node: admin(cluster, node, "SELECT pid FROM pg_stat_wal_receiver")
         for node in cluster.replicas
     }
-    cluster.processes.signal_parts(receivers, signal.SIGSTOP)
+    for pid in receivers.values():
+        os.kill(pid, signal.SIGSTOP)
     try:
         yield
     finally:
-        cluster.processes.signal_parts(receivers, signal.SIGCONT)
+        for pid in receivers.values():
+            os.kill(pid, signal.SIGCONT)
 
 
 def test_a_cancelled_commit_is_not_reported_as_successful(cluster):

@@ -109,6 +109,7 @@ class Primary:
         finally:
             probe.cancel()
             await asyncio.wait([probe])
+        await self._disconnect("query = %s AND wait_event = 'SyncRep'", statement)
 
     async def open(self) -> None:
         if (await self._server.sample()).in_recovery:
