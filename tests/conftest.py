@@ -44,6 +44,7 @@ SOAK = (
     "conformance/engine/test_following.py*mariadb",
     "conformance/engine/test_life.py*mariadb",
     "conformance/engine/test_rejoining.py*mariadb",
+    "conformance/engine/*postgresql",
     "conformance/store/*one-member",
     "integration/cli/test_sqlite_cluster.py*hangs_while_it_starts",
     "integration/replication/test_log_killed.py",
@@ -76,6 +77,8 @@ KEPT_IN_CI = (
     "integration/cluster/test_replicas.py*a_switchover_costs",
     "integration/mariadb/test_acknowledging.py*acknowledges_nothing_more",
     "integration/mariadb/test_receiving.py*salvages_its_relay_log",
+    "conformance/engine/*sealed_nodes_hold_does_not_grow*postgresql",
+    "conformance/engine/*commit_is_counted_saved_and_cut*postgresql",
     "integration/mariadb/test_rewinding.py*few_row_changes",
 )
 """Exceptions to `SOAK`. CI keeps at least one test for each entry of docs/guarantees.md."""

@@ -59,7 +59,7 @@ class PostgresSession(Session):
 
     async def _reach(self) -> str | None:
         self._request = await self._next_request(FIRST_PACKET_S)
-        if not self._request or (self._request == CANCEL_REQUEST and self._are_commits_blocked()):
+        if not self._request or (self._request == CANCEL_REQUEST and not await self._may_cancel()):
             self._client.close()
             return None
         refused = await super()._reach()
@@ -82,6 +82,17 @@ class PostgresSession(Session):
     def _question(self) -> Question:
         """Choose a replica by the client's address, so that a cancel request finds its query."""
         return replace(super()._question(), turn=zlib.crc32(self._arrival.ends.client[0].encode()))
+
+    async def _may_cancel(self) -> bool:
+        """Hold a cancel request while commits are blocked, since it could end one's wait."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + self._around.hold_s
+        while self._are_commits_blocked():
+            if self._client.is_gone or loop.time() >= deadline_s:
+                return False
+            self._news.clear()
+            await self._news_until(deadline_s)
+        return True
 
     def _are_commits_blocked(self) -> bool:
         view = self._around.view()

@@ -294,6 +294,7 @@ def test_positions_only_grow_and_nothing_is_applied_that_was_not_received(run: R
         async def look(node: NodeId) -> None:
             while not is_over.is_set():
                 shown[node].append(await stage.seen(node))
+                await asyncio.sleep(0)  # Observing a stopped server does not yield.
 
         async with asyncio.TaskGroup() as tasks:
             for node in shown:

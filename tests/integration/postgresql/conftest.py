@@ -1,8 +1,11 @@
 """Local PostgreSQL clusters, and helpers to query them."""
 
+import os
+import signal
 import subprocess
 import sys
 import time
+from contextlib import contextmanager
 
 import psycopg
 import pytest
@@ -18,7 +21,11 @@ WITHIN_S = 120
 
 def start_cluster(settings=None, **options):
     servers.directory("postgresql")
-    settings = {"cluster": {"lease_ttl_s": 20.0}, **(settings or {})}
+    settings = {
+        "cluster": {"lease_ttl_s": 20.0},
+        "router": {"lag_max_s": 600.0, "hold_s": 60.0},
+        **(settings or {}),
+    }
     return primacy.local_cluster(
         engine="postgresql", partitions=False, settings=settings, timeout_s=WITHIN_S, **options
     )
@@ -55,6 +62,21 @@ def eventually(check):
             failure = error
         time.sleep(0.1)
     raise TimeoutError("the condition did not become true") from failure
+
+
+@contextmanager
+def commits_blocked(cluster):
+    receivers = {
+        node: admin(cluster, node, "SELECT pid FROM pg_stat_wal_receiver")
+        for node in cluster.replicas
+    }
+    for pid in receivers.values():
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for pid in receivers.values():
+            os.kill(pid, signal.SIGCONT)
 
 
 def tool(name, *arguments):

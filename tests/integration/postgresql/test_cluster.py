@@ -1,10 +1,8 @@
 """PostgreSQL clients through the router, and a failover, on one shared cluster."""
 
 import asyncio
-import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 
 import asyncpg
 import psycopg
@@ -12,6 +10,7 @@ import pytest
 from tests.integration.postgresql.conftest import (
     WITHIN_S,
     admin,
+    commits_blocked,
     eventually,
     query,
     start_cluster,
@@ -90,21 +89,6 @@ def test_the_router_address_grants_no_trust(cluster):
     for user in ("postgres", "primacy_agent", "primacy_node_a"):
         with pytest.raises(psycopg.OperationalError, match=r"authentication failed|certificate"):
             query(cluster.url, "SELECT 1", user=user)
-
-
-@contextmanager
-def commits_blocked(cluster):
-    receivers = {
-        node: admin(cluster, node, "SELECT pid FROM pg_stat_wal_receiver")
-        for node in cluster.replicas
-    }
-    for pid in receivers.values():
-        os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        for pid in receivers.values():
-            os.kill(pid, signal.SIGCONT)
 
 
 def test_a_cancelled_commit_is_not_reported_as_successful(cluster):

@@ -1,12 +1,20 @@
 """Configuration changes, node changes, cascading and logical slots on PostgreSQL clusters."""
 
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
 import tomlkit
 from tests import servers
-from tests.integration.postgresql.conftest import admin, command, eventually, query, start_cluster
+from tests.integration.postgresql.conftest import (
+    admin,
+    command,
+    commits_blocked,
+    eventually,
+    query,
+    start_cluster,
+)
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
@@ -28,6 +36,9 @@ def apply(cluster, hba=None, **settings):
 def test_settings_are_checked_and_then_reloaded_or_restarted(cluster):
     assert "work_mem" in apply(cluster, work_mem="plenty").stderr
     started = on_all(cluster, "SELECT pg_postmaster_start_time()")
+    refused = apply(cluster, hba=["host all all all md5 colour=red"])
+    assert refused.returncode != 0
+    assert "colour" in refused.stdout + refused.stderr
     rules = ["host app all all scram-sha-256"]
     done = apply(cluster, hba=rules, work_mem="7MB")
     assert done.returncode == 0, done
@@ -122,3 +133,19 @@ def test_a_logical_slot_survives_a_failover_and_the_way_back():
         eventually(is_synchronised)
         query(cluster.url, "INSERT INTO fed VALUES (42)")
         assert "n[integer]:42" in admin(cluster, cluster.switchover(old), changes)
+
+
+def test_the_router_withholds_a_cancel_and_explains_a_refusal():
+    with start_cluster({"router": {"hold_s": 1.0}}) as cluster, ThreadPoolExecutor() as pool:
+        primary = cluster.primary
+        with psycopg.connect(cluster.url, autocommit=True) as connection:
+            with commits_blocked(cluster):
+                commit = pool.submit(connection.execute, "CREATE TABLE waited (n int)")
+                eventually(lambda: "blocked" in command(cluster, "status").stdout)
+                connection.cancel_safe()
+                assert not commit.done()
+            assert commit.exception(60) is None
+        assert command(cluster, "pause").returncode == 0
+        cluster.processes.signal_part(primary, "database", signal.SIGKILL)
+        with pytest.raises(psycopg.OperationalError, match="primacy: no database"):
+            query(cluster.url, "SELECT 1")

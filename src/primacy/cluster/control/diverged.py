@@ -69,7 +69,8 @@ async def dismiss(desk: ControlContext, ident: str | None) -> DivergedListAnswer
 def read_text(answer: DivergedAnswer) -> DivergedTextAnswer:
     """With the readable file's first lines. Blocks. `Unavailable` where this is not the host that
     has it."""
-    path = Path(answer.path).parent / READABLE_NAME
+    saved = Path(answer.path)  # PostgreSQL saves a text listing instead of SQL.
+    path = saved if saved.suffix == ".txt" else saved.parent / READABLE_NAME
     try:
         with path.open(encoding="utf-8", errors="replace") as file:
             text = "".join(_shown(line) for line in itertools.islice(file, LINES_SHOWN_MAX))
