@@ -1,5 +1,6 @@
 """The commands that keep running in the foreground: `run`, `router` and `demo`."""
 
+import os
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -26,8 +27,13 @@ def run(
     """Run a node's agent, which manages its database and router.
 
     Events are logged to standard error. Stopping the agent leaves the database and router running,
-    so a restart within the lease causes no outage. `primacy stop` stops the whole node.
+    so a restart within the lease causes no outage. `primacy stop` stops the whole node, as
+    does SIGTERM when this is the first process of a container.
     """
+    if os.getpid() == 1:
+        from primacy.local.container import run_as_init
+
+        raise typer.Exit(run_as_init(path_of(config).absolute(), node, note=complain))
     found = loaded(config)
     check_run(found, node)
     for each in warnings(found):

@@ -1,0 +1,84 @@
+# Three nodes on separate hosts. docs/guides/containers.md explains how to create the Secret.
+apiVersion: v1
+kind: Service
+metadata:
+  name: primacy
+spec:
+  clusterIP: None
+  # The nodes must find each other before any of them is ready.
+  publishNotReadyAddresses: true
+  selector: {app: primacy}
+  ports:
+    - {name: read-write, port: 3307}
+    - {name: read-only, port: 3308}
+    - {name: api, port: 7104}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: primacy
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: primacy}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: primacy
+spec:
+  serviceName: primacy
+  replicas: 3
+  # The first start needs all nodes.
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
+  selector:
+    matchLabels: {app: primacy}
+  template:
+    metadata:
+      labels: {app: primacy}
+    spec:
+      terminationGracePeriodSeconds: 60
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: primacy}
+      containers:
+        - name: primacy
+          image: registry.example/primacy  # Replace with the image that you built.
+          args: ["$(NODE)", "/bundles/$(NODE).tar"]
+          env:
+            - name: NODE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+          # No CPU limit: throttling can cost the primary its lease.
+          resources:
+            requests: {cpu: 500m, memory: 512Mi}
+          startupProbe:
+            httpGet: {path: /liveness, port: 7104, scheme: HTTPS}
+            periodSeconds: 2
+            failureThreshold: 150
+          livenessProbe:
+            httpGet: {path: /liveness, port: 7104, scheme: HTTPS}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readiness, port: 7104, scheme: HTTPS}
+            periodSeconds: 2
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/primacy}
+            - {name: bundles, mountPath: /bundles, readOnly: true}
+      volumes:
+        - name: bundles
+          secret: {secretName: primacy-bundles, defaultMode: 0400}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}
