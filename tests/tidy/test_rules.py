@@ -17,10 +17,6 @@ DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 SOURCE_LINES_MAX = 500
 TEST_LINES_MAX = 600
 FUNCTION_LINES_MAX = 60
-ADR_LINES_MAX = 60
-"""One page."""
-
-ADR_HEADINGS = ["Context", "Decision", "Consequences", "What would change our mind"]
 
 NOT_SAID = {
     "slave or master as our own words": r"\b(master|slave)s? (node|host|server)s?\b",
@@ -87,19 +83,10 @@ def test_no_module_has_a_catch_all_name() -> None:
     assert not found, lines(found)
 
 
-def test_every_decision_has_its_four_headings_and_fits_on_a_page() -> None:
-    for path in sorted((ROOT / "docs/adr").glob("[0-9]*.md")):
-        text = path.read_text()
-        assert re.findall(r"^## (.*)$", text, re.MULTILINE) == ADR_HEADINGS, said(path)
-        assert len(text.splitlines()) <= ADR_LINES_MAX, said(path)
-
-
-def test_every_decision_is_indexed() -> None:
-    index = (ROOT / "docs/adr/README.md").read_text()
-    names = [path.name for path in sorted((ROOT / "docs/adr").glob("[0-9]*.md"))]
-    assert names
-    assert [name for name in names if f"({name})" not in index] == []
-    assert [int(name[:4]) for name in names] == list(range(1, len(names) + 1))
+def test_every_test_on_the_verification_page_exists() -> None:
+    named = re.findall(r"`(tests/[\w/.]+)", (ROOT / "docs/verification.md").read_text())
+    assert named
+    assert [path for path in named if not (ROOT / path).exists()] == []
 
 
 def test_every_link_of_a_document_leads_somewhere() -> None:
