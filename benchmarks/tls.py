@@ -31,9 +31,16 @@ def cpu_s(cluster: Cluster) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-async def count_operations(url: str, sql: str, clients: int, seconds: float) -> int:
-    connections = [await primacy.connect_async(url, isolation_level=None) for _ in range(clients)]
-    deadline = time.monotonic() + seconds
+async def measure(
+    cluster: Cluster, sql: str, routers: int, options: argparse.Namespace
+) -> tuple[float, float]:
+    """Return operations per second, and the nodes' CPU microseconds per operation."""
+    node = cluster.primary if routers == 1 else cluster.replicas[0]
+    url = f"primacy://{cluster.config.node(node).rw}/db?{cluster.url.partition('?')[2]}"
+    clients = range(options.clients)
+    connections = [await primacy.connect_async(url, isolation_level=None) for _ in clients]
+    before = cpu_s(cluster)
+    deadline = time.monotonic() + options.seconds
 
     async def client(number: int) -> int:
         count = 0
@@ -43,24 +50,14 @@ async def count_operations(url: str, sql: str, clients: int, seconds: float) -> 
         await connections[number].close()
         return count
 
-    return sum(await asyncio.gather(*map(client, range(clients))))
-
-
-def measure(
-    cluster: Cluster, sql: str, routers: int, options: argparse.Namespace
-) -> tuple[float, float]:
-    """Return operations per second, and the nodes' CPU microseconds per operation."""
-    node = cluster.primary if routers == 1 else cluster.replicas[0]
-    url = f"primacy://{cluster.config.node(node).rw}/db?{cluster.url.partition('?')[2]}"
-    before = cpu_s(cluster)
-    count = loops.run(count_operations(url, sql, options.clients, options.seconds))
+    count = sum(await asyncio.gather(*map(client, clients)))
     return count / options.seconds, (cpu_s(cluster) - before) / count * 1e6
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--clients", type=int, default=16)
-    parser.add_argument("--seconds", type=float, default=1.0)
+    parser.add_argument("--seconds", type=float, default=1.5)
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     with ExitStack() as stack:
@@ -75,7 +72,11 @@ def main() -> None:
         for name, sql in WORKLOADS.items():
             for routers in (1, 2):
                 rounds = [
-                    [value for each in clusters for value in measure(each, sql, routers, options)]
+                    [
+                        value
+                        for each in clusters
+                        for value in loops.run(measure(each, sql, routers, options))
+                    ]
                     for _ in range(options.rounds)
                 ]
                 plain, plain_us, tls, tls_us = map(statistics.median, zip(*rounds, strict=True))

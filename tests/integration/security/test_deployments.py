@@ -97,3 +97,12 @@ def test_status_reports_a_router_that_cannot_reach_the_primary():
         until(is_reported)
         os.kill(router, signal.SIGCONT)
         until(lambda: not is_reported())
+
+
+def test_a_server_that_changed_users_still_dies_with_its_guard():
+    with primacy.local_cluster(nodes=1, partitions=False, settings=LONG_LEASE) as cluster:
+        pids = cluster.processes.pids("a")
+        server = int((cluster.config.state_dir("a") / "run/db.pid").read_text())
+        os.kill(pids["agent"], signal.SIGSTOP)
+        os.kill(pids["guard"], signal.SIGKILL)
+        until(lambda: server not in [each.pid for each in cluster.processes.all_of("a")])

@@ -1,5 +1,7 @@
 """Routes as a table: who is asked, what is known, where it goes."""
 
+from dataclasses import replace
+
 import pytest
 
 from primacy.model import Epoch, Incarnation, Member, NodeId, Position, Revision
@@ -249,3 +251,17 @@ def test_what_replicas_tell_of_themselves_concerns_no_open_session() -> None:
     handover = Handover(request_id="1", epoch=Epoch(4), target=B, last_sequence=51)
     leaving = view(handover=handover, switchover_seen_at_s=NOW_S)
     assert state_of_rw(leaving, POLICY, now_s=NOW_S) != before
+
+
+def test_readers_use_an_elected_node_that_keeps_waiting_for_a_replica():
+    def elected(ago_s):
+        record = PrimaryRecord(node=B, incarnation=ONE, epoch=Epoch(5))
+        return replace(view(), primary=record, nodes={B: seen(B)}, elected_at_s=NOW_S - ago_s)
+
+    local = ToDatabase(B, None)
+    assert isinstance(asked(ro(B), elected(1)), Hold)
+    assert asked(ro(C), elected(10)) == ToPeer(B, None)
+    assert asked(ro(B, is_forwarded=True), elected(10)) == local
+    assert isinstance(asked(rw(B), elected(10)), Hold)
+    assert why_cut(local, elected(10), POLICY, now_s=NOW_S) is None
+    assert why_cut(local, view(B, elected_at_s=0), POLICY, now_s=NOW_S)

@@ -31,7 +31,7 @@ from primacy.coordination.embedded.protocol import (
     payload_of,
     request_in,
 )
-from primacy.coordination.embedded.requests import ClientRequest, Reply
+from primacy.coordination.embedded.requests import ClientRequest, Read, ReadStatus, Reply
 from primacy.errors import Compacted, Corrupt, Rejected
 from primacy.model import Address, Revision
 from primacy.net.network import PLAIN, Admit, Network
@@ -266,13 +266,19 @@ class StoreListener:
             del self._connections[connection]
             self._connections[connection] = None
         if connection.user and (refusal := connection.user.refusal(request)):
-            connection.send(Response(request.number, self._if_current(refusal)))
+            connection.send(Response(request.number, self._if_current(request, refusal)))
         else:
             self._dispatch(connection, request)
 
-    def _if_current(self, refusal: Failure) -> Failure:
-        """A member without a leader may not know the user's grants yet; the client asks another."""
-        return refusal if self._member.raft.leader is not None else Failure(Refusal.NOT_LEADER)
+    def _if_current(self, request: Request, refusal: Failure) -> Failure:
+        """A follower may not have applied a new grant yet, so it defers to the leader if it can."""
+        leader = self._member.raft.leader
+        match request.body:
+            case WatchKeys() | ReadStatus() | Read(is_serializable=True):
+                is_final = leader is not None
+            case _:
+                is_final = self._member.is_ready_leader
+        return refusal if is_final else Failure(Refusal.NOT_LEADER, leader=leader)
 
     def _dispatch(self, connection: Connection, request: Request) -> None:
         match request.body:
