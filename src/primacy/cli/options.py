@@ -24,6 +24,12 @@ ConsensusOption = Annotated[
     Literal["raft", "paxos"] | None,
     typer.Option(help="Consensus algorithm of the embedded store.", show_default="raft"),
 ]
+SourceOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--from", help="Start from a copy of this SQLite file or stopped server's data directory."
+    ),
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
 ApiOption = Annotated[
     str | None,

@@ -91,6 +91,12 @@ class Policy:
         return site + self.priority.get(node, 0) - below
 
     @property
+    def first_primary(self) -> NodeId:
+        """The node that creates the database of a new cluster."""
+        able = [node for node in self.data_nodes if node not in self.never_promote]
+        return max(sorted(able, reverse=True), key=self.weight)
+
+    @property
     def weights(self) -> Mapping[NodeId, int]:
         return {node: self.weight(node) for node in self.data_nodes}
 

@@ -84,6 +84,9 @@ class Cluster(Section):
     """Set by `primacy recover`. Nodes with another id are kept out."""
     nodes_version: Annotated[int, Field(ge=0)] = 0
     """Raised by `primacy node`, so that a node that was down can tell that its file is outdated."""
+    seed: bool = False
+    """Set by `--from`. The first primary starts from the data in `primacy.seed`, next to this
+    file, and then deletes that copy."""
     secret_file: str = "primacy.secret"
     """File with the secret that the nodes share: 32 bytes in hex, readable only by its owner."""
 
@@ -346,6 +349,10 @@ class Config(Section):
             for name in self.data_nodes
             if site and nodes[name].site == site and not nodes[name].never_promote
         )
+
+    @property
+    def seed_path(self) -> Path | None:
+        return self.directory / "primacy.seed" if self.cluster.seed else None
 
     @property
     def secret_path(self) -> Path:

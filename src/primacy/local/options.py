@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from primacy.config import DEFAULT_ENGINE, NODES_MAX
@@ -27,6 +28,8 @@ class ClusterOptions:
     """The embedded store's algorithm: "raft" (the default) or "paxos"."""
     tls: bool | None = None
     """Require TLS and credentials on every port."""
+    source: str | Path | None = None
+    """A SQLite file or a server's data directory. A new cluster starts from a copy of it."""
     settings: Settings = field(default_factory=dict)
     """Further configuration. Keys of a single node go under `{"nodes": {"c": {...}}}`."""
 
@@ -45,6 +48,7 @@ class ClusterOptions:
         """Return the settings that were asked for explicitly."""
         keys = {
             "cluster.engine": self.engine,
+            "cluster.seed": None if self.source is None else True,
             "tls.mode": "require" if self.tls else None,
             "api.token_file": "primacy.token" if self.tls else None,
             "cluster.consensus": self.consensus,

@@ -1,12 +1,15 @@
 """Create the directory of a local cluster, or check an existing one against the options."""
 
 import random
+import warnings
 from pathlib import Path
 
 from primacy.clock import SystemClock
 from primacy.config import CONFIG_NAME, Config, ConfigRejected, load, parse
 from primacy.config.loader import LOCAL_DIRECTORY
 from primacy.daemon.adapter import adapter_for
+from primacy.daemon.seeding import stage
+from primacy.engines.seed import Report
 from primacy.errors import NotFound, Rejected
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import ClusterOptions, Settings, merged
@@ -40,10 +43,17 @@ def existing(directory: Path) -> LocalCluster:
     return LocalCluster(directory, clock=SystemClock())
 
 
-def prepared(directory: Path, options: ClusterOptions, *, partitions: bool) -> LocalCluster:
+def prepared(
+    directory: Path,
+    options: ClusterOptions,
+    *,
+    partitions: bool,
+    progress: Report = lambda _: None,
+    warn: Report = warnings.warn,
+) -> LocalCluster:
     """Open or create the cluster's files, without starting any node."""
     is_new = not is_local(directory)
-    config = _create(directory, options) if is_new else _reopen(directory, options)
+    config = _create(directory, options, progress, warn) if is_new else _reopen(directory, options)
     return LocalCluster(
         directory,
         clock=SystemClock(),
@@ -53,7 +63,7 @@ def prepared(directory: Path, options: ClusterOptions, *, partitions: bool) -> L
     )
 
 
-def _create(directory: Path, options: ClusterOptions) -> Config:
+def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Report) -> Config:
     """Validate the options, then write every file except the configuration and the secret."""
     if orphans(directory):
         raise Rejected(
@@ -78,6 +88,9 @@ def _create(directory: Path, options: ClusterOptions) -> Config:
     if not directory.exists():
         make_open_folder(directory)
         (directory / ".gitignore").write_text("*\n")
+    if options.source is not None:
+        for warning in stage(config, Path(options.source), progress):
+            warn(warning)
     if config.tls.mode != "off":
         from primacy.security import bundles
 
@@ -88,6 +101,11 @@ def _create(directory: Path, options: ClusterOptions) -> Config:
 
 
 def _reopen(directory: Path, options: ClusterOptions) -> Config:
+    if options.source is not None:
+        raise Rejected(
+            f"the cluster in {directory} already exists, and its data is never replaced",
+            hint="Leave --from out to start it, or create another cluster with --dir.",
+        )
     config = load(directory / CONFIG_NAME)
     differences = _differences(config.model_dump(), options.requested())
     if differences:

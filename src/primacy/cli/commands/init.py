@@ -18,7 +18,9 @@ import typer
 
 from primacy.cli.commands.users import FILE_NAME, FILE_NAME_RULE, user_line
 from primacy.cli.format import complain, say, say_json
-from primacy.cli.options import ConfigOption, JsonOption
+from primacy.cli.options import ConfigOption, JsonOption, SourceOption
+from primacy.cli.progress import progress_printer
+from primacy.cluster.policy import Policy
 from primacy.config import (
     DEFAULT_ENGINE,
     ENGINE_KEYS,
@@ -34,6 +36,7 @@ from primacy.config import (
     warnings,
 )
 from primacy.config.sections import PORTS_PER_NODE
+from primacy.daemon.seeding import stage
 from primacy.security import bundles
 from primacy.security.bundles import TOKEN_FILE, create_secret
 
@@ -61,6 +64,7 @@ class InitOptions:
     state_dir: str = ""
     is_insecure: bool = False
     has_tls: bool = False
+    has_seed: bool = False
     base_port: int | None = None
     listen: str = ""
     has_token: bool = False
@@ -77,6 +81,7 @@ def rendered(wish: InitOptions) -> str:
             "engine": wish.engine,
             "profile": wish.profile,
             "state_dir": wish.state_dir or None,
+            "seed": wish.has_seed or None,
             "insecure": wish.is_insecure or None,
         },
         "tls": {"mode": "require" if wish.has_tls else None},
@@ -157,6 +162,9 @@ def next_steps(config: Config, path: Path, *, user: str = "") -> list[str]:
             f"Copy {', '.join(files[:-1])} and {files[-1]} (mode 0600) into one directory on"
             f" each of {', '.join(hosts)}."
         )
+    if config.seed_path is not None and not all(map(is_loopback, hosts)):
+        host = config.node(Policy(data_nodes=config.data_nodes).first_primary).host
+        steps.append(f"Move {config.seed_path.name} into the directory of {path.name} on {host}.")
     steps += [
         f"On {config.nodes[name].host}: `primacy run --node {name}`." for name in config.members
     ]
@@ -227,6 +235,7 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
         str,
         typer.Option(help="Create a SQL user and write its password to NAME.password."),
     ] = "",
+    source: SourceOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -257,6 +266,7 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
         is_insecure=True,
         base_port=base_port,
         listen=listen,
+        has_seed=source is not None,
         has_users=bool(user) and engine == "sqlite",
     )
     tables = checked(rendered(wish), path.parent).nodes.values()  # With normalised hosts.
@@ -264,6 +274,8 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
     tls = tls or not (insecure or is_local)
     text = rendered(replace(wish, is_insecure=insecure, has_tls=tls, has_token=token or tls))
     made = checked(text, path.parent)
+    for warning in stage(made, source, progress_printer()) if source else ():
+        complain(f"note: {warning}")
     is_new_secret = _write_files(made, path, text, user)
     _tell(made, path, is_new_secret=is_new_secret, user=user, as_json=as_json)
 

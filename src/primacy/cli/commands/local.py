@@ -3,14 +3,14 @@
 import os
 import shlex
 import tomllib
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from primacy.cli.format import complain, say, say_json
-from primacy.cli.options import ConsensusOption, JsonOption, run_to_end
+from primacy.cli.options import ConsensusOption, JsonOption, SourceOption, run_to_end
+from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
 from primacy.cluster.control.requests import SWITCHOVER_WITHIN_S
 from primacy.config import CONFIG_VARIABLE, DEFAULT_ENGINE, ENGINES, path_of
@@ -23,8 +23,6 @@ from primacy.local.processes import kill_all
 from primacy.local.setup import existing, is_local, orphans, prepared
 from primacy.local.shutdown import hand_over
 from primacy.runtime.files import lock_directory
-
-PROGRESS_EVERY_S = 5.0
 
 DirectoryOption = Annotated[
     Path | None,
@@ -60,6 +58,7 @@ def up(
     *,
     engine: EngineOption = None,
     nodes: NodesOption = None,
+    source: SourceOption = None,
     consensus: ConsensusOption = None,
     tls: Annotated[bool, typer.Option("--tls", help="Require TLS and credentials.")] = False,
     directory: DirectoryOption = None,
@@ -74,12 +73,15 @@ def up(
     options = ClusterOptions(
         engine=engine,
         nodes=nodes,
+        source=source,
         consensus=consensus,
         tls=tls or None,
         settings=merged(*map(_setting, settings or [])),
     )
-    processes = prepared(_directory(directory), options, partitions=False)
-    cluster = Cluster(processes, timeout_s=timeout_s, progress=_progress())
+    processes = prepared(
+        _directory(directory), options, partitions=False, progress=progress_printer(), warn=complain
+    )
+    cluster = Cluster(processes, timeout_s=timeout_s, progress=progress_printer("waiting: "))
     lock = lock_directory(cluster.directory)  # A second `up` would start each agent twice.
     stopped = [name for name in processes.nodes if not processes.is_agent_alive(name)]
     if stopped and not as_json:
@@ -158,19 +160,6 @@ def _setting(text: str) -> dict[str, Any]:
         return nested(key.strip(), tomllib.loads(f"value = {value}")["value"])
     except tomllib.TOMLDecodeError:
         return nested(key.strip(), value.strip())
-
-
-def _progress() -> Callable[[str], None]:
-    clock = SystemClock()
-    shown_s = clock.now_s()
-
-    def show(reason: str) -> None:
-        nonlocal shown_s
-        if clock.now_s() - shown_s >= PROGRESS_EVERY_S:
-            shown_s = clock.now_s()
-            complain(f"waiting: {reason}")
-
-    return show
 
 
 def _introduce(cluster: Cluster) -> None:

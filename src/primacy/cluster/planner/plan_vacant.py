@@ -63,8 +63,7 @@ def _bootstrap(view: View, policy: Policy) -> Plan:
 
 
 def _first_claim(view: View, policy: Policy) -> Plan:
-    able = [node for node in policy.data_nodes if node not in policy.never_promote]
-    first = max(sorted(able, reverse=True), key=policy.weight)
+    first = policy.first_primary
     if first != view.node:
         return wait(f"bootstrap: {first} goes first")
     if view.engine.state is ServerState.ABSENT:

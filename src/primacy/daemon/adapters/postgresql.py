@@ -16,7 +16,9 @@ from primacy.engines.api import Engine, ServerState
 from primacy.engines.postgresql.config_file import render_parameters
 from primacy.engines.postgresql.parameters import DEFAULTS
 from primacy.engines.postgresql.programs import find_bin_dir
+from primacy.engines.postgresql.seed import copy_seed
 from primacy.engines.postgresql.settings import AGENT_ROLE, PostgresSettings, node_role
+from primacy.engines.seed import Report
 from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.routing.postgresql import error_response
@@ -53,6 +55,10 @@ class PostgresAdapter:
             "`primacy sql` works only with the SQLite engine",
             hint=f"Use PostgreSQL's client: psql -h {address.host} -p {address.port}",
         )
+
+    def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
+        copy_seed(source, target, report)
+        return ["postgresql.conf and pg_hba.conf are not taken over; see [postgresql] for both"]
 
     def program_problems(self, config: Config) -> Iterator[Problem]:
         settings = _without_credentials(config, config.data_nodes[0])
@@ -124,6 +130,7 @@ def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
         peers=NodeMap(config, lambda each: each.database_door, data_only=True),
         upstreams=NodeMap(config, lambda each: each.upstream, data_only=True),
         state_dir=config.state_dir(node),
+        seed=config.seed_path,
         secret=b"",
         bin_dir=section.bin_dir and str(config.directory / section.bin_dir),
         unix_user=section.user,

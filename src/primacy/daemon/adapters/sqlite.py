@@ -16,6 +16,7 @@ from primacy.config.live import NodeMap
 from primacy.daemon.adapter import HEALTH_SHARE, EngineContext
 from primacy.driver.target import SCHEME
 from primacy.engines.api import Engine, ServerState
+from primacy.engines.seed import Report
 from primacy.engines.sqlite.directory import Directory
 from primacy.engines.sqlite.privileges import account_for
 from primacy.engines.sqlite.server.spec import Limits
@@ -76,6 +77,12 @@ class SqliteAdapter:
         target = f"?{query}" if query else ""
         return f"{SCHEME}://{login}{doors}/{config.sqlite.database}{target}"
 
+    def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
+        from primacy.engines.sqlite.storage.importing import import_file
+
+        settings = _settings(config, config.data_nodes[0], secret=b"")
+        return import_file(source, target, settings.storage, report)
+
     def program_problems(self, config: Config) -> Iterator[Problem]:
         yield from library_problems(apsw.sqlitelibversion(), apsw.compile_options)
 
@@ -112,6 +119,7 @@ def _settings(config: Config, node: NodeId, *, secret: bytes) -> SqliteSettings:
         pull_doors=NodeMap(config, lambda each: each.pull, data_only=True),
         clone_doors=NodeMap(config, lambda each: each.clone, data_only=True),
         state_dir=config.state_dir(node),
+        seed=config.seed_path,
         cluster_secret=secret,
         database=sqlite.database,
         logging=Logging(sqlite.logging),

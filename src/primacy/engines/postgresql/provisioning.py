@@ -14,6 +14,7 @@ from primacy.engines.postgresql.config_file import Role, remove_overrides, write
 from primacy.engines.postgresql.programs import VERSION_MIN, data_version
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.timelines import EPOCH_COMMENT
+from primacy.engines.seed import copy_tree, discard_seed, require_seed
 from primacy.errors import Rejected
 from primacy.model import ORIGIN, NodeId
 from primacy.runtime.files import replace_file
@@ -40,7 +41,10 @@ class Provisioner:
         self._directory.check_is(ServerState.ABSENT)
         settings, programs = self._settings, self._server.programs
         pgdata = await to_its_end(self._make_incoming)
-        if fill is None:
+        if fill is None and settings.seed is not None:
+            require_seed(settings.seed)
+            await to_its_end(copy_tree, settings.seed, pgdata, owner=settings.owner)
+        elif fill is None:
             user = f"--username={settings.superuser}"
             await programs.run("initdb", *_INITDB, *settings.initdb_options, user, "-D", pgdata)
         else:
@@ -62,6 +66,8 @@ class Provisioner:
             )
         await to_its_end(self._forget_epochs, pgdata)
         await to_its_end(self._adopt)
+        if settings.seed is not None:
+            await to_its_end(discard_seed, settings.seed)
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
         server, settings = self._server, self._settings

@@ -71,6 +71,8 @@ class PostgresSettings:
     hba: Sequence[str] = DEFAULT_HBA
     clone_mb_s: int = 0
     network: Network = field(default_factory=Network)
+    seed: Path | None = None
+    """The data from which the first primary starts; None for an empty database."""
     launcher: Path | None = None
     health_s: float = 2.0
     """How long the server may take to answer before it counts as hung."""

@@ -7,13 +7,17 @@
 A new directory is installed by an atomic rename. Data that primacy did not create is left alone.
 """
 
+import shutil
+from contextlib import closing
 from pathlib import Path
 
 from primacy.engines.api import ServerState
 from primacy.engines.directory import DataDirectory, Mark, new_incarnation
 from primacy.engines.layout import Layout
+from primacy.engines.seed import discard_seed, require_seed
 from primacy.engines.sqlite.storage.applier import Applier
-from primacy.engines.sqlite.storage.connection import StorageSettings
+from primacy.engines.sqlite.storage.connection import StorageSettings, open_copy
+from primacy.engines.sqlite.storage.schema import LOCAL
 from primacy.model import NodeId
 from primacy.replication.log.log import Log, LogLimits
 from primacy.runtime.files import sync_file
@@ -30,15 +34,22 @@ class Directory(DataDirectory[Mark]):
         super().__init__(layout, cluster=cluster, node=node, engine=ENGINE, marks=Mark)
         self._database = database
 
-    def make_empty(self) -> None:
-        """ABSENT -> STOPPED: an empty database and an empty log, with a new incarnation."""
+    def make_empty(self, seed: Path | None = None) -> None:
+        """Create an empty log, and a database that is empty or a copy of `seed`."""
         self.check_is(ServerState.ABSENT)
         incoming = self.clear_incoming()
         path = database_in(incoming, self._database)
+        if seed is not None:
+            require_seed(seed)
+            shutil.copyfile(seed, path)
+            with closing(open_copy(path)) as copy:
+                copy.execute(f"DROP TABLE IF EXISTS {LOCAL}")  # A position in another log.
         Applier(path, StorageSettings()).close()
         Log.open(incoming / LOG_NAME, limits=LogLimits(), events=ignore).close()
         sync_file(path)
         self.adopt_incoming()
+        if seed is not None:
+            discard_seed(seed)
 
     def adopt_incoming(self) -> None:
         """`incoming` becomes `data` with a new incarnation; what was there goes aside."""

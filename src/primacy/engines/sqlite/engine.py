@@ -136,7 +136,7 @@ class SqliteEngine:
         state, _ = self._directory.state()
         if state is ServerState.STOPPED:
             return
-        await to_its_end(self._directory.make_empty)
+        await to_its_end(self._directory.make_empty, self._settings.seed)
         await self._bind_notes()
         self._tell("database-initialised")
 

@@ -95,6 +95,8 @@ class SqliteSettings:
     network: Network = PLAIN
     account: Account | None = None
     """The Unix account of the server. None: the agent's."""
+    seed: Path | None = None
+    """The data from which the first primary starts; None for an empty database."""
     launcher: Path | None = None
     """The socket of the host's launcher, which then starts the guards; None: the agent does."""
     page_path: Path | None = None

@@ -18,7 +18,7 @@ from primacy.model import Epoch, NodeId, Position
 VERSION = 1
 
 RECORD_BYTES_MAX = 16 << 20
-"""One transaction. Below what a frame of the wire may carry, with room for its envelope."""
+"""One record. Below what a frame of the wire may carry, with room for its envelope."""
 
 _SEALED = struct.Struct("<II8s")  # Length, checksum, chain.
 _BODY = struct.Struct("<BBHQ16sQqQ")
@@ -47,6 +47,12 @@ class Kind(IntEnum):
     CHECKPOINT = 7
     GTID_LIST = 8
     """Stands at the head of a file and nowhere else: not part of the sequence, not sent."""
+    PART = 9
+    """A piece of a large transaction (`transactions.py`). Needs feature level 2."""
+
+
+DATA = frozenset({Kind.ROWS, Kind.STATEMENT, Kind.DDL})
+"""The records whose payload is a whole transaction."""
 
 
 _KINDS = {int(kind): kind for kind in Kind}

@@ -1,0 +1,51 @@
+"""Prepares the data from which a new cluster starts, for any engine. See `engines/seed.py`."""
+
+import tempfile
+from pathlib import Path
+from typing import Protocol, runtime_checkable
+
+from primacy.config import Config
+from primacy.daemon.adapter import adapter_for
+from primacy.engines.seed import Report
+from primacy.errors import NotFound, Rejected
+from primacy.runtime.files import sync_directory
+
+
+@runtime_checkable
+class CopiesSeed(Protocol):
+    """An adapter whose engine can start from existing data."""
+
+    def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
+        """Copy `source` durably and return warnings. Raises `Rejected` if it cannot be used."""
+        ...
+
+
+def stage(config: Config, source: Path, report: Report) -> list[str]:
+    """Put a checked copy of `source` at `config.seed_path`, and return warnings about it.
+
+    `source` is not modified, and a failure leaves nothing behind. Blocks.
+    """
+    adapter, seed = adapter_for(config), config.seed_path
+    if seed is None or not isinstance(adapter, CopiesSeed):
+        raise Rejected(
+            f"this {config.cluster.engine} cluster cannot start from existing files",
+            hint="Start it empty and load a dump.",
+        )
+    if not source.exists():
+        raise NotFound(f"{source} does not exist", hint="Check the path given with --from.")
+    if seed.exists():
+        raise Rejected(f"{seed} exists and is never overwritten", hint="Move it away.")
+    if seed.resolve().is_relative_to(source.resolve()):
+        raise Rejected(
+            f"{source} contains the new cluster's directory", hint="Name the database itself."
+        )
+    for node in config.data_nodes:
+        if (data := config.state_dir(node) / "data").exists():
+            raise Rejected(f"{data} exists already", hint="Choose another state directory.")
+    seed.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".seed-", dir=seed.parent) as scratch:
+        copy = Path(scratch) / seed.name
+        warnings = adapter.copy_seed(config, source, copy, report)
+        copy.rename(seed)
+    sync_directory(seed.parent)
+    return warnings

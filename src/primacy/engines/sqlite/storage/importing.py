@@ -1,0 +1,147 @@
+"""Copies an application's SQLite file and lists what a cluster could not serve or replicate.
+
+The source is read in one transaction, including its WAL, so the application may keep running. All
+checks run on the copy, under the same rules and limits as a client's statements.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import apsw
+
+from primacy.engines.seed import Report
+from primacy.engines.sqlite.storage import schema
+from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
+from primacy.engines.sqlite.storage.connection import (
+    VALUE_BYTES_MAX,
+    StorageSettings,
+    open_copy,
+    open_writer,
+    set_flag,
+)
+from primacy.engines.sqlite.storage.images import quoted
+from primacy.engines.sqlite.storage.prepare import check_program
+from primacy.engines.sqlite.storage.recorder import AUTOMERGE_ROWID
+from primacy.errors import Rejected
+from primacy.runtime.files import sync_file
+
+STEP_PAGES = 4096
+
+_OBJECTS = """
+SELECT type, name, rootpage FROM sqlite_schema WHERE name NOT LIKE 'sqlite!_%' ESCAPE '!'"""
+_COLUMNS = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden = ?"
+_ORDINARY, _VIRTUAL = 0, 2
+
+
+def import_file(source: Path, target: Path, settings: StorageSettings, report: Report) -> list[str]:
+    """Copy `source` to `target` and return warnings. `Rejected` lists everything unsupported."""
+    if not source.is_file():
+        raise Rejected(
+            f"{source} is not a SQLite file", hint="For a server's data directory, add --engine."
+        )
+    rules = Authorizer()
+    rules.caller = Caller.OWN
+    try:
+        _copy(source.resolve(), target, settings, report)
+        with closing(open_writer(target, settings, rules=rules, vfs="unix")) as copy:
+            set_flag(copy, "foreign_keys", 0)
+            set_flag(copy, "writable_schema", 1)  # So that shadow tables can be checked too.
+            if problems := list(_problems(copy, rules, report)):
+                listed = "".join(f"\n  - {each}" for each in problems)
+                raise Rejected(
+                    f"a cluster cannot start from {source}:{listed}",
+                    hint="Correct this in the file and try again.",
+                )
+            warnings = list(_warnings(copy))
+    except (apsw.Error, UnicodeDecodeError) as error:
+        raise Rejected(
+            f"{source} cannot be imported: {error}",
+            hint="Check that `sqlite3` can open it. Load a SQL dump with `primacy sql` instead.",
+        ) from error
+    sync_file(target)
+    return warnings
+
+
+def _copy(source: Path, target: Path, settings: StorageSettings, report: Report) -> None:
+    target.touch(mode=0o600)
+    with (
+        closing(apsw.Connection(str(source), flags=apsw.SQLITE_OPEN_READONLY)) as original,
+        closing(open_copy(target)) as copy,
+    ):
+        original.set_busy_timeout(settings.busy_timeout_ms)
+        original.execute("BEGIN; SELECT count(*) FROM sqlite_schema").fetchall()
+        with copy.backup("main", original, "main") as backup:
+            while not backup.step(STEP_PAGES):
+                report(f"copying {source}: {1 - backup.remaining / backup.page_count:.0%}")
+
+
+def _problems(copy: apsw.Connection, rules: Authorizer, report: Report) -> Iterator[str]:
+    objects = list(copy.execute(_OBJECTS))
+    is_from_cluster = copy.table_exists("main", schema.LOCAL)
+    for kind, name, root_page in objects:
+        if name.lower().startswith(schema.OWN):
+            if not is_from_cluster:
+                yield f"{kind} {name}: names that begin with {schema.OWN} are reserved"
+        elif kind == "table":
+            report(f"checking table {name}")
+            if found := _table_problem(copy, rules, name, is_virtual=not root_page):
+                yield f"table {name}: {found}"
+    try:
+        schema.load(copy)
+    except Rejected as error:
+        yield error.what
+
+
+def _table_problem(copy: apsw.Connection, rules: Authorizer, name: str, *, is_virtual: bool) -> str:
+    try:
+        return _check_virtual(copy, name) if is_virtual else _check_table(copy, rules, name)
+    except Rejected as error:
+        return error.what
+    except apsw.TooBigError:
+        return f"it has a value of more than {VALUE_BYTES_MAX >> 20} MiB"
+    except UnicodeDecodeError:
+        return "it has text that is not valid UTF-8; store such bytes as a BLOB"
+    except (apsw.SQLError, apsw.CorruptError) as error:
+        return str(error)
+
+
+def _check_table(copy: apsw.Connection, rules: Authorizer, name: str) -> str:
+    """Prepare each kind of write, which also compiles triggers and indexes, and read every row."""
+    table = quoted(name)
+    columns = [quoted(column) for (column,) in copy.execute(_COLUMNS, (name, _ORDINARY))]
+    for sql in (
+        f"INSERT INTO {table} DEFAULT VALUES",
+        f"UPDATE {table} SET {', '.join(f'{each} = {each}' for each in columns)}",
+        f"DELETE FROM {table}",
+    ):
+        check_program(copy, rules, sql, ())
+    deque(copy.execute(f"SELECT * FROM {table}"), maxlen=0)
+    verdict = copy.execute(f"PRAGMA quick_check({table})").fetchall()[0][0]
+    return "" if verdict == "ok" else f"PRAGMA quick_check reports: {verdict}"
+
+
+def _check_virtual(copy: apsw.Connection, name: str) -> str:
+    copy.execute(_COLUMNS, (name, _ORDINARY)).fetchall()  # Loads its module.
+    settings = f"{name}_stat"
+    if copy.execute("SELECT type FROM pragma_table_list(?)", (settings,)).get != "shadow":
+        return ""
+    merges = copy.execute(f"SELECT value FROM {quoted(settings)} WHERE id = {AUTOMERGE_ROWID}").get
+    return "automerge cannot be replicated; set it to 0" if merges else ""
+
+
+def _warnings(copy: apsw.Connection) -> Iterator[str]:
+    enforced = "foreign keys are enforced unless a client runs PRAGMA foreign_keys = OFF"
+    for kind, name, root_page in list(copy.execute(_OBJECTS)):
+        try:
+            if kind == "view":
+                copy.execute(f"EXPLAIN SELECT * FROM {quoted(name)}").fetchall()
+            elif kind == "table" and root_page:
+                if copy.execute(_COLUMNS, (name, _VIRTUAL)).fetchall():
+                    yield f"table {name} has a VIRTUAL column, so its writes must be deterministic"
+                orphans = "SELECT count(*) FROM pragma_foreign_key_check(?)"
+                if count := copy.execute(orphans, (name,)).get:
+                    yield f"table {name} has foreign key violations ({count}); {enforced}"
+        except apsw.SQLError as error:
+            yield f"{kind} {name}: {error}" + (f"; {enforced}" if kind == "table" else "")
