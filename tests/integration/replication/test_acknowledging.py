@@ -33,16 +33,13 @@ class Primary:
         node.door.serve(SourceEpoch(EPOCH, (Hop(node.name),)))
 
     async def append(self, *entries: Entry) -> Point:
-        def work() -> Point:
-            log = self.node.log
-            after = log.end.index
-            data = log.append(entries, epoch=EPOCH, source=self.node.name)
-            self.leading.appended(data, after, log.end)
-            durable = log.sync()
-            self.leading.persisted(durable)
-            return durable
-
-        return await asyncio.to_thread(work)
+        log = self.node.log
+        after = log.end.index
+        data = log.append(entries, epoch=EPOCH, source=self.node.name)
+        self.leading.appended(data, after, log.end)
+        durable = await asyncio.to_thread(log.sync)
+        self.leading.persisted(durable)
+        return durable
 
     async def write(self, payload: bytes) -> Point:
         return await self.append(Entry(Kind.ROWS, payload, 1, 2))
@@ -51,7 +48,7 @@ class Primary:
         return await self.append(epoch_entry(self.node.name, schema_hash=0, commit_time_us=0))
 
     async def acknowledged(self, point: Point) -> None:
-        await asyncio.to_thread(self.leading.acknowledged, point)
+        await self.leading.acknowledged(point)
 
 
 @asynccontextmanager
@@ -144,7 +141,7 @@ def test_where_nothing_is_asked_for_no_commit_waits_for_the_loop(tmp_path: Path)
             primary = Primary(a, Requirement(acks=0))
             row = await primary.begin()
             primary.leading.open()
-            primary.leading.acknowledged(row)  # In the loop's own thread: it would wait for ever.
+            assert primary.leading.acknowledged(row).done()
             assert primary.leading.held(Requirement(acks=0)) == row.index
 
     asyncio.run(story())

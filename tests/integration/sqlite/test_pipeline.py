@@ -1,5 +1,6 @@
 """The writer's thread on a real database and log: groups, and what happens when one cannot end."""
 
+import asyncio
 import itertools
 import queue
 import random
@@ -12,6 +13,7 @@ import apsw
 import pytest
 
 from primacy.clock import SystemClock
+from primacy.engines.sqlite.server import group, interactive
 from primacy.engines.sqlite.server.committer import Committer, Outside, State
 from primacy.engines.sqlite.server.jobs import Answer, Job, Own
 from primacy.engines.sqlite.server.pipeline import Pipeline
@@ -52,7 +54,6 @@ class Stage:
             acknowledged=self._acknowledged,
             permits=lambda _epoch: self.is_permitted,
             applied=lambda _point: None,
-            post=lambda work: work(),
             opened=self.opened.put,
             ended=lambda state, why: self.ended.put((state, why)),
         )
@@ -66,21 +67,36 @@ class Stage:
             clock=SystemClock(),
             events=ignore,
         )
-        self.pipeline = Pipeline(self.committer)
-        self.pipeline.start()
+        self.loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
+        self._thread.start()
+        self.pipeline = self.on_loop(Pipeline, self.committer)
 
-    def _acknowledged(self, point: Point) -> None:
+    def on_loop(self, function, *arguments, **options):
+        async def call():
+            result = function(*arguments, **options)
+            return await result if asyncio.iscoroutine(result) else result
+
+        return asyncio.run_coroutine_threadsafe(call(), self.loop).result(WAIT_S)
+
+    async def _acknowledged(self, point: Point) -> None:
         if self.acknowledge is not None:
-            self.acknowledge(point)
+            await asyncio.to_thread(self.acknowledge, point)
+
+    def held(self, owner, sql):
+        is_end = sql in ("COMMIT", "ROLLBACK")
+        asked = Asked(End(1, sql == "COMMIT") if is_end else Run(1, [Statement(sql, [[]])]), owner)
+        assert self.on_loop(self.pipeline.inbox.put_held, asked.job)
+        return asked
 
     def submit(self, sql: str, *, begin: Access = Access.NONE, owner: object = None) -> "Asked":
         asked = Asked(Run(1, [Statement(sql, [[]])], begin=begin), owner)
-        assert self.pipeline.inbox.put(asked.job)
+        assert self.on_loop(self.pipeline.inbox.put, asked.job)
         return asked
 
     def own(self, kind: Kind | None) -> int:
         answers: queue.Queue[int | PrimacyError] = queue.Queue()
-        assert self.pipeline.inbox.put_own(Own(kind, answers.put))
+        assert self.on_loop(self.pipeline.inbox.put_own, Own(kind, answers.put))
         answer = answers.get(timeout=WAIT_S)
         if isinstance(answer, PrimacyError):
             raise answer
@@ -94,8 +110,13 @@ class Stage:
             reader.close()
 
     def close(self) -> None:
-        self.pipeline.close("the test ends")
-        self.pipeline.join()
+        if self.loop.is_closed():
+            return
+        self.on_loop(self.pipeline.close, "the test ends")
+        self.on_loop(self.pipeline.join)
+        self.loop.call_soon_threadsafe(self.loop.stop)
+        self._thread.join()
+        self.loop.close()
         self.committer.writer.close()
         self.log.close()
 
@@ -104,6 +125,7 @@ class Asked:
     def __init__(self, request: Run | End, owner: object = None) -> None:
         self._answers: queue.Queue[Answer] = queue.Queue()
         self.job = Job(request, time.monotonic() + 60, self._answers.put, owner)
+        self.job.begins = getattr(request, "begin", None) is Access.WRITE
 
     @property
     def answer(self) -> Answer:
@@ -322,12 +344,12 @@ def test_doors_that_close_undo_the_transaction_that_holds_the_writer(stage: Stag
     assert isinstance(opened, Done)
     assert opened.is_in_transaction
     waiting = stage.submit("INSERT INTO t VALUES (2)")
-    stage.pipeline.close("a failover")
+    stage.on_loop(stage.pipeline.close, "a failover")
     refused = waiting.answer
     assert isinstance(refused, Failure)
     assert refused.branch is Branch.NOT_PRIMARY
     assert "was not started: a failover" in refused.what
-    stage.pipeline.join()
+    stage.on_loop(stage.pipeline.join)
     assert stage.rows("SELECT a FROM t") == []
 
 
@@ -341,9 +363,9 @@ def test_doors_that_close_interrupt_what_runs_and_its_group_is_not_logged(stage:
     release.set()
     assert isinstance(first.answer, Done)
     until(lambda: stage.committer.running is endless.job)
-    stage.pipeline.close("a failover")
+    stage.on_loop(stage.pipeline.close, "a failover")
     until(lambda: interrupted(stage, endless))
-    stage.pipeline.join()
+    stage.on_loop(stage.pipeline.join)
     for each in (before, endless, behind):
         refused = each.answer
         assert isinstance(refused, Failure)
@@ -356,13 +378,16 @@ def test_paused_doors_undo_what_is_not_logged_and_open_again(stage: Stage) -> No
     owner = object()
     held = stage.submit("INSERT INTO t VALUES (1)", begin=Access.WRITE, owner=owner)
     assert isinstance(held.answer, Done)
-    stage.pipeline.pause("a handover")
-    assert not stage.pipeline.inbox.put(Asked(RUN).job)
-    assert not stage.pipeline.inbox.put_held(Asked(End(2, is_commit=True), owner).job)
+    stage.on_loop(stage.pipeline.pause, "a handover", grace_s=0)
+    until(lambda: stage.pipeline.inbox.is_aborting)
+    assert not stage.on_loop(stage.pipeline.inbox.put, Asked(RUN).job)
+    assert not stage.on_loop(
+        stage.pipeline.inbox.put_held, Asked(End(2, is_commit=True), owner).job
+    )
     assert stage.own(None) == 2
     assert stage.own(Kind.MARKER) == 3
     assert stage.rows("SELECT a FROM t") == []
-    stage.pipeline.resume()
+    stage.on_loop(stage.pipeline.resume)
     assert isinstance(stage.submit("INSERT INTO t VALUES (5)").answer, Done)
     assert stage.rows("SELECT a FROM t") == [(5,)]
 
@@ -372,17 +397,17 @@ def test_a_pause_lets_what_is_being_logged_come_to_its_end_first(stage: Stage) -
     first = stage.submit("INSERT INTO t VALUES (0)")
     until(lambda: stage.log.end.index == 3)
     second = stage.submit("INSERT INTO t VALUES (1)")
-    stage.pipeline.pause("a handover")
+    stage.on_loop(stage.pipeline.pause, "a handover", grace_s=0)
     refused = second.answer
     assert isinstance(refused, Failure)
     assert refused.branch is Branch.NOT_PRIMARY
     assert not first.is_answered
     answers: queue.Queue[int | PrimacyError] = queue.Queue()
     barrier = Own(None, answers.put)
-    assert stage.pipeline.inbox.put_own(barrier)
+    assert stage.on_loop(stage.pipeline.inbox.put_own, barrier)
     release.set()
     assert answers.get(timeout=WAIT_S) == 3
-    assert not stage.pipeline.inbox.withdraw(barrier)
+    assert not stage.on_loop(stage.pipeline.inbox.withdraw, barrier)
     assert isinstance(first.answer, Done)
 
 
@@ -390,12 +415,12 @@ def test_a_heartbeat_waits_for_its_acknowledgement_and_a_marker_does_not(stage: 
     release = held_back(stage)
     beats: queue.Queue[int | PrimacyError] = queue.Queue()
     assert stage.own(Kind.MARKER) == 3
-    assert stage.pipeline.inbox.put_own(Own(Kind.HEARTBEAT, beats.put))
+    assert stage.on_loop(stage.pipeline.inbox.put_own, Own(Kind.HEARTBEAT, beats.put))
     until(lambda: stage.log.durable.index == 4)
     late = Own(Kind.MARKER, beats.put)
-    assert stage.pipeline.inbox.put_own(late)
+    assert stage.on_loop(stage.pipeline.inbox.put_own, late)
     assert beats.empty()
-    assert stage.pipeline.inbox.withdraw(late)
+    assert stage.on_loop(stage.pipeline.inbox.withdraw, late)
     release.set()
     assert beats.get(timeout=WAIT_S) == 4
     assert [header.kind for header, _ in decode(stage.log.read(2, bytes_max=10_000))] == [
@@ -412,11 +437,11 @@ def test_what_is_primacys_own_hears_of_the_end_of_the_reign(stage: Stage) -> Non
     with pytest.raises(Conflict, match=r"the epoch has ended: .*sealed for epoch 2"):
         stage.own(Kind.HEARTBEAT)
     answers: queue.Queue[int | PrimacyError] = queue.Queue()
-    assert stage.pipeline.inbox.put_own(Own(Kind.MARKER, answers.put))
-    stage.pipeline.close("in doubt")
+    assert stage.on_loop(stage.pipeline.inbox.put_own, Own(Kind.MARKER, answers.put))
+    stage.on_loop(stage.pipeline.close, "in doubt")
     left = answers.get(timeout=WAIT_S)
     assert isinstance(left, Conflict)
-    assert not stage.pipeline.inbox.put_own(Own(Kind.MARKER, answers.put))
+    assert not stage.on_loop(stage.pipeline.inbox.put_own, Own(Kind.MARKER, answers.put))
 
 
 def test_what_is_large_is_synced_in_parts(stage: Stage) -> None:
@@ -439,3 +464,62 @@ def test_what_is_large_is_synced_in_parts(stage: Stage) -> None:
     assert sum(grown) > 40_000_000
     assert max(grown) < 20_000_000
     assert stage.rows("SELECT count(*) FROM t") == [(11,)]
+
+
+def test_a_pause_lets_a_short_transaction_finish(stage):
+    assert stage.submit(INSERT, begin=Access.WRITE, owner="a").answer.is_in_transaction
+    stage.on_loop(stage.pipeline.pause, "a handover", grace_s=60)
+    assert not stage.on_loop(stage.pipeline.inbox.put, Asked(RUN).job)
+    assert stage.held("a", "COMMIT").answer.token == "a@1:3"
+    assert stage.own(None) == 3
+
+
+INSERT = "INSERT INTO t VALUES (1)"
+
+
+@pytest.fixture
+def first_commit(stage, monkeypatch):
+    """The COMMIT of client a, with the open transaction of client b on top of it."""
+    monkeypatch.setattr(group, "COLLECT_S", 60)
+    monkeypatch.setattr(interactive, "SHARE_S", 60)
+    assert stage.submit(INSERT, begin=Access.WRITE, owner="a").answer.last_rowid == 1
+    second = stage.submit(INSERT, begin=Access.WRITE, owner="b")
+    commit = stage.held("a", "COMMIT")
+    assert second.answer.last_rowid == 2
+    assert not commit.is_answered
+    return commit
+
+
+@pytest.mark.parametrize(("end", "rows"), [("COMMIT", 2), ("ROLLBACK", 1)])
+def test_interactive_transactions_share_a_commit(stage, first_commit, end, rows):
+    before = stage.committer.committed_groups
+    assert isinstance(stage.held("b", end).answer, Done)
+    assert first_commit.answer.token == "a@1:3"
+    assert stage.committer.committed_groups == before + 1
+    assert stage.rows("SELECT count(*) FROM t") == [(rows,)]
+
+
+def test_a_transaction_reads_only_acknowledged_rows(stage, first_commit):
+    release = held_back(stage)
+    query = stage.held("b", "SELECT rowid FROM t")
+    until(lambda: stage.log.durable.index == 3)
+    assert not query.is_answered
+    release.set()
+    assert query.answer.rows == [(1,), (2,)]
+    assert isinstance(first_commit.answer, Done)
+    assert stage.rows("SELECT rowid FROM t") == [(1,)]
+
+
+def test_a_slow_client_does_not_delay_the_commit_before_it(stage, first_commit, monkeypatch):
+    monkeypatch.setattr(interactive, "SHARE_S", 0)
+    stage.on_loop(stage.pipeline.inbox.wake)
+    assert isinstance(first_commit.answer, Done)
+    assert stage.rows("SELECT rowid FROM t") == [(1,)]
+    assert stage.held("b", "COMMIT").answer.token == "a@1:4"
+    assert stage.rows("SELECT rowid FROM t") == [(1,), (2,)]
+
+
+def test_a_failover_commits_nothing_of_a_shared_group(stage, first_commit):
+    stage.on_loop(stage.pipeline.close, "a failover")
+    assert first_commit.answer.branch is Branch.UNAVAILABLE
+    assert (stage.log.end.index, stage.rows("SELECT * FROM t")) == (2, [])

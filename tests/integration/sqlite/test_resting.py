@@ -72,7 +72,7 @@ def test_whoever_is_to_rest_gives_a_replay_up_and_its_caller_hears_so(
             assert "was cancelled at 1/2" in str(draining.result())
             assert resting.result().index == 3
             assert roles.now is RoleNow.RESTING
-            assert "was applied to 1/2" in str(await told(roles.drain(within_s=0)))
+            assert "has reached 1/2" in str(await told(roles.drain(within_s=0)))
             assert (await roles.drain(within_s=WAIT_S)).index == 3
 
     asyncio.run(work())

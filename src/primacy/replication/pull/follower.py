@@ -118,6 +118,8 @@ class Receiver:
         self._events = events
         self._limits = limits or PullLimits()
         self._status = ReceiverStatus()
+        self.is_apply_awaited = True
+        """Whether commits may be waiting for this node to apply them."""
         self._acknowledges = False
         self._applied = ORIGIN_POINT
         self._level_as_of_s = -math.inf
@@ -305,6 +307,7 @@ class Receiver:
             case Welcome():
                 self._show(ReceiverState.STREAMING, "")
             case Beat():
+                self.is_apply_awaited = news.awaits_applied
                 lag = Lag(missing, news.size_bytes, news.delay_s) if missing else LEVEL
         hop = Hop(own.following.node, lag.transactions, lag.size_bytes, lag.delay_s)
         self._status = replace(

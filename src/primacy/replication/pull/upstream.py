@@ -7,7 +7,6 @@ One thread appends records in order, and all that arrive during a sync share the
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Protocol, TypeVar, assert_never
 
@@ -47,6 +46,7 @@ from primacy.replication.pull.receiver import (
     TurnedAway,
 )
 from primacy.runtime.files import DiskFull
+from primacy.runtime.worker import Worker
 
 T = TypeVar("T")
 
@@ -85,31 +85,22 @@ class LogWriter:
     """The one thread that writes to the log while a receiver follows."""
 
     def __init__(self) -> None:
-        self._thread = ThreadPoolExecutor(1, "pull-disk")
-        self._under_way: Future[object] | None = None
+        self._worker = Worker("pull-disk")
 
-    def begin(self, work: Callable[[], T], then: Callable[["Future[T]"], None]) -> None:
-        """`then` hears in the event loop how it ended. There is one for each commit: no task."""
-        loop, future = asyncio.get_running_loop(), self._thread.submit(work)
-        self._under_way = future  # type: ignore[assignment]  # A Future of T is one of an object.
-        future.add_done_callback(lambda done: loop.call_soon_threadsafe(then, done))
+    def begin(self, work: Callable[[], T], then: Callable[[asyncio.Future[T]], None]) -> None:
+        """Call `then` on the event loop when the work has ended."""
+        self._worker.run(work).add_done_callback(then)
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Cancelled: the work goes on, and `idle` waits for it."""
-        future = self._thread.submit(work)
-        self._under_way = future  # type: ignore[assignment]  # As above.
-        return await asyncio.shield(asyncio.wrap_future(future))
+        """If the caller is cancelled the work continues, and `idle` waits for it."""
+        return await self._worker.run(work)
 
     async def idle(self) -> None:
-        """Until the thread does nothing, and whoever was to hear of it has. How that ended is told
-        by the next call."""
-        if self._under_way is not None:
-            ended = asyncio.wrap_future(self._under_way)
-            await asyncio.wait([ended])
-            ended.cancelled() or ended.exception()
+        """Wait for all earlier work and its callbacks."""
+        await self._worker.run(lambda: None)
 
     def close(self) -> None:
-        self._thread.shutdown(wait=True)
+        self._worker.close()
 
 
 class UpstreamConnection:
@@ -278,7 +269,7 @@ class UpstreamConnection:
                 partial(self._write, batch), partial(self._stored, sum(map(len, batch)))
             )
 
-    def _stored(self, size_bytes: int, done: "Future[Point]") -> None:
+    def _stored(self, size_bytes: int, done: asyncio.Future[Point]) -> None:
         self._offer()
         if self._ended.done():
             return

@@ -1,19 +1,20 @@
-"""From executed transactions to an acknowledged commit: what a group and a transaction that holds
-the writer have in common. In the writer's thread.
+"""Takes records from an open SQLite transaction to an acknowledged commit.
 
-    append -> sync -> acknowledgements -> the deadline page -> position row and COMMIT
+    append -> sync, while replicas receive -> acknowledgements -> deadline page -> COMMIT
+
+It runs on the event loop, and gives syncs and all large work to the writer's thread.
 """
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
-
-import apsw
+from functools import partial
+from typing import TypeVar
 
 from primacy.clock import Clock
 from primacy.engines.sqlite.server.failures import WRITES_RESUME, failure_of
-from primacy.engines.sqlite.server.jobs import Answer, Job
+from primacy.engines.sqlite.server.jobs import Job
 from primacy.engines.sqlite.server.spec import Limits
 from primacy.engines.sqlite.storage.recorder import Change
 from primacy.engines.sqlite.storage.writer import Writer
@@ -22,9 +23,14 @@ from primacy.model import Epoch, NodeId
 from primacy.replication.log.log import Log
 from primacy.replication.log.record import Entry, Kind, Point, epoch_entry
 from primacy.runtime.files import DiskFull, free_bytes
-from primacy.sqlwire.protocol import Branch, Failure
+from primacy.runtime.worker import Worker
 from primacy.sqlwire.tokens import token_prefix
 from primacy.telemetry import Event, Sink
+
+T = TypeVar("T")
+
+QUICK_BYTES_MAX = 256 << 10
+"""More data than this is not handled on the event loop."""
 
 
 class State(Enum):
@@ -42,21 +48,19 @@ class InDoubt(OutcomeUnknown):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outside:
-    """What the pipeline asks of others. Called in the writer's thread, but for the last two."""
+    """The pipeline's callbacks, all called on the event loop."""
 
     appended: Callable[[bytes, int, Point], None] | None
     """The log has grown by these records, behind that index, up to this point; not durable yet."""
     persisted: Callable[[Point], None] | None
     """A record that nobody is answered for is durable here: the epoch's own, a marker."""
-    acknowledged: Callable[[Point], None] | None
-    """Blocks until the policy holds for everything up to the point. What it raises means: it will
+    acknowledged: Callable[[Point], Awaitable[None]] | None
+    """Waits until the policy holds for everything up to the point. What it raises means: it will
     not be acknowledged here. None: no acknowledgement is asked for."""
     permits: Callable[[int], bool]
     """The deadline page: may an answer under this epoch pass now?"""
     applied: Callable[[Point], None]
     """Committed: readers see everything up to the point."""
-    post: Callable[[Callable[[], None]], None]
-    """Run in the event loop, in order."""
     opened: Callable[[int], None]
     """In the event loop: the epoch's own record is durable, at this index."""
     ended: Callable[[State, str], None]
@@ -64,7 +68,7 @@ class Outside:
 
 
 class Committer:
-    """Of one reign: it commits under one epoch and never under another."""
+    """Commits under one epoch."""
 
     def __init__(  # noqa: PLR0913 - all that a commit needs, once.
         self,
@@ -88,6 +92,7 @@ class Committer:
         self.committed_groups = 0
         self.token_prefix = token_prefix(node, epoch)
         """Of every transaction of this reign: its index follows."""
+        self.worker = Worker("writer")
         self._lacks_space = False
         self._log = log
         self._node = node
@@ -101,82 +106,73 @@ class Committer:
             if self.running is job:
                 self.writer.interrupt()
 
-    def open_epoch(self) -> None:
-        """The first write of a reign: its epoch's record."""
+    async def call(self, work: Callable[[], T], *, is_quick: bool) -> T:
+        """Run it at once, or in the writer's thread. A hand-off costs more than a small write."""
+        return work() if is_quick else await self.worker.run(work)
+
+    async def begin(self) -> None:
+        if not self.writer.try_begin():
+            await self.worker.run(self.writer.begin)
+
+    async def open_epoch(self) -> None:
+        """Write the epoch's first record."""
         if self._log.end.epoch < self._epoch:
             entry = epoch_entry(
                 self._node, schema_hash=self.writer.schema_hash, commit_time_us=self._now_us()
             )
-            self.writer.begin()
-            self.commit_entries([entry], is_answered=False)
-        index = self._log.first_of(self._epoch)
-        self.outside.post(lambda: self.outside.opened(index))
+            await self.begin()
+            await self._commit([entry], waits=False, is_quick=False)
+        self.outside.opened(self._log.first_of(self._epoch))
 
-    def commit_own(self, kind: Kind, *, waits: bool) -> None:
-        """A record of primacy's own, without data. `DiskFull`: nothing was logged."""
+    async def commit_own(self, kind: Kind, *, waits: bool) -> None:
+        """Write a record without data. After `DiskFull` nothing was logged."""
         entry = Entry(kind, b"", self.writer.schema_hash, self._now_us())
-        self.writer.begin()
-        try:
-            self.commit_entries([entry], is_answered=waits)
-        except DiskFull:
-            self.writer.rollback()
-            raise
+        await self.begin()
+        await self._commit([entry], waits=waits, is_quick=True)
 
-    def commit_changes(self, changes: Sequence[Change], jobs: Sequence[Job]) -> bool:
-        """To the log, to the policy, to the database. False: nothing was logged, and the jobs were
-        told so. Otherwise what fails ends the pipeline, and the jobs' outcome is unknown."""
+    async def commit_changes(self, changes: Sequence[Change], *, is_quick: bool) -> None:
+        """After `DiskFull` nothing was logged. After any other error the outcome is unknown."""
         now_us = self._now_us()
         entries = [Entry(c.kind, c.payload, c.schema_hash, now_us) for c in changes]
-        try:
-            self.commit_entries(entries)
-        except DiskFull as error:
-            self.writer.rollback()
-            for job in jobs:
-                self.answer(job, failure_of(error, job.request.number))
-            return False
-        except (PrimacyError, apsw.Error, OSError) as error:
-            self._cut(jobs, error)
-            raise
+        await self._commit(entries, waits=True, is_quick=is_quick)
         self.committed_groups += 1
-        return True
 
-    def commit_entries(self, entries: Sequence[Entry], *, is_answered: bool = True) -> None:
-        """`DiskFull`: nothing was logged. The page opens after the epoch's own record, which nobody
-        is answered for."""
-        after = self._log.end.index
-        data = self._log.append(entries, epoch=self._epoch, source=self._node)
-        if self.outside.appended is not None:
-            self.outside.appended(data, after, self._log.end)
-        end = self._log.sync()
-        if is_answered:
-            self._wait(end)
-        elif self.outside.persisted is not None:
-            self.outside.persisted(end)
-        if is_answered and not self.outside.permits(self._epoch):
-            self.writer.rollback()
+    async def _commit(self, entries: Sequence[Entry], *, waits: bool, is_quick: bool) -> None:
+        log, outside, after = self._log, self.outside, self._log.end.index
+        append = partial(log.append, entries, epoch=self._epoch, source=self._node)
+        try:
+            data = await self.call(append, is_quick=is_quick)
+            if outside.appended is not None:
+                outside.appended(data, after, log.end)
+            end = await self.worker.run(log.sync)
+            if waits:
+                await self._wait(end)
+            elif outside.persisted is not None:
+                outside.persisted(end)
+        except (DiskFull, InDoubt):
+            await self.worker.run(self.writer.rollback)
+            raise
+        is_quick = is_quick and not self.writer.commit_may_sync
+        await self.call(partial(self.writer.commit, end), is_quick=is_quick)
+        outside.applied(end)
+
+    async def _wait(self, end: Point) -> None:
+        """Wait for the required acknowledgements, then check the lease."""
+        hint = "They are committed only if the next primary has them."
+        try:
+            if self.outside.acknowledged is not None:
+                await self.outside.acknowledged(end)
+        except PrimacyError as error:
+            raise InDoubt(
+                f"records up to {end.position} are in the log and were not acknowledged: {error}",
+                hint=hint,
+            ) from error
+        if not self.outside.permits(self._epoch):
             raise InDoubt(
                 f"records up to {end.position} are in the log, and the lease of epoch "
                 f"{self._epoch} has ended",
-                hint="They are committed only if the next primary has them.",
+                hint=hint,
             )
-        self.writer.commit(end)
-        self.outside.applied(end)
-
-    def _wait(self, end: Point) -> None:
-        """Until the policy holds for everything up to here."""
-        if self.outside.acknowledged is None:
-            return
-        try:
-            self.outside.acknowledged(end)
-        except PrimacyError as error:
-            self.writer.rollback()
-            raise InDoubt(
-                f"records up to {end.position} are in the log and were not acknowledged: {error}",
-                hint="They are committed only if the next primary has them.",
-            ) from error
-
-    def token_at(self, index: int) -> str:
-        return f"{self.token_prefix}{index}"
 
     @property
     def end_index(self) -> int:
@@ -197,19 +193,8 @@ class Committer:
             self._lacks_space = True
             self.events(Event("sql-disk-full", {"free_bytes": left_bytes}))
         for job in jobs:
-            self.answer(job, failure_of(error, job.request.number))
+            job.answer(failure_of(error, job.request.number))
         return False
-
-    def is_wanted(self, job: Job) -> bool:
-        """False: it is not begun any more, and its client was told so."""
-        if job.is_withdrawn:
-            what, hint = "the request was cancelled before it started", "Nothing was applied."
-            self.answer(job, Failure(job.request.number, Branch.UNAVAILABLE, what, hint))
-            return False
-        if self.clock.now_s() > job.deadline_s:
-            self.answer(job, too_late(job))
-            return False
-        return True
 
     def runs(self, job: Job | None) -> None:
         """For whoever watches how long it takes. None: nothing that may be interrupted."""
@@ -217,23 +202,5 @@ class Committer:
             self.running_since_s = self.clock.now_s()
             self.running = job
 
-    def answer(self, job: Job, answer: Answer) -> None:
-        self.outside.post(lambda: job.answer(answer))
-
-    def _cut(self, jobs: Sequence[Job], error: Exception) -> None:
-        """Number 0: of the connection. Its driver takes the outcome for unknown."""
-        for job in jobs:
-            self.answer(job, Failure(0, Branch.OUTCOME_UNKNOWN, str(error), "Connect again."))
-
     def _now_us(self) -> int:
         return int(self.clock.wall_s() * 1_000_000)
-
-
-def too_late(job: Job) -> Failure:
-    return Failure(
-        job.request.number,
-        Branch.UNAVAILABLE,
-        "the request waited too long for the writer and was not started",
-        "Nothing was applied; try again. Look for a long transaction, or for "
-        "missing replicas in `primacy status`.",
-    )

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from primacy.engines.sqlite.server.failures import failure_of, timed_out
 from primacy.engines.sqlite.server.idempotency import IdempotencyTable, StoredAnswer
 from primacy.engines.sqlite.server.jobs import Job
+from primacy.engines.sqlite.storage.pragmas import FLAGS
 from primacy.engines.sqlite.storage.recorder import Change
 from primacy.engines.sqlite.storage.runner import Result, weight_of
 from primacy.engines.sqlite.storage.writer import Writer
@@ -18,6 +19,31 @@ from primacy.sqlwire.protocol import (
     Row,
     Run,
 )
+
+QUICK_EXECUTIONS_MAX = 16
+QUICK_VALUE_BYTES_MAX = 16 << 10
+_SIZED = (str, bytes)
+
+
+def is_quick(writer: Writer, job: Job) -> bool:
+    """Whether a request is small enough for the event loop, and gives the same if run again."""
+    run, pragmas = job.request, job.state.pragmas
+    if type(run) is not Run or run.describe or writer.client.overrides:
+        return False
+    if pragmas and any(
+        pragmas[name] != (name == "foreign_keys") for name in FLAGS & pragmas.keys()
+    ):
+        return False
+    count = 0
+    for statement in run.statements:
+        for row in statement.rows:
+            count += 1
+            if count > QUICK_EXECUTIONS_MAX or not writer.is_quick(statement.sql, row):
+                return False
+            for value in row.values() if type(row) is dict else row:
+                if isinstance(value, _SIZED) and len(value) > QUICK_VALUE_BYTES_MAX:
+                    return False
+    return True
 
 
 def run_alone(

@@ -1,131 +1,158 @@
-"""A transaction that a client conducts statement by statement. It holds the only writer, so it ends
-soon, one way or another:
+"""A transaction that a client runs statement by statement, holding the only writer.
 
-    begin --> [statements] --COMMIT--> logged, acknowledged, committed
-                 |
-                 +-- ROLLBACK, idle or in all too long, its client is gone --> undone
-
-Runs in the writer's thread, from its first request to its last.
+It may start on top of a group that has not been committed yet, and then shares that commit. This
+lasts only while it promptly sends small writes that succeed and return no rows. Otherwise it steps
+aside: it is undone, the group commits, and its statements run again. It keeps the writer meanwhile,
+so they give the same results. Thus it never reads unacknowledged rows, and a slow client cannot
+delay the commits before it.
 """
+
+import asyncio
+from functools import partial
 
 import apsw
 from msgspec.structs import replace
 
 from primacy.engines.sqlite.server.committer import Committer
-from primacy.engines.sqlite.server.execution import done_of, job_failure, run_undoably
+from primacy.engines.sqlite.server.execution import done_of, is_quick, job_failure, run_undoably
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
-from primacy.engines.sqlite.server.jobs import Inbox, Job, Left
+from primacy.engines.sqlite.server.group import COLLECT_S, Group, rolled_back
+from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job, Left
 from primacy.engines.sqlite.storage.failures import GroupLost, TooLarge, is_damage
 from primacy.sqlwire.protocol import Branch, Done, End, Failure, Run
 
+SHARE_S = 2 * COLLECT_S
+"""The age at which a group stops waiting for the transaction on top of it."""
 
-class _Undo(Exception):
-    """Leaves the storage's transaction the way that undoes it."""
+QUICK_REQUESTS_MAX = 32
 
 
-class _Holding:
-    def __init__(self, committer: Committer, inbox: Inbox, owner: object) -> None:
-        self._committer = committer
-        self._inbox = inbox
-        self._owner = owner
+class InteractiveTransaction:
+    """Runs from the request that begins the transaction until it joins the group or is undone."""
+
+    def __init__(self, committer: Committer, inbox: Inbox, group: Group) -> None:
+        self._committer, self._inbox, self._group = committer, inbox, group
         self._writer = committer.writer
+        self._scope = self._writer.transaction()
         self._until_s = committer.clock.now_s() + committer.limits.transaction_total_s
+        self._shared: list[tuple[Job, Run, Answer]] = []
+        """What it has run on top of other transactions."""
+        self._damage: BaseException | None = None
 
-    def conduct(self, first: Job) -> Job | None:
-        """Until COMMIT: its job. None: undone, and whoever had to know was told."""
-        if not self._run(first, is_first=True):
-            return None
-        while self._writer.is_in_group:
-            left_s = self._until_s - self._committer.clock.now_s()
-            idle_s = self._committer.limits.transaction_idle_s
-            job = self._inbox.take_held(min(left_s, idle_s))
-            match job:
-                case None:
-                    return None  # Its session learns from the next request; see `expired`.
-                case Left():
-                    if job.owner is self._owner:
-                        return None
-                case Job(owner=owner) if owner is not self._owner:
-                    self._committer.answer(job, expired(job.request.number))
-                case Job(request=End(is_commit=True)):
-                    return job
-                case Job(request=End()):
-                    self._committer.answer(job, _ended(job.request.number))
+    async def run(self, first: Job) -> None:
+        """The group must be open. Errors that end the pipeline are raised."""
+        self._scope.__enter__()
+        job: Job | None = first
+        count = 0
+        while job is not None and type(job.request) is Run:
+            count += 1
+            self._group.is_quick &= count <= QUICK_REQUESTS_MAX
+            answer = await self._request(job, job.request)
+            job.answer(answer)
+            job = await self._next(first.owner) if answer.is_in_transaction else None
+        if job is not None and type(job.request) is End and job.request.is_commit:
+            await self._commit(job)
+        else:
+            if job is not None:
+                job.answer(_ended(job))
+            await self._undo()
+        if self._group.is_open and (self._damage is not None or not self._writer.is_in_group):
+            await self._group.abandon()
+        if self._damage is not None:
+            raise self._damage
+
+    async def _request(self, job: Job, run: Run) -> Answer:
+        quick, group = is_quick(self._writer, job), self._group
+        if group.answers:
+            if quick and not run.is_read:
+                answer = self._execute(job, run)
+                if type(answer) is Done and answer.columns is None:
+                    self._shared.append((job, run, answer))
+                    return answer
+                if self._damage is not None or not self._writer.is_in_group:
+                    return answer
+            if not await self._step_aside():
+                return rolled_back(job)
+        if quick:
+            return self._execute(job, run)
+        group.is_quick = False
+        return await self._committer.worker.run(partial(self._execute_watched, job, run))
+
+    async def _next(self, owner: object) -> Job | None:
+        """The client's next request. None if the transaction has to end, which the client learns
+        from its next request."""
+        inbox, group, now_s = self._inbox, self._group, self._committer.clock.now_s
+        until_s = min(self._until_s, now_s() + self._committer.limits.transaction_idle_s)
+        while not inbox.is_aborting:
+            left_s = (group.opened_s + SHARE_S if group.answers else until_s) - now_s()
+            if left_s <= 0:
+                if not (group.answers and await self._step_aside()):
                     return None
-                case Job() if not self._run(job):
-                    return None
-                case _:
-                    pass
+                until_s = min(self._until_s, now_s() + self._committer.limits.transaction_idle_s)
+            elif not inbox.held:
+                timer = asyncio.get_running_loop().call_later(left_s + 0.001, inbox.wake)
+                await inbox.news(wants_jobs=False)
+                timer.cancel()
+            while inbox.held:
+                item = inbox.held.popleft()
+                if item.owner is owner:
+                    return None if isinstance(item, Left) else item
+                if isinstance(item, Job):
+                    item.answer(expired(item.request.number))
         return None
 
-    def _run(self, job: Job, *, is_first: bool = False) -> bool:
-        """False: the transaction is over. What fails as its beginning leaves nothing to hold the
-        writer for; but whom a constraint refused may go by that, as in sqlite3 (INSERT, else
-        UPDATE)."""
-        request = job.request
-        if not isinstance(request, Run):
-            return True
-        is_open = True
-        self._writer.client.enter(job.state, job.data_version, is_in_transaction=True)
+    async def _step_aside(self) -> bool:
+        """Let the group commit first. Returns False if this transaction could not be restored."""
+        await self._undo()
+        if self._inbox.is_closed or not await self._group.flush() or self._inbox.is_aborting:
+            return False
+        await self._group.open()
+        self._scope.__enter__()
+        shared, self._shared = self._shared, []
+        return all(self._execute(job, run) == answer for job, run, answer in shared)
+
+    def _execute_watched(self, job: Job, run: Run) -> Answer:
         self._committer.runs(job)
         try:
-            answer = run_undoably(self._writer, request)
-            sql = request.statements[0].sql if request.describe else None
-            description = None if sql is None else self._writer.describe(sql)
-        except ERRORS as error:
-            is_open = (
-                self._writer.is_in_group
-                and not isinstance(error, TooLarge)
-                and (not is_first or isinstance(error, apsw.ConstraintError))
-            )
-            failure = job_failure(job, error, self._writer, self._committer.limits.statement_s)
-            if isinstance(error, GroupLost | TooLarge):
-                failure = replace(failure, what=f"the transaction was rolled back: {failure.what}")
-            self._committer.answer(job, replace(failure, is_in_transaction=is_open))
-            if is_damage(error):
-                raise
-        else:
-            done = done_of(
-                answer, request.number, self._writer.client.state, token="", is_in_transaction=True
-            )
-            self._committer.answer(job, replace(done, description=description))
+            return self._execute(job, run)
         finally:
             self._committer.runs(None)
-        return is_open
 
+    def _execute(self, job: Job, run: Run) -> Answer:
+        writer = self._writer
+        try:
+            writer.client.enter(job.state, job.data_version(), is_in_transaction=True)
+            result = run_undoably(writer, run)
+            done = done_of(
+                result, run.number, writer.client.state, token="", is_in_transaction=True
+            )
+            if run.describe:
+                return replace(done, description=writer.describe(run.statements[0].sql))
+        except ERRORS as error:
+            failure = job_failure(job, error, writer, self._committer.limits.statement_s)
+            self._damage = error if is_damage(error) else None
+            if self._damage or isinstance(error, TooLarge) or not writer.is_in_group:
+                return replace(failure, what=f"the transaction was rolled back: {failure.what}")
+            # As in sqlite3, a first statement that breaks a constraint leaves a transaction open.
+            is_open = not job.begins or isinstance(error, apsw.ConstraintError)
+            return replace(failure, is_in_transaction=is_open)
+        return done
 
-def hold(committer: Committer, inbox: Inbox, first: Job) -> None:
-    """`first` begins it. What ends the pipeline is raised."""
-    if not committer.has_space([first]) or not committer.is_wanted(first):
-        return
-    writer = committer.writer
-    writer.begin()
-    commit: Job | None = None
-    change = None
-    try:
-        with writer.transaction():
-            commit = _Holding(committer, inbox, first.owner).conduct(first)
-            if commit is None:
-                raise _Undo
-        change = writer.change()
-    except _Undo:
-        writer.rollback()
-        return
-    except ERRORS as error:  # A deferred constraint, found at the end: it is undone.
-        writer.rollback()
-        if commit is not None:
-            committer.answer(commit, failure_of(error, commit.request.number))
-        if is_damage(error):
-            raise
-        return
-    if commit is None:
-        return
-    if change is None:
-        writer.rollback()
-        committer.answer(commit, _ended(commit.request.number, token=_now(committer)))
-    elif committer.commit_changes([change], [commit]):
-        commit.has_written = True
-        committer.answer(commit, _ended(commit.request.number, token=_now(committer)))
+    async def _commit(self, job: Job) -> None:
+        group = self._group
+        close = partial(self._scope.__exit__, None, None, None)
+        try:
+            await self._committer.call(close, is_quick=group.is_quick)
+        except ERRORS as error:  # A deferred constraint, for example. The storage has undone it.
+            self._damage = error if is_damage(error) else None
+            job.answer(failure_of(error, job.request.number))
+        else:
+            group.add(job, _ended(job), self._writer.change())
+
+    async def _undo(self) -> None:
+        if self._writer.is_in_group:
+            undo = partial(self._scope.__exit__, GroupLost, None, None)
+            await self._committer.call(undo, is_quick=self._group.is_quick)
 
 
 def expired(number: int) -> Failure:
@@ -139,9 +166,5 @@ def expired(number: int) -> Failure:
     )
 
 
-def _ended(number: int, *, token: str = "") -> Done:
-    return Done(number, None, [], 0, -1, 0, token, is_in_transaction=False)
-
-
-def _now(committer: Committer) -> str:
-    return committer.token_at(committer.end_index)
+def _ended(job: Job) -> Done:
+    return Done(job.request.number, None, [], 0, -1, 0, "", is_in_transaction=False)

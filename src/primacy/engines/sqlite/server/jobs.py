@@ -1,22 +1,24 @@
-"""What travels between the event loop and the writer's thread: jobs, and their queue.
+"""Requests for the writer, and the queue in which they wait. Use it from the event loop.
 
-open --pause--> paused --resume--> open         a client's jobs are refused, primacy's own are not
-  |                |
-  +----close-------+--> closed                  for good
+A paused queue refuses new transactions but accepts primacy's own records. A closed one accepts
+nothing.
 """
 
-import threading
+import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import msgspec
 
 from primacy.errors import PrimacyError
 from primacy.replication.log.record import Kind
-from primacy.sqlwire.protocol import Access, ConnectionState, Done, End, Failure, Run
+from primacy.sqlwire.protocol import Branch, ConnectionState, Done, End, Failure, Run
 
 Answer = Done | Failure
+
+AGAIN = "Connect again: the driver finds the primary."
+WRITES_DISABLED = "writes are disabled"
 
 
 class Job(msgspec.Struct, eq=False):
@@ -31,14 +33,12 @@ class Job(msgspec.Struct, eq=False):
     is_withdrawn: bool = False
     """Nobody wants it any more. Set by the event loop, read before it is begun."""
     state: ConnectionState = ConnectionState()
-    data_version: int = 1
+    data_version: Callable[[], int] = int
     has_written: bool = False
     """Its transaction changed the database. Set before the answer."""
     has_timed_out: bool = False
-
-    @property
-    def begins(self) -> bool:
-        return isinstance(self.request, Run) and self.request.begin is Access.WRITE
+    begins: bool = False
+    """It opens a transaction that holds the writer."""
 
 
 @dataclass(slots=True, eq=False)
@@ -60,142 +60,121 @@ class Left:
 
 
 class Inbox:
-    """Filled by the event loop, emptied by the writer's thread."""
+    """Filled by the sessions and emptied by the pipeline."""
 
     def __init__(self, waiting_max: int) -> None:
-        self._waiting_max = waiting_max
-        self._waiting: deque[Job] = deque()
-        self._held: deque[Job | Left] = deque()
-        self._own: deque[Own] = deque()
-        self._lock = threading.Lock()
-        self._news = threading.Condition(self._lock)
-        self._is_idle = False
-        """The writer waits for something to do. Else nobody need be woken."""
-        self._is_closed = False
-        self._is_paused = False
-
-    def put(self, job: Job) -> bool:
-        """False: too many wait, or the pipeline has ended."""
-        with self._lock:
-            if self.is_refusing or len(self._waiting) >= self._waiting_max:
-                return False
-            self._waiting.append(job)
-            if self._is_idle:
-                self._is_idle = False
-                self._news.notify()
-            return True
-
-    def put_held(self, item: Job | Left) -> bool:
+        self.is_refusing = False
+        """Paused or closed: no new transaction starts."""
+        self.is_aborting = False
+        """Transactions that have started are rolled back as well."""
+        self.is_closed = False
+        self.own: deque[Own] = deque()
+        self.held: deque[Job | Left] = deque()
         """For the transaction that holds the writer."""
-        with self._lock:
-            if self.is_refusing:
-                return False
-            self._held.append(item)
-            self._news.notify()
-            return True
-
-    def put_own(self, own: Own) -> bool:
-        """False: the pipeline has ended."""
-        with self._lock:
-            if self._is_closed:
-                return False
-            self._own.append(own)
-            self._news.notify()
-            return True
-
-    def withdraw(self, own: Own) -> bool:
-        """False: it is begun, and will be answered."""
-        with self._lock:
-            if own not in self._own:
-                return False
-            self._own.remove(own)
-            return True
-
-    def take_late(self, by_s: float) -> list[Job]:
-        """What would still wait at its deadline, if that is no later than `by_s`."""
-        with self._lock:
-            late = [job for job in self._waiting if job.deadline_s <= by_s]
-            if late:
-                self._waiting = deque(job for job in self._waiting if job.deadline_s > by_s)
-            return late
-
-    def put_back(self, jobs: list[Job]) -> list[Job]:
-        """They were begun in vain, and are the next again. Returned: they can be no more."""
-        with self._lock:
-            if self.is_refusing:
-                return jobs
-            self._waiting.extendleft(reversed(jobs))
-            return []
-
-    def take(self, count_max: int, stale: Callable[[Job], None]) -> list[Job] | Own:
-        """What waits: something of primacy's own, or several transactions of their own, or one that
-        begins and holds the writer. Blocks; an empty list when closed. `stale` hears of jobs for a
-        transaction that has ended."""
-        with self._lock:
-            while True:
-                while self._held:
-                    item = self._held.popleft()
-                    if isinstance(item, Job):
-                        stale(item)
-                if self._is_closed:
-                    return []
-                if self._own:
-                    return self._own.popleft()
-                if self._waiting:
-                    return self._taken(count_max)
-                self._is_idle = True
-                self._news.wait()
-
-    def _taken(self, count_max: int) -> list[Job]:
-        taken = [self._waiting.popleft()]
-        while (
-            self._waiting
-            and len(taken) < count_max
-            and not (taken[0].begins or self._waiting[0].begins)
-        ):
-            taken.append(self._waiting.popleft())
-        return taken
-
-    def take_held(self, within_s: float) -> Job | Left | None:
-        """The next of the transaction that holds the writer. None: not in time, or it is to end."""
-        with self._lock:
-            self._news.wait_for(lambda: self._held or self.is_refusing, timeout=max(0.0, within_s))
-            return self._held.popleft() if self._held and not self.is_refusing else None
-
-    @property
-    def is_closed(self) -> bool:
-        return self._is_closed
-
-    @property
-    def is_refusing(self) -> bool:
-        """Closed or paused: no client's job is begun, and what is not logged yet is undone."""
-        return self._is_closed or self._is_paused
+        self._waiting: deque[Job] = deque()
+        self._waiting_max = waiting_max
+        self._news: asyncio.Future[None] | None = None
+        self._wants_jobs = True
 
     @property
     def waiting_count(self) -> int:
         return len(self._waiting)
 
-    def pause(self) -> list[Job]:
-        """Refuses clients' jobs until `resume`, and gives back what was not begun."""
-        with self._lock:
-            self._is_paused = True
-            return self._given_back()
+    def put(self, job: Job) -> bool:
+        """Returns False if the queue is full or refusing."""
+        if self.is_refusing or len(self._waiting) >= self._waiting_max:
+            return False
+        self._waiting.append(job)
+        if self._news is not None and self._wants_jobs:
+            self.wake()
+        return True
+
+    def put_held(self, item: Job | Left) -> bool:
+        """A refused request ends its transaction, even if the queue is resumed first."""
+        self.held.append(Left(item.owner) if self.is_aborting else item)
+        self.wake()
+        return not self.is_aborting
+
+    def put_own(self, own: Own) -> bool:
+        if not self.is_closed:
+            self.own.append(own)
+            self.wake()
+        return not self.is_closed
+
+    def withdraw(self, own: Own) -> bool:
+        """Returns False if it has started, in which case it will be answered."""
+        if own not in self.own:
+            return False
+        self.own.remove(own)
+        return True
+
+    def put_back(self, jobs: list[Job]) -> None:
+        """Make these jobs the next ones, or refuse them if the queue is refusing."""
+        if self.is_refusing:
+            refuse(jobs, WRITES_DISABLED)
+        else:
+            self._waiting.extendleft(reversed(jobs))
+
+    def take(self, count_max: int) -> list[Job]:
+        """One job that opens a transaction, or up to `count_max` that do not."""
+        waiting = self._waiting
+        taken = [waiting.popleft()]
+        while waiting and len(taken) < count_max and not (taken[0].begins or waiting[0].begins):
+            taken.append(waiting.popleft())
+        return taken
+
+    def take_late(self, by_s: float) -> list[Job]:
+        """Remove the jobs whose deadline is no later than `by_s`."""
+        late = [job for job in self._waiting if job.deadline_s <= by_s]
+        if late:
+            self._waiting = deque(job for job in self._waiting if job.deadline_s > by_s)
+        return late
+
+    def news(self, *, wants_jobs: bool = True) -> asyncio.Future[None]:
+        """Completes when something arrives, or at `wake`."""
+        self._news, self._wants_jobs = asyncio.get_running_loop().create_future(), wants_jobs
+        return self._news
+
+    def wake(self) -> None:
+        news, self._news = self._news, None
+        if news is not None and not news.done():
+            news.set_result(None)
+
+    def pause(self, why: str) -> None:
+        self.is_refusing = True
+        jobs, self._waiting = self._waiting, deque()
+        refuse(jobs, why)
+
+    def abort(self, why: str) -> None:
+        """After `pause`, also refuse the requests of the open transaction."""
+        self.is_aborting = True
+        held, self.held = self.held, deque(Left(each.owner) for each in self.held)
+        refuse([each for each in held if isinstance(each, Job)], why)
+        self.wake()
 
     def resume(self) -> None:
-        with self._lock:
-            self._is_paused = False
+        self.is_refusing = self.is_aborting = self.is_closed
 
-    def close(self) -> tuple[list[Job], list[Own]]:
-        """Takes no more, and gives back what was not begun."""
-        with self._lock:
-            self._is_closed = True
-            own = list(self._own)
-            self._own.clear()
-            return self._given_back(), own
 
-    def _given_back(self) -> list[Job]:
-        left = [*self._waiting, *(each for each in self._held if isinstance(each, Job))]
-        self._waiting.clear()
-        self._held.clear()
-        self._news.notify_all()
-        return left
+def refuse(jobs: Iterable[Job], why: str) -> None:
+    for job in jobs:
+        what = f"the request was not started: {why}"
+        job.answer(Failure(job.request.number, Branch.NOT_PRIMARY, what, AGAIN))
+
+
+def why_unwanted(job: Job, now_s: float) -> Failure | None:
+    """The answer to a job that must not start any more."""
+    if job.is_withdrawn:
+        what = "the request was cancelled before it started"
+        return Failure(job.request.number, Branch.UNAVAILABLE, what, "Nothing was applied.")
+    return too_late(job) if now_s > job.deadline_s else None
+
+
+def too_late(job: Job) -> Failure:
+    return Failure(
+        job.request.number,
+        Branch.UNAVAILABLE,
+        "the request waited too long for the writer and was not started",
+        "Nothing was applied; try again. Look for a long transaction, or for "
+        "missing replicas in `primacy status`.",
+    )

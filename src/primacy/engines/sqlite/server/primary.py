@@ -11,9 +11,9 @@ from collections.abc import Callable
 from primacy.clock import Clock
 from primacy.engines.sqlite.control import Doors, Writes
 from primacy.engines.sqlite.server.committer import Committer, Outside, State
-from primacy.engines.sqlite.server.jobs import Own
+from primacy.engines.sqlite.server.jobs import AGAIN, WRITES_DISABLED, Own
 from primacy.engines.sqlite.server.log_sender import LogSender
-from primacy.engines.sqlite.server.pipeline import AGAIN, DOORS_CLOSED, Pipeline
+from primacy.engines.sqlite.server.pipeline import Pipeline
 from primacy.engines.sqlite.server.spec import Spec
 from primacy.engines.sqlite.server.state import Permits, ServerState
 from primacy.engines.sqlite.storage.writer import Writer
@@ -31,6 +31,9 @@ from primacy.telemetry import Event, Sink
 MARKER_WAIT_S = 0.1
 """For the writer to begin a marker. A client's transaction may hold it for longer, and then the
 log's end serves as well."""
+
+GRACE_S = 0.5
+"""How long a switchover lets the open transaction go on."""
 
 _WRITES = {
     State.TAKING: Writes.TAKING,
@@ -95,7 +98,6 @@ class PrimaryRole:
             events=events,
         )
         self.pipeline = Pipeline(committer)
-        self.pipeline.start()
 
     # ---- its beginning and its end ---------------------------------------------------------
 
@@ -133,7 +135,7 @@ class PrimaryRole:
 
     async def join(self) -> None:
         """After `end`: the writer's thread has ended, and its database is closed."""
-        await asyncio.to_thread(self.pipeline.join)
+        await self.pipeline.join()
         self._writer.close()
 
     # ---- its doors -------------------------------------------------------------------------
@@ -189,7 +191,7 @@ class PrimaryRole:
     async def _close_doors(self, within_s: float) -> int:
         was_open, self.doors = self.doors is Doors.OPEN, Doors.CLOSING
         self._state.pipeline = None
-        self.pipeline.pause(DOORS_CLOSED)
+        self.pipeline.pause(WRITES_DISABLED, grace_s=min(GRACE_S, within_s / 4))
         own, done = self._put_own(None)
         try:
             async with asyncio.timeout(within_s):
@@ -297,18 +299,13 @@ class PrimaryRole:
     # ---- inside ----------------------------------------------------------------------------
 
     def _outside(self, permits: Permits) -> Outside:
-        loop, state, leading = asyncio.get_running_loop(), self._state, self.leading
-
-        def post(work: Callable[[], None]) -> None:
-            loop.call_soon_threadsafe(work)
-
+        state, leading = self._state, self.leading
         return Outside(
             appended=None if leading is None else leading.appended,
             persisted=None if leading is None else leading.persisted,
             acknowledged=None if leading is None else leading.acknowledged,
             permits=permits,
-            applied=lambda point: post(lambda: state.on_applied(point, has_data=False)),
-            post=post,
+            applied=lambda point: state.on_applied(point, has_data=False),
             opened=self._on_opened,
             ended=self._on_ended,
         )

@@ -227,7 +227,7 @@ class SqliteServer:
             if pipeline is None or job is None:
                 continue
             took_s = self._clock.now_s() - pipeline.committer.running_since_s
-            is_unwanted = job.is_withdrawn or pipeline.inbox.is_refusing
+            is_unwanted = job.is_withdrawn or pipeline.inbox.is_aborting
             if is_unwanted or took_s > self.spec.limits.statement_s:
                 job.has_timed_out |= not is_unwanted
                 pipeline.committer.interrupt(job)

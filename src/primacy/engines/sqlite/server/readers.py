@@ -14,6 +14,7 @@ from pathlib import Path
 import apsw
 import msgspec
 
+from primacy.engines.sqlite.quick_reads import QuickReader
 from primacy.engines.sqlite.server.failures import timed_out
 from primacy.engines.sqlite.storage.authorizer import Authorizer
 from primacy.engines.sqlite.storage.client_context import ClientContext
@@ -143,6 +144,13 @@ class Readers:
         self._threads = ThreadPoolExecutor(max_workers=count, thread_name_prefix="reader")
         self._free = [Reader(path, settings)]
         self._all = set(self._free)
+        self.quick = QuickReader(
+            open_reader(path, settings, rules=Authorizer()),
+            budget_s=0.001,
+            value_bytes_max=16 << 10,
+            values_max=1000,
+        )
+        """For the event loop. Its limits keep a result within one message."""
 
     def take(self) -> Reader:
         """A connection for one session, until `release`."""
@@ -204,4 +212,5 @@ class Readers:
                 reader.interrupt(Unavailable("the server is stopping", hint="Connect again."))
                 wait([reader.work], timeout=0.01)
             reader.connection.close(force=True)
+        self.quick.close()
         self._threads.shutdown()

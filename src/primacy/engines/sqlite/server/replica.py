@@ -32,6 +32,12 @@ from primacy.telemetry import Event, Sink
 GROUP_BYTES = 256 << 10
 """About what is applied in one COMMIT: some hundred small transactions."""
 
+APPLY_EVERY_S = 0.01
+"""Under load, records are collected for this long and applied together, which costs far less."""
+
+HURRY_S = 1.0
+"""After a read had to wait for a record, records are applied without delay for this long."""
+
 AGAIN_S = 1.0
 """Between two attempts to apply what could not be applied for lack of space."""
 
@@ -83,6 +89,8 @@ class Replica:
         self._heartbeat = 0
         """The newest that the applier's thread has met."""
         self._had_data = False
+        self._hurry_until_s = self._next_apply_s = 0.0
+        self._apply_timer: asyncio.TimerHandle | None = None
         self._is_more = asyncio.Event()
         self._is_over = asyncio.Event()
         self._receiving: asyncio.Task[None] | None = None
@@ -162,7 +170,25 @@ class Replica:
             self._thread.shutdown()
 
     def more(self, _durable: Point) -> None:
-        """The log durably goes on."""
+        """The log has more durable records."""
+        now_s = self._clock.now_s()
+        is_awaited = now_s < self._hurry_until_s or self.receiver.is_apply_awaited
+        if is_awaited or now_s >= self._next_apply_s:
+            self._apply_now()
+        elif self._apply_timer is None:
+            loop = asyncio.get_running_loop()
+            self._apply_timer = loop.call_later(self._next_apply_s - now_s, self._apply_now)
+
+    def hurry(self) -> None:
+        """A read is waiting for a record."""
+        self._hurry_until_s = self._clock.now_s() + HURRY_S
+        self._apply_now()
+
+    def _apply_now(self) -> None:
+        if self._apply_timer is not None:
+            self._apply_timer.cancel()
+            self._apply_timer = None
+        self._next_apply_s = self._clock.now_s() + APPLY_EVERY_S
         self._is_more.set()
 
     def confirm(self, epoch: Epoch) -> None:
@@ -198,7 +224,8 @@ class Replica:
             await self._is_more.wait()
             self._is_more.clear()
             try:
-                while self._may_apply():
+                until = self._log.durable.index
+                while self._may_apply() and self._applied.index < until:
                     self._applied = await self._apply_group(applier)
                     self._on_applied(self._applied, has_data=self._had_data)
                     self._on_heartbeat(self._heartbeat)

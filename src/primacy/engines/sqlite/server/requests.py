@@ -34,10 +34,9 @@ def framed(answer: FromServer) -> bytes:
 
 
 def may_read(run: Run) -> bool:
-    words = [first_word(each.sql) for each in run.statements]
-    if len(words) == 1:
-        return words[0] in MAY_READ
-    return all(word in READS for word in words)
+    if len(run.statements) == 1:
+        return first_word(run.statements[0].sql) in MAY_READ
+    return all(first_word(each.sql) in READS for each in run.statements)
 
 
 def check_controls(run: Run, *, is_in_write: bool) -> None:

@@ -269,6 +269,7 @@ class Roles:
             with self._noting_what_does_not_fit():
                 self.replica = await self._new_replica()
             self._state.staleness_s = self.replica.staleness_s
+            self._state.hurry = self.replica.hurry
         self.replica.limit(apply_until)
         await self.replica.follow(following, address, acknowledge=acknowledge)
 

@@ -9,7 +9,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from enum import Enum
 from typing import Any, Protocol, assert_never
 
 import apsw
@@ -71,12 +70,8 @@ class SessionContext:
     """A task that the server owns. Any: what asyncio itself says of a coroutine."""
 
 
-class _In(Enum):
-    """Which transaction is open."""
-
-    NOTHING = 0
-    WRITE = 1
-    READ = 2
+_NONE, _WRITE, _READ = Access.NONE, Access.WRITE, Access.READ
+"""Looking up an enum member takes as long as several other operations in Python 3.11."""
 
 
 class Session:
@@ -86,11 +81,11 @@ class Session:
         self, client: Client, around: SessionContext, *, is_read_only: bool = False
     ) -> None:
         self._is_read_only = is_read_only
-        self._client = client
+        self.client = client
         self._around = around
         self._pending: deque[Request] = deque()
         self._current: Request | None = None
-        self._is_in = _In.NOTHING
+        self._is_in = _NONE
         self._pipeline: Pipeline | None = None
         """Of the write transaction that is open."""
         self._job: Job | None = None
@@ -108,10 +103,16 @@ class Session:
     # ---- from the connection ---------------------------------------------------------------
 
     def hear(self, message: Run | End | Fetch | CloseCursor | Cancel) -> None:
+        is_busy = self._current or self._pending or self._is_slow or self._cancelled
+        if type(message) is Run and not (is_busy or self._is_gone):
+            self._newest_number = message.number
+            if not (message.is_read and self._read_quickly(message)):
+                self._begin(message)
+            return
         match message:
             case Run() | End() | Fetch():
                 if len(self._pending) >= WAITING_MAX:
-                    self._client.cut(f"more than {WAITING_MAX} requests wait for their answers")
+                    self.client.cut(f"more than {WAITING_MAX} requests wait for their answers")
                     return
                 self._newest_number = max(self._newest_number, message.number)
                 self._pending.append(message)
@@ -151,7 +152,30 @@ class Session:
     def _next(self) -> None:
         if self._current is not None or not self._pending or self._is_gone or self._is_slow:
             return
-        request = self._pending.popleft()
+        self._begin(self._pending.popleft())
+
+    def _read_quickly(self, run: Run) -> bool:
+        """Answer a short query on the event loop. Returns False if it needs a reader."""
+        statements, state = run.statements, self._around.state
+        if self._is_in is not _NONE or run.begin is not _NONE or self._cursor.number:
+            return False
+        if len(statements) != 1 or len(statements[0].rows) != 1 or run.state is not None:
+            return False
+        token = state.token()
+        if run.after != token and run.after and not state.has_applied(run.after):
+            return False
+        if run.fresh_ms is not None and not state.is_fresh(run.fresh_ms):
+            return False
+        quick = self._around.readers.quick
+        rows = quick.rows(statements[0].sql, statements[0].rows[0])
+        if rows is None or not state.may_answer():
+            return False
+        query = quick.query
+        done = Done(run.number, query.columns, rows, 0, -1, 0, token, False, None, query.types)  # noqa: FBT003 - keywords are slower.
+        self.client.send(framed(done))
+        return True
+
+    def _begin(self, request: Request) -> None:
         self._current = request
         self._cursor.stop_timer()
         try:
@@ -165,42 +189,32 @@ class Session:
             self._fail(error)
 
     def _dispatch(self, request: Request) -> None:
-        match request:
-            case Run():
-                self._run(request)
-            case Fetch():
-                self._start(self._fetch(request))
-            case End():
-                self._end(request)
-            case _:
-                assert_never(request)
+        if isinstance(request, Run):
+            self._run(request)
+        elif isinstance(request, End):
+            self._end(request)
+        else:
+            self._start(self._fetch(request))
 
     def _run(self, run: Run) -> None:
         check_whole(run)
         if run.state is not None:
             self._state = run.state
-        check_controls(run, is_in_write=self._is_in is _In.WRITE)
-        if self._is_in is _In.NOTHING and run.begin is Access.NONE:
+        check_controls(run, is_in_write=self._is_in is _WRITE)
+        if self._is_in is _NONE and run.begin is _NONE:
             self._run_alone(run)
             return
-        if run.key and (self._is_in is not _In.NOTHING or run.begin is not Access.NONE):
+        if run.key and (self._is_in is not _NONE or run.begin is not _NONE):
             raise Rejected(
                 "an idempotency key cannot be used inside a transaction",
                 hint="Commit first, or use batch().",
             )
-        if run.begin is not Access.NONE and self._is_in is not _In.NOTHING:
+        if run.begin is not _NONE and self._is_in is not _NONE:
             raise Rejected("cannot start a transaction within a transaction", hint="End it first.")
-        match self._is_in:
-            case _In.WRITE:
-                self._submit(run)
-            case _In.READ:
-                self._start(self._read(run))
-            case _In.NOTHING if run.begin is Access.READ:
-                self._start(self._read(run))
-            case _In.NOTHING:
-                self._submit(run)
-            case _:
-                assert_never(self._is_in)
+        if _READ in (self._is_in, run.begin):
+            self._start(self._read(run))
+        else:
+            self._submit(run)
 
     def _run_alone(self, run: Run) -> None:
         if run.is_read or run.describe or (not run.key and may_read(run)):
@@ -209,15 +223,12 @@ class Session:
             self._submit(run)
 
     def _end(self, end: End) -> None:
-        match self._is_in:
-            case _In.WRITE:
-                self._submit(end)
-            case _In.READ:
-                self._end_read(end.number)
-            case _In.NOTHING:
-                raise Rejected("no transaction is open", hint="Run BEGIN first.")
-            case _:
-                assert_never(self._is_in)
+        if self._is_in is _NONE:
+            raise Rejected("no transaction is open", hint="Run BEGIN first.")
+        if self._is_in is _WRITE:
+            self._submit(end)
+        else:
+            self._end_read(end.number)
 
     # ---- the writer ------------------------------------------------------------------------
 
@@ -226,16 +237,17 @@ class Session:
             raise Rejected("this user is read-only", hint="Connect as a user that may write.")
         self._cursor.close()
         state = self._around.state
-        pipeline = self._pipeline if self._is_in is _In.WRITE else state.pipeline
+        pipeline = self._pipeline if self._is_in is _WRITE else state.pipeline
         if pipeline is None or not state.may_answer():
             self._give_up_transaction()
             self._answer(self._not_primary(request.number))
             return
         within_s = request.within_ms / 1000 if isinstance(request, Run) else 86_400.0
         deadline_s = self._around.clock.now_s() + within_s
-        job = Job(request, deadline_s, self._answered, self, state=self._state)
-        job.data_version = self._current_data_version()
-        if self._is_in is _In.WRITE:
+        job = Job(request, deadline_s, self._answered, self)
+        job.state, job.data_version = self._state, self._current_data_version
+        job.begins = type(request) is Run and request.begin is _WRITE
+        if self._is_in is _WRITE:
             is_taken = pipeline.inbox.put_held(job)
         else:
             is_taken = pipeline.inbox.put(job)
@@ -251,7 +263,7 @@ class Session:
         """The doors have closed under it: it is undone, if it was not yet."""
         if self._pipeline is not None:
             self._pipeline.inbox.put_held(Left(self))
-        self._is_in, self._pipeline = _In.NOTHING, None
+        self._is_in, self._pipeline = _NONE, None
 
     def _answered(self, answer: Answer) -> None:
         """By the pipeline, in the event loop."""
@@ -261,7 +273,7 @@ class Session:
         self._job = None
         self._state = answer.state or self._state
         is_in = answer.is_in_transaction
-        self._is_in = _In.WRITE if is_in else _In.NOTHING
+        self._is_in = _WRITE if is_in else _NONE
         if not is_in:
             self._pipeline, self._state = None, after_transaction(self._state)
         if isinstance(answer, Done) and answer.rows:
@@ -273,7 +285,7 @@ class Session:
         """Changes when another client has committed. It follows the log index, so that a client
         that reconnects does not see an earlier value again."""
         state = self._around.state
-        if self._commits_seen != state.data_commits and self._is_in is not _In.READ:
+        if self._commits_seen != state.data_commits and self._is_in is not _READ:
             self._commits_seen = state.data_commits
             self._data_version = max(self._data_version, state.applied.index) + 1
         return self._data_version
@@ -317,22 +329,22 @@ class Session:
         number, state = run.number, self._around.state
         deadline_s = self._around.clock.now_s() + run.within_ms / 1000
         self._close_cursor()
-        if self._is_in is not _In.READ:
+        if self._is_in is not _READ:
             state.check_fresh(run.fresh_ms)
             await state.wait_for(run.after, deadline_s=deadline_s)
         reader = self._cursor.take_reader()
         token, version = state.token(), self._current_data_version()
         self._check_wanted(number)
-        if run.begin is Access.READ:
-            self._is_in = _In.READ
+        if run.begin is _READ:
+            self._is_in = _READ
         reader.close_cursor()
-        reader.client.enter(self._state, version, is_in_transaction=self._is_in is _In.READ)
+        reader.client.enter(self._state, version, is_in_transaction=self._is_in is _READ)
         try:
             page = await self._around.readers.call(
                 reader, lambda: reader.run(run), within_s=run.within_ms / 1000
             )
         except apsw.ReadOnlyError as error:
-            if run.is_read or self._is_in is _In.READ:
+            if run.is_read or self._is_in is _READ:
                 raise Rejected(
                     "cannot write in a read-only transaction or request",
                     hint="Send it outside of a read-only transaction.",
@@ -346,7 +358,7 @@ class Session:
 
     def _end_read(self, number: int) -> None:
         self._cursor.close()
-        self._is_in = _In.NOTHING
+        self._is_in = _NONE
         self._answer(Done(number, None, [], 0, -1, 0, "", is_in_transaction=False))
 
     def _give_page(self, number: int, page: Page, token: str) -> None:
@@ -354,7 +366,7 @@ class Session:
             self._close_cursor()
         else:
             self._cursor.open()
-        cursor, is_in = self._cursor.number, self._is_in is not _In.NOTHING
+        cursor, is_in = self._cursor.number, self._is_in is not _NONE
         done = Done(number, page.columns, page.rows, cursor, -1, 0, token, is_in)
         self._answer(replace(done, types=page.types, description=page.description))
 
@@ -363,14 +375,14 @@ class Session:
         self._give_page(fetch.number, await self._cursor.fetch(fetch), "")
 
     def _close_cursor(self) -> None:
-        self._cursor.close(keep_snapshot=self._is_in is _In.READ)
+        self._cursor.close(keep_snapshot=self._is_in is _READ)
 
     # ---- answers and limits ----------------------------------------------------------------
 
     def _fail(self, error: BaseException) -> None:
         if self._current is None:
             return
-        is_in = self._is_in is not _In.NOTHING
+        is_in = self._is_in is not _NONE
         self._answer(failure_of(error, self._current.number, is_in_transaction=is_in))
 
     def _answer(self, answer: Answer) -> None:
@@ -379,24 +391,25 @@ class Session:
             return
         is_refusal = isinstance(answer, Failure) and answer.branch is Branch.NOT_PRIMARY
         if not is_refusal and not self._around.state.may_answer():
-            self._client.cut("the primary's lease may have expired")
+            self.client.cut("the primary's lease may have expired")
             return
         if self._state is not self._reported:
             self._reported = self._state
             if answer.state is not self._state:
                 answer = replace(answer, state=self._state)
-        self._client.send(framed(answer))
+        self.client.send(framed(answer))
         if answer.number == 0:
-            self._client.close()
+            self.client.close()
             return
         if self._cursor.reader is not None:
             self._cursor.start_timer(self._expire_read)
-        self._next()
+        if self._pending:  # Not at once: the pipeline may be in the middle of a step.
+            asyncio.get_running_loop().call_soon(self._next)
 
     def _expire_read(self) -> None:
         self._cursor.close()
-        if self._is_in is _In.READ:
-            self._client.cut("a read-only transaction was idle or open for too long")
+        if self._is_in is _READ:
+            self.client.cut("a read-only transaction was idle or open for too long")
 
     def _cancel(self, number: int) -> None:
         is_to_come = number > self._newest_number and len(self._cancelled) < WAITING_MAX

@@ -8,7 +8,7 @@ from primacy.engines.sqlite.server.pipeline import Pipeline
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, NodeId
 from primacy.replication.gtid import Gtid
-from primacy.replication.log.record import Point
+from primacy.replication.log.record import ORIGIN_POINT, Point
 from primacy.sqlwire.protocol import ServerRole
 from primacy.sqlwire.tokens import NO_TOKEN, Token, token_in
 
@@ -41,6 +41,9 @@ class ServerState:
         self.heartbeat = 0
         """The number of the newest heartbeat that was applied since the start; 0: none yet."""
         self.heartbeat_at_s = clock.now_s()
+        self.hurry: Callable[[], None] = lambda: None
+        """Makes a replica apply what it has received without delay."""
+        self._token, self._token_point = "", ORIGIN_POINT
         self._gtid_of = gtid_of
         self._permits = permits
         self._clock = clock
@@ -71,7 +74,17 @@ class ServerState:
 
     def token(self) -> str:
         """What a read that begins now sees at least. Empty: nothing was ever written."""
-        return str(self._gtid_of(self.applied.index)) if self.applied.index else ""
+        if self._token_point is not self.applied:
+            self._token = str(self._gtid_of(self.applied.index)) if self.applied.index else ""
+            self._token_point = self.applied
+        return self._token
+
+    def has_applied(self, after: str) -> bool:
+        """A quick test for a token of the current epoch. False if `wait_for` has to decide."""
+        source, _, index = after.rpartition(":")
+        is_number = index.isdecimal() and len(index) < 19
+        is_current = source == self.token().rpartition(":")[0]
+        return is_current and is_number and int(index) <= self.applied.index
 
     async def wait_for(self, after: str, *, deadline_s: float) -> None:
         """Until a read sees the token's transaction. `Unavailable` at the deadline; `Conflict`: the
@@ -91,6 +104,7 @@ class ServerState:
     async def _until(self, token: Token, deadline_s: float) -> None:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting[future] = token.place
+        self.hurry()
         left_s = deadline_s - self._clock.now_s()
         try:
             async with asyncio.timeout(max(0.0, left_s)):
@@ -102,6 +116,13 @@ class ServerState:
             ) from error
         finally:
             del self._waiting[future]
+
+    def is_fresh(self, fresh_ms: int) -> bool:
+        try:
+            self.check_fresh(fresh_ms)
+        except Unavailable:
+            return False
+        return True
 
     def check_fresh(self, fresh_ms: int | None) -> None:
         """`Unavailable`: the data may be older than that."""

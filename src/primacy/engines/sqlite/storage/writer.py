@@ -9,6 +9,7 @@ back the whole group (`GroupLost`). Other SQLite errors are raised as `apsw.Erro
 
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -114,6 +115,9 @@ class Writer:
         self._savepoints: list[tuple[str, Mark]] = []
         self._change: Change | None = None
         self._is_broken = False
+        self._settings = settings
+        self._wal_pages = 0
+        self._connection.set_wal_hook(self._note_wal_size)
 
     @property
     def is_in_group(self) -> bool:
@@ -122,6 +126,19 @@ class Writer:
     @property
     def schema_hash(self) -> int:
         return self._recording.schema.hash
+
+    @property
+    def commit_may_sync(self) -> bool:
+        """Whether the next `commit` checkpoints or restarts the WAL, and so waits for the disk."""
+        return not 0 < self._wal_pages < self._settings.checkpoint_pages
+
+    def _note_wal_size(self, connection: apsw.Connection, _name: str, pages: int) -> int:
+        """Checkpoint one commit later than SQLite would, so that the caller knows beforehand."""
+        if self.commit_may_sync and pages >= self._settings.checkpoint_pages:
+            with suppress(apsw.Error):  # The next commit tries again.
+                connection.wal_checkpoint()
+        self._wal_pages = pages
+        return apsw.SQLITE_OK
 
     def close(self) -> None:
         self._connection.close()
@@ -143,6 +160,17 @@ class Writer:
             if self._recording.sees_others():
                 self._check_alone()
             self._recording.begin_group()
+
+    def try_begin(self) -> bool:
+        """Like `begin`, but returns False instead of waiting for another program's lock."""
+        self._connection.set_busy_timeout(0)
+        try:
+            self.begin()
+        except apsw.BusyError:
+            return False
+        finally:
+            self._connection.set_busy_timeout(self._settings.busy_timeout_ms)
+        return True
 
     def _check_alone(self) -> None:
         try:

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import threading
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,7 @@ from primacy.clock import SystemClock
 from primacy.engines.sqlite.server.control_handler import address_in
 from primacy.engines.sqlite.server.execution import pages_of
 from primacy.engines.sqlite.server.failures import failure_of
-from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job, Left, Own
+from primacy.engines.sqlite.server.jobs import Inbox, Job
 from primacy.engines.sqlite.server.spec import Spec, read_spec
 from primacy.engines.sqlite.server.state import ServerState
 from primacy.errors import Conflict, Corrupt, OutcomeUnknown, Rejected, Unavailable
@@ -21,7 +20,6 @@ from primacy.replication.gtid import Gtid
 from primacy.replication.log.record import Point
 from primacy.sqlwire.protocol import (
     PAGE_ROWS_MAX,
-    Access,
     Branch,
     Done,
     End,
@@ -29,6 +27,7 @@ from primacy.sqlwire.protocol import (
     Run,
     ServerRole,
 )
+from primacy.telemetry import ignore
 
 # ---- the specification ------------------------------------------------------------------------
 
@@ -96,97 +95,12 @@ def test_what_is_no_address_is_refused_in_words(text: str) -> None:
 # ---- the queue --------------------------------------------------------------------------------
 
 
-def none_is_stale(late: Job) -> None:
-    raise AssertionError(f"{late} is no job of a transaction that has ended")
-
-
-def ignore(_answer: Answer) -> None:
-    pass
-
-
-def job(number: int, *, begins: bool = False, owner: object = None) -> Job:
-    run = Run(number, [], begin=Access.WRITE if begins else Access.NONE)
-    return Job(run, 1e9, ignore, owner)
-
-
-def numbers(jobs: list[Job] | Own) -> list[int]:
-    assert isinstance(jobs, list)
-    return [each.request.number for each in jobs]
-
-
-def test_transactions_of_their_own_go_together_and_one_that_holds_the_writer_goes_alone() -> None:
-    inbox = Inbox(waiting_max=10)
-    for each in (job(1), job(2), job(3, begins=True), job(4), job(5)):
-        assert inbox.put(each)
-    taken = [numbers(inbox.take(10, none_is_stale)) for _ in range(3)]
-    assert taken == [[1, 2], [3], [4, 5]]
-
-
-def test_a_group_has_a_limit_and_what_was_put_back_comes_first() -> None:
-    inbox = Inbox(waiting_max=10)
-    for number in range(4):
-        inbox.put(job(number))
-    first = inbox.take(2, none_is_stale)
-    assert isinstance(first, list)
-    assert inbox.put_back(first) == []
-    assert numbers(inbox.take(3, none_is_stale)) == [0, 1, 2]
-
-
-def test_a_full_queue_and_a_closed_one_take_nothing() -> None:
-    inbox = Inbox(waiting_max=1)
-    assert inbox.put(job(1))
-    assert not inbox.put(job(2))
-    inbox.put_held(job(3))
-    own = Own(None, lambda _: None)
-    assert inbox.put_own(own)
-    jobs, owns = inbox.close()
-    assert (numbers(jobs), owns) == ([1, 3], [own])
-    assert inbox.put_back(jobs) == jobs
-    assert not inbox.put_own(own)
-    assert not inbox.put(job(4))
-    assert not inbox.put_held(job(5))
-    assert inbox.take(1, none_is_stale) == []
-    assert inbox.take_held(10.0) is None
-
-
-def test_a_paused_queue_takes_nothing_but_primacys_own_until_it_is_resumed() -> None:
-    inbox = Inbox(waiting_max=10)
-    for number in (1, 2):
-        inbox.put(job(number))
-    assert numbers(inbox.pause()) == [1, 2]
-    assert not inbox.put(job(3))
-    assert not inbox.put_held(job(4))
-    assert inbox.take_held(10.0) is None
-    own, withdrawn = Own(None, lambda _: None), Own(None, lambda _: None)
-    assert inbox.put_own(withdrawn)
-    assert inbox.put_own(own)
-    assert inbox.withdraw(withdrawn)
-    assert inbox.take(10, none_is_stale) is own
-    assert not inbox.withdraw(own)
-    inbox.resume()
-    assert inbox.put(job(5))
-    assert numbers(inbox.take(10, none_is_stale)) == [5]
-
-
-def test_what_comes_for_a_transaction_that_has_ended_is_given_back() -> None:
-    inbox = Inbox(waiting_max=10)
-    late = job(7)
-    inbox.put_held(Left(None))
-    inbox.put_held(late)
-    inbox.put(job(8))
-    stale: list[Job] = []
-    assert numbers(inbox.take(10, stale.append)) == [8]
-    assert stale == [late]
-
-
-def test_whoever_waits_is_woken_by_what_comes() -> None:
-    inbox = Inbox(waiting_max=10)
-    taken: list[list[int]] = []
-    thread = threading.Thread(target=lambda: taken.append(numbers(inbox.take(10, none_is_stale))))
-    thread.start()
-    inbox.put(job(1))
-    thread.join(timeout=10)
-    assert taken == [[1]]
+def test_the_queue_is_bounded_and_keeps_its_order() -> None:
+    inbox = Inbox(waiting_max=6)
+    jobs = [Job(Run(n, []), 0, print, None, begins=n == 3) for n in range(7)]
+    assert [inbox.put(each) for each in jobs] == [True] * 6 + [False]
+    inbox.put_back(inbox.take(2))
+    assert [inbox.take(2) for _ in range(4)] == [jobs[:2], [jobs[2]], [jobs[3]], jobs[4:6]]
 
 
 # ---- pages ------------------------------------------------------------------------------------

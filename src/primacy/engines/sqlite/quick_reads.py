@@ -1,0 +1,128 @@
+"""Answers short queries in the calling thread, within a budget of time and size.
+
+The server uses it on its event loop, and the driver for local reads. A query that exceeds the
+budget, fails, or depends on connection state gets no result here. The caller then runs it the
+ordinary way, which also reports any error.
+"""
+
+import time
+from itertools import islice
+
+import apsw
+import msgspec
+
+from primacy.sqlwire.keywords import REMEMBERED_CHARS_MAX, first_word, is_blank, is_query
+from primacy.sqlwire.protocol import PAGE_ROWS_MAX, Parameters, Row
+
+QUERIES_MAX = 1000
+STEPS_PER_CHECK = 500
+SKIPS_AFTER_A_MISS = 50
+"""A query that exceeded the budget is not tried again for this many executions."""
+
+_EXCLUDED_TABLES = ("_primacy_", "pragma_", "dbstat")
+_EXCLUDED_FUNCTIONS = frozenset(
+    {"changes", "total_changes", "last_insert_rowid", "format", "printf"}
+)
+"""The last two may return NULL instead of failing when they reach the length limit."""
+
+
+class Query(msgspec.Struct, gc=False):
+    """What is known about one SQL text."""
+
+    columns: list[str] = []
+    types: list[str | None] = []
+    rows_max: int = 0
+    """Zero until it has been inspected."""
+    skips: int = 0
+
+
+class QuickReader:
+    """Takes over a read-only connection. It holds no snapshot between calls."""
+
+    def __init__(
+        self, connection: apsw.Connection, *, budget_s: float, value_bytes_max: int, values_max: int
+    ) -> None:
+        self.query = Query()
+        """The query of the latest result."""
+        self._connection = connection
+        self._cursor = connection.cursor()
+        self._budget_s, self._values_max = budget_s, values_max
+        self._queries: dict[str, Query] = {}
+        self._until_s = 0.0
+        self._was_prepared = False
+        connection.limit(apsw.SQLITE_LIMIT_LENGTH, value_bytes_max)  # Also bounds each function.
+        connection.set_busy_timeout(0)
+        connection.set_progress_handler(self._is_overdue, STEPS_PER_CHECK)
+        connection.authorizer = self._authorize
+
+    def close(self) -> None:
+        self._connection.close(force=True)
+
+    def rows(self, sql: str, parameters: Parameters | Row) -> list[Row] | None:
+        """All rows of a query, or None if it has to run the ordinary way."""
+        query = self._queries.get(sql) or self._new_query(sql)
+        if query.skips:
+            query.skips -= 1
+            return None
+        self._until_s, self._was_prepared = 0.0, False
+        try:
+            if query.rows_max or self._inspect(query, sql, parameters):
+                rows = list(islice(self._cursor.execute(sql, parameters), query.rows_max))
+                # SQLite prepares a statement again after a schema change, which may rename columns.
+                if len(rows) < query.rows_max and (
+                    not self._was_prepared or self._inspect(query, sql, parameters)
+                ):
+                    self.query = query
+                    return rows
+        except (apsw.Error, KeyError, TypeError, ValueError, OverflowError):
+            pass
+        self._cursor.close(force=True)
+        self._cursor = self._connection.cursor()
+        query.rows_max, query.skips = 0, SKIPS_AFTER_A_MISS
+        return None
+
+    def _new_query(self, sql: str) -> Query:
+        if len(sql) > 4 * REMEMBERED_CHARS_MAX or not is_query(sql) or first_word(sql) == "EXPLAIN":
+            return Query(skips=1)
+        if len(self._queries) >= QUERIES_MAX:
+            self._queries.clear()
+        query = self._queries[sql] = Query()
+        return query
+
+    def _inspect(self, query: Query, sql: str, parameters: Parameters | Row) -> bool:
+        """Learn the columns without running the query. Returns whether it may run here."""
+        is_new, query.rows_max = not query.rows_max, 0
+
+        def note(cursor: apsw.Cursor, text: str, _bindings: object) -> bool:
+            described = cursor.get_description()
+            if described and cursor.is_readonly and is_blank(sql[len(text) :]):
+                query.columns = [name for name, _ in described]
+                query.types = [declared for _, declared in described]
+                query.rows_max = min(PAGE_ROWS_MAX, self._values_max // len(described))
+            return False
+
+        cursor = self._connection.cursor()
+        cursor.exec_trace = note
+        try:
+            cursor.execute(sql, parameters)
+        except apsw.ExecTraceAbort:
+            pass
+        finally:
+            cursor.close(force=True)
+        if is_new and query.rows_max:
+            # Counting a whole table is a single step, which the budget could not interrupt.
+            program = self._connection.execute(sql, parameters, explain=1, can_cache=False)
+            return "Count" not in [step[1] for step in program]
+        return query.rows_max > 0
+
+    def _is_overdue(self) -> bool:
+        now_s = time.perf_counter()
+        self._until_s = self._until_s or now_s + self._budget_s
+        return now_s > self._until_s
+
+    def _authorize(self, code: int, first: str | None, second: str | None, *_: str | None) -> int:
+        self._was_prepared = True
+        is_excluded = (code == apsw.SQLITE_FUNCTION and second in _EXCLUDED_FUNCTIONS) or (
+            code == apsw.SQLITE_READ and (first or "").lower().startswith(_EXCLUDED_TABLES)
+        )
+        return apsw.SQLITE_DENY if is_excluded else apsw.SQLITE_OK

@@ -1,0 +1,102 @@
+"""The transactions that have run but are not logged yet, and will share one commit."""
+
+import apsw
+from msgspec.structs import force_setattr
+
+from primacy.engines.sqlite.server.committer import QUICK_BYTES_MAX, Committer
+from primacy.engines.sqlite.server.failures import failure_of
+from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job
+from primacy.engines.sqlite.storage.recorder import Change
+from primacy.errors import PrimacyError
+from primacy.runtime.files import DiskFull
+from primacy.sqlwire.protocol import Branch, Done, End, Failure
+
+GROUP_BYTES_MAX = 8 << 20
+"""Syncing much more at once could take so long that the disk would count as hung."""
+
+COLLECT_S = 0.005
+"""For how long a group keeps taking requests that are already waiting."""
+
+
+class Group:
+    """One open SQLite transaction on the writer. Nothing in it is answered before `flush`."""
+
+    def __init__(self, committer: Committer, inbox: Inbox) -> None:
+        self._committer, self._inbox = committer, inbox
+        self._reset()
+
+    def _reset(self) -> None:
+        self.is_open = False
+        self.is_quick = True
+        """All of its work was small enough for the event loop."""
+        self.opened_s = 0.0
+        self.size_bytes = 0
+        self.changes: list[Change] = []
+        self.answers: list[tuple[Job, Answer, int]] = []
+        """Each with the number of changes up to and including its own."""
+
+    @property
+    def is_due(self) -> bool:
+        committer = self._committer
+        return (
+            self.size_bytes > GROUP_BYTES_MAX
+            or len(self.answers) >= committer.limits.group_max
+            or committer.clock.now_s() - self.opened_s > COLLECT_S
+        )
+
+    async def open(self) -> None:
+        await self._committer.begin()
+        self.is_open, self.opened_s = True, self._committer.clock.now_s()
+
+    def add(self, job: Job, answer: Answer, change: Change | None) -> None:
+        if change is not None:
+            self.changes.append(change)
+            self.size_bytes += len(change.payload)
+            job.has_written = True
+        self.answers.append((job, answer, len(self.changes)))
+
+    async def flush(self) -> bool:
+        """Commit and answer. Returns False if the disk was full; other errors end the pipeline."""
+        committer, answers, changes = self._committer, self.answers, self.changes
+        is_quick = self.is_quick and self.size_bytes <= QUICK_BYTES_MAX
+        first = committer.end_index
+        self._reset()
+        try:
+            if changes:
+                await committer.commit_changes(changes, is_quick=is_quick)
+            else:
+                await committer.call(committer.writer.rollback, is_quick=is_quick)
+        except DiskFull as error:
+            for job, _, _ in answers:
+                job.has_written = False
+                job.answer(failure_of(error, job.request.number))
+            return False
+        except (PrimacyError, apsw.Error, OSError) as error:
+            for job, _, _ in answers:  # Number 0 closes the connection.
+                job.answer(Failure(0, Branch.OUTCOME_UNKNOWN, str(error), "Connect again."))
+            raise
+        for job, answer, count in answers:
+            if type(answer) is Done:
+                force_setattr(answer, "token", f"{committer.token_prefix}{first + count}")
+            job.answer(answer)
+        return True
+
+    async def abandon(self) -> None:
+        """Roll everything back. Whole requests run again, and interactive transactions fail."""
+        jobs = [job for job, _, _ in self.answers]
+        self._reset()
+        await self._committer.worker.run(self._committer.writer.rollback)
+        for job in jobs:
+            job.has_written = False
+            if isinstance(job.request, End):
+                job.answer(rolled_back(job))
+        self._inbox.put_back([job for job in jobs if not isinstance(job.request, End)])
+
+
+def rolled_back(job: Job) -> Failure:
+    return Failure(
+        job.request.number,
+        Branch.UNAVAILABLE,
+        "the transaction was rolled back, because the commit that it shared with others failed",
+        "Call rollback() and run it again from its beginning.",
+    )
