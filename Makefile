@@ -122,6 +122,7 @@ calm: install  ## Count unnecessary failovers during MINUTES of processor load
 bench: install  ## Measure failover times and SQLite throughput
 	$(WITH_ENGINE) $(BIN)/python benchmarks/failover.py --engine $(ENGINE) --rounds $(ROUNDS) $(ARGS)
 	$(BIN)/python benchmarks/sqlite.py
+	$(BIN)/python benchmarks/sqlite_vs_postgresql.py
 
 docs: install  ## Regenerate the references and build the manual into site/
 	$(BIN)/python scripts/generate_reference.py

@@ -21,7 +21,7 @@ _CHECKED = struct.Struct("<IB")
 def encode_frame(*parts: bytes, size_max: int = FRAME_BYTES_MAX) -> bytes:
     """One payload, given in parts so that a large one is copied once. `Rejected` above `size_max`:
     the other end would close the connection."""
-    length = sum(map(len, parts))
+    length = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
     if length > size_max:
         raise Rejected(
             f"a message of {length} bytes exceeds the limit of {size_max}",

@@ -5,10 +5,11 @@ Any failure of the connection raises `Lost`, after which the request's outcome i
 
 from collections import deque
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from typing import TypeVar
 
 from primacy.driver.discovery import SILENCE
-from primacy.driver.effects import Effect, Receive, Send, Steps
+from primacy.driver.effects import Effect, Exchange, Receive, Send, Steps, Unsolicited
 from primacy.driver.exceptions import DataError
 from primacy.errors import Corrupt, Rejected
 from primacy.sqlwire.protocol import (
@@ -23,6 +24,7 @@ from primacy.sqlwire.protocol import (
     FromServer,
     Greeting,
     Run,
+    Welcome,
     frame_of,
     from_server,
 )
@@ -49,19 +51,12 @@ class Channel:
         self._inbox: deque[FromServer] = deque()
         self.greeting: Greeting | None = None
         """Set when the login is done."""
+        self.welcome = Welcome(b"")
 
     def send(self, message: FromClient, *, deadline_s: float) -> Steps[None]:
         """`DataError`: too large, and nothing was sent."""
         try:
-            frame = frame_of(message, size_max=REQUEST_BYTES_MAX)
-        except Rejected as error:
-            raise DataError(error.what, hint=error.hint) from error
-        except UnicodeEncodeError as error:
-            raise DataError(
-                f"text that is not UTF-8 cannot be sent: {error}", hint="Pass it as bytes."
-            ) from error
-        try:
-            yield Send(frame, self._left_s(deadline_s))
+            yield Send(_frame_of(message), self._left_s(deadline_s))
         except OSError as error:
             raise Lost(f"sending failed: {error}") from error
 
@@ -85,46 +80,54 @@ class Channel:
         raise Lost(f"the server sent {type(message).__name__} instead of {kind.__name__}")
 
     def ask(self, request: Run | End | Fetch, *, deadline_s: float) -> Steps[Done | Failure]:
-        yield from self._look()
-        yield from self.send(request, deadline_s=deadline_s)
-        while True:
-            message = yield from self.receive(deadline_s=deadline_s)
-            match message:
-                case Failure(number=0):
-                    raise Lost(message.what)
-                case Done() | Failure() if message.number == request.number:
-                    return message
-                case _:
-                    raise Lost(f"the server sent {type(message).__name__} out of turn")
+        if self._inbox:
+            raise NotSent(self._last_words(b""))
+        try:
+            data = yield Exchange(_frame_of(request), self._left_s(deadline_s))
+        except Unsolicited as early:
+            raise NotSent(early.__cause__ or self._last_words(early.data)) from None
+        except TimeoutError as error:
+            raise Lost(SILENCE) from error
+        except OSError as error:
+            raise Lost(f"the connection failed: {error}") from error
+        self._take(data)
+        inbox = self._inbox
+        message = inbox.popleft() if inbox else (yield from self.receive(deadline_s=deadline_s))
+        if (type(message) is Done or type(message) is Failure) and message.number == request.number:
+            return message
+        if isinstance(message, Failure) and message.number == 0:
+            raise Lost(message.what)
+        raise Lost(f"the server sent {type(message).__name__} out of turn")
 
     def forget_cursor(self, cursor: int, *, deadline_s: float) -> Steps[None]:
         yield from self.send(CloseCursor(cursor), deadline_s=deadline_s)
 
-    def _look(self) -> Steps[None]:
-        """Has the server closed the connection while it was idle? Then nothing was sent."""
-        try:
-            data = yield Receive(0.0)
-        except TimeoutError:
-            return
-        except OSError as error:
-            raise NotSent(f"the connection failed: {error}") from error
-        try:
+    def _last_words(self, data: bytes) -> str:
+        """Why the server ended an idle connection."""
+        with suppress(Lost):
             self._take(data)
-        except Lost as lost:
-            raise NotSent(str(lost)) from lost
-        if self._inbox:
-            said = self._inbox.popleft()
-            raise NotSent(
-                said.what if isinstance(said, Failure) else "the server sent an unexpected message"
-            )
+        said = self._inbox.popleft() if self._inbox else None
+        return said.what if isinstance(said, Failure) else "the server closed the connection"
 
     def _take(self, data: bytes) -> None:
         if not data:
             raise Lost("the server closed the connection")
         try:
-            self._inbox.extend(from_server(each) for each in self._decoder.feed(data))
+            self._inbox.extend(map(from_server, self._decoder.feed(data)))
         except Corrupt as error:
             raise Lost(error.what) from error
 
     def _left_s(self, deadline_s: float) -> float:
-        return max(0.001, deadline_s - self._now_s())
+        left_s = deadline_s - self._now_s()
+        return left_s if left_s > 0.001 else 0.001
+
+
+def _frame_of(message: FromClient) -> bytes:
+    try:
+        return frame_of(message, size_max=REQUEST_BYTES_MAX)
+    except Rejected as error:
+        raise DataError(error.what, hint=error.hint) from error
+    except UnicodeEncodeError as error:
+        raise DataError(
+            f"text that is not UTF-8 cannot be sent: {error}", hint="Pass it as bytes."
+        ) from error

@@ -60,7 +60,7 @@ class Connection(ConnectionAttributes):
         self._calling = threading.RLock()
         self.row_factory: RowFactory | None = None
         try:
-            self.run(self._session.core.open())
+            self.run(self._session.open())
         except BaseException:
             self._runner.close()
             raise
@@ -80,7 +80,7 @@ class Connection(ConnectionAttributes):
 
     def close(self) -> None:
         """What is not committed is rolled back."""
-        self.run(self._session.core.close())
+        self.run(self._session.close())
 
     # ---- as sqlite3 ------------------------------------------------------------------------
 
@@ -192,7 +192,9 @@ class Cursor(CursorAttributes):
 
     def execute(self, sql: str, parameters: Given = (), *, idempotency_key: str = "") -> Self:
         """With a key, a call that is repeated takes effect once and answers the same."""
-        self._run(self._session.execute(self._results, sql, parameters, key=idempotency_key))
+        session, results = self._session, self._results
+        if not (session.local and session.read_locally(results, sql, parameters)):
+            self._run(session.execute(results, sql, parameters, key=idempotency_key))
         return self
 
     def executemany(self, sql: str, rows: Iterable[Given], *, idempotency_key: str = "") -> Self:
@@ -213,6 +215,8 @@ class Cursor(CursorAttributes):
         self._results.lastrowid = self._session.core.state.last_rowid
 
     def fetchone(self) -> Any:  # Any: what the row factory makes.
+        if rows := self._results.rows:
+            return self._made(rows.popleft())
         row = self._run(self._session.row(self._results))
         return None if row is None else self._made(row)
 
@@ -231,6 +235,8 @@ class Cursor(CursorAttributes):
     def __iter__(self) -> Iterator[Any]:  # Any: what the row factory makes.
         while (row := self._run(self._session.row(self._results))) is not None:
             yield self._made(row)
+            while self._results.rows:
+                yield self._made(self._results.rows.popleft())
 
     def __next__(self) -> Any:  # Any: what the row factory makes.
         row = self._run(self._session.row(self._results))

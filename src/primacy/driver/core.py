@@ -12,9 +12,11 @@ take effect twice is never sent twice. When a response is lost:
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+
+import msgspec
 
 from primacy.driver.channel import Channel, Clock, Lost, NotSent
+from primacy.driver.direct import Shortcut
 from primacy.driver.effects import Close, Pause, Steps
 from primacy.driver.exceptions import (
     DataError,
@@ -63,8 +65,10 @@ _RELEASED_FLAGS = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Asked:
+_NONE = Access.NONE
+
+
+class Asked(msgspec.Struct, frozen=True, gc=False):
     """What is asked for in one request."""
 
     statements: Sequence[Statement]
@@ -82,6 +86,7 @@ class Core:
         self._now_s = now_s
         self._joiner = Connector(target, now_s=now_s, nonce=nonce)
         self._line: Channel | None = None
+        self._shortcut = Shortcut(Channel(now_s), target, now_s)
         self._leader = ""
         self.outstanding = 0
         """The number of the request that waits for its answer; 0: none does."""
@@ -117,11 +122,14 @@ class Core:
         yield from self._drop()
 
     def run(self, asked: Asked) -> Steps[Done]:
+        return self._run_with_key(asked) if asked.key else self._run(asked, [])
+
+    def _run_with_key(self, asked: Asked) -> Steps[Done]:
         lost: list[Lost] = []
         try:
             return (yield from self._run(asked, lost))
         except Unavailable as error:
-            if not (asked.key and lost):
+            if not lost:
                 raise
             raise OutcomeUnknown(
                 f"the answer was lost: {lost[-1]}; then: {error.what}",
@@ -221,7 +229,7 @@ class Core:
         self._admit(asked)
         deadline_s = self._now_s() + self.target.timeout_s
         is_first = not self.is_in_transaction
-        is_safe = is_first and (asked.is_read or asked.begin is not Access.NONE or bool(asked.key))
+        is_safe = is_first and (asked.is_read or asked.begin is not _NONE or bool(asked.key))
         while True:
             try:
                 line = self._line or (yield from self._connected(deadline_s))
@@ -262,7 +270,7 @@ class Core:
             is_harmless = asked.key or (asked.is_read and self.access is Access.WRITE)
             if self._is_cut_short or not is_harmless:
                 self.check_not_aborted()
-        if asked.begin is not Access.NONE:
+        if asked.begin is not _NONE:
             self.access = asked.begin
         self._unknown_commit = None
 
@@ -285,17 +293,19 @@ class Core:
             self._state_generation = self.generation
 
     def _request(self, asked: Asked, deadline_s: float) -> Run:
+        self._last_number += 1
+        left_s = deadline_s - self._now_s()
         run = Run(
-            self._number(),
+            self._last_number,
             list(asked.statements),
-            begin=asked.begin,
-            is_read=asked.is_read,
-            after=self.token,
-            fresh_ms=self.target.fresh_ms,
-            within_ms=int(1000 * SERVER_SHARE * max(0.0, deadline_s - self._now_s())),
-            key=asked.key,
-            state=None if self._state_generation == self.generation else self.state,
-            describe=asked.describe,
+            asked.begin,
+            asked.is_read,
+            self.token,
+            self.target.fresh_ms,
+            int(1000 * SERVER_SHARE * left_s) if left_s > 0 else 0,
+            asked.key,
+            None if self._state_generation == self.generation else self.state,
+            asked.describe,
         )
         excess = excess_of(run)
         if excess is not None:
@@ -307,6 +317,8 @@ class Core:
     ) -> Steps[Done | Failure]:
         self.outstanding = request.number
         try:
+            if self._now_s() >= self._shortcut.due_s and not self.is_in_transaction:
+                yield from self._shortcut.step()
             answer = yield from line.ask(request, deadline_s=deadline_s)
         except (Lost, Error):
             raise
@@ -338,6 +350,7 @@ class Core:
             until_s = min(deadline_s, self._now_s() + self.target.connect_timeout_s)
             self._line = yield from self._joiner.join(deadline_s=until_s, leader=leader)
             self.generation += 1
+            self._shortcut = Shortcut(self._line, self.target, self._now_s)
         return self._line
 
     def _drop(self) -> Steps[None]:

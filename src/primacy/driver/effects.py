@@ -3,12 +3,16 @@
 Connect  nothing, or `OSError` (including a timeout)
 Send     nothing, or `OSError`, in which case a part may have been sent
 Receive  the bytes received, or b"" at the end of the stream; `TimeoutError`, `OSError`
+Exchange as Send and then Receive; `Unsolicited` if something had arrived before
+Swap     nothing
 Close    nothing
 Pause    nothing
 """
 
 from collections.abc import Generator
 from typing import NamedTuple, TypeAlias, TypeVar
+
+import msgspec
 
 from primacy.model import Address
 from primacy.net.tls import Tls
@@ -33,6 +37,29 @@ class Receive(NamedTuple):
     within_s: float
 
 
+class Exchange(msgspec.Struct, frozen=True, gc=False):
+    data: bytes
+    within_s: float
+
+
+class Unsolicited(Exception):
+    """The idle connection had received data, or had ended (b""). Nothing was sent."""
+
+    def __init__(self, data: bytes) -> None:
+        super().__init__()
+        self.data = data
+
+
+class Swap(NamedTuple):
+    """Exchange the active socket with the spare one, and close the former if `discard` is set.
+
+    `Connect` replaces only the active socket, and `Close` closes both. Anything that arrives on the
+    spare socket counts as the end of the active one.
+    """
+
+    discard: bool = False
+
+
 class Close(NamedTuple):
     pass
 
@@ -41,6 +68,6 @@ class Pause(NamedTuple):
     seconds: float
 
 
-Effect: TypeAlias = Connect | StartTls | Send | Receive | Close | Pause
+Effect: TypeAlias = Connect | StartTls | Send | Receive | Exchange | Swap | Close | Pause
 T = TypeVar("T")
 Steps: TypeAlias = Generator[Effect, bytes, T]

@@ -149,7 +149,7 @@ class Connector:
                 f"{greeting.node} does not know the password that it asks for",
                 hint="Something else may be listening there. Check the hosts.",
             )
-        line.greeting = greeting
+        line.greeting, line.welcome = greeting, welcome
         return ""
 
     def _refused(self, failure: Failure) -> str:

@@ -10,10 +10,20 @@ from primacy.sqlwire.protocol import Parameters, Value
 Given = Sequence[object] | Mapping[str, object]
 
 _INTEGER_MIN, _INTEGER_MAX = -(2**63), 2**63 - 1
+_PLAIN = frozenset({str, float, bytes, type(None)})
 
 
 def parameters_of(given: Given, sql: str = "") -> Parameters:
     """`ProgrammingError`: neither a sequence nor a mapping, or a value of another type."""
+    if type(given) is tuple:  # The usual case, in which no value needs converting.
+        for value in given:
+            kind = type(value)
+            if kind not in _PLAIN and (
+                kind is not int or not _INTEGER_MIN <= value <= _INTEGER_MAX
+            ):
+                break
+        else:
+            return list(given)
     if isinstance(given, Mapping):
         return _named(given, sql)
     if isinstance(given, str | bytes) or not isinstance(given, Sequence):

@@ -8,19 +8,21 @@ from primacy.sqlwire.protocol import Done, Row
 
 
 class Results:
+    """The defaults are class attributes, because one of these is created for every query."""
+
+    columns: list[str] | None = None
+    types: list[str | None] | None = None
+    rowcount = -1
+    lastrowid: int | None = None
+    is_closed = False
+    cursor = 0
+    """The server's number for the remaining rows, or 0 if all have arrived."""
+    generation = 0
+    trouble: Error | None = None
+    """Why the remaining rows will not arrive. Every further fetch raises it."""
+
     def __init__(self) -> None:
-        self.columns: list[str] | None = None
-        self.types: list[str | None] | None = None
-        self.rowcount = -1
-        self.lastrowid: int | None = None
-        self.is_closed = False
         self.rows: deque[Row] = deque()
-        self.cursor = 0
-        """The server's number for the rest of the rows; 0: all are here."""
-        self.generation = 0
-        self.trouble: Error | None = None
-        """Why the rest of the rows will not come. Whoever reads on hears it, each time: else what
-        has arrived would look like all."""
 
     @property
     def description(self) -> Described | None:

@@ -2,6 +2,7 @@
 
 import weakref
 from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 
 from primacy.driver.channel import Clock
 from primacy.driver.core import Asked, Core, rows_lost
@@ -18,6 +19,7 @@ from primacy.driver.exceptions import (
     at_line,
     misused,
 )
+from primacy.driver.local_reads import LocalReads
 from primacy.driver.parameters import Given, parameters_of, rows_of
 from primacy.driver.results import Results
 from primacy.driver.scripts import bound, numbered_statements
@@ -26,6 +28,7 @@ from primacy.errors import Rejected
 from primacy.sqlwire.commands import Control, SeveralStatements, control_of
 from primacy.sqlwire.keywords import (
     CHANGES_ROWS,
+    REMEMBERED_CHARS_MAX,
     first_word,
     is_blank,
     is_query,
@@ -44,6 +47,7 @@ from primacy.sqlwire.protocol import (
 from primacy.sqlwire.tokens import created_ms_of
 
 ISOLATION_LEVELS = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
+_NO_BEGIN = Access.NONE
 
 
 class Session:
@@ -65,22 +69,61 @@ class Session:
         """As `autocommit = True` in sqlite3: only SQL statements begin and end transactions."""
         self._savepoints: list[bytes] = []
         self._is_begun_by_savepoint = False
+        self.local: LocalReads | None = None
         self._beside = beside
         self._open: weakref.ref[Results] | None = None
         """Whose rows the server still holds. It holds them for one cursor of a connection."""
 
+    def open(self) -> Steps[None]:
+        yield from self.core.open()
+        if self.core.target.local and (greeting := self.core.greeting) is not None:
+            try:
+                self.local = LocalReads(self.core, greeting)
+            except Error:
+                yield from self.core.close()
+                raise
+
+    def close(self) -> Steps[None]:
+        local, self.local = self.local, None
+        if local is not None:
+            local.close()
+        yield from self.core.close()
+
+    def read_locally(self, results: Results, sql: str, given: Given) -> bool:
+        """Try a query on this host's database file. If it returns False, call `execute`."""
+        core, local = self.core, self.local
+        if local is None or type(sql) is not str or results.cursor or results.is_closed:
+            return False
+        if core.is_in_transaction or core.is_aborted or core.outstanding:
+            return False
+        if not local.read(results, sql, parameters_of(given, sql)):
+            return False
+        results.lastrowid = core.state.last_rowid
+        return True
+
     def execute(self, results: Results, sql: str, given: Given, *, key: str = "") -> Steps[None]:
-        _check_sql(sql)
-        yield from self.discard(results)
-        self.core.check_open()
-        word, parameters = first_word(sql), parameters_of(given, sql)
-        if (control := _control_of(sql)) is not None:
+        is_short = type(sql) is str and len(sql) <= REMEMBERED_CHARS_MAX
+        word, is_read, control = _classified(sql) if is_short else _classify(sql)
+        if results.cursor or results.is_closed:
+            yield from self.discard(results)
+        results.reset()
+        parameters = parameters_of(given, sql)
+        if self.local is not None and not self.core.is_in_transaction:
+            is_level = yield from self.local.catch_up(is_read=is_read)
+            if is_level and self.read_locally(results, sql, given):
+                return
+        if control is not None:
+            self.core.check_open()
             self._check_no_key(key, "a transaction statement")
             yield from self._control(*control, sql)
         elif word or not is_blank(sql):
-            done = yield from self._run(sql, [parameters], word=word, key=key)
+            if self._open is not None:
+                yield from self._settle()
+            done = yield from self.core.run(
+                self._asked(sql, [parameters], word, key, is_read=is_read)
+            )
             self.take(results, done)
-            if word in CHANGES_ROWS or (word == "WITH" and not is_query(sql)):
+            if not is_read and (word in CHANGES_ROWS or word == "WITH"):
                 results.rowcount = done.rows_affected
         results.lastrowid = self.core.state.last_rowid
 
@@ -242,10 +285,15 @@ class Session:
                     raise
 
     def _run(self, sql: str, rows: list[Parameters], *, word: str, key: str) -> Steps[Done]:
-        self._check_key(key)
         yield from self._settle()
-        is_read = is_query(sql)
-        begin = Access.NONE
+        return (yield from self.core.run(self._asked(sql, rows, word, key, is_read=is_query(sql))))
+
+    def _asked(
+        self, sql: str, rows: list[Parameters], word: str, key: str, *, is_read: bool
+    ) -> Asked:
+        if key:
+            self._check_key(key)
+        begin = _NO_BEGIN
         if (
             self.isolation_level is not None
             and word in CHANGES_ROWS
@@ -254,8 +302,7 @@ class Session:
         ):
             begin = Access.WRITE
             self._savepoints, self._is_begun_by_savepoint = [], False
-        asked = Asked(statements=[Statement(sql, rows)], begin=begin, is_read=is_read, key=key)
-        return (yield from self.core.run(asked))
+        return Asked([Statement(sql, rows)], begin, is_read, key)
 
     def _control(self, control: Control, name: str, sql: str) -> Steps[None]:
         match control:
@@ -329,6 +376,14 @@ class Session:
                 f"an idempotency key cannot be used with {what}",
                 hint="Commit first, or use batch().",
             )
+
+
+def _classify(sql: str) -> tuple[str, bool, tuple[Control, str] | None]:
+    """A statement's first word, whether it is a query, and its effect on the transaction."""
+    return first_word(_check_sql(sql)), is_query(sql), _control_of(sql)
+
+
+_classified = lru_cache(maxsize=1000)(_classify)
 
 
 def _control_of(sql: str) -> tuple[Control, str] | None:

@@ -3,18 +3,31 @@
 import contextlib
 import math
 import os
+import select
 import socket
 import threading
 import time
 from inspect import GEN_CLOSED, getgeneratorstate
 from typing import TypeVar
 
-from primacy.driver.effects import Close, Connect, Effect, Pause, Receive, Send, StartTls, Steps
+from primacy.driver.effects import (
+    Close,
+    Connect,
+    Effect,
+    Exchange,
+    Pause,
+    Receive,
+    Send,
+    StartTls,
+    Steps,
+    Swap,
+    Unsolicited,
+)
 from primacy.net.tls import Tls, TlsSession
 
 T = TypeVar("T")
 
-READ_BYTES = 256 << 10
+READ_BYTES = 64 << 10
 SILENT_PEER_MS = 10_000
 """How long the kernel waits for a peer's acknowledgement before it gives the connection up."""
 
@@ -44,6 +57,7 @@ class BlockingRunner:
         """Also guards the TLS session."""
         self._tls: TlsSession | None = None
         self._unread = b""
+        self._spare: tuple[socket.socket | None, TlsSession | None] = None, None
 
     def run(self, steps: Steps[T]) -> T:
         """To the end. What interrupts it closes the connection first: the core hears of it."""
@@ -100,25 +114,40 @@ class BlockingRunner:
                 sock.sendall(tls.encrypt(data) if tls else data)
 
     def close(self) -> None:
+        self._swap(discard=True)
+        self._close_active()
+
+    def _swap(self, *, discard: bool) -> None:
+        if discard:
+            self._close_active()
+        active = self._socket, self._tls
+        self._socket, self._tls = self._spare
+        self._spare = active
+
+    def _close_active(self) -> None:
         sock, self._socket = self._socket, None
         self._tls = None
         if sock is not None:
             sock.close()
 
     def _carry_out(self, effect: Effect) -> bytes:
+        if isinstance(effect, Exchange):
+            return self._exchange(effect)
         match effect:
+            case Swap(discard):
+                with self._sending:
+                    self._swap(discard=discard)
             case Connect(host, within_s):
-                self.close()
+                self._close_active()
+                if self._spare[0] is not None and self._process != os.getpid():
+                    raise ConnectionError("the session belongs to the parent process")
                 self._socket = socket.create_connection((host.host, host.port), within_s)
                 self._process = os.getpid()
                 _set_options(self._socket)
             case StartTls(tls, within_s):
                 self._start_tls(tls, within_s)
             case Send(data, within_s):
-                with self._sending:
-                    sock = self._connected()
-                    sock.settimeout(within_s)
-                    sock.sendall(self._tls.encrypt(data) if self._tls else data)
+                self._send(data, within_s)
             case Receive(within_s):
                 return self._receive(within_s)
             case Close():
@@ -126,6 +155,34 @@ class BlockingRunner:
             case Pause(seconds):
                 time.sleep(seconds)  # noqa: TID251 - the edge: this is where the core's time passes.
         return b""
+
+    def _exchange(self, exchange: Exchange) -> bytes:
+        try:
+            if self._unread or self._readable(0):
+                raise Unsolicited(self._receive(0))
+        except _NothingYet:
+            pass  # It was a TLS record without data.
+        except OSError as error:
+            if isinstance(error, TimeoutError) and error.errno is None:
+                raise
+            raise Unsolicited(b"") from error
+        self._send(exchange.data, exchange.within_s)
+        return self._receive(exchange.within_s)
+
+    def _send(self, data: bytes, within_s: float) -> None:
+        with self._sending:
+            sock = self._connected()
+            sock.settimeout(within_s)
+            sock.sendall(self._tls.encrypt(data) if self._tls else data)
+
+    def _readable(self, within_s: float) -> list[int]:
+        sockets = [each.fileno() for each in (self._connected(), self._spare[0]) if each]
+        if not hasattr(select, "poll"):
+            return select.select(sockets, [], [], within_s)[0]
+        poll = select.poll()
+        for each in sockets:
+            poll.register(each, select.POLLIN)
+        return [each for each, _ in poll.poll(within_s * 1000)]
 
     def _start_tls(self, tls: Tls, within_s: float) -> None:
         with self._sending:
@@ -149,15 +206,11 @@ class BlockingRunner:
         return plain
 
     def _read(self, within_s: float) -> bytes:
+        ready = self._readable(within_s)
+        if not ready:
+            raise _NothingYet("timed out")
         sock = self._connected()
-        if within_s > 0:
-            sock.settimeout(within_s)
-            return sock.recv(READ_BYTES)
-        sock.settimeout(0)
-        try:
-            return sock.recv(READ_BYTES)
-        except BlockingIOError as error:
-            raise _NothingYet("nothing has arrived") from error
+        return sock.recv(READ_BYTES) if sock.fileno() in ready else b""
 
     def _connected(self) -> socket.socket:
         if self._socket is None:
@@ -173,7 +226,9 @@ def _within_s(effect: Effect) -> float:
     match effect:
         case Connect(_, within_s) | StartTls(_, within_s) | Send(_, within_s) | Receive(within_s):
             return within_s
-        case Close() | Pause():
+        case Exchange():
+            return effect.within_s
+        case Close() | Pause() | Swap():
             return math.inf
 
 

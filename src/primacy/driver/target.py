@@ -40,6 +40,10 @@ class Target:
     """For each call, retries included."""
     fresh_ms: int | None = None
     """Reads on a replica: at most so far behind the primary."""
+    direct: bool = True
+    """Whether a busy connection may bypass the routers."""
+    local: str = ""
+    """The state directory of a node on this host, whose database file serves short reads."""
     tls_ca: str = ""
     """The CA certificate file. Setting it makes TLS mandatory."""
     tls_cert: str = ""
@@ -109,6 +113,8 @@ def _checked(told: dict[str, object]) -> Target:
         user=str(told["user"]),
         password=str(told["password"]),
         wanted=chosen,
+        direct=_switch(told.get("direct", True)),
+        local=str(told.get("local") or ""),
         tls_ca=tls["tls_ca"],
         tls_cert=tls["tls_cert"],
         tls_key=tls["tls_key"],
@@ -129,6 +135,13 @@ def _seconds(told: dict[str, object], key: str, default: float) -> float:
             f"{key} = {told.get(key)!r}", "Use a number of seconds above 0 and at most 86400."
         )
     return found
+
+
+def _switch(value: object) -> bool:
+    word = str(value).lower()
+    if word not in ("true", "false", "1", "0"):
+        raise _bad(f"direct = {value!r}", "Use true or false.")
+    return word in ("true", "1")
 
 
 def _milliseconds(value: object) -> int:

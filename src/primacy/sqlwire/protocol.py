@@ -151,6 +151,10 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
     signature: bytes
     """Proves that the server knows the user. Empty where no login is needed."""
+    address: str = ""
+    """For a client behind a router: the server's own HOST:PORT."""
+    ticket: bytes = b""
+    """Lets one more connection join this session, with `Attach`."""
 
 
 # ---- from the client ----------------------------------------------------------------------------
@@ -166,6 +170,12 @@ class Login(msgspec.Struct, frozen=True, array_like=True, tag="login"):
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, tag="proof"):
     proof: bytes
+
+
+class Attach(msgspec.Struct, frozen=True, array_like=True, tag="attach"):
+    """Sent instead of `Login`. Each response then uses the connection of the latest request."""
+
+    ticket: bytes
 
 
 class Statement(msgspec.Struct, frozen=True, array_like=True):
@@ -259,7 +269,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
     state: ConnectionState | None = None
 
 
-FromClient: TypeAlias = Login | Proof | Run | End | Fetch | CloseCursor | Cancel
+FromClient: TypeAlias = Login | Proof | Attach | Run | End | Fetch | CloseCursor | Cancel
 FromServer: TypeAlias = Greeting | Challenge | Welcome | Done | Failure
 
 M = TypeVar("M")
@@ -321,7 +331,7 @@ def excess_of(message: Run) -> str | None:
     executions = longest = 0
     for each in message.statements:
         executions += len(each.rows)
-        longest = max(longest, len(each.sql))
+        longest = len(each.sql) if len(each.sql) > longest else longest
     is_within = len(message.statements) <= STATEMENTS_MAX and executions <= EXECUTIONS_MAX
     if is_within and longest <= SQL_BYTES_MAX and len(message.key) <= KEY_BYTES_MAX:
         return None

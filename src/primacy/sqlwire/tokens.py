@@ -55,6 +55,11 @@ def token_in(text: str) -> Token:
 
 def later(one: str, other: str) -> str:
     """Of two tokens the one that has seen more."""
+    if one == other or not other:
+        return one
+    source, _, index = other.rpartition(":")
+    if len(one) == len(other) and index.isdecimal() and one.startswith(f"{source}:"):
+        return one if one > other else other
     return max(one, other, key=lambda each: token_in(each)[:2])
 
 

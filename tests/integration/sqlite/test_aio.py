@@ -127,7 +127,7 @@ def test_two_tasks_on_one_connection_are_told_apart(server: Served) -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(ask())
             tasks.create_task(ask())
-        assert outcomes == ["another task waits on this connection"]
+        assert outcomes == ["another task is using this connection"]
         await connection.close()
 
     asyncio.run(work())

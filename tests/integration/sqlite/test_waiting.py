@@ -73,8 +73,11 @@ def test_a_query_whose_client_has_gone_does_not_keep_its_reader(tmp_path: Path) 
             raw.send(Login(PROTOCOL_VERSION, "", "", b""))
             raw.receive()
             raw.send(Run(1, [Statement(ENDLESS, [[]])]))
-            with closing(server.connect(timeout_s=3)) as waiting, pytest.raises(db.Unavailable):
-                waiting.execute(MANY)
+            with closing(server.connect()) as waiting, pytest.MonkeyPatch.context() as patch:
+                patch.setattr(core, "SERVER_SHARE", 0.01)
+                with pytest.raises(db.Unavailable, match="readers were busy"):
+                    waiting.execute(MANY)
+            assert other.execute("SELECT 6 * 7").fetchone() == (42,)  # A short one needs none.
         assert len(other.execute(MANY).fetchall()) == 5000
 
 

@@ -4,7 +4,16 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from primacy.driver.effects import Close, Connect, Effect, Pause, Receive, Send
+from primacy.driver.effects import (
+    Close,
+    Connect,
+    Effect,
+    Exchange,
+    Pause,
+    Receive,
+    Send,
+    Unsolicited,
+)
 from primacy.driver.session import Session
 from primacy.driver.target import target_of
 from primacy.model import Address
@@ -143,6 +152,11 @@ class World:
         match effect:
             case Connect(host, within_s):
                 return self._connect(host, within_s)
+            case Exchange(data, within_s):
+                if self._arrived or self._is_closed_by_server:
+                    raise Unsolicited(self._receive(0))
+                self._send(data)
+                return self._receive(within_s)
             case Send(data, _):
                 return self._send(data)
             case Receive(within_s):

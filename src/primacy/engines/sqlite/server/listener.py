@@ -29,9 +29,12 @@ from primacy.sqlwire.protocol import (
     PROTOCOL_VERSION,
     REQUEST_BYTES_MAX,
     Access,
+    Attach,
     Branch,
     Challenge,
+    End,
     Failure,
+    Fetch,
     FromClient,
     FromServer,
     Greeting,
@@ -59,6 +62,8 @@ CLIENT_SILENT_MS = 30_000
 """An application may be busy for seconds while a large answer is on its way. What is held for one
 that has gone has time limits of its own."""
 
+_REQUESTS = (Run, End, Fetch)
+
 
 class Connection(asyncio.Protocol):
     """One client."""
@@ -77,6 +82,10 @@ class Connection(asyncio.Protocol):
         self.client = ""
         self._user: User | None = None
         self._is_proxied = False
+        self._is_routed = False
+        self._ticket = b""
+        self._twin: Connection | None = None
+        """The session's other connection: one comes through a router, and one directly."""
 
     # ---- asyncio ---------------------------------------------------------------------------
 
@@ -98,8 +107,11 @@ class Connection(asyncio.Protocol):
         self._transport = None
         if self._patience is not None:
             self._patience.cancel()
-        if self._session is not None:
+        self._door.tickets.pop(self._ticket, None)
+        if self._session is not None and (self._ticket or self._session.client is self):
             self._session.leave()
+            if self._twin is not None:
+                self._twin.close()
         self._door.forget(self)
 
     def pause_writing(self) -> None:
@@ -116,13 +128,21 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         try:
-            data = self._behind_header(data)
+            if self._head is not None:
+                data = self._behind_header(data)
             for payload in self._decoder.feed(data):
                 if self._transport is None or self._transport.is_closing():
                     return
-                self._check_size(len(payload))
-                self._hear(from_client(payload))
-            self._check_size(self._decoder.buffered_bytes)
+                if (session := self._session) is None:
+                    self._check_size(len(payload))
+                message = from_client(payload)
+                if session is not None and isinstance(message, _REQUESTS):
+                    session.client = self
+                    session.hear(message)
+                else:
+                    self._hear(message)
+            if self._session is None:
+                self._check_size(self._decoder.buffered_bytes)
         except PrimacyError as error:
             self._door.note("sql-client-refused", self.client, error.what)
             self._refuse(Branch.REJECTED, error.what, error.hint)
@@ -148,6 +168,8 @@ class Connection(asyncio.Protocol):
     def end(self, branch: Branch, what: str, hint: str) -> None:
         """Of a server that stops or is demoted."""
         self._refuse(branch, what, hint)
+        if self._twin is not None and self._ticket:
+            self._twin.end(branch, what, hint)
 
     def _behind_header(self, data: bytes) -> bytes:
         if self._head is None:
@@ -158,6 +180,7 @@ class Connection(asyncio.Protocol):
             if found is None:
                 return b""
             self.client = found[0] or self.client
+            self._is_routed = found[1] > 0
             self._head, self._is_proxied = self._head[found[1] :], True
         if len(self._head) < SNIFF_BYTES:
             return b""
@@ -205,11 +228,13 @@ class Connection(asyncio.Protocol):
 
     def _hear(self, message: FromClient) -> None:
         match message:
-            case Login() if self._login is None:
+            case Attach() if self._login is None and self._session is None:
+                self._on_attach(message)
+            case Login() if self._login is None and self._session is None:
                 self._on_login(message)
             case Proof() if self._challenge is not None and self._session is None:
                 self._on_proof(message)
-            case Login() | Proof():
+            case Login() | Proof() | Attach():
                 raise Rejected("a second login on one connection", hint="Open another one.")
             case _ if self._session is None:
                 raise Rejected("a request before the login", hint="Log in first.")
@@ -259,7 +284,23 @@ class Connection(asyncio.Protocol):
             self._patience.cancel()
         is_read_only = self._user is not None and self._user.is_read_only
         self._session = Session(self, self._door.around, is_read_only=is_read_only)
-        self._say(Welcome(signature))
+        if self._is_routed:
+            self._ticket = self._door.new_ticket(self)
+        self._say(Welcome(signature, self._door.address if self._ticket else "", self._ticket))
+
+    def _on_attach(self, attach: Attach) -> None:
+        first = None if self._lacks_tls else self._door.tickets.pop(attach.ticket, None)
+        if first is None:
+            raise Rejected("unknown session ticket", hint="Log in instead.")
+        if self._patience is not None:
+            self._patience.cancel()
+        self._twin, self._session = first, first.share_session(self)
+        self._door.forget(self)  # The session counts once, and ends with its first connection.
+        self._say(Welcome(b""))
+
+    def share_session(self, twin: "Connection") -> Session | None:
+        self._twin = twin
+        return self._session
 
     def _on_silence(self) -> None:
         self._refuse(
@@ -294,6 +335,8 @@ class SqlListener:
         self.around = around
         self.login_s = spec.limits.login_s
         self.refused_count = 0
+        self.address = str(Address(spec.host, spec.port))
+        self.tickets: dict[bytes, Connection] = {}
         self._spec = spec
         self.network = spec.network
         self._needs_login = users is not None or spec.network.requires_tls
@@ -316,6 +359,11 @@ class SqlListener:
             return f"{len(self._connections)} clients are connected, which is the limit"
         self._connections.add(connection)
         return ""
+
+    def new_ticket(self, connection: Connection) -> bytes:
+        ticket = self._nonce(2 * NONCE_BYTES)
+        self.tickets[ticket] = connection
+        return ticket
 
     def forget(self, connection: Connection) -> None:
         self._connections.discard(connection)

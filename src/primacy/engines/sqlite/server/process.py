@@ -11,6 +11,7 @@ from primacy.clock import Clock
 from primacy.engines.sqlite.server.control_handler import ControlHandler
 from primacy.engines.sqlite.server.control_listener import ControlListener
 from primacy.engines.sqlite.server.listener import SqlListener
+from primacy.engines.sqlite.server.local_publisher import LocalPublisher
 from primacy.engines.sqlite.server.readers import Readers
 from primacy.engines.sqlite.server.recovery import check_same_history, purge
 from primacy.engines.sqlite.server.roles import Roles
@@ -123,7 +124,10 @@ class SqliteServer:
         keep = self._resources
         readers = Readers(spec.database_path, spec.storage, count=spec.limits.readers)
         keep.callback(readers.close)
-        for work in (self._watch_statements(readers), self._purge(state, log)):
+        local = LocalPublisher(Path(spec.directory), spec.cluster, state)
+        keep.callback(local.close)
+        state.after_applying, state.before_rewinding = local.publish_soon, local.withdraw
+        for work in (self._watch_statements(readers, local), self._purge(state, log)):
             keep.callback(self._tasks.create_task(work).cancel)
         around = SessionContext(
             state=state,
@@ -214,11 +218,12 @@ class SqliteServer:
                 self._on_broken(f"{path} cannot be synced: {error}")
                 return
 
-    async def _watch_statements(self, readers: Readers) -> None:
+    async def _watch_statements(self, readers: Readers, local: LocalPublisher) -> None:
         """What takes too long, or is not wanted any more. An interrupt that comes between two
         statements is lost: then the next one meets the job again."""
         while True:
             await self._clock.sleep(WATCH_EVERY_S)
+            local.publish()
             readers.interrupt_older(self.spec.limits.read_total_s)
             pipeline = self.roles.pipeline
             if pipeline is not None:

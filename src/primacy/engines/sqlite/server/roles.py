@@ -344,6 +344,7 @@ class Roles:
         path, settings = self._spec.database_path, self._spec.storage
         if self.pull_door is not None:
             self.pull_door.withdraw()
+        self._state.before_rewinding()
         before = self._state.applied
         try:
             end = await asyncio.to_thread(

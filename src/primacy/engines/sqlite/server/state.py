@@ -43,6 +43,8 @@ class ServerState:
         self.heartbeat_at_s = clock.now_s()
         self.hurry: Callable[[], None] = lambda: None
         """Makes a replica apply what it has received without delay."""
+        self.after_applying: Callable[[], None] = lambda: None
+        self.before_rewinding: Callable[[], None] = lambda: None
         self._token, self._token_point = "", ORIGIN_POINT
         self._gtid_of = gtid_of
         self._permits = permits
@@ -62,6 +64,7 @@ class ServerState:
         """Readers see everything up to here. Sessions count the primary's own commits."""
         self.data_commits += has_data and point != self.applied
         self.applied = point
+        self.after_applying()
         if self._waiting:
             for future, index in list(self._waiting.items()):
                 if index <= point.index and not future.done():

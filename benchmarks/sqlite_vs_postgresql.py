@@ -1,0 +1,226 @@
+"""Compare a three-node SQLite cluster with three PostgreSQL servers on this machine.
+
+Both wait for one replica's disk before acknowledging a commit. The clients run closed loops in one
+process, with primacy's asyncio driver and asyncpg. Rounds alternate between the two systems, and
+each figure is the median of its rounds.
+"""
+
+import argparse
+import asyncio
+import os
+import random
+import shutil
+import statistics
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import asyncpg
+
+import primacy
+from primacy.runtime import loops
+from primacy.runtime.ports import PortBlocks
+
+ROWS = 10_000
+VALUE = "x" * 100
+WORKLOADS = {
+    "read1": ("Point read, 1 client", "read", 1),
+    "read64": ("Point read, 64 clients", "read", 64),
+    "insert1": ("Insert, 1 client", "insert", 1),
+    "insert64": ("Insert, 64 clients", "insert", 64),
+    "transaction": ("BEGIN, two inserts, COMMIT; 16 clients", "transaction", 16),
+    "local": ("Local point read, 1 client", "read", 1),
+}
+
+
+class Round(NamedTuple):
+    per_s: float
+    p99_ms: float
+    cpu_us: float
+
+
+class Primacy:
+    def __init__(self, connection):
+        self.connection = connection
+
+    async def read(self, key):
+        cursor = await self.connection.execute("SELECT v FROM items WHERE id = ?", (key,))
+        return await cursor.fetchone()
+
+    async def insert(self, _key):
+        await self.connection.execute("INSERT INTO events (v) VALUES (?)", (VALUE,))
+
+    async def transaction(self, key):
+        await self.connection.execute("BEGIN")
+        await self.insert(key)
+        await self.insert(key)
+        await self.connection.execute("COMMIT")
+
+
+class Postgres(Primacy):
+    async def read(self, key):
+        return await self.connection.fetchrow("SELECT v FROM items WHERE id = $1", key)
+
+    async def insert(self, _key):
+        await self.connection.execute("INSERT INTO events (v) VALUES ($1)", VALUE)
+
+
+@contextmanager
+def postgres_servers(programs: Path) -> Iterator[tuple[str, list[int]]]:
+    """A primary with two standbys. Yields its URL and the three postmasters' pids."""
+    user = "nobody" if os.geteuid() == 0 else None
+    with ExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        ports = stack.enter_context(PortBlocks(random.Random())).take(3)
+        url = f"postgresql://postgres@127.0.0.1:{ports[0]}/postgres"
+        if user:
+            shutil.chown(root, user)
+
+        def run(program, *arguments):
+            command = [programs / program, *arguments]
+            subprocess.run(command, cwd=root, user=user, check=True, stdout=subprocess.DEVNULL)
+
+        run("initdb", "-D", "a", "-U", "postgres", "-A", "trust", "--no-sync")
+        with (root / "a/postgresql.conf").open("a") as file:
+            file.write("synchronous_standby_names = 'ANY 1 (*)'\nunix_socket_directories = ''\n")
+        for name, port in zip("abc", ports, strict=True):
+            if name != "a":
+                run("pg_basebackup", "-D", name, "-d", url, "-R", "-c", "fast", "--no-sync")
+            run("pg_ctl", "start", "-D", name, "-l", f"{name}.log", "-o", f"-h 127.0.0.1 -p {port}")
+            stack.callback(run, "pg_ctl", "stop", "-D", name, "-m", "immediate")
+        os.sync()
+        yield url, [int((root / name / "postmaster.pid").read_text().split()[0]) for name in "abc"]
+
+
+def cpu_s(pids):
+    """The CPU time of these processes and their children."""
+    found, total = set(pids), 0.0
+    for pid in pids:
+        with suppress(OSError):
+            found.update(map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split()))
+    for pid in found:
+        with suppress(OSError):
+            total += time.clock_gettime(~pid << 3 | 2)  # As clock_getcpuclockid(3) computes it.
+    return total
+
+
+async def measure(clients, operation, pids, seconds):
+    latencies, now = [], time.perf_counter
+
+    async def loop(work, key):
+        before = now()
+        while before < end:
+            key = (key + 7919) % ROWS
+            await work(key)
+            after = now()
+            latencies.append(after - before)
+            before = after
+
+    cpu_before, start = cpu_s(pids), now()
+    end = start + seconds
+    await asyncio.gather(*(loop(getattr(each, operation), n) for n, each in enumerate(clients)))
+    count, took = len(latencies), now() - start
+    cpu_us = (cpu_s(pids) - cpu_before) / count * 1e6
+    return Round(count / took, sorted(latencies)[count * 99 // 100] * 1000, cpu_us)
+
+
+async def fill(clients, key_type):
+    execute = clients[0].connection.execute
+    await execute("CREATE TABLE items (id INTEGER PRIMARY KEY, v TEXT)")
+    await execute(f"CREATE TABLE events (id {key_type} PRIMARY KEY, v TEXT)")
+    await execute(
+        f"WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i < {ROWS - 1}) "
+        f"INSERT INTO items SELECT i, '{VALUE}' FROM n"
+    )
+    for client in clients:
+        for key in range(30):
+            assert tuple(await client.read(key)) == (VALUE,)
+
+
+async def compare(url, replica_dir, pids, peer, options):
+    ours = [Primacy(await primacy.connect_async(url, isolation_level=None)) for _ in range(64)]
+    theirs = [Postgres(await asyncpg.connect(peer[0])) for _ in range(64)]
+    await fill(ours, "INTEGER")
+    await fill(theirs, "BIGSERIAL")
+    local = [Primacy(await primacy.connect_async(url, local=str(replica_dir)))]
+    print("| Work | Operations/s | Ratio | p99 latency, ms | Server CPU per operation, µs |")
+    print("| --- | --- | --- | --- | --- |")
+    ratios = {}
+    for name in options.only or WORKLOADS:
+        title, operation, count = WORKLOADS[name]
+        sides = [(local if name == "local" else ours[:count], pids), (theirs[:count], peer[1])]
+        rounds = [
+            [await measure(clients, operation, servers, seconds) for clients, servers in sides]
+            for seconds in [0.2] + [options.seconds] * options.rounds
+        ][1:]
+        a, b = (
+            Round(*map(statistics.median, zip(*side, strict=True)))
+            for side in zip(*rounds, strict=True)
+        )
+        ratios[title] = a.per_s / b.per_s
+        print(
+            f"| {title} | {a.per_s:,.0f} / {b.per_s:,.0f} | {ratios[title]:.2f} "
+            f"| {a.p99_ms:.2f} / {b.p99_ms:.2f} | {a.cpu_us:.0f} / {b.cpu_us:.0f} |",
+            flush=True,
+        )
+    for client in ours + theirs + local:
+        await client.connection.close()
+    return ratios
+
+
+def chart(ratios):
+    """A bar for each workload, as SVG."""
+    left, unit, bottom = 280, 380 / max(1, *ratios.values()), 40 + 30 * len(ratios)
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 720 {bottom + 30}" '
+        'font-family="sans-serif" font-size="13">',
+        '<rect width="100%" height="100%" fill="white"/>',
+        '<text x="10" y="22" font-weight="bold">Throughput relative to PostgreSQL</text>',
+    ]
+    for place, (title, ratio) in enumerate(ratios.items()):
+        y = 40 + 30 * place
+        parts += [
+            f'<text x="{left - 10}" y="{y + 15}" text-anchor="end">{title}</text>',
+            f'<rect x="{left}" y="{y}" width="{ratio * unit:.0f}" height="20" fill="#3b7dd8"/>',
+            f'<text x="{left + max(1, ratio) * unit + 6:.0f}" y="{y + 15}">{ratio:.2f}</text>',
+        ]
+    x = f"{left + unit:.0f}"
+    parts += [
+        f'<path d="M{x} 34V{bottom}" stroke="black" stroke-dasharray="4 3"/>',
+        f'<text x="{x}" y="{bottom + 16}" text-anchor="middle">PostgreSQL = 1</text>',
+    ]
+    return "\n".join([*parts, "</svg>\n"])
+
+
+def main():
+    installed = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seconds", type=float, default=2.0, help="length of one round")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--only", nargs="+", choices=WORKLOADS)
+    parser.add_argument("--chart", type=Path, help="write an SVG chart to this file")
+    parser.add_argument("--postgres-bin", type=Path, default=installed, required=not installed)
+    options = parser.parse_args()
+    with (
+        postgres_servers(options.postgres_bin) as peer,
+        primacy.local_cluster(partitions=False) as cluster,
+    ):
+        nodes, primary = cluster.processes, cluster.primary
+        pids = [each.pid for node in cluster.config.nodes for each in nodes.all_of(node)]
+        replica_dir = cluster.config.state_dir(cluster.replicas[0])
+        print("Each cell shows primacy / PostgreSQL.\n")
+        ratios = loops.run(compare(cluster.url, replica_dir, pids, peer, options))
+        print(f"\nThe primary {'stayed the same' if cluster.primary == primary else 'CHANGED'}.")
+        before = cpu_s(pids)
+        time.sleep(5)
+        print(f"Idle: {len(pids)} processes use {(cpu_s(pids) - before) / 5:.1%} of a core.")
+    if options.chart:
+        options.chart.write_text(chart(ratios))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,196 @@
+"""Executes the driver's I/O effects on an asyncio event loop."""
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import TypeVar, cast
+
+from primacy.driver.effects import (
+    Close,
+    Connect,
+    Effect,
+    Exchange,
+    Pause,
+    Receive,
+    Send,
+    StartTls,
+    Steps,
+    Swap,
+    Unsolicited,
+)
+from primacy.driver.exceptions import InterfaceError
+from primacy.net.tls import TlsSession
+from primacy.net.tls_transport import start_tls
+
+T = TypeVar("T")
+
+READ_AHEAD_MAX = 1 << 20
+"""With this many unread bytes, the socket is not read."""
+
+
+class _Stream(asyncio.Protocol):
+    """One socket. A single timer serves all its waits, which is cheaper than one per request."""
+
+    def __init__(self, on_lost: Callable[["_Stream"], None]) -> None:
+        self.transport: asyncio.Transport
+        self.loop = asyncio.get_running_loop()
+        self.unread = b""
+        self.is_over = False
+        self._on_lost = on_lost
+        self._waiter: asyncio.Future[bytes] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._deadline_s = self._timer_s = math.inf
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        waiter = self._waiter
+        if waiter is not None and not waiter.done():
+            waiter.set_result(data)
+            return
+        self.unread += data
+        if len(self.unread) > READ_AHEAD_MAX and not self.is_over:
+            self.transport.pause_reading()
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        self.is_over = True
+        if self._timer is not None:
+            self._timer.cancel()
+        self.data_received(b"")
+        self._on_lost(self)
+
+    def write_if_open(self, data: bytes) -> None:
+        if not self.transport.is_closing():
+            self.transport.write(data)
+
+    def take(self) -> bytes:
+        data, self.unread = self.unread, b""
+        if len(data) > READ_AHEAD_MAX and not self.is_over:
+            self.transport.resume_reading()
+        return data
+
+    def next_data(self, within_s: float) -> asyncio.Future[bytes]:
+        self._waiter = waiter = self.loop.create_future()
+        self._deadline_s = self.loop.time() + within_s
+        if self._deadline_s < self._timer_s:
+            self._set_timer()
+        return waiter
+
+    def _set_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_s = self._deadline_s
+        self._timer = self.loop.call_at(self._timer_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        is_due, self._timer_s = self._deadline_s <= self._timer_s, math.inf
+        if self._waiter is None or self._waiter.done():
+            return
+        if is_due:
+            self._waiter.set_exception(TimeoutError())
+        else:
+            self._set_timer()
+
+
+class AsyncRunner:
+    """Runs the steps of one call at a time."""
+
+    def __init__(self) -> None:
+        self.is_busy = False
+        self._active: _Stream | None = None
+        self._spare: _Stream | None = None
+
+    async def run(self, steps: Steps[T]) -> T:
+        """A cancellation is thrown into the steps, which then close the connection."""
+        if self.is_busy:
+            steps.close()
+            raise InterfaceError(
+                "another task is using this connection", hint="Open a connection for each task."
+            )
+        self.is_busy = True
+        try:
+            effect = next(steps)
+            while True:
+                try:
+                    if type(effect) is Exchange:
+                        told = await self._exchange(effect)
+                    else:
+                        told = await self._carry_out(effect)
+                except BaseException as error:  # noqa: BLE001 - the steps raise it again.
+                    effect = steps.throw(error)
+                else:
+                    effect = steps.send(told)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        finally:
+            self.is_busy = False
+
+    def send_beside(self, data: bytes) -> None:
+        """Send without waiting, from any thread, as a dropped cursor needs to."""
+        if (stream := self._active) is not None and not stream.loop.is_closed():
+            stream.loop.call_soon_threadsafe(stream.write_if_open, data)
+
+    def close(self) -> None:
+        self._swap(discard=True)
+        self._swap(discard=True)
+
+    def _swap(self, *, discard: bool) -> None:
+        former = self._active
+        self._active, self._spare = self._spare, None if discard else former
+        if discard and former is not None:
+            former.transport.abort()
+
+    def _on_lost(self, stream: _Stream) -> None:
+        if stream is self._spare and self._active is not None:
+            self._active.transport.abort()
+
+    def _exchange(self, exchange: Exchange) -> asyncio.Future[bytes]:
+        stream = self._active
+        if stream is None or stream.unread or stream.transport.is_closing():
+            raise Unsolicited(b"" if stream is None else stream.take())
+        if self._spare is not None and (self._spare.unread or self._spare.is_over):
+            raise Unsolicited(self._spare.take())
+        stream.transport.write(exchange.data)
+        return stream.next_data(exchange.within_s)
+
+    async def _carry_out(self, effect: Effect) -> bytes:
+        match effect:
+            case Connect(host, within_s):
+                if self._active is not None:
+                    self.close()
+                async with asyncio.timeout(within_s):
+                    _, self._active = await asyncio.get_running_loop().create_connection(
+                        lambda: _Stream(self._on_lost), host.host, host.port
+                    )
+            case StartTls(tls, within_s):
+                stream, session = self._connected(), TlsSession(tls, is_server=False)
+                stream.take()  # Plain bytes must not pass for encrypted ones.
+                async with asyncio.timeout(within_s):
+                    stream.transport = await start_tls(stream.transport, session, stream)
+            case Send(data, _):
+                self._connected().transport.write(data)
+            case Receive(within_s):
+                return await self._receive(within_s)
+            case Exchange():
+                return await self._exchange(effect)
+            case Swap(discard):
+                self._swap(discard=discard)
+            case Close():
+                self.close()
+            case Pause(seconds):
+                await asyncio.sleep(seconds)  # noqa: TID251 - the runner is where time passes.
+        return b""
+
+    async def _receive(self, within_s: float) -> bytes:
+        if (stream := self._active) is None:
+            return b""
+        return (
+            stream.take() if stream.unread or stream.is_over else await stream.next_data(within_s)
+        )
+
+    def _connected(self) -> _Stream:
+        if self._active is None or self._active.transport.is_closing():
+            raise ConnectionError("the server closed the connection")
+        return self._active

@@ -1,0 +1,77 @@
+"""Gives a busy session a direct connection to its server, which saves the routers' work.
+
+The connection through the router stays open. When the router closes it, because of a failover or
+a lagging replica, the session ends exactly as it would without the shortcut.
+"""
+
+import math
+
+from primacy.driver.channel import Channel, Clock, Lost
+from primacy.driver.effects import Connect, StartTls, Steps, Swap
+from primacy.driver.target import Target, address_of
+from primacy.errors import Rejected
+from primacy.model import Address
+from primacy.sqlwire.protocol import Attach, Greeting, Welcome
+
+REQUESTS_FIRST = 20
+"""A session that sends fewer requests is not worth a second connection."""
+
+ATTEMPT_S = 0.5
+RETRY_S = 300.0
+KEEPALIVE_S = 5.0
+"""One request takes the first connection this often, so that no proxy closes it as idle."""
+
+_unreachable_until_s: dict[Address, float] = {}
+"""Shared by all connections, so that a firewall that drops packets delays only one of them."""
+
+
+class Shortcut:
+    """Chooses the socket for the requests of one session."""
+
+    def __init__(self, line: Channel, target: Target, now_s: Clock) -> None:
+        self._line, self._target, self._now_s = line, target, now_s
+        self._address = address_of(line.welcome.address) if target.direct else None
+        self.due_s = math.inf if self._address is None else -math.inf
+        """From this time on, call `step` before each request outside a transaction."""
+        self._requests = 0
+        self._is_open = self._is_direct = False
+
+    def step(self) -> Steps[None]:
+        self._requests += 1
+        if self._is_open:
+            yield Swap()
+            self._is_direct = not self._is_direct
+        elif self._address is not None and self._requests > REQUESTS_FIRST:
+            self.due_s = math.inf
+            if self._now_s() >= _unreachable_until_s.get(self._address, -math.inf):
+                self._is_open = self._is_direct = yield from self._open(self._address)
+        if self._is_direct:
+            self.due_s = self._now_s() + KEEPALIVE_S
+
+    def _open(self, address: Address) -> Steps[bool]:
+        yield Swap()
+        try:
+            if (yield from self._attach(address)):
+                return True
+        except TimeoutError:
+            _unreachable_until_s[address] = self._now_s() + RETRY_S
+        except (OSError, Lost, Rejected):
+            pass  # The router still serves the session.
+        yield Swap(discard=True)
+        return False
+
+    def _attach(self, address: Address) -> Steps[bool]:
+        within_s = min(ATTEMPT_S, self._target.timeout_s / 4)
+        line, known, until_s = Channel(self._now_s), self._line.greeting, self._now_s() + within_s
+        yield Connect(address, within_s)
+        greeting = yield from line.expect(Greeting, deadline_s=until_s)
+        if (tls := self._target.tls) is not None:
+            yield StartTls(tls, within_s)
+            line = Channel(self._now_s)
+            greeting = yield from line.expect(Greeting, deadline_s=until_s)
+        if known is None or not isinstance(greeting, Greeting):
+            return False
+        if (greeting.cluster, greeting.node) != (known.cluster, known.node):
+            return False
+        yield from line.send(Attach(self._line.welcome.ticket), deadline_s=until_s)
+        return isinstance((yield from line.expect(Welcome, deadline_s=until_s)), Welcome)

@@ -1,0 +1,185 @@
+"""Runs short queries in the application's process, on the database file of a node on this host.
+
+The node's status file says how current the database is. It is checked before a query, for
+staleness and read-your-writes, and after it, in case the file was rewound meanwhile. Whenever a
+check fails the query goes to the server instead.
+"""
+
+import math
+import mmap
+import os
+import threading
+import weakref
+from contextlib import ExitStack
+from pathlib import Path
+from time import monotonic  # noqa: TID251 - compared with another process's reading of it.
+from typing import TYPE_CHECKING
+
+from primacy.driver.core import Core
+from primacy.driver.effects import Pause, Steps
+from primacy.driver.exceptions import InterfaceError
+from primacy.driver.results import Results
+from primacy.sqlwire.local_status import STATUS_BYTES, STATUS_FILE, decode_status
+from primacy.sqlwire.protocol import Greeting, Parameters
+from primacy.sqlwire.tokens import token_in
+
+if TYPE_CHECKING:
+    from primacy.engines.sqlite.quick_reads import QuickReader
+
+STALE_AFTER_MS = 5000
+"""Without `fresh_ms`. It is the default of `router.lag_max_s`."""
+
+REOPEN_EVERY_S = 0.25
+BUDGET_S = 0.01
+CATCH_UP_AFTER_READS = 16
+CATCH_UP_PAUSES, CATCH_UP_PAUSE_S, CATCH_UP_EVERY_S = 10, 0.003, 0.5
+
+_all: "weakref.WeakSet[LocalReads]" = weakref.WeakSet()
+
+
+class LocalReads:
+    """The local file of one connection. Raises `InterfaceError` if the directory is wrong."""
+
+    is_forbidden = False
+    """Set in a process that was forked during a query, whose SQLite locks cannot be trusted."""
+
+    def __init__(self, core: Core, greeting: Greeting) -> None:
+        from primacy.runtime.processes import boot_id  # Linux only, unlike the driver.
+
+        self._core, self._identity = core, (greeting.cluster, boot_id())
+        self._directory = Path(core.target.local).absolute() / "data"
+        self._path = self._directory / f"{greeting.database}.sqlite"
+        fresh_ms = core.target.fresh_ms
+        self._stale_after_s = (STALE_AFTER_MS if fresh_ms is None else fresh_ms) / 1000
+        self._lock = threading.Lock()
+        self._resources = ExitStack()
+        self._reader: QuickReader | None = None
+        self._map: mmap.mmap | bytes = b""
+        self._seen, self._token, self._generation = b"", "", 0
+        self._until_s = self._reopen_s = self._catch_up_s = -math.inf
+        self._misses = 0
+        self._check_directory()
+        _all.add(self)
+
+    def read(self, results: Results, sql: str, parameters: Parameters) -> bool:
+        """Fill `results`, or return False if the server has to answer."""
+        with self._lock:
+            is_same = self._map[:] == self._seen and self._core.token is self._token
+            if not ((is_same and monotonic() < self._until_s) or self._is_usable()):
+                return False
+            if (reader := self._reader) is None or (rows := reader.rows(sql, parameters)) is None:
+                return False
+            if self._map[:] != self._seen:
+                status = decode_status(self._map[:])
+                if status is None or status.generation != self._generation:
+                    return False
+            results.reset()
+            results.columns, results.types = reader.query.columns, reader.query.types
+            results.rows.extend(rows)
+            return True
+
+    def catch_up(self, *, is_read: bool) -> Steps[bool]:
+        """Each remote read raises the connection's token, so under steady writes by others a busy
+        reader would stay ahead of the replica for ever. Now and then it waits briefly instead."""
+        if not is_read:
+            self._misses = 0
+        if self._misses < CATCH_UP_AFTER_READS or monotonic() < self._catch_up_s:
+            return False
+        self._catch_up_s = monotonic() + CATCH_UP_EVERY_S
+        for _ in range(CATCH_UP_PAUSES):
+            yield Pause(CATCH_UP_PAUSE_S)
+            with self._lock:
+                if self._is_usable():
+                    return True
+        return False
+
+    def close(self) -> None:
+        self._reader, self._map, self._until_s, self._misses = None, b"", -math.inf, 0
+        self._resources.close()
+
+    def after_fork(self) -> None:
+        """A child does not inherit SQLite's file locks, so it has to open the file again."""
+        if self._lock.locked():
+            LocalReads.is_forbidden = True
+            self._lock, self._reader, self._until_s = threading.Lock(), None, -math.inf
+        else:
+            self.close()
+
+    def _is_usable(self) -> bool:
+        now_s, self._until_s = monotonic(), -math.inf
+        if self._reader is None and not self._open(now_s):
+            return False
+        self._seen = self._map[:]
+        if (status := decode_status(self._seen)) is None:
+            return False
+        until_s = status.as_of_s + self._stale_after_s
+        if status.generation != self._generation or now_s >= until_s:
+            self.close()  # The directory may have been replaced by a clone.
+            return False
+        needed, applied = token_in(self._core.token), token_in(status.token)
+        # Only a server can tell whether a transaction of an earlier epoch survived.
+        if needed.place and (needed.epoch != applied.epoch or needed.place > applied.place):
+            self._misses += 1
+            return False
+        self._core.token = self._token = status.token
+        self._until_s, self._misses = until_s, 0
+        return True
+
+    def _open(self, now_s: float) -> bool:
+        if now_s < self._reopen_s or self.is_forbidden:
+            return False
+        import apsw  # Only local reads need SQLite in the client.
+
+        from primacy.engines.sqlite.quick_reads import QuickReader
+
+        self._reopen_s, path = now_s + REOPEN_EVERY_S, self._directory / STATUS_FILE
+        try:
+            with ExitStack() as stack, path.open("rb") as file:
+                mapped = mmap.mmap(file.fileno(), STATUS_BYTES, access=mmap.ACCESS_READ)
+                status = decode_status(stack.enter_context(mapped)[:])
+                if status is None or (status.cluster, status.boot) != self._identity:
+                    return False
+                if not 0 <= monotonic() - status.as_of_s < self._stale_after_s:
+                    return False
+                connection = apsw.Connection(str(self._path), flags=apsw.SQLITE_OPEN_READONLY)
+                stack.callback(connection.close, force=True)
+                connection.execute(
+                    "PRAGMA cache_size = -16384; SELECT 1 FROM sqlite_schema LIMIT 0"
+                )
+                if not os.path.samestat(os.fstat(file.fileno()), path.stat()):
+                    return False
+                self._reader = QuickReader(
+                    connection, budget_s=BUDGET_S, value_bytes_max=64 << 10, values_max=4000
+                )
+                self._map, self._generation = mapped, status.generation
+                self._resources = stack.pop_all()
+        except (OSError, ValueError, apsw.Error):
+            return False
+        return True
+
+    def _check_directory(self) -> None:
+        """A node that has no data yet is no mistake; its clients use the network meanwhile."""
+        root, problem = self._directory.parent, ""
+        try:
+            status = decode_status((self._directory / STATUS_FILE).read_bytes())
+            if status is not None and status.cluster != self._identity[0]:
+                problem = f"it belongs to cluster {status.cluster}"
+        except FileNotFoundError:
+            if not (self._directory.is_dir() or (root / "run").is_dir()):
+                problem = "it is not the state directory of a node"
+        except (OSError, ValueError) as error:
+            problem = str(error)
+        if problem:
+            raise InterfaceError(
+                f"local = {str(root)!r} cannot be used: {problem}",
+                hint="Give the state_dir of a node on this host, and run as its database's user.",
+            )
+
+
+def _after_fork() -> None:
+    for each in _all:
+        each.after_fork()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

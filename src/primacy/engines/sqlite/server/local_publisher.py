@@ -1,0 +1,58 @@
+"""Keeps the status file for local readers up to date (see `sqlwire/local_status.py`)."""
+
+import asyncio
+import math
+import os
+import secrets
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from primacy.engines.sqlite.server.state import ServerState
+from primacy.runtime.processes import boot_id
+from primacy.sqlwire.local_status import STATUS_FILE, LocalStatus, encode_status
+
+PUBLISH_AFTER_S = 0.005
+
+
+class LocalPublisher:
+    """A status that cannot be written merely grows old, and readers then use the network."""
+
+    def __init__(self, directory: Path, cluster: str, state: ServerState) -> None:
+        self._cluster, self._state, self._boot = cluster, state, boot_id()
+        self._timer: asyncio.TimerHandle | None = None
+        self._file = -1
+        with suppress(OSError):
+            flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+            self._file = os.open(directory / STATUS_FILE, flags, 0o644)
+        self.withdraw()
+
+    def withdraw(self) -> None:
+        """Stop local reads until this node is known to be current again."""
+        self._generation, self._as_of_s = secrets.randbits(63), -math.inf
+        self._write("")
+
+    def publish_soon(self) -> None:
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(PUBLISH_AFTER_S, self.publish)
+
+    def publish(self) -> None:
+        self._timer, state = None, self._state
+        now_s = time.monotonic()  # noqa: TID251 - other processes compare it with the system's.
+        if state.pipeline is not None and state.may_answer():
+            self._as_of_s = now_s
+        elif state.staleness_s is not None and (age_s := state.staleness_s()) is not None:
+            self._as_of_s = now_s - age_s
+        if self._as_of_s > -math.inf:
+            self._write(state.token())
+
+    def close(self) -> None:
+        self.withdraw()
+        file, self._file = self._file, -1
+        if file >= 0:
+            os.close(file)
+
+    def _write(self, token: str) -> None:
+        status = LocalStatus(self._cluster, self._boot, self._generation, token, self._as_of_s)
+        with suppress(OSError):
+            os.pwrite(self._file, encode_status(status), 0)

@@ -1,0 +1,82 @@
+"""Reads from a node's file in the client's process: when they happen, and what they may see."""
+
+import asyncio
+import shutil
+import time
+from contextlib import closing
+
+import pytest
+from tests.integration.sqlite.serving import Served
+from tests.integration.sqlite.test_roles import trio
+
+import primacy
+
+pytestmark = pytest.mark.integration
+
+QUERY = "SELECT * FROM t"
+
+
+def read(connection, sql=QUERY):
+    """The rows, and whether they came without a request to a server."""
+    core = connection._session.core  # noqa: SLF001 - the request counter shows who answered.
+    before = vars(core)["_last_number"]
+    return connection.execute(sql).fetchall(), vars(core)["_last_number"] == before
+
+
+def read_until(connection, *, is_local):
+    deadline_s = time.monotonic() + 60
+    while (found := read(connection))[1] != is_local:
+        assert time.monotonic() < deadline_s
+        time.sleep(0.01)
+    return found[0]
+
+
+def test_a_replica_file_keeps_read_your_writes_and_is_withdrawn_for_a_rewind(tmp_path):
+    def client(nodes, on_loop):
+        roles = nodes.servers["b"].roles
+        url = f"{nodes.url_of('a')}?local={tmp_path}"
+        with (
+            closing(primacy.connect(url, isolation_level=None, fresh_ms=600_000)) as one,
+            closing(primacy.connect(url, fresh_ms=2000)) as strict,
+        ):
+            one.execute("CREATE TABLE t (a)")
+            empty = int(one.token.rpartition(":")[2])
+            assert read_until(one, is_local=True) == []
+            on_loop(roles.rest())
+            one.execute("INSERT INTO t VALUES (7)")
+            assert read(one) == ([(7,)], False)
+            assert read_until(strict, is_local=False) == [(7,)]
+            on_loop(nodes.follow("b", "a", 1))
+            assert read_until(one, is_local=True) == [(7,)]
+            assert read(one, "SELECT last_insert_rowid()") == ([(1,)], False)
+            one.executescript("BEGIN; DELETE FROM t")
+            assert read(one) == ([], False)
+            one.rollback()
+            on_loop(roles.rest())
+            on_loop(roles.rewind(empty))
+            assert read(one) == ([(7,)], False)
+
+    async def work():
+        loop = asyncio.get_running_loop()
+        async with trio(tmp_path) as nodes:
+            await nodes.enthrone("a", 1, acks=1, others="bc")
+            await asyncio.to_thread(
+                client, nodes, lambda call: asyncio.run_coroutine_threadsafe(call, loop).result()
+            )
+
+    (tmp_path / "data").symlink_to("b")
+    asyncio.run(work())
+
+
+def test_a_replaced_file_is_opened_again(tmp_path):
+    with Served(tmp_path) as server, closing(server.connect(local=tmp_path, fresh_ms=1500)) as one:
+        one.execute("CREATE TABLE t AS SELECT 1")
+        assert read_until(one, is_local=True) == [(1,)]
+        server.kill()
+        (tmp_path / "data").rename(tmp_path / "old-data")
+        shutil.copytree(tmp_path / "old-data", tmp_path / "data")
+        server.start()
+        one.executescript("UPDATE t SET [1] = 2")
+        assert read(one)[0] == read_until(one, is_local=True) == [(2,)]
+        with pytest.raises(primacy.InterfaceError, match="not the state directory"):
+            server.connect(local=tmp_path / "typo")
