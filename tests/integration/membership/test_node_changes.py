@@ -155,7 +155,7 @@ def connect(url):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("engine", ["sqlite", "mariadb"])
+@pytest.mark.parametrize("engine", ["sqlite", "mariadb", "postgresql"])
 def test_local_cluster_grows_shrinks_and_recovers(engine):
     settings = {"cluster": {"lease_ttl_s": 8.0}}
     with primacy.local_cluster(

@@ -22,7 +22,8 @@ def sync_accounts(
     """Create the accounts of added nodes and lock those of removed nodes."""
     rows(connection, "SET SESSION sql_log_bin = 0, lock_wait_timeout = 0")
     known = nodes_with_accounts(connection)
-    for statement in replication_sql(secret, peers - known):
+    # A locked account may be that of a former node, with a password from before a recovery.
+    for statement in replication_sql(secret, peers - (known - locked)):
         rows(connection, statement)
     for node in sorted(known - peers - locked):
         rows(connection, "ALTER USER %s@'%%' ACCOUNT LOCK", replication_account(node))
