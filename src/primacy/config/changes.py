@@ -23,7 +23,7 @@ LEASE_FACTOR_MAX = 3.0
 slowest must fit into the election time-out of the quickest."""
 
 ABSENT = "(absent)"
-SETTINGS = "mariadb.settings."
+SETTINGS = ("mariadb.settings.", "mysql.settings.")
 
 TAKEN_OVER = re.compile(
     r"""cluster\.(profile|lease_ttl_s|failovers_before_back_off|preferred_site|return_to_preferred)
@@ -44,7 +44,7 @@ NEEDS_SERVER = re.compile(
 LOADS_CODE = frozenset(
     "basedir chroot init_connect init_file init_slave plugin_dir secure_file_priv".split()  # noqa: SIM905 - as in `rules`.
 )
-_LOADS_CODE_TOO = re.compile(r"plugin|load_|wsrep", re.I)
+_LOADS_CODE_TOO = re.compile(r"plugin|load_|wsrep|init_replica", re.I)
 """Server variables that make it load or run something: for the file on each host only."""
 
 
@@ -105,7 +105,7 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
     found += [
         Problem(each.key, each.after, "makes the server load or run code, so edit it by hand")
         for each in changes(before, after)
-        if each.key.startswith(SETTINGS) and _loads_code(each.key.removeprefix(SETTINGS))
+        if each.key.startswith(SETTINGS) and _loads_code(each.key.split(".", 2)[2])
     ]
     found += _security_refusals(before, after)
     old_s, new_s = before.lease_ttl_s, after.lease_ttl_s

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from primacy.engines.api import Capabilities
-from primacy.engines.capabilities import MARIADB, POSTGRESQL, SQLITE
+from primacy.engines.capabilities import MARIADB, MYSQL, POSTGRESQL, SQLITE
 from primacy.engines.postgresql.parameters import NEEDS_RESTART, RUNS_CODE
 from primacy.errors import Rejected
 
@@ -54,6 +54,17 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         driver="pymysql",
         requirement="primacy[mariadb]",
         changeable_keys=r"(?!(server|install_db|backup|binlog|client|user)$)\w+|settings\.[\w-]+",
+        restart_keys=r"innodb_buffer_pool_mb|binlog_format|settings\..*",
+    ),
+    "mysql": EngineKeys(
+        capabilities=MYSQL,
+        section="mysql",
+        adapter="primacy.daemon.adapters.mysql:MySqlAdapter",
+        demo="primacy.demo.mysql:MySqlDemo",
+        demo_client="primacy.demo.mariadb_client:MariaDbClient",
+        driver="pymysql",
+        requirement="primacy[mysql]",
+        changeable_keys=r"(?!(server|binlog|user)$)\w+|settings\.[\w-]+",
         restart_keys=r"innodb_buffer_pool_mb|binlog_format|settings\..*",
     ),
     "postgresql": EngineKeys(

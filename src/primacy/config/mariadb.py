@@ -30,6 +30,7 @@ OWNED_SETTINGS = frozenset(
 """Variables that the guarantees depend on, or that other configuration keys set."""
 
 _OWNED_FAMILIES = ("rpl_semi_sync_", "replicate_")
+_SET_BY_TLS = ("ssl_ca", "ssl_cert", "ssl_key", "require_secure_transport")
 _INTERPRETED = ("event_scheduler", "max_connections")
 """The agent reads these too, so they must be written under their full names."""
 
@@ -58,7 +59,7 @@ class BinlogServer(Section):
         """`settings` with normalised names, as text."""
         return {normalised(name): str(value) for name, value in self.settings.items()}
 
-    def problems(self) -> Iterator[Problem]:
+    def problems(self, *, has_tls: bool = False) -> Iterator[Problem]:
         """Yield every setting that must not be used as it is written."""
         if self.binlog_format == "statement" and not self.accept_replica_divergence:
             rule = (
@@ -68,6 +69,9 @@ class BinlogServer(Section):
             yield Problem(f"{self.section}.binlog_format", repr(self.binlog_format), rule)
         for key, value in self.settings.items():
             if rule := _broken_rule(normalised(key), str(value), self.owned):
+                yield Problem(f"{self.section}.settings.{key}", repr(value), rule)
+            elif has_tls and is_one_of(key, _SET_BY_TLS):
+                rule = "the [tls] section sets this variable: leave it out"
                 yield Problem(f"{self.section}.settings.{key}", repr(value), rule)
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from primacy.cluster.policy import layout_note
 from primacy.config.engines import ENGINE_KEYS, ENGINES, ENGINES_PLANNED, foreign_doors
+from primacy.config.mysql import node_name_problems
 from primacy.config.problems import Problem
 from primacy.config.sections import NODES_MAX, Config
 from primacy.replication.topology import way_up
@@ -165,7 +166,10 @@ def direct_nodes(config: Config) -> list[str]:
 
 def _setting_problems(config: Config) -> Iterator[Problem]:
     yield from _limit_problems(config)
-    yield from config.mariadb.problems()
+    for section in (config.mariadb, config.mysql):
+        yield from section.problems(has_tls=config.tls.mode != "off")
+    if config.cluster.engine == "mysql":
+        yield from node_name_problems(config.data_nodes)
 
 
 def _limit_problems(config: Config) -> Iterator[Problem]:

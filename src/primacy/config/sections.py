@@ -15,6 +15,7 @@ from primacy.cluster.policy import AcksWord, acks_of
 from primacy.config.base import Section
 from primacy.config.engines import door_keys
 from primacy.config.mariadb import MariaDb
+from primacy.config.mysql import MySql
 from primacy.config.postgresql import Postgresql
 from primacy.config.problems import ConfigRejected, Problem
 from primacy.config.secret import secret_problems, token_in, token_problems
@@ -297,6 +298,7 @@ class Config(Section):
     durability: Durability = Durability()
     router: Router = Router()
     mariadb: MariaDb = MariaDb()
+    mysql: MySql = MySql()
     postgresql: Postgresql = Postgresql()
     sqlite: Sqlite = Sqlite()
     api: Api = Api()

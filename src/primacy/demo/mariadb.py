@@ -56,7 +56,7 @@ class MariaDbDemo:
 
     def prepare(self, primary: NodeId) -> None:
         """The demo's table and user, made by the database's own root over its socket."""
-        account = f"'{USER}'@'{self._cluster.network.clients_host}'"
+        account = f"'{USER}'@'{self._client_host()}'"
         self._as_root(
             primary,
             "CREATE DATABASE IF NOT EXISTS primacy_demo",
@@ -113,6 +113,9 @@ class MariaDbDemo:
         return self._cluster.nodes[node].state_dir / "data"
 
     # ---- inside
+
+    def _client_host(self) -> str:
+        return self._cluster.network.clients_host
 
     def _as_root(self, node: NodeId, *statements: str) -> None:
         """On that node's server, by its own socket. `Unavailable` where it refuses."""

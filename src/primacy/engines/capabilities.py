@@ -10,6 +10,15 @@ MARIADB = Capabilities(
     cascades=True,
 )
 
+MYSQL = Capabilities(
+    name="mysql",
+    acks_max=None,
+    ack_on=frozenset({"received"}),
+    alternative="sqlite",
+    cascades=True,
+    accepts_proxy_header=False,
+)
+
 SQLITE = Capabilities(
     name="sqlite",
     acks_max=None,

@@ -19,6 +19,7 @@ from tests.conformance.engine.postgresql import PostgresHarness
 from tests.conformance.engine.sqlite import SqliteHarness
 from tests.conformance.engine.stage import Stage
 from tests.integration.mariadb.conftest import folder_for_all
+from tests.integration.mysql.conftest import SMALL, mysql_settings
 
 from primacy.engines import guardclient
 
@@ -50,12 +51,21 @@ async def postgresql(root: Path) -> Harness:
     return harness
 
 
-MAKERS = {"postgresql": postgresql, "mariadb": mariadb, "sqlite": sqlite}
+async def mysql(root: Path) -> Harness:
+    harness = MariaDbHarness(root, SMALL, mysql_settings)
+    await harness.make_template()
+    return harness
+
+
+MAKERS = {"mysql": mysql, "postgresql": postgresql, "mariadb": mariadb, "sqlite": sqlite}
 
 
 @pytest.fixture(
     scope="session",
     params=[
+        pytest.param(
+            "mysql", marks=[pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
+        ),
         pytest.param("postgresql", marks=[pytest.mark.integration, pytest.mark.servers]),
         pytest.param("sqlite", marks=pytest.mark.integration),
         pytest.param(

@@ -27,10 +27,12 @@ class MariaDbHarness:
 
     why_applier_cannot_be_held = ""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, further=STEADY, make_settings=MariaDbSettings) -> None:
         self._template = root / "template"
         self._rubbish = Rubbish(root)
-        self._nodes = Trio(root, self._template, (*MEMBERS, *SPARES), further=STEADY)
+        self._nodes = Trio(
+            root, self._template, (*MEMBERS, *SPARES), further=further, make_settings=make_settings
+        )
         self.observed_within_s = 2 * IMPATIENT.health_s
 
     async def make_template(self) -> None:

@@ -278,8 +278,17 @@ class Stage:
         await self[node].start(as_primary=found.count == 0)
         if await self.is_parted(leader, node):
             assert (await self.seen(node)).replication.is_diverged
-            await self[node].rewind(found, leader, self.epoch)
+            if self.can_rewind:
+                await self[node].rewind(found, leader, self.epoch)
+            else:
+                await self[node].clone(leader, lambda _: None)
+                await self[node].start(as_primary=False)
             await self.attach(leader, node)
+
+    @property
+    def can_rewind(self) -> bool:
+        """MySQL can neither truncate nor reverse its log, so a diverged node is cloned."""
+        return self[A].capabilities.name != "mysql"
 
     @property
     def leader(self) -> NodeId:

@@ -49,6 +49,8 @@ async def asynchronous(stage: Stage, *statements: str, rows: int = 3) -> list[in
 
 def test_an_old_primarys_unacknowledged_commit_is_counted_saved_and_cut(run: Run) -> None:
     async def scene(stage: Stage) -> None:
+        if not stage.can_rewind:
+            pytest.skip("this engine clones a diverged node")
         lost = await unacknowledged(stage)
         await stage.fail_over(B, C)
         await stage.write(B)
@@ -132,6 +134,8 @@ def test_an_old_primary_that_nobody_told_holds_its_agent_up_by_no_commit(run: Ru
 
 def test_what_an_old_primary_alone_has_committed_is_saved_and_taken_back(run: Run) -> None:
     async def scene(stage: Stage) -> None:
+        if not stage.can_rewind:
+            pytest.skip("this engine clones a diverged node")
         rows = await asynchronous(stage, "DELETE FROM {t} WHERE id % 2 = 0")
         found = await stage.save_diverged(A)
         assert (found.count, found.own_count, found.obstacle) == (5, 1, "")
@@ -206,6 +210,8 @@ def test_a_rewind_that_was_given_up_is_done_again_or_shows_that_it_was_begun(
     run: Run, after_s: float
 ) -> None:
     async def scene(stage: Stage) -> None:
+        if not stage.can_rewind:
+            pytest.skip("this engine clones a diverged node")
         rows = await asynchronous(stage)
         found = await stage.save_diverged(A)
         await stage[A].start(as_primary=False)

@@ -21,9 +21,10 @@ from primacy.engines import guardclient
 from primacy.engines.api import Observation
 from primacy.engines.mariadb.accounts import MAINTENANCE, Login, login
 from primacy.engines.mariadb.connection import Row, Session, Target, rows
-from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.engine import MariaDbEngine
 from primacy.engines.mariadb.settings import MariaDbSettings, Timing
+from primacy.engines.mysql.engine import MySqlEngine
+from primacy.engines.mysql.settings import MySqlSettings
 from primacy.model import Address, Epoch, NodeId
 from primacy.telemetry import Event
 
@@ -75,7 +76,8 @@ class Node:
 
     def restart_agent(self) -> None:
         """A new engine object over the same files, as after a crash of the agent."""
-        self.engine = MariaDbEngine(self.settings, SystemClock(), self.events.append)
+        kind = MySqlEngine if isinstance(self.settings, MySqlSettings) else MariaDbEngine
+        self.engine = kind(self.settings, SystemClock(), self.events.append)
 
     def session(self, who: Login | None = None) -> Session:
         """A connection of its own: over TCP for an application, else as the maintenance account."""
@@ -132,13 +134,15 @@ class Trio:
         names: Sequence[NodeId] = NODES,
         timing: Timing = TIMING,
         further: Mapping[str, str] = SMALL_LOG,
+        *,
+        make_settings=MariaDbSettings,
     ) -> None:
         self._template = template
         peers = dict(zip(names, free_addresses(len(names)), strict=True))
         doors = dict(zip(names, free_addresses(len(names)), strict=True))
         self.nodes = {
             node: Node(
-                MariaDbSettings(
+                make_settings(
                     cluster="test",
                     node=node,
                     server_id=names.index(node) + 1,
@@ -174,7 +178,7 @@ class Trio:
 
     def make(self, node: NodeId) -> None:
         """As `initialise` does it, from a copy that was made once for all tests."""
-        directory = Directory(self.nodes[node].settings)
+        directory = self[node].engine.components.directory(self[node].settings)
         directory.prepare()
         directory.clear_incoming().rmdir()
         incoming = self.nodes[node].settings.layout.incoming
@@ -216,11 +220,11 @@ class Trio:
             await self[node].until(lambda seen: seen.applied >= end)
 
 
-def run(story: Awaitable[None]) -> None:
+def run(story: Awaitable[None], within_s: float = WITHIN_S) -> None:
     """One test in one event loop, with an end."""
 
     async def bounded() -> None:
-        async with asyncio.timeout(WITHIN_S):
+        async with asyncio.timeout(within_s):
             await story
 
     asyncio.run(bounded())

@@ -62,6 +62,8 @@ async def flush_on_every_node_costs_no_restart(trio):
         await trio[A].app(f"INSERT INTO shop.t VALUES ({row}, 0)")
         await trio.caught_up(A, B, C)
         for node in (B, C):
+            end = (await trio[A].engine.observe()).position_text
+            await trio[node].until(lambda seen, end=end: seen.position_text == end)
             assert not (await trio[node].until(warns("FLUSH LOCAL"))).is_errant
             assert await trio[node].number("SELECT COUNT(*) FROM shop.t") == row
     assert [node.pid for node in trio.nodes.values()] == pids
@@ -125,8 +127,8 @@ def test_failover_ends_blocking_clients_and_keeps_event_states(trio: Trio):
             for node, session in ((B, reader), (C, backup)):
                 await trio[node].until(warns("disconnected app@"))
                 session.reset()
-            found = await trio[B].sql("SELECT name FROM mysql.event WHERE status = 'ENABLED'")
-            assert {row["name"] for row in found} == {"kept", "late_on"}
+            found = await trio[B].sql("SHOW EVENTS FROM shop WHERE status = 'ENABLED'")
+            assert {row["Name"] for row in found} == {"kept", "late_on"}
 
     run(story())
 

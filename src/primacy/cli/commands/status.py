@@ -82,7 +82,7 @@ def drawn(answer: ClusterAnswer) -> Group:
     """The cluster for people."""
     parts: list[Text] = [Text(line) for line in headline(answer)]
     notes = [Text(f"! {printable(each)}", style="bold yellow") for each in answer.problems]
-    notes += [Text(f"note: {each}") for each in [*answer.notes, *cascades(answer)]]
+    notes += [Text(f"note: {printable(each)}") for each in [*answer.notes, *cascades(answer)]]
     return Group(*parts, Text(), table(COLUMNS, rows(answer)), *([Text()] if notes else []), *notes)
 
 

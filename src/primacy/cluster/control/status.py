@@ -134,7 +134,6 @@ def problems(picture: ClusterStatus) -> list[str]:
         )
     said += picture.router_problems
     said += [diverged_line(diverged_answer(each)) for each in picture.diverged]
-    said += [f"{each.node}: {text}" for each in picture.nodes.values() for text in each.warnings]
     said += [
         f"{each.node}: {_names(each.unexpected_clients)} acknowledged without being in the sync"
         " set and was disconnected. Binary log readers must not set rpl_semi_sync_slave_enabled;"
@@ -232,7 +231,10 @@ def answer_of(picture: ClusterStatus) -> ClusterAnswer:
         failover=None if picture.failover is None else picture.failover.request_id,
         last_change=None if last is None else epoch_answer(last, picture.cause),
         problems=problems(picture),
-        notes=notes(picture),
+        notes=[
+            *notes(picture),
+            *(f"{each.node}: {text}" for each in picture.nodes.values() for text in each.warnings),
+        ],
         nodes=[_node_answer(picture, node) for node in picture.members],
     )
 

@@ -9,9 +9,12 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import astuple, replace
 from pathlib import Path
+from pkgutil import resolve_name
+from typing import ClassVar
 
 from primacy.config import Config, Problem
 from primacy.config.live import NodeMap
+from primacy.config.mariadb import BinlogServer
 from primacy.daemon.adapter import HEALTH_SHARE, EngineContext
 from primacy.daemon.programs import said_by
 from primacy.engines.api import Engine, ServerState
@@ -31,33 +34,47 @@ class MariaDbAdapter:
 
     server_unit = "mariadb.service"
     log_files = ("server.log", "server.cnf")
+    settings_class: ClassVar[type[MariaDbSettings]] = MariaDbSettings
+    engine_class = "primacy.engines.mariadb.engine:MariaDbEngine"
+    check_arguments: ClassVar[tuple[str, ...]] = ("--help", "--verbose")
+    """With these, the server checks its options and exits."""
+
+    def section(self, config: Config) -> BinlogServer:
+        return config.mariadb
+
+    def programs(self, config: Config) -> Programs:
+        return _programs(config)
+
+    def settings(self, config: Config, node: NodeId) -> MariaDbSettings:
+        return _settings(self, config, node, secret=config.secret())
 
     def words(self, refusal: Refusal, message: str) -> bytes:
         return error_packet(refusal, message)
 
     def page(self, config: Config, node: NodeId) -> Path:
-        return mariadb_settings(config, node).page
+        return self.settings(config, node).page
 
     @asynccontextmanager
     async def engine(
         self, config: Config, node: NodeId, around: EngineContext
     ) -> AsyncIterator[Engine]:
-        from primacy.engines.mariadb.engine import MariaDbEngine
-
-        settings = replace(mariadb_settings(config, node), launcher=around.launcher)
-        engine = MariaDbEngine(settings, around.clock, around.events, around.store)
+        settings = replace(self.settings(config, node), launcher=around.launcher)
+        engine = resolve_name(self.engine_class)(
+            settings, around.clock, around.events, around.store
+        )
         async with engine.serve():
             yield engine
 
     def url(self, config: Config, *, user: str, is_read: bool) -> str:
         door = config.node(config.members[0]).rw
+        name = config.cluster.engine
         raise Rejected(
-            "`primacy sql` works with the SQLite engine, and this cluster runs MariaDB",
-            hint=f"Use its own client: mariadb -h {door.host} -P {door.port}. To create the"
-            " first user, run `mariadb --socket STATE_DIR/run/db.sock` on the primary's host.",
+            f"`primacy sql` works with the SQLite engine, and this cluster runs {name}",
+            hint=f"Use its own client: {name} -h {door.host} -P {door.port}. To create the"
+            f" first user, run `{name} --socket STATE_DIR/run/db.sock` on the primary's host.",
         )
 
-    def program_problems(self, config: Config) -> Iterator[Problem]:
+    def _missing_programs(self, config: Config) -> Iterator[Problem]:
         programs = dict.fromkeys(astuple(found := _programs(config)), "mariadb-server")
         programs |= dict.fromkeys((found.backup, found.unpack), "mariadb-backup")
         missing = sorted(each for each in programs if not is_installed(each))
@@ -65,36 +82,46 @@ class MariaDbAdapter:
             packages = " ".join(sorted({programs[each] for each in missing}))
             rule = f"not found. On Debian: apt-get install --no-install-recommends {packages}"
             yield Problem("MariaDB's programs", ", ".join(missing), rule)
+
+    def _version_problem(self, server: str) -> str:
+        return version_problem(server_version(server))
+
+    def program_problems(self, config: Config) -> Iterator[Problem]:
+        yield from self._missing_programs(config)
         if os.geteuid() == 0:
+            section = self.section(config)
             try:
-                pwd.getpwnam(config.mariadb.user)
+                pwd.getpwnam(section.user)
             except KeyError:
-                yield Problem(
-                    "mariadb.user", repr(config.mariadb.user), "no such user on this host"
-                )
+                rule = f"no such user on this host. Create it: useradd --system {section.user}"
+                yield Problem(f"{section.section}.user", repr(section.user), rule)
 
     def data_problems(self, config: Config, node: NodeId) -> Iterator[Problem]:
         key, place = f"nodes.{node}.state_dir", config.state_dir(node)
         try:
-            state, reason = Directory(_settings(config, node, secret=b"")).state()
+            state, reason = Directory(_settings(self, config, node, secret=b"")).state()
         except Rejected as error:
             yield Problem(key, repr(str(place)), str(error))
             return
         if state is ServerState.FOREIGN:
             rule = f"{reason}. It is never touched: move it away, or choose another directory"
             yield Problem(key, repr(str(place)), rule)
-        elif state is ServerState.ABSENT and is_installed(server := config.mariadb.server):
+        elif state is ServerState.ABSENT and is_installed(server := self.programs(config).server):
             yield from self.setting_problems(config)
-            if not (place / "notes").exists() and (why := version_problem(server_version(server))):
-                yield Problem("mariadb.server", repr(server), why)
+            if not (place / "notes").exists() and (why := self._version_problem(server)):
+                yield Problem(f"{config.cluster.engine}.server", repr(server), why)
 
     def setting_problems(self, config: Config) -> Iterator[Problem]:
-        if is_installed(server := config.mariadb.server):
-            for why in rejected_options(server, config.mariadb.variables, ("--help", "--verbose")):
-                yield Problem("mariadb.settings", "", f"the server refuses them: {why}")
+        if is_installed(server := self.programs(config).server):
+            for why in rejected_options(
+                server, self.section(config).variables, self.check_arguments
+            ):
+                yield Problem(
+                    f"{config.cluster.engine}.settings", "", f"the server refuses them: {why}"
+                )
 
     def unix_user(self, config: Config) -> str:
-        return config.mariadb.user
+        return self.section(config).user
 
     def versions(self, config: Config) -> list[str]:
         return [
@@ -108,29 +135,33 @@ class MariaDbAdapter:
 
 
 def mariadb_settings(config: Config, node: NodeId) -> MariaDbSettings:
-    return _settings(config, node, secret=config.secret())
+    return MariaDbAdapter().settings(config, node)
 
 
-def _settings(config: Config, node: NodeId, *, secret: bytes) -> MariaDbSettings:
+def _settings(
+    adapter: MariaDbAdapter, config: Config, node: NodeId, *, secret: bytes
+) -> MariaDbSettings:
     own = config.node(node)
     data_nodes = config.data_nodes
-    mariadb = config.mariadb
-    return MariaDbSettings(
+    mariadb, network = adapter.section(config), config.network(node)
+    router = network.local(own.database_door).host
+    return adapter.settings_class(
         cluster=config.cluster.name,
         node=node,
         server_id=data_nodes.index(node) + 1,
         peers=NodeMap(config, lambda each: each.database_door, data_only=True),
         clone_doors=NodeMap(config, lambda each: each.clone, data_only=True),
         state_dir=config.state_dir(node),
-        bind_host=own.host,
+        bind_host="*" if own.listen == "::" else own.listen or own.host,
+        network=network,
         port=own.database_port,
         cluster_secret=secret,
         unix_user=mariadb.user,
-        programs=_programs(config),
+        programs=adapter.programs(config),
         binlog_format=mariadb.binlog_format.upper(),
         clone_from_primary_mb_s=mariadb.clone_mb_s,
         buffer_pool_bytes=mariadb.innodb_buffer_pool_mb << 20,
-        proxy_networks=tuple(dict.fromkeys((*PROXY_NETWORKS, *_networks_of(own.host)))),
+        proxy_networks=tuple(dict.fromkeys((*PROXY_NETWORKS, *_networks_of(router)))),
         further=mariadb.variables,
         timing=Timing(health_s=min(Timing().health_s, HEALTH_SHARE * config.lease_ttl_s)),
     )

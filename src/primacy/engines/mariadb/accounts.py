@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from primacy.engines.mariadb.config_file import quoted
+from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.tables import DEFINITIONS, FIRST_ROWS
 from primacy.engines.node_state import replace_durably
 from primacy.model import NodeId
@@ -25,12 +26,6 @@ MAINTENANCE = "primacy_maintenance"
 REPLICATION_PREFIX = "primacy_repl_"
 ACCOUNT_NAME_MAX = 80
 """MariaDB's limit for a user name."""
-
-_ADMIN_PRIVILEGES = (
-    "REPLICATION SLAVE, REPLICATION SLAVE ADMIN, REPLICATION MASTER ADMIN, SLAVE MONITOR,"
-    " BINLOG MONITOR, BINLOG ADMIN, BINLOG REPLAY, READ ONLY ADMIN, CONNECTION ADMIN, PROCESS,"
-    " RELOAD, SHUTDOWN, CREATE USER"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,45 +54,47 @@ def node_of_account(account: str) -> NodeId | None:
     return NodeId(account.removeprefix(REPLICATION_PREFIX))
 
 
-def bootstrap_sql(cluster_secret: bytes, nodes: Collection[NodeId]) -> str:
+def bootstrap_sql(settings: MariaDbSettings) -> str:
     """For `mariadb-install-db --extra-file`."""
     lines = [
         "FLUSH PRIVILEGES;",
         *(f"{statement};" for statement in (*DEFINITIONS, *FIRST_ROWS)),
-        *_accounts(cluster_secret, nodes),
+        *_accounts(settings),
         "DELETE FROM mysql.global_priv WHERE User = '' OR (User = 'mysql' AND Host = 'localhost');",
         "FLUSH PRIVILEGES;",
     ]
     return "\n".join(lines) + "\n"
 
 
-def start_sql(cluster_secret: bytes, nodes: Collection[NodeId]) -> str:
+def start_sql(settings: MariaDbSettings) -> str:
     """For `init_file`: whoever loads a dump of all databases replaces the accounts, and a server
     that starts knows only those of its tables. Local, since each server does it for itself."""
-    return "\n".join(["SET SESSION sql_log_bin = 0;", *_accounts(cluster_secret, nodes)]) + "\n"
+    return "\n".join(["SET SESSION sql_log_bin = 0;", *_accounts(settings)]) + "\n"
 
 
-def _accounts(cluster_secret: bytes, nodes: Collection[NodeId]) -> list[str]:
+def _accounts(settings: MariaDbSettings) -> list[str]:
     """Safe to repeat; a lock stays."""
     lines = []
     for name in (ADMIN, MAINTENANCE):
-        lines += _create(login(cluster_secret, name), "localhost")
+        lines += _create(login(settings.cluster_secret, name), "localhost")
     lines += [
-        f"GRANT {_ADMIN_PRIVILEGES} ON *.* TO '{ADMIN}'@'localhost';",
+        f"GRANT {settings.dialect.admin_privileges} ON *.* TO '{ADMIN}'@'localhost';",
         f"GRANT ALL ON primacy.* TO '{ADMIN}'@'localhost';",
-        f"GRANT SELECT ON mysql.global_priv TO '{ADMIN}'@'localhost';",
+        f"GRANT SELECT ON {settings.dialect.accounts_table} TO '{ADMIN}'@'localhost';",
         f"GRANT ALL ON *.* TO '{MAINTENANCE}'@'localhost' WITH GRANT OPTION;",
     ]
-    return lines + replication_sql(cluster_secret, nodes)
+    return lines + replication_sql(settings, settings.peers)
 
 
-def replication_sql(cluster_secret: bytes, nodes: Collection[NodeId]) -> list[str]:
+def replication_sql(settings: MariaDbSettings, nodes: Collection[NodeId]) -> list[str]:
     """Return the statements that create the replication accounts of `nodes`."""
     lines = []
+    required = "X509" if settings.network.requires_tls else "NONE"
     for node in sorted(nodes):
         name = replication_account(node)
         lines += [
-            *_create(login(cluster_secret, name), "%"),
+            *_create(login(settings.cluster_secret, name), "%"),
+            f"ALTER USER '{name}'@'%' REQUIRE {required};",
             f"GRANT REPLICATION SLAVE ON *.* TO '{name}'@'%';",
             f"GRANT SELECT ON primacy.epochs TO '{name}'@'%';",
         ]

@@ -6,8 +6,8 @@ be called at any moment, and `observe` returns within its deadline even if the s
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Collection, Coroutine, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 
 from primacy.clock import Clock
@@ -22,22 +22,24 @@ from primacy.engines.api import (
     ServerState,
 )
 from primacy.engines.liveness import LivenessTracker
-from primacy.engines.mariadb.config_file import required_variables
+from primacy.engines.mariadb.clone import CloneServer
+from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.diverged import Remembered, branch_of
 from primacy.engines.mariadb.event_scheduler import Scheduler
 from primacy.engines.mariadb.follower import Follower
 from primacy.engines.mariadb.gtid import sequence_of
-from primacy.engines.mariadb.harmless_writes import without_verdict
+from primacy.engines.mariadb.harmless_writes import HarmlessWrites, without_verdict
 from primacy.engines.mariadb.lifecycle import Lifecycle
 from primacy.engines.mariadb.node_number import NodeNumber
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import EpochRow, Known, Status, observation
 from primacy.engines.mariadb.replica import Receiver
-from primacy.engines.mariadb.server import LocalServer
+from primacy.engines.mariadb.server import LocalServer, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.source import Source
 from primacy.engines.mariadb.stalled_receiver import StalledReceiver
+from primacy.engines.mariadb.tls import tls_files
 from primacy.engines.mariadb.upkeep import Upkeep
 from primacy.engines.node_state import NodeStateFile
 from primacy.engines.probe import look
@@ -60,7 +62,8 @@ class Components:
     receiver: type[Receiver] = Receiver
     follower: type[Follower] = Follower
     source: type[Source] = Source
-    required_variables: Callable[[MariaDbSettings], Mapping[str, str]] = required_variables
+    clone_server: type[CloneServer] = CloneServer
+    harmless_writes: type[HarmlessWrites] = HarmlessWrites
 
 
 class BinlogEngine(ABC):
@@ -76,7 +79,7 @@ class BinlogEngine(ABC):
         make = self.components
         self._number = NodeNumber(settings, store)
         self._notices = Notices(settings.node, clock, events)
-        self._upkeep = Upkeep(settings, make.required_variables(settings), clock, self._notices)
+        self._upkeep = Upkeep(settings, clock, self._notices)
         self._settings = settings
         self._events = events
         self._directory = make.directory(settings)
@@ -102,6 +105,10 @@ class BinlogEngine(ABC):
             process=self._process,
             server=self._server,
             number=self._number,
+        )
+        self._clones = make.clone_server(settings, self._server, self._receiver, events)
+        self._harmless = make.harmless_writes(
+            settings, self._server, self._directory, self._notices
         )
         self._needs_salvage = False
         self._lacks_tables = False
@@ -156,9 +163,9 @@ class BinlogEngine(ABC):
         self._remember(status, seen)
         return seen
 
-    @abstractmethod
     async def _health(self) -> tuple[Status, bool]:
         """Run a health check. Also return whether a replica's own writes are being examined."""
+        return await self._harmless.status()
 
     def _noted_row(self) -> EpochRow | None:
         row = self._seals.notes.row
@@ -286,7 +293,7 @@ class BinlogEngine(ABC):
     @asynccontextmanager
     async def serve(self) -> AsyncIterator[None]:
         """Serve copies to other nodes and run the background tasks, until the context ends."""
-        async with self._clone_listener():
+        async with self._clones.open():
             tasks = [asyncio.create_task(each) for each in self._background()]  # noqa: TID251 - a group would wrap the errors of the caller.
             try:
                 yield
@@ -295,12 +302,19 @@ class BinlogEngine(ABC):
                     task.cancel()
                 await asyncio.wait(tasks)
 
-    @abstractmethod
-    def _clone_listener(self) -> AbstractAsyncContextManager[None]:
-        """Listen on the clone port."""
-
     def _background(self) -> list[Coroutine[None, None, None]]:
-        return [self._number.register(self._server.clock)]
+        work = [self._number.register(self._server.clock)]
+        if files := tls_files(self._settings):
+            work.append(files.keep_current(self._reload_tls, self._server.clock, self._events))
+        return work
+
+    async def _reload_tls(self) -> None:
+        def reload(connection: Connection) -> None:
+            rows(connection, "SET SESSION sql_log_bin = 0")
+            rows(connection, self._settings.dialect.reload_tls)
+
+        if self._process.is_alive() or self._settings.layout.socket.exists():
+            await run_as_maintenance(self._settings, reload)
 
     # -- as a primary
 
@@ -328,7 +342,7 @@ class BinlogEngine(ABC):
         self._seals.lead(epoch)
         status = await self._server.status()
         if status.errant:
-            self._tell("errant-adopted", last=str(status.errant[-1]))
+            self._tell("errant-adopted", last=status.errant_text)
         await self._server.restore_tables(status)
         sequence = await self._source.write_epoch_row(epoch, status)
         self._seals.leads_from(sequence)
@@ -433,8 +447,11 @@ class BinlogEngine(ABC):
         """A clone stands at a sequence whose epoch only its tables know: 0 claims too little."""
         mark = self._directory.mark()
         if mark is not None:
-            stands_at = Position(Epoch(0), sequence_of(mark.pending_gtid))
+            stands_at = Position(Epoch(0), self._sequence_of_copy(mark.pending_gtid))
             self._seals.bind(mark.incarnation, stands_at=stands_at)
+
+    def _sequence_of_copy(self, position: str) -> int:
+        return sequence_of(position)
 
     def _observation(self, status: Status) -> Observation:
         mark = self._directory.mark()

@@ -15,11 +15,11 @@ from primacy.model import Epoch, NodeId
 
 _GTID = re.compile(rb"^#\d+ .*\tGTID (\d+-\d+-\d+)\b(.*)$")
 _EVENT = re.compile(rb"^#\d{6} .*\bend_log_pos \d+.*\t([A-Z][A-Za-z_]+)")
-_ROWS_OF = re.compile(rb"^### (INSERT INTO|UPDATE|DELETE FROM) (`.*`\.`.*`)$")
+ROWS_OF = re.compile(rb"^### (INSERT INTO|UPDATE|DELETE FROM) (`.*`\.`.*`)$")
 _COLUMN = re.compile(rb"^###   @(\d+)=")
 _COMMENT = re.compile(rb" /\*.*$")
 _IMAGES = (b"### SET", b"### WHERE")
-_IDLE = re.compile(rb"(FLUSH|ANALYZE|OPTIMIZE)\s", re.IGNORECASE)
+IDLE = re.compile(rb"(FLUSH|ANALYZE|OPTIMIZE)\s", re.IGNORECASE)
 """Statements that the server logs, on a replica too, and that change no row and no definition."""
 _BEFORE_STATEMENT = (b"SET ", b"/*", b"use ")
 _EPOCH_TABLE = b"`primacy`.`epochs`"
@@ -131,7 +131,7 @@ class Scan:
 
     def _note_statement(self, line: bytes) -> None:
         self._is_statement_next = False
-        if _IDLE.match(line):
+        if IDLE.match(line):
             self.changes[-1] = replace(self.changes[-1], obstacle="", is_idle=True)
 
     def _end(self, transaction: _Open) -> None:
@@ -157,7 +157,7 @@ class Scan:
         self._end_image()
         if line.startswith(_IMAGES):
             return
-        found = _ROWS_OF.match(line)
+        found = ROWS_OF.match(line)
         if found is None:
             return
         self._table = found.group(2).decode(errors="replace")

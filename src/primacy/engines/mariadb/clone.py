@@ -80,12 +80,14 @@ class CloneServer:
         """The door is open inside. `Rejected` where its port is taken."""
         node = self._settings.node
         address = self._settings.clone_doors[node]
-        return clone_listener(address, self._give, node=node, events=self._events)
+        return clone_listener(
+            address, self._give, node=node, events=self._events, network=self._settings.network
+        )
 
     async def _give(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        ends = _ends(self._settings)
+        ends = ends_of(self._settings)
         hello, challenge = await admitted(reader, writer, ends, Hello)
-        total_bytes = await asyncio.to_thread(_size, self._settings.layout.data)
+        total_bytes = await asyncio.to_thread(data_size, self._settings.layout.data)
         await wire.send(writer, header(ends, hello, challenge, total_bytes=total_bytes))
         if hello.compare:
             self._tell("comparison-asked", receiver=hello.node, tables=len(hello.compare))
@@ -133,7 +135,7 @@ class CloneServer:
         ]
         async with running(argv, has_output=True) as backup:
             while piece := await backup.read(wire.PIECE_BYTES):
-                await give_piece(writer, piece, _ends(self._settings))
+                await give_piece(writer, piece, ends_of(self._settings))
             code = await backup.ended()
             is_ok = code == 0 and backup.words.endswith(OK_WORDS)
             words = "" if is_ok else f"code {code}: {backup.words}"
@@ -174,6 +176,20 @@ async def fetch(
 
     Cancelled or failed: `incoming` is of no use, and nothing else has changed.
     """
+    unpack = (settings.programs.unpack, "-x", "-C")
+    incoming = await download(settings, directory, donor, progress, unpack)
+    await _prepare(settings, incoming)
+    return await asyncio.to_thread(_gtid_of, incoming)
+
+
+async def download(
+    settings: MariaDbSettings,
+    directory: Directory,
+    donor: NodeId,
+    progress: ProgressSink,
+    command: Sequence[str],
+) -> Path:
+    """Pipe the donor's stream into `command`, which gets the returned folder as an argument."""
     door = settings.clone_doors.get(donor)
     if door is None or donor == settings.node:
         raise Rejected(
@@ -181,21 +197,22 @@ async def fetch(
         )
     incoming = await to_its_end(directory.clear_incoming)
     timing = settings.timing
-    async with asking(door, _ends(settings), _hello(settings)) as (reader, _, total_bytes):
-        argv = [settings.programs.unpack, "-x", "-C", str(incoming)]
+    async with asking(door, ends_of(settings), _hello(settings)) as (reader, _, total_bytes):
+        argv = [*command, str(incoming)]
         async with running(argv, has_input=True) as unpack:
             done_bytes = 0
             while piece := await wire.receive_piece(reader, within_s=timing.clone_silence_s):
                 await unpack.write(piece)
                 done_bytes += len(piece)
                 progress(Progress("receiving", done_bytes, total_bytes))
+            trailer = await wire.receive(reader, wire.Trailer, within_s=timing.peer_s)
+            if not trailer.is_ok:
+                raise Unavailable(
+                    f"the backup on {donor} failed: {trailer.words}", hint="Try again."
+                )
             await unpack.succeeded()
-        trailer = await wire.receive(reader, wire.Trailer, within_s=timing.peer_s)
-        if not trailer.is_ok:
-            raise Unavailable(f"the backup on {donor} failed: {trailer.words}", hint="Try again.")
     progress(Progress("preparing", done_bytes, done_bytes))
-    await _prepare(settings, incoming)
-    return await asyncio.to_thread(_gtid_of, incoming)
+    return incoming
 
 
 async def ask_checksums(
@@ -203,17 +220,18 @@ async def ask_checksums(
 ) -> Checksums:
     """Of another node's tables, at one position of its log."""
     hello = _hello(settings, compare=tuple(tables))
-    async with asking(settings.clone_doors[donor], _ends(settings), hello) as (reader, _, _):
+    async with asking(settings.clone_doors[donor], ends_of(settings), hello) as (reader, _, _):
         within_s = settings.timing.clone_silence_s + 1.0
         return await wire.receive(reader, Checksums, within_s=within_s)
 
 
-def _ends(settings: MariaDbSettings) -> Ends:
+def ends_of(settings: MariaDbSettings) -> Ends:
     return Ends(
         cluster=settings.cluster,
         node=settings.node,
         secret=settings.cluster_secret,
         peer_s=settings.timing.peer_s,
+        network=settings.network,
         silence_s=settings.timing.clone_silence_s,
     )
 
@@ -252,9 +270,9 @@ def _gtid_of(incoming: Path) -> str:
     return gtid
 
 
-def _size(data: Path) -> int:
+def data_size(data: Path) -> int:
     """Without logs, which a backup leaves out."""
-    logs = ("binlog.", "relay.", "ib_logfile")
+    logs = ("binlog.", "relay.", "ib_logfile", "#ib_redo")
     return sum(
         each.stat().st_size
         for each in data.rglob("*")

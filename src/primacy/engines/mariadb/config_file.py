@@ -1,9 +1,10 @@
-"""Generates MariaDB's option file, and lists the variables that must not change at run time."""
+"""Generates MariaDB's option file, part of which MySQL shares."""
 
 import re
 from collections.abc import Mapping
 
 from primacy.engines.mariadb.settings import EVENT_SCHEDULER, MariaDbSettings
+from primacy.engines.mariadb.tls import tls_options
 
 NEVER_MS = 18446744073709551615
 """The longest semi-synchronous timeout there is: 584 million years."""
@@ -26,24 +27,6 @@ PEER_CONNECTIONS = 4
 Option = tuple[str, str, str]
 """A variable's name, its value, and a comment."""
 
-WATCHED = frozenset(
-    """
-    binlog_format binlog_row_image gtid_domain_id gtid_strict_mode innodb_flush_log_at_trx_commit
-    proxy_protocol_networks replicate_ignore_table rpl_semi_sync_master_timeout
-    rpl_semi_sync_master_wait_no_slave rpl_semi_sync_master_wait_point slave_exec_mode
-    slave_net_timeout slave_run_triggers_for_rbr sync_binlog sync_relay_log
-    """.split()  # noqa: SIM905 - a list of words is easier to read than quoted lines.
-)
-"""Variables of the file that `SET GLOBAL` can change and that the agent resets."""
-FILTERS = ("do_db", "ignore_db", "do_table", "wild_do_table", "wild_ignore_table")
-
-
-def required_variables(settings: MariaDbSettings) -> dict[str, str]:
-    """Return the values that must hold for as long as the server runs."""
-    options = [*_identity(settings), *_log(settings), *_replication(settings)]
-    values = {name: value for name, value, _ in options} | dict(settings.further)
-    return {name: values[name] for name in WATCHED} | {f"replicate_{each}": "" for each in FILTERS}
-
 
 def operator_options(variables: Mapping[str, str]) -> list[Option]:
     """Return the configured variables, except those that the agent switches."""
@@ -56,13 +39,19 @@ def operator_options(variables: Mapping[str, str]) -> list[Option]:
 
 def server_config(settings: MariaDbSettings) -> str:
     """Return the text of the option file."""
-    sections = [_identity(settings), _log(settings), _replication(settings), _rest(settings)]
-    sections.append(operator_options(settings.further))
-    head = (
-        "# Written by primacy at every start of the server. Changes made here are lost.\n"
-        "# init_rpl_role is absent on purpose: it is decided at every start.\n[mariadbd]\n"
-    )
-    return head + "\n".join(option_lines(section) for section in sections)
+    sections = [common_options(settings), _mariadb_only(settings), tls_options(settings)]
+    return option_file("mariadbd", [*sections, operator_options(settings.further)])
+
+
+def option_file(group: str, sections: list[list[Option]]) -> str:
+    """Format options, of which later ones override earlier ones."""
+    head = "# Written by primacy at every start of the server. Changes made here are lost.\n"
+    return f"{head}[{group}]\n" + "\n".join(option_lines(each) for each in sections if each)
+
+
+def common_options(settings: MariaDbSettings) -> list[Option]:
+    """Return the options that are the same for MariaDB and MySQL."""
+    return [*_identity(settings), *_log(settings), *_rest(settings)]
 
 
 def _identity(settings: MariaDbSettings) -> list[Option]:
@@ -86,37 +75,40 @@ def _identity(settings: MariaDbSettings) -> list[Option]:
         (
             "server_id",
             str(settings.server_id_of_start(0)),
-            "each start overrides this with a new value",
+            "from the node's permanent number",
         ),
-        ("proxy_protocol_networks", ",".join(settings.proxy_networks), "the router on this host"),
         ("skip_name_resolve", "ON", "logins do not wait for DNS"),
     ]
 
 
 def _log(settings: MariaDbSettings) -> list[Option]:
     return [
-        ("gtid_domain_id", "0", "one primary, one domain: sequences order the log"),
-        ("gtid_strict_mode", "ON", "without it a diverged server rejoins silently"),
         ("log_bin", "binlog", ""),
-        ("log_slave_updates", "ON", "any replica can be promoted"),
-        ("binlog_format", settings.binlog_format, "only ROW allows a rewind"),
         ("binlog_row_image", "FULL", "diverged rows can be saved and undone"),
         ("sync_binlog", "1", "a commit is on the disk before it is sent"),
         ("innodb_flush_log_at_trx_commit", "1", "and in the tables as well"),
-        ("max_binlog_size", str(BINARY_LOG_BYTES_MAX), "the end of the log is found quickly"),
         ("binlog_expire_logs_seconds", str(settings.log_days * DAY_S), "the default is never"),
-    ]
-
-
-def _replication(settings: MariaDbSettings) -> list[Option]:
-    del settings  # Equal on all nodes.
-    return [
         ("read_only", "ON", "only the agent enables writes"),
-        ("skip_slave_start", "ON", "a thread started too early throws the relay log away"),
         ("relay_log", "relay", "a fixed name: survives a new host name"),
         ("relay_log_recovery", "OFF", "the relay log may hold the only copy of a commit"),
         ("sync_relay_log", "1", "relaxed only while the replica does not acknowledge"),
         ("max_relay_log_size", str(RELAY_LOG_BYTES_MAX), "a salvage reads little"),
+        (EVENT_SCHEDULER, "OFF", "the agent switches it on while this node is primary"),
+    ]
+
+
+def _mariadb_only(settings: MariaDbSettings) -> list[Option]:
+    return [
+        ("proxy_protocol_networks", ",".join(settings.proxy_networks), "the router on this host"),
+        ("gtid_domain_id", "0", "one primary, one domain: sequences order the log"),
+        ("gtid_strict_mode", "ON", "without it a diverged server rejoins silently"),
+        ("log_slave_updates", "ON", "any replica can be promoted"),
+        ("binlog_format", settings.binlog_format, "only ROW allows a rewind"),
+        ("max_binlog_size", str(BINARY_LOG_BYTES_MAX), "the end of the log is found quickly"),
+        ("enforce_storage_engine", "InnoDB", "other engines diverge after a crash"),
+        ("sql_mode", SQL_MODE, "the default, but ENGINE=MyISAM becomes InnoDB and no error"),
+        ("performance_schema", "OFF", "memory and start time"),
+        ("skip_slave_start", "ON", "a thread started too early throws the relay log away"),
         ("slave_net_timeout", "2", "a silent primary is noticed"),
         ("slave_parallel_threads", "8", "shorter catch-up; commits stay in order"),
         ("slave_parallel_mode", "optimistic", ""),
@@ -127,7 +119,6 @@ def _replication(settings: MariaDbSettings) -> list[Option]:
             "mysql.gtid_slave_pos",
             "a dump of all databases stops appliers",
         ),
-        (EVENT_SCHEDULER, "OFF", "the agent switches it on while this node is primary"),
         ("rpl_semi_sync_slave_enabled", "OFF", "only a recorded member acknowledges"),
         ("rpl_semi_sync_master_enabled", "OFF", "the agent switches it on"),
         ("rpl_semi_sync_master_wait_point", "AFTER_SYNC", "rows are invisible until acknowledged"),
@@ -152,9 +143,6 @@ def _rest(settings: MariaDbSettings) -> list[Option]:
         ),
         ("max_allowed_packet", "64M", "equal on all nodes, so every row can replicate"),
         ("character_set_server", "utf8mb4", ""),
-        ("enforce_storage_engine", "InnoDB", "other engines diverge after a crash"),
-        ("sql_mode", SQL_MODE, "the default, but ENGINE=MyISAM becomes InnoDB and no error"),
-        ("performance_schema", "OFF", "memory and start time"),
     ]
 
 

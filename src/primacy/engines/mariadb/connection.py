@@ -23,6 +23,7 @@ from primacy.engines.mariadb.accounts import Login
 from primacy.engines.mariadb.errors import translated
 from primacy.errors import PrimacyError, Unavailable
 from primacy.model import Address
+from primacy.net.tls import Tls
 
 T = TypeVar("T")
 Row = Mapping[str, object]
@@ -41,6 +42,7 @@ class Target:
     where: Path | Address
     connect_s: float
     read_s: float
+    tls: Tls | None = None
 
 
 def open_socket(target: Target) -> socket.socket:
@@ -78,10 +80,17 @@ def connect(target: Target, opened: socket.socket) -> Connection:
         read_timeout=target.read_s,
         write_timeout=target.read_s,
         cursorclass=pymysql.cursors.DictCursor,
-        ssl_disabled=True,  # Making an unused TLS context costs 28 ms, the rest of it 0.4 ms.
+        host=target.where.host if isinstance(target.where, Address) else None,
+        ssl=target.tls.context(is_server=False) if target.tls else None,
+        ssl_disabled=target.tls is None,  # An unused TLS context costs 28 ms, the rest 0.4 ms.
         defer_connect=True,
     )
+    # MySQL logs in differently on a Unix socket, which PyMySQL cannot tell that this is.
+    vars(connection)["_secure"] = isinstance(target.where, Path)
     connection.connect(opened)
+    if target.tls is not None and opened.fileno() >= 0:  # TLS takes the descriptor over.
+        connection.close()
+        raise Unavailable(f"{target.where} does not offer TLS", hint="Restart that database.")
     return connection
 
 

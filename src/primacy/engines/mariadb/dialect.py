@@ -12,9 +12,9 @@ class Dialect:
     """The word for the sending side in variable names."""
     replica: str
     """The word for the receiving side in variable names and statements."""
-    read_only: str
-    """The strictest variable that disables writes."""
     accounts_table: str
+    admin_privileges: str
+    reload_tls: str
 
     @property
     def ack_switch(self) -> str:
@@ -31,6 +31,9 @@ MARIADB_DIALECT = Dialect(
     engine="mariadb",
     source="master",
     replica="slave",
-    read_only="read_only",
+    admin_privileges="REPLICATION SLAVE, REPLICATION SLAVE ADMIN, REPLICATION MASTER ADMIN,"
+    " SLAVE MONITOR, BINLOG MONITOR, BINLOG ADMIN, BINLOG REPLAY, READ ONLY ADMIN,"
+    " CONNECTION ADMIN, PROCESS, RELOAD, SHUTDOWN, CREATE USER",
+    reload_tls="FLUSH LOCAL SSL",
     accounts_table="mysql.global_priv",
 )

@@ -21,6 +21,7 @@ from primacy.engines.mariadb.accounts import (
 )
 from primacy.engines.mariadb.config_file import server_config
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.tls import tls_files
 from primacy.engines.node_state import replace_durably
 from primacy.errors import Rejected, Unavailable
 from primacy.model import ORIGIN, Epoch, Position
@@ -74,10 +75,12 @@ class Directory(DataDirectory[ServerMark]):
         if not layout.server_log.exists():
             layout.server_log.touch(mode=0o640)
         self._give(layout.server_log)
+        if files := tls_files(self._settings):
+            files.install()
         self._write_options(settings or self._settings)
 
     def _write_options(self, settings: MariaDbSettings) -> None:
-        statements = start_sql(settings.cluster_secret, settings.peers)
+        statements = start_sql(settings)
         self._write_for_server(self._files.start_file, statements.encode())
         self._write_for_server(self._files.config_file, server_config(settings).encode())
 
@@ -94,19 +97,13 @@ class Directory(DataDirectory[ServerMark]):
         """ABSENT -> STOPPED."""
         self.check_is(ServerState.ABSENT)
         self.prepare()
-        incoming = self.clear_incoming()
-        script = self._files.secrets / "bootstrap.sql"
-        sql = bootstrap_sql(self._settings.cluster_secret, self._settings.peers)
-        replace_durably(script, sql.encode())
-        try:
-            self._install(incoming, script)
-        finally:
-            script.unlink()
+        self._install(self.clear_incoming())
         self.adopt_incoming()
 
     def adopt_incoming(self, *, pending_gtid: str = "") -> None:
         """`incoming` becomes `data` with a new incarnation; what was there goes aside."""
         mark = ServerMark(
+            engine=self.engine,
             cluster=self._settings.cluster,
             node=self._settings.node,
             incarnation=new_incarnation(),
@@ -159,15 +156,12 @@ class Directory(DataDirectory[ServerMark]):
         errors = [line for line in text[-WORDS_MAX * 4 :].splitlines() if "[ERROR]" in line]
         return " / ".join(errors[-3:]) or "its log names no error"
 
-    def _install(self, incoming: Path, script: Path) -> None:
-        user = self.unix_user
-        if user is not None:
-            self._give(incoming)
+    def _install(self, incoming: Path) -> None:
+        script = self._files.secrets / "bootstrap.sql"
+        replace_durably(script, bootstrap_sql(self._settings).encode())
         argv = [
             self._settings.programs.install,
             "--no-defaults",
-            f"--datadir={incoming}",
-            f"--tmpdir={self._files.temporary}",
             "--auth-root-authentication-method=socket",
             f"--auth-root-socket-user={agent_user()}",
             "--skip-test-db",
@@ -175,6 +169,15 @@ class Directory(DataDirectory[ServerMark]):
             "--innodb-buffer-pool-size=16M",
             f"--extra-file={script}",
         ]
+        try:
+            self._run_installer(argv, incoming)
+        finally:
+            script.unlink()
+
+    def _run_installer(self, argv: list[str], incoming: Path) -> None:
+        user = self.unix_user
+        self._give(incoming)
+        argv = [*argv, f"--datadir={incoming}", f"--tmpdir={self._files.temporary}"]
         if user is not None:
             argv.append(f"--user={user}")
         try:
@@ -183,16 +186,16 @@ class Directory(DataDirectory[ServerMark]):
             )
         except FileNotFoundError as error:
             raise Rejected(
-                "mariadb-install-db is not installed", hint="Install mariadb-server."
+                f"{argv[0]} is not installed", hint="Install the database server."
             ) from error
         except subprocess.TimeoutExpired as error:
             raise Unavailable(
-                f"mariadb-install-db took longer than {INSTALL_S:.0f} s", hint="Try again."
+                f"{argv[0]} took longer than {INSTALL_S:.0f} s", hint="Try again."
             ) from error
         if done.returncode != 0:
             words = (done.stdout + done.stderr)[-WORDS_MAX:].strip()
             raise Rejected(
-                f"mariadb-install-db failed with code {done.returncode}: {words}",
+                f"{argv[0]} failed with code {done.returncode}: {words}",
                 hint=f"Check that {user or agent_user()} can write to {incoming}.",
             )
 

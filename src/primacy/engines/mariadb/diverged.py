@@ -156,7 +156,7 @@ async def _save(
     node, last = settings.node, lost[-1].gtid
     ident = f"{node}-{branch.epoch}-{last.sequence}"
     folder = settings.layout.diverged / ident
-    await to_its_end(_make_private, folder)
+    await to_its_end(make_private, folder)
     files = binary_logs(settings.layout.data)
     is_from_start = reading.changes[0].gtid.sequence > branch.first_sequence
     saved = await save_logs(
@@ -166,7 +166,7 @@ async def _save(
         replayable=folder / SQL_NAME,
         readable=folder / READABLE_NAME,
     )
-    await to_its_end(_keep, folder, files, f"{saved.words}\n")
+    await to_its_end(keep_files, folder, files, f"{saved.words}\n")
     return Diverged(
         ident=ident,
         epoch=branch.epoch,
@@ -182,17 +182,18 @@ async def _save(
     )
 
 
-def _make_private(folder: Path) -> None:
+def make_private(folder: Path) -> None:
     """Rows of the application: for nobody but the agent's user."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     folder.chmod(0o700)
 
 
-def _keep(folder: Path, files: list[Path], words: str) -> None:
+def keep_files(folder: Path, files: list[Path], words: str) -> None:
     """The newest raw logs as well; copies, since a start that cuts shortens the file in place."""
     for path in files[-RAW_FILES_KEPT:]:
         shutil.copy2(path, folder / path.name)
-    replace_durably(folder / "mariadb-binlog.txt", words.encode())
+    if words:
+        replace_durably(folder / "mariadb-binlog.txt", words.encode())
     for name in (SQL_NAME, READABLE_NAME):
         with (folder / name).open("rb") as file:
             os.fsync(file.fileno())

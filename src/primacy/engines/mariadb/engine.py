@@ -1,7 +1,6 @@
 """The MariaDB engine: `BinlogEngine` with MariaDB's cloning, rewinding and version check."""
 
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
 from primacy.clock import Clock
@@ -13,9 +12,8 @@ from primacy.engines.api import (
 )
 from primacy.engines.capabilities import MARIADB
 from primacy.engines.mariadb.base_engine import BinlogEngine
-from primacy.engines.mariadb.clone import CloneServer, fetch
+from primacy.engines.mariadb.clone import fetch
 from primacy.engines.mariadb.diverged import Remembered, log_end, save_diverged
-from primacy.engines.mariadb.harmless_writes import HarmlessWrites
 from primacy.engines.mariadb.installation import parse_version, version_problem
 from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.rewinder import Rewinder
@@ -35,9 +33,7 @@ class MariaDbEngine(BinlogEngine):
         self, settings: MariaDbSettings, clock: Clock, events: Sink, store: Store | None = None
     ) -> None:
         super().__init__(settings, clock, events, store)
-        self._clones = CloneServer(settings, self._server, self._receiver, events)
         self._rewinder = Rewinder(settings, self._server, self._receiver, self._follower)
-        self._harmless = HarmlessWrites(settings, self._server, self._directory, self._notices)
         self._schema_lock = SchemaLock(settings, self._notices)
 
     async def open_doors(self) -> None:
@@ -58,7 +54,7 @@ class MariaDbEngine(BinlogEngine):
 
     async def _health(self) -> tuple[Status, bool]:
         await self._schema_lock.check(is_primary=self._seals.notes.led_epoch > 0)
-        status, is_undecided = await self._harmless.status()
+        status, is_undecided = await super()._health()
         if problem := version_problem(parse_version(status.version)):
             self._notices.add_event("server-version-unsupported", problem)
         return status, is_undecided
@@ -69,9 +65,6 @@ class MariaDbEngine(BinlogEngine):
 
     async def _fetch(self, donor: NodeId, progress: ProgressSink) -> str:
         return await fetch(self._settings, self._directory, donor, progress)
-
-    def _clone_listener(self) -> AbstractAsyncContextManager[None]:
-        return self._clones.open()
 
     async def _log_end(self) -> tuple[int, str]:
         end = await log_end(self._settings)

@@ -14,6 +14,7 @@ DEADLOCK = 1213
 NO_SUCH_THREAD = 1094
 NO_SUCH_TABLE = 1146
 """Or no such database."""
+NO_SUCH_DATABASE = 1049
 NOT_A_SLAVE = 1200
 READ_ONLY = 1290
 OUT_OF_ORDER_SEQUENCE = 1950
@@ -22,16 +23,18 @@ ACCOUNT_LOCKED = 4151
 """Of a peer that keeps this node out of its sync set for the moment."""
 
 _NOT_NOW = frozenset(
-    {LOCK_WAIT_TIMEOUT, DEADLOCK, ACCOUNT_LOCKED, 1040, 1053, 1129, 2002, 2003, 2006}
+    {LOCK_WAIT_TIMEOUT, DEADLOCK, ACCOUNT_LOCKED, 3118, 1040, 1053, 1129, 2002, 2003, 2006}
 )
 _LOST = frozenset({0, 2013, 1927, 1317})
 _A_PERSON = frozenset({1044, 1045, 1142, 1143, 1227, 1698})
 
-UPSTREAM_AWAY = frozenset({1040, 1045, 1053, 1129, 1130, 1158, 1159, 1160, 1161, 1927, 4151})
+UPSTREAM_AWAY = frozenset(
+    {1040, 1045, 1053, 1129, 1130, 1158, 1159, 1160, 1161, 1927, 3118, 4151, 13117, 13120}
+)
 """What a receiver shows while its upstream is down, full, or keeps it out (a locked account, a
 cut-off member): with the client's own 2000-2999 no error of this node's log. It tries again."""
 
-LOG_REFUSED = frozenset({1236})
+LOG_REFUSED = frozenset({1236, 13114})
 """The upstream cannot send its log from the requested position."""
 
 DIVERGED = frozenset({*LOG_REFUSED, OUT_OF_ORDER_SEQUENCE, 1062, 1032})
@@ -48,7 +51,7 @@ def translated(error: pymysql.MySQLError) -> PrimacyError:
     """The same error in our tree."""
     code = code_of(error)
     words = str(error.args[1]) if len(error.args) > 1 else str(error)
-    what = f"MariaDB error {code}: {words}"
+    what = f"server error {code}: {words}"
     if code in _NOT_NOW:
         problem: PrimacyError = Unavailable(what, hint="Try again.")
     elif code in _LOST:

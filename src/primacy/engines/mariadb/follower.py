@@ -7,7 +7,10 @@ reports the divergence.
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+import msgspec
+from pymysql.converters import escape_string
 
 from primacy.engines.mariadb.accounts import login, replication_account
 from primacy.engines.mariadb.connection import Connection, Session, Target, rows
@@ -16,8 +19,10 @@ from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, read_epo
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.tls import replication_tls
 from primacy.errors import Conflict, PrimacyError, Unavailable
 from primacy.model import Epoch, NodeId, Position
+from primacy.replication.gtid import GtidSet
 
 HEARTBEAT_S = 0.5
 """Of an idle primary to its replicas; a quarter of `slave_net_timeout`."""
@@ -36,6 +41,8 @@ class History:
 
     epochs: tuple[EpochRow, ...]
     end: int
+    gtids: GtidSet = field(default_factory=GtidSet)
+    """Its transactions, on MySQL."""
 
     def begins(self, epoch: Epoch) -> EpochRow | None:
         return next((row for row in self.epochs if row.epoch == epoch), None)
@@ -155,10 +162,9 @@ class Follower:
 
     async def _check_relaying(self, replica: NodeId, status: Status) -> None:
         """Wait until `replica` has all that this node has: it would refuse a node that is ahead."""
-        own = status.position_of(status.applied_sequence)
         try:
             async with asyncio.timeout(self._settings.timing.peer_s):
-                while parting(status.epochs, own, await self.history_of(replica)):
+                while self._parting(status, await self.history_of(replica)):
                     await self._server.clock.sleep(UNTIL_POLL_S)
         except (TimeoutError, PrimacyError) as error:
             self.unserved_by = replica
@@ -206,29 +212,45 @@ class Follower:
     async def history_of(self, primary: NodeId) -> History:
         """Ask the primary's server. `Unavailable` where it does not answer."""
         timing = self._settings.timing
+        tls, address = self._settings.network.client_tls, self._settings.peer(primary)
         session = Session(
             f"history of {primary}",
             Target(
                 login=self._login,
-                where=self._settings.peer(primary),
+                where=address,
                 connect_s=timing.peer_s,
                 read_s=timing.peer_s,
+                tls=tls and msgspec.structs.replace(tls, server_name=address.host),
             ),
         )
         try:
-            return await session.run(_read_history, within_s=timing.peer_s)
+            return await session.run(self._read_history, within_s=timing.peer_s)
         finally:
             session.reset()
 
     async def _check(self, primary: NodeId, status: Status) -> History:
         self._check_own(primary, status)
         theirs = await self.history_of(primary)
-        own = status.position_of(status.applied_sequence)
-        why = parting(status.epochs, own, theirs)
+        why = self._parting(status, theirs)
         if why is not None:
             self.refusal = Refusal(primary, f"this log has diverged from {primary}'s: {why}")
             raise Conflict(self.refusal.why, hint="The node will be rewound or cloned.")
         return theirs
+
+    def _read_history(self, connection: Connection) -> History:
+        return _read_history(connection)
+
+    def _parting(self, status: Status, theirs: History) -> str | None:
+        return parting(status.epochs, status.position_of(status.applied_sequence), theirs)
+
+    def _connection_clauses(self, upstream: NodeId) -> str:
+        address, word = self._settings.peer(upstream), self._settings.dialect.source.upper()
+        return (
+            f"{word}_HOST = '{escape_string(address.host)}', {word}_PORT = {address.port},"
+            f" {word}_USER = '{self._login.user}', {word}_PASSWORD = '{self._login.password}',"
+            f" {word}_CONNECT_RETRY = 1, {word}_HEARTBEAT_PERIOD = {HEARTBEAT_S},"
+            f" {replication_tls(self._settings)}"
+        )
 
     def _check_own(self, primary: NodeId, status: Status) -> None:
         if status.errant:
@@ -239,7 +261,6 @@ class Follower:
     async def _point(
         self, primary: NodeId, status: Status, *, acknowledge: bool, until: str = ""
     ) -> None:
-        address = self._settings.peer(primary)
         is_own_ahead = sequence_of(status.logged_text) > sequence_of(status.replicated_text)
         # STOP SLAVE first: `settle` has applied everything, so the relay log may go.
         statements = ["STOP SLAVE"] if status.upstream is not None else []
@@ -251,10 +272,7 @@ class Follower:
         statements += [
             "SET GLOBAL read_only = 1",
             *self._acknowledging(is_on=acknowledge),
-            f"CHANGE MASTER TO MASTER_HOST = '{address.host}', MASTER_PORT = {address.port},"
-            f" MASTER_USER = '{self._login.user}', MASTER_PASSWORD = '{self._login.password}',"
-            f" MASTER_USE_GTID = slave_pos, MASTER_CONNECT_RETRY = 1,"
-            f" MASTER_HEARTBEAT_PERIOD = {HEARTBEAT_S}",
+            f"CHANGE MASTER TO {self._connection_clauses(primary)}, MASTER_USE_GTID = slave_pos",
             f"START SLAVE UNTIL master_gtid_pos = '{until}'" if until else "START SLAVE",
         ]
         await self._server.execute(*statements)

@@ -22,7 +22,7 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import PrimacyError
 from primacy.runtime.threads import to_its_end
 
-_READERS = "SELECT ID FROM information_schema.PROCESSLIST WHERE COMMAND = 'Binlog Dump'"
+_READERS = "SELECT ID FROM information_schema.PROCESSLIST WHERE COMMAND LIKE 'Binlog Dump%'"
 
 
 class HarmlessWrites:
@@ -39,13 +39,16 @@ class HarmlessWrites:
         self._clean_sequence = 0
         """The end of the log when it last had no transaction of this replica."""
         self._is_errant = False
+        self._last: Status | None = None
 
     async def status(self) -> tuple[Status, bool]:
         """Run a health check. Also return whether a verdict on the replica is still pending."""
         was_running = self._is_running()
         status = await self._server.health()
         if was_running or self._is_running():
-            return status, True
+            # While its log is being restarted, the server briefly reports no position at all.
+            return max(status, self._last or status, key=lambda each: each.applied_sequence), True
+        self._last = status
         if not status.errant:
             self._clean_sequence, self._is_errant = status.log_end, False
         if not status.errant or self._is_errant or not _is_attached(status):
@@ -69,9 +72,9 @@ class HarmlessWrites:
             if not _is_attached(status) or not await self._are_harmless(status):
                 self._is_errant = True
                 return
-            gtid = await run_as_maintenance(self._settings, lambda c: _restart_log(c, status))
-            if gtid:
-                await to_its_end(self._directory.note_base, status.position_of(sequence_of(gtid)))
+            end = await run_as_maintenance(self._settings, lambda c: self._restart_log(c, status))
+            if end:
+                await to_its_end(self._directory.note_base, status.position_of(end))
                 self._notices.add_event(
                     "harmless-writes-removed",
                     "a FLUSH, ANALYZE or OPTIMIZE statement was run on this replica, so its binary"
@@ -92,6 +95,22 @@ class HarmlessWrites:
         }
         return reading.is_whole and own.keys() >= set(status.errant) and all(own.values())
 
+    def _restart_log(self, connection: Connection, examined: Status) -> int:
+        """Return where the new log begins, or 0 if more was written meanwhile."""
+        rows(connection, "STOP SLAVE SQL_THREAD")
+        rows(connection, "BACKUP STAGE START")
+        rows(connection, "BACKUP STAGE BLOCK_COMMIT")
+        status = read_status(connection, self._settings.node)
+        gtid = status.replicated_text if status.errant == examined.errant else ""
+        if gtid:
+            end_log_readers(connection)
+            rows(connection, "RESET MASTER")
+            rows(connection, "SET GLOBAL gtid_binlog_state = %s", gtid)
+        rows(connection, "BACKUP STAGE END")
+        if _is_attached(read_status(connection, self._settings.node)):
+            rows(connection, "START SLAVE SQL_THREAD")
+        return sequence_of(gtid)
+
 
 def without_verdict(seen: Observation) -> Observation:
     """Hide the errors that would make the planner stop a replica that is still being examined."""
@@ -104,19 +123,7 @@ def _is_attached(status: Status) -> bool:
     return status.is_read_only and status.upstream is not None and not status.upstream.is_io_stopped
 
 
-def _restart_log(connection: Connection, examined: Status) -> str:
-    """Return the position at which the new log begins. Empty if more was written meanwhile."""
-    rows(connection, "STOP SLAVE SQL_THREAD")
-    rows(connection, "BACKUP STAGE START")
-    rows(connection, "BACKUP STAGE BLOCK_COMMIT")
-    status = read_status(connection, examined.author.node)
-    gtid = status.replicated_text if status.errant == examined.errant else ""
-    if gtid:
-        for reader in rows(connection, _READERS):
-            kill(connection, reader["ID"])
-        rows(connection, "RESET MASTER")
-        rows(connection, "SET GLOBAL gtid_binlog_state = %s", gtid)
-    rows(connection, "BACKUP STAGE END")
-    if _is_attached(read_status(connection, examined.author.node)):
-        rows(connection, "START SLAVE SQL_THREAD")
-    return gtid
+def end_log_readers(connection: Connection) -> None:
+    """Disconnect the replicas of this server, whose log is about to be deleted."""
+    for reader in rows(connection, _READERS):
+        kill(connection, reader["ID"])

@@ -14,7 +14,7 @@ from primacy.engines.mariadb.connection import Connection
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.gtid import sequence_of
 from primacy.engines.mariadb.node_number import NodeNumber
-from primacy.engines.mariadb.observe import read_own
+from primacy.engines.mariadb.observe import Status, read_own
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.node_state import NodeStateFile, replace_durably
@@ -144,12 +144,16 @@ class Lifecycle:
         except (Unavailable, OutcomeUnknown):
             await self.kill()
             return
-        if status.sends_semi_sync and status.waiting_commits:
-            await self.kill()  # A clean stop would commit what nobody acknowledged.
+        if self._must_be_killed(status):
+            await self.kill()
             return
         self._server.forget_connections()
         await self._process.stop(within_s=self._settings.timing.stop_s)
         self._server.forget_connections()
+
+    def _must_be_killed(self, status: Status) -> bool:
+        """A clean shutdown would commit transactions that no replica acknowledged."""
+        return status.sends_semi_sync and status.waiting_commits > 0
 
     async def kill(self) -> None:
         await self._process.kill()

@@ -85,7 +85,7 @@ async def feed_statements(
     shown = ["--base64-output=decode-rows", f"--start-datetime={since:%Y-%m-%d %H:%M:%S}"]
     argv = _binlog(settings.programs.binlog, recent, "", shown)
     async with running(argv, has_output=True, environment={"TZ": "UTC"}) as source:
-        async for line in _lines(source):
+        async for line in lines_of(source):
             feed(line)
         await source.succeeded()
 
@@ -102,7 +102,7 @@ async def ends_before(program: str, path: Path) -> int:
     file is read. 0 where the log begins here, or has no such list."""
     said = b""
     async with running(_binlog(program, [path], "", WITHOUT_ROWS), has_output=True) as source:
-        async for line in _lines(source):
+        async for line in lines_of(source):
             if said or b"\tGtid list [" in line:
                 said += line
             if said.endswith(b"]"):
@@ -130,7 +130,7 @@ async def save_logs(
 async def _read(argv: list[str], raw: BinaryIO | None, plain: BinaryIO | None) -> Reading:
     scan, told = Scan(), BinlogText()
     async with running(argv, has_output=True) as source:
-        async for line in _lines(source):
+        async for line in lines_of(source):
             scan.feed(line)
             if raw is not None:
                 raw.write(line + b"\n")
@@ -153,7 +153,7 @@ async def replay(program: str, files: list[Path], *, start: str, into: list[str]
         running(into, has_input=True) as sink,
     ):
         waiting = bytearray()
-        async for line in _lines(source):
+        async for line in lines_of(source):
             for passed in orphans.passes(line):
                 waiting += passed + b"\n"
             if len(waiting) >= CHUNK_BYTES:
@@ -179,7 +179,7 @@ async def undo(program: str, files: list[Path], *, start: str, into: list[str]) 
         await sink.succeeded()
 
 
-async def _lines(source: Program) -> AsyncIterator[bytes]:
+async def lines_of(source: Program) -> AsyncIterator[bytes]:
     begun: list[bytes] = []
     """Of a line whose end has not come: a column of a row is one line, and may have megabytes."""
     while chunk := await source.read(CHUNK_BYTES):

@@ -18,7 +18,9 @@ from primacy.engines.mariadb.errors import (
     DIVERGED,
     LOCK_WAIT_TIMEOUT,
     LOG_REFUSED,
+    NO_SUCH_DATABASE,
     NO_SUCH_TABLE,
+    READ_ONLY,
     UPSTREAM_AWAY,
     code_of,
 )
@@ -32,11 +34,6 @@ _POSITIONS = (
     " @@global.gtid_binlog_state AS state, @@global.server_id AS server_id,"
     " @@global.read_only AS is_read_only, @@global.version AS version,"
     " @@global.rpl_semi_sync_slave_enabled AS acknowledges_next"
-)
-_STATUS = (
-    "SELECT VARIABLE_NAME AS name, VARIABLE_VALUE AS value FROM information_schema.GLOBAL_STATUS"
-    " WHERE VARIABLE_NAME IN ('RPL_SEMI_SYNC_MASTER_STATUS', 'RPL_SEMI_SYNC_MASTER_CLIENTS',"
-    " 'RPL_SEMI_SYNC_MASTER_WAIT_SESSIONS', 'RPL_SEMI_SYNC_SLAVE_STATUS')"
 )
 _RECEIVERS = (
     "SELECT USER AS name, COUNT(*) AS count FROM information_schema.PROCESSLIST"
@@ -119,6 +116,8 @@ class Status:
     acknowledges_next: bool
     """The switch: whether it will say so when it connects again, which it does by itself."""
     version: str = ""
+    wait_count: int = 1
+    """The acknowledgements that a commit waits for, if `sends_semi_sync`."""
 
     @property
     def log_end(self) -> int:
@@ -141,8 +140,12 @@ class Status:
         return tuple(sorted(found, key=lambda each: each.sequence))
 
     @property
+    def errant_text(self) -> str:
+        return str(self.errant[-1])
+
+    @property
     def errant_words(self) -> str:
-        return f"{self.errant[-1]} was written on this replica itself"
+        return f"{self.errant_text} was written on this replica itself"
 
     @property
     def applied_sequence(self) -> int:
@@ -178,7 +181,7 @@ def check_health(connection: Connection) -> None:
     try:
         rows(connection, _HEALTH)
     except pymysql.MySQLError as error:
-        if code_of(error) not in {LOCK_WAIT_TIMEOUT, NO_SUCH_TABLE}:
+        if code_of(error) not in {LOCK_WAIT_TIMEOUT, NO_SUCH_TABLE, NO_SUCH_DATABASE, READ_ONLY}:
             raise
 
 
@@ -187,9 +190,8 @@ def read_status(connection: Connection, node: NodeId) -> Status:
     upstream = read_upstream(connection)  # Before the own log: received is never below applied.
     positions = rows(connection, _POSITIONS)[0]
     history = read_own(connection)
-    counters = {str(row["name"]): str(row["value"]) for row in rows(connection, _STATUS)}
-    attached = {str(row["name"]): _number(row, "count") for row in rows(connection, _RECEIVERS)}
-    nodes = {account: node_of_account(account) for account in attached}
+    counters = semi_sync_counters(connection)
+    receivers, strangers = read_receivers(connection)
     accounts = unless_missing(lambda: rows(connection, _LOCKED)) or []
     locked = [node_of_account(str(row["name"])) for row in accounts]
     return Status(
@@ -202,16 +204,33 @@ def read_status(connection: Connection, node: NodeId) -> Status:
         lacks_tables=history is None,
         heartbeat=0 if history is None else history[1],
         upstream=upstream,
-        receivers={node: attached[name] for name, node in nodes.items() if node is not None},
-        strangers=frozenset(name for name, node in nodes.items() if node is None),
+        receivers=receivers,
+        strangers=strangers,
         excluded=frozenset(node for node in locked if node is not None),
-        sends_semi_sync=counters.get("RPL_SEMI_SYNC_MASTER_STATUS") == "ON",
-        acknowledging_count=int(counters.get("RPL_SEMI_SYNC_MASTER_CLIENTS", "0")),
-        waiting_commits=int(counters.get("RPL_SEMI_SYNC_MASTER_WAIT_SESSIONS", "0")),
-        acknowledges=counters.get("RPL_SEMI_SYNC_SLAVE_STATUS") == "ON",
+        sends_semi_sync=counters.get("source_status") == "ON",
+        acknowledging_count=int(counters.get("source_clients", "0")),
+        waiting_commits=int(counters.get("source_wait_sessions", "0")),
+        acknowledges=counters.get("replica_status") == "ON",
         version=str(positions["version"]),
         acknowledges_next=bool(positions["acknowledges_next"]),
     )
+
+
+def semi_sync_counters(connection: Connection) -> dict[str, str]:
+    """Return the semi-synchronous status variables under names such as `source_clients`."""
+    counters = {}
+    for row in rows(connection, "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_%'"):
+        name = str(row["Variable_name"]).removeprefix("Rpl_semi_sync_")
+        counters[name.replace("master", "source").replace("slave", "replica")] = str(row["Value"])
+    return counters
+
+
+def read_receivers(connection: Connection) -> tuple[dict[NodeId, int], frozenset[str]]:
+    """Return the replication connections of each node, and the other accounts that read the log."""
+    attached = {str(row["name"]): _number(row, "count") for row in rows(connection, _RECEIVERS)}
+    nodes = {account: node_of_account(account) for account in attached}
+    receivers = {node: attached[name] for name, node in nodes.items() if node is not None}
+    return receivers, frozenset(name for name, node in nodes.items() if node is None)
 
 
 def is_read_only(variable: object) -> bool:
@@ -225,7 +244,7 @@ def unless_missing(ask: Callable[[], T]) -> T | None:
     try:
         return ask()
     except pymysql.MySQLError as error:
-        if code_of(error) != NO_SUCH_TABLE:
+        if code_of(error) not in {NO_SUCH_TABLE, NO_SUCH_DATABASE}:
             raise
         return None
 
@@ -251,9 +270,11 @@ def read_epochs(connection: Connection) -> tuple[EpochRow, ...]:
 def read_upstream(connection: Connection) -> Upstream | None:
     """None where this server follows nobody."""
     found = rows(connection, "SHOW SLAVE STATUS")
-    if not found:
-        return None
-    row = found[0]
+    return upstream_of(found[0]) if found else None
+
+
+def upstream_of(row: Row) -> Upstream:
+    """Convert a row of SHOW SLAVE STATUS."""
     return Upstream(
         host=str(row["Master_Host"]),
         port=_number(row, "Master_Port"),
@@ -305,7 +326,7 @@ def observation(status: Status, known: Known) -> Observation:
         replication=_replication(status, known),
         is_errant=_is_errant(status, known),
         sending=Sending(
-            acks=1 if status.sends_semi_sync else 0,
+            acks=status.wait_count if status.sends_semi_sync else 0,
             receivers=frozenset(status.receivers),
             connections=status.receivers,
             strangers=status.strangers,

@@ -7,6 +7,7 @@ from collections.abc import Set
 
 from primacy.engines.mariadb.accounts import node_of_account, replication_account, replication_sql
 from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.model import NodeId
 
 
@@ -17,13 +18,13 @@ def nodes_with_accounts(connection: Connection) -> set[NodeId]:
 
 
 def sync_accounts(
-    connection: Connection, secret: bytes, peers: Set[NodeId], locked: Set[NodeId]
+    connection: Connection, settings: MariaDbSettings, peers: Set[NodeId], locked: Set[NodeId]
 ) -> None:
     """Create the accounts of added nodes and lock those of removed nodes."""
     rows(connection, "SET SESSION sql_log_bin = 0, lock_wait_timeout = 0")
     known = nodes_with_accounts(connection)
     # A locked account may be that of a former node, with a password from before a recovery.
-    for statement in replication_sql(secret, peers - (known - locked)):
+    for statement in replication_sql(settings, peers - (known - locked)):
         rows(connection, statement)
     for node in sorted(known - peers - locked):
         rows(connection, "ALTER USER %s@'%%' ACCOUNT LOCK", replication_account(node))

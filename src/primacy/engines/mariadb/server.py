@@ -60,7 +60,7 @@ class LocalServer:
         self._timing = settings.timing
         self._node = settings.node
         self.clock = clock
-        self._data = settings.layout.data
+        self._settings = settings
         self.changing = asyncio.Lock()
         """Held while replication threads are stopped, started or reconfigured."""
         login_ = login(settings.cluster_secret, ADMIN)
@@ -157,7 +157,7 @@ class LocalServer:
         position still decides when it joins the sync set, so that position is made durable here."""
         status = self._read_status(connection)
         if status.received_sequence > status.applied_sequence:
-            sync_relay_logs(self._data)
+            sync_relay_logs(self._settings.layout.data)
         return status
 
     def _read_status(self, connection: Connection) -> Status:

@@ -16,6 +16,7 @@ from primacy.engines.mariadb.dialect import MARIADB_DIALECT, Dialect
 from primacy.engines.mariadb.option_names import switch_value
 from primacy.errors import Rejected
 from primacy.model import Address, NodeId
+from primacy.net.network import PLAIN, Network
 
 SHARED_MEMORY = Path("/dev/shm")
 SERVER_IDS_PER_NODE = 10_000_000
@@ -126,6 +127,7 @@ class MariaDbSettings:
     clone_from_primary_mb_s: int = 200
     """Of its data files a primary reads at most that much for a clone; 0: as fast as it can."""
     binlog_format: str = "ROW"
+    network: Network = PLAIN
     log_days: int = 7
     """Binary logs older than that are removed."""
     proxy_networks: tuple[str, ...] = PROXY_NETWORKS

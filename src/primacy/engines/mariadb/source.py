@@ -11,7 +11,13 @@ from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.event_scheduler import Scheduler
 from primacy.engines.mariadb.event_states import record_events
 from primacy.engines.mariadb.gtid import sequence_of
-from primacy.engines.mariadb.observe import EpochRow, Status, read_epochs, unless_missing
+from primacy.engines.mariadb.observe import (
+    EpochRow,
+    Status,
+    read_epochs,
+    semi_sync_counters,
+    unless_missing,
+)
 from primacy.engines.mariadb.peer_accounts import nodes_with_accounts
 from primacy.engines.mariadb.server import LocalServer, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
@@ -32,14 +38,15 @@ LOCK_PATIENCE_S = 1.0
 """With sessions whose locks keep the doors from closing; then they are killed."""
 RESTORED_AFTER_S = 2.0
 """Whoever loads a dump drops each table and makes it again at once: that is not to be disturbed."""
-WAITING_STATE = "Waiting for semi-sync ACK from slave"
+WAITING_STATE = "Waiting for semi-sync ACK%"
 
+INSERT_EPOCH = "INSERT INTO primacy.epochs (epoch, node, sequence) VALUES (%s, %s, %s)"
 _LOG_END = "SELECT @@global.gtid_binlog_pos"
 _BLOCKERS = (
     "SELECT ID AS id FROM information_schema.PROCESSLIST WHERE USER NOT LIKE 'primacy\\_%%'"
-    " AND USER <> 'system user' AND ID <> CONNECTION_ID() AND COALESCE(STATE, '') <> %s"
+    " AND USER <> 'system user' AND ID <> CONNECTION_ID() AND COALESCE(STATE, '') NOT LIKE %s"
 )
-_HOSTS_OF = "SELECT Host AS host FROM mysql.global_priv WHERE User = %s"
+_HOSTS_OF = "SELECT Host AS host FROM {} WHERE User = %s"
 
 
 class Source:
@@ -63,25 +70,19 @@ class Source:
         if anything was written in between."""
         sequence = status.log_end + 1
         node = self._settings.node
-
-        def ask(connection: Connection) -> int:
-            rows(connection, f"SET SESSION binlog_format = ROW, gtid_seq_no = {sequence}")
-            rows(
-                connection,
-                "INSERT INTO primacy.epochs (epoch, node, sequence) VALUES (%s, %s, %s)",
-                epoch,
-                node,
-                sequence,
-            )
-            return sequence_of(str(value(connection, "SELECT @@last_gtid")))
-
-        written = await self._server.run(ask)
+        row = EpochRow(epoch, node, sequence)
+        written = await self._server.run(lambda c: self._insert_epoch_row(c, row))
         if written != sequence:
             raise InvariantBroken(
                 "epoch-row-names-its-place", f"epoch {epoch} begins at {written}, not {sequence}"
             )
-        self._history = frozenset((*status.epochs, EpochRow(epoch, node, sequence)))
+        self._history = frozenset((*status.epochs, row))
         return written
+
+    def _insert_epoch_row(self, connection: Connection, row: EpochRow) -> int:
+        rows(connection, f"SET SESSION binlog_format = ROW, gtid_seq_no = {row.sequence}")
+        rows(connection, INSERT_EPOCH, row.epoch, row.node, row.sequence)
+        return sequence_of(str(value(connection, "SELECT @@last_gtid")))
 
     async def be_silent(self, status: Status) -> None:
         """Neither waits for acknowledgements nor gives them; doors closed."""
@@ -93,34 +94,37 @@ class Source:
             )
         await self._server.execute(
             "SET GLOBAL read_only = 1",
-            "SET GLOBAL rpl_semi_sync_master_enabled = 0",
-            "SET GLOBAL rpl_semi_sync_slave_enabled = 0",
+            f"SET GLOBAL {self._settings.dialect.wait_switch} = 0",
+            f"SET GLOBAL {self._settings.dialect.ack_switch} = 0",
         )
         self._closed_at = None
         self._are_doors_closing = False
 
-    async def set_acks(self, acks: int, *, may_release: bool) -> None:
+    def _check_acks(self, acks: int) -> None:
         if not 0 <= acks <= ACKS_MAX:
             raise Rejected(
                 f"acks = {acks}: MariaDB waits for at most {ACKS_MAX} acknowledgement",
                 hint="The sqlite engine supports any number.",
             )
-        if acks == 0 and not may_release:
+
+    async def set_acks(self, acks: int, *, may_release: bool) -> None:
+        self._check_acks(acks)
+        if not may_release:
             status = await self._server.status()
-            if status.sends_semi_sync and status.waiting_commits:
+            if status.sends_semi_sync and status.waiting_commits and acks < status.wait_count:
                 raise Conflict(
                     f"{status.waiting_commits} commits wait for an acknowledgement",
                     hint="Ending the wait would report them as committed.",
                 )
-        await self._set_waiting(is_on=acks > 0)
+        await self._set_waiting(acks)
 
-    async def _set_waiting(self, *, is_on: bool) -> None:
+    async def _set_waiting(self, acks: int) -> None:
         """After a timeout that was set by hand, the switch is on and commits do not wait. Only
         switching it off and on again makes them wait at once."""
         switch = self._settings.dialect.wait_switch
-        if not is_on or not (await self._server.status()).sends_semi_sync:
+        if not acks or not (await self._server.status()).sends_semi_sync:
             await self._server.execute(f"SET GLOBAL {switch} = 0")
-        if is_on:
+        if acks:
             await self._server.execute(f"SET GLOBAL {switch} = 1")
 
     async def open_doors(self) -> None:
@@ -234,7 +238,7 @@ class Source:
                 f" {status.waiting_commits} commits wait",
                 hint="Kill the server: ending the wait would report them as committed.",
             )
-        await self._server.execute("SET GLOBAL rpl_semi_sync_master_enabled = 0")
+        await self._server.execute(f"SET GLOBAL {self._settings.dialect.wait_switch} = 0")
 
     async def write_marker(self) -> int:
         """See the contract; the row itself may still wait for its acknowledgement."""
@@ -318,11 +322,12 @@ class Source:
 
     async def _lock_stranger(self, account: str, lock: str) -> None:
         """Under all hosts that it may come from; local to this server."""
+        hosts = _HOSTS_OF.format(self._settings.dialect.accounts_table)
 
         def ask(connection: Connection) -> None:
             rows(connection, "SET SESSION sql_log_bin = 0")
             try:
-                for row in rows(connection, _HOSTS_OF, account):
+                for row in rows(connection, hosts, account):
                     rows(connection, f"ALTER USER %s@%s ACCOUNT {lock}", account, row["host"])
             finally:
                 rows(connection, "SET SESSION sql_log_bin = 1")
@@ -338,13 +343,14 @@ class Source:
         )
 
     async def _log_end(self) -> int:
-        def ask(connection: Connection) -> int:
-            return sequence_of(str(value(connection, _LOG_END) or ""))
+        return await self._server.run(self._read_log_end)
 
-        return await self._server.run(ask)
+    def _read_log_end(self, connection: Connection) -> int:
+        return sequence_of(str(value(connection, _LOG_END) or ""))
 
 
 def _mark(connection: Connection) -> None:
+    rows(connection, "SET SESSION binlog_format = ROW")
     rows(connection, "UPDATE primacy.marker SET n = n + 1 WHERE id = 1")
 
 
@@ -360,6 +366,7 @@ def _beat(
 
 
 def _beat_once(connection: Connection, known: frozenset[EpochRow] | None) -> frozenset[EpochRow]:
+    rows(connection, "SET SESSION binlog_format = ROW")  # So that a diverged one is recognised.
     seen = frozenset(read_epochs(connection))
     if known is not None and seen != known:
         restore_history(connection, seen, known)
@@ -385,16 +392,9 @@ def _cut(connection: Connection, account: str) -> int:
 
 def _is_acknowledged(connection: Connection) -> bool:
     """Whether a commit would find somebody who acknowledges, or wait for nobody."""
-    is_off = _semi_sync(connection).get("Rpl_semi_sync_master_status") != "ON"
+    is_off = semi_sync_counters(connection).get("source_status") != "ON"
     return is_off or _acknowledging_count(connection) > 0
 
 
 def _acknowledging_count(connection: Connection) -> int:
-    return int(_semi_sync(connection).get("Rpl_semi_sync_master_clients", "0"))
-
-
-def _semi_sync(connection: Connection) -> dict[str, str]:
-    return {
-        str(row["Variable_name"]): str(row["Value"])
-        for row in rows(connection, "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_%'")
-    }
+    return int(semi_sync_counters(connection).get("source_clients", "0"))

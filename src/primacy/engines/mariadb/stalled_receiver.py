@@ -40,7 +40,8 @@ class StalledReceiver:
     async def wake(self, status: Status) -> None:
         """Its server then connects again, and says so."""
         upstream, now_s = status.upstream, self._clock.now_s()
-        if upstream is None or upstream.io_state != HANDLING or not status.acknowledges:
+        state = upstream.io_state.replace("source", "master") if upstream else ""
+        if upstream is None or state != HANDLING or not status.acknowledges:
             self._handling = ""
         elif upstream.read_to != self._handling:
             self._handling, self._since_s = upstream.read_to, now_s

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from primacy.clock import Clock
 from primacy.engines.mariadb.blockers import end_blocking_clients
 from primacy.engines.mariadb.connection import Ask
-from primacy.engines.mariadb.drift import repair_drift
+from primacy.engines.mariadb.drift import repair_drift, required_variables
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.peer_accounts import sync_accounts
@@ -25,11 +25,9 @@ EVERY_S = 0.18
 class Upkeep:
     """Runs the repairs for the local server."""
 
-    def __init__(
-        self, settings: MariaDbSettings, required: Mapping[str, str], clock: Clock, notices: Notices
-    ) -> None:
+    def __init__(self, settings: MariaDbSettings, clock: Clock, notices: Notices) -> None:
         self._settings = settings
-        self._required = required
+        self._required: Mapping[str, str] = {}
         self._clock = clock
         self._notices = notices
         self._session = maintenance_session(settings, "upkeep", read_s=settings.timing.command_s)
@@ -51,13 +49,15 @@ class Upkeep:
     def reset(self) -> None:
         """Forget the server, which has stopped or is about to start."""
         self._session.reset()
-        self._peers, self._stalled = frozenset(), None
+        self._peers, self._stalled, self._required = frozenset(), None, {}
 
     async def run(self, status: Status, sealed_epoch: Epoch) -> None:
         now_s = self._clock.now_s()
         if now_s - self._ran_s < EVERY_S or self._session.is_busy:
             return
         self._ran_s = now_s
+        with suppress(OSError):
+            self._required = self._required or required_variables(self._settings)
         switch = self._settings.dialect.ack_switch
         for report in await self._try(lambda c: repair_drift(c, self._required, switch)):
             self._notices.add_event("setting-repaired", report)
@@ -66,11 +66,11 @@ class Upkeep:
         ):
             text = f"a client's lock delayed a change of primary; disconnected {', '.join(ended)}"
             self._notices.add_event("blocking-clients-ended", text)
-        peers, secret = frozenset(self._settings.peers), self._settings.cluster_secret
+        peers = frozenset(self._settings.peers)
         if peers != self._peers:
             with suppress(PrimacyError):
                 await self._session.run(
-                    lambda c: sync_accounts(c, secret, peers, status.excluded),
+                    lambda c: sync_accounts(c, self._settings, peers, status.excluded),
                     within_s=self._settings.timing.health_s,
                 )
                 self._peers = peers

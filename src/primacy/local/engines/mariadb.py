@@ -1,5 +1,8 @@
 """Connections to a local MariaDB cluster, with a user and a database for the application."""
 
+import shlex
+from urllib.parse import quote
+
 from primacy.config import Config
 from primacy.errors import Unavailable
 from primacy.local.engines import DATABASE, USER, password
@@ -10,7 +13,9 @@ TIMEOUT_S = 10
 
 
 def url(config: Config, *, is_read: bool) -> str:
-    return f"mysql://{USER}:{password(config)}@{stable_address(config, is_read=is_read)}/{DATABASE}"
+    address, tls = stable_address(config, is_read=is_read), config.admin_tls()
+    query = f"?ssl_ca={quote(str(tls.ca_file))}" if tls else ""
+    return f"mysql://{USER}:{password(config)}@{address}/{DATABASE}{query}"
 
 
 def prepare(config: Config, primary: str) -> None:
@@ -27,21 +32,26 @@ def prepare(config: Config, primary: str) -> None:
         ):
             if not cursor.execute("SELECT 1 FROM mysql.db WHERE user = %s AND host = %s", account):
                 cursor.execute(f"CREATE DATABASE IF NOT EXISTS {DATABASE}")
-                cursor.execute(
-                    f"GRANT ALL ON {DATABASE}.* TO %s@%s IDENTIFIED BY %s",
-                    (*account, password(config)),
-                )
+                create = "CREATE USER IF NOT EXISTS %s@%s IDENTIFIED BY %s"
+                cursor.execute(create, (*account, password(config)))
+                cursor.execute(f"GRANT ALL ON {DATABASE}.* TO %s@%s", account)
+        tls = config.admin_tls()
         pymysql.connect(
             host=address.host,
             port=address.port,
             user=USER,
             password=password(config),
+            ssl={"ca": tls.ca_file} if tls else None,
             read_timeout=TIMEOUT_S,
         ).close()
     except (pymysql.err.Error, OSError) as error:
-        raise Unavailable(f"MariaDB on {primary}: {error}", hint="See its error log.") from error
+        raise Unavailable(f"the server on {primary}: {error}", hint="See its error log.") from error
 
 
 def shell(config: Config) -> str:
     address = stable_address(config, is_read=False)
-    return f"mariadb -h {address.host} -P {address.port} -u {USER} -p{password(config)} {DATABASE}"
+    client = config.cluster.engine
+    if tls := config.admin_tls():
+        verify = "mode=VERIFY_IDENTITY" if client == "mysql" else "verify-server-cert"
+        client += f" --ssl-{verify} --ssl-ca={shlex.quote(str(tls.ca_file))}"
+    return f"{client} -h {address.host} -P {address.port} -u {USER} -p{password(config)} {DATABASE}"

@@ -118,7 +118,7 @@ NOT_REVERSIBLE = {
     "a transaction that shows no row": (transaction(9), "no row"),
     "images of different width": (
         transaction(9, *insert("`shop`.`t`", "1", "2"), *insert("`shop`.`t`", "1")),
-        "not all columns",
+        "lacks some columns",
     ),
     "an image with a gap": (
         transaction(
@@ -129,7 +129,7 @@ NOT_REVERSIBLE = {
             b"###   @1=1",
             b"###   @3=1",
         ),
-        "not all columns",
+        "lacks some columns",
     ),
 }
 

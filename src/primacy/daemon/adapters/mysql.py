@@ -1,0 +1,58 @@
+"""Connects the MySQL engine to the configuration and to the checks before a start."""
+
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from primacy.config import Config, Problem
+from primacy.config.mariadb import BinlogServer
+from primacy.daemon.adapters.mariadb import MariaDbAdapter, is_installed
+from primacy.daemon.programs import said_by
+from primacy.engines.mariadb.installation import server_version
+from primacy.engines.mariadb.settings import Programs
+from primacy.engines.mysql.settings import MySqlSettings
+from primacy.engines.process import SEARCH_PATH
+
+VERSION_MIN = (8, 4, 0)
+INSTALL = (
+    "Install MySQL 8.4 or later and put it on PATH, or set mysql.server. For example:"
+    " micromamba create -p /opt/mysql -c conda-forge mysql-server=8.4 mysql-client=8.4"
+)
+
+
+class MySqlAdapter(MariaDbAdapter):
+    """The `EngineAdapter` of MySQL."""
+
+    server_unit = "mysql.service"
+    settings_class = MySqlSettings
+    engine_class = "primacy.engines.mysql.engine:MySqlEngine"
+    check_arguments = ("--validate-config",)
+
+    def section(self, config: Config) -> BinlogServer:
+        return config.mysql
+
+    def programs(self, config: Config) -> Programs:
+        path = ":".join([*os.get_exec_path(), SEARCH_PATH])
+        server = shutil.which(config.mysql.server, path=path) or config.mysql.server
+        binlog = shutil.which(config.mysql.binlog, path=f"{Path(server).parent}:{path}")
+        return Programs(server=server, binlog=binlog or config.mysql.binlog)
+
+    def versions(self, config: Config) -> list[str]:
+        return [f"server {said_by(self.programs(config).server, '--version')}"]
+
+    def _missing_programs(self, config: Config) -> Iterator[Problem]:
+        programs = self.programs(config)
+        for key, program in (("mysql.server", programs.server), ("mysql.binlog", programs.binlog)):
+            if not is_installed(program):
+                yield Problem(key, repr(program), f"not found. {INSTALL}")
+            elif Path(program).resolve().name.startswith("mariadb"):
+                yield Problem(key, repr(program), f"this is MariaDB's program. {INSTALL}")
+        if not is_installed("tar"):
+            yield Problem("MySQL's programs", "tar", "not found. Install GNU tar")
+
+    def _version_problem(self, server: str) -> str:
+        version = server_version(server)
+        if version is None or version >= VERSION_MIN:
+            return ""
+        return f"MySQL {'.'.join(map(str, version))} is not supported. {INSTALL}"

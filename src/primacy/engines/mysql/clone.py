@@ -1,0 +1,91 @@
+"""Copies a MySQL server with the clone plugin, and streams the copy through the clone port.
+
+The donor makes a local copy first, so the receiving node needs no running server and the transfer
+has the cluster's authentication and TLS. The donor needs free space for that copy.
+"""
+
+import asyncio
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from primacy.engines import clone_wire as wire
+from primacy.engines.clone_transport import end_stream, give_piece
+from primacy.engines.mariadb.blockers import kill
+from primacy.engines.mariadb.clone import CloneServer, data_size, ends_of
+from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.programs import running
+from primacy.engines.mariadb.server import BLOCKED_COMMIT_S, maintenance_session, run_as_maintenance
+from primacy.errors import PrimacyError, Unavailable
+from primacy.runtime.files import free_bytes
+from primacy.runtime.threads import to_its_end
+
+UNPACK = ("tar", "--extract", "--ignore-zeros", "--no-same-owner", "--file=-", "-C")
+KEEP_ALIVE = bytes(512)
+"""An empty tar block, sent every second while the donor makes its copy."""
+RESERVE_BYTES = 256 << 20
+_CLONING = (
+    "SELECT ID FROM information_schema.PROCESSLIST"
+    " WHERE INFO LIKE 'CLONE LOCAL%outgoing-copy%' AND USER = 'primacy_maintenance'"
+)
+
+
+class MySqlCloneServer(CloneServer):
+    """Serves copies to nodes that know the cluster secret."""
+
+    async def _stream(self, writer: asyncio.StreamWriter) -> None:
+        folder = self._settings.layout.temporary / "outgoing-copy"
+        try:
+            await self._check_history()
+            await self._discard(folder)
+            await self._copy(folder, writer)
+            await self._check_history()
+            argv = ["tar", "--create", "--sparse", "--file=-", "-C", str(folder), "."]
+            async with running(argv, has_output=True) as archive:
+                while piece := await archive.read(wire.PIECE_BYTES):
+                    await give_piece(writer, piece, ends_of(self._settings))
+                await archive.succeeded()
+        except PrimacyError as error:
+            await end_stream(writer, words=error.what)
+            raise
+        finally:
+            await self._discard(folder)
+        await end_stream(writer, words="")
+
+    async def _copy(self, folder: Path, writer: asyncio.StreamWriter) -> None:
+        needed = await asyncio.to_thread(data_size, self._settings.layout.data) + RESERVE_BYTES
+        if free_bytes(folder.parent) < needed:
+            raise Unavailable(
+                f"a copy needs {needed >> 20} MB of free space in {folder.parent}",
+                hint="Free some space, or mount another disk there.",
+            )
+        limit_mb_s = self._settings.clone_from_primary_mb_s if await self._throttle() else 0
+
+        def clone(connection: Connection) -> None:
+            rows(connection, "SET GLOBAL clone_max_data_bandwidth = %s", limit_mb_s)
+            rows(connection, "CLONE LOCAL DATA DIRECTORY = %s", str(folder))
+
+        session = maintenance_session(self._settings, "clone", read_s=BLOCKED_COMMIT_S)
+        copying = session.begin(clone)
+        try:
+            while not (await asyncio.wait([copying], timeout=1.0))[0]:
+                await give_piece(writer, KEEP_ALIVE, ends_of(self._settings))
+            await copying
+        finally:
+            copying.cancel()
+            session.reset()
+
+    async def _discard(self, folder: Path) -> None:
+        """Stop an abandoned copy, which the server would continue, and delete its files."""
+        with suppress(PrimacyError, TimeoutError):
+            async with asyncio.timeout(self._settings.timing.command_s):
+                while await run_as_maintenance(self._settings, _stop_cloning):
+                    await self._server.clock.sleep(0.1)
+        await to_its_end(shutil.rmtree, folder, ignore_errors=True)
+
+
+def _stop_cloning(connection: Connection) -> bool:
+    found = rows(connection, _CLONING)
+    for row in found:
+        kill(connection, row["ID"])
+    return bool(found)

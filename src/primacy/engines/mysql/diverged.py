@@ -1,0 +1,80 @@
+"""Finds and saves the transactions of a stopped MySQL server that the cluster's history lacks.
+
+They are those from the first later epoch whose row is not in this log, and those that a replica
+wrote itself. MySQL can neither truncate nor reverse them, so the node is then cloned.
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from primacy.engines.api import Branch, Diverged
+from primacy.engines.histories import parting
+from primacy.engines.mariadb.diverged import (
+    READABLE_NAME,
+    SQL_NAME,
+    Remembered,
+    branch_of,
+    keep_files,
+    make_private,
+)
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mysql.gtids import UUID_PREFIX, GtidNotes, sequence_of
+from primacy.engines.mysql.logs import logged_set, read_log, read_tail, set_of
+from primacy.replication.gtid import GtidSet
+from primacy.runtime.threads import to_its_end
+
+NO_REWIND = "MySQL cannot reverse transactions"
+
+
+async def save_diverged(
+    settings: MariaDbSettings, branches: Sequence[Branch], known: Remembered, *, has_led: bool
+) -> Diverged:
+    """`has_led` says that the node was a primary and has not followed another one since."""
+    logged = await logged_set(settings)
+    errant = GtidSet() if has_led else GtidNotes.load(settings.layout).unshared(logged)
+    end = sequence_of(logged - errant)
+    held = [each for each in branches if known.holds(each)]
+    earliest = parting(branches, held, end)
+    if not branches or (earliest is None and not errant):
+        return Diverged()
+    first = end + 1 if earliest is None else earliest.first_sequence
+    tail, files = await read_tail(
+        settings, lambda before: sequence_of(before) < first and not before & errant, "--verbose"
+    )
+    branch = parting(branches, [*held, *map(branch_of, tail.epochs)], end)
+    parts_at = end + 1 if branch is None else branch.first_sequence
+    lost, sequence = [], sequence_of(tail.previous - errant)
+    for each in tail.transactions:
+        is_errant = each.gtid in errant
+        sequence += not is_errant and each.gtid.source.startswith(UUID_PREFIX)
+        if is_errant or sequence >= parts_at:
+            lost.append(each)
+    if not lost:
+        return Diverged(is_certain=tail.is_whole, is_errant=bool(errant), obstacle=NO_REWIND)
+    epoch = max(each.epoch for each in branches) if branch is None else branch.epoch
+    ident = f"{settings.node}-{epoch}-{sequence_of(logged)}"
+    folder = settings.layout.diverged / ident
+    await _save(settings, files, set_of(lost), folder)
+    return Diverged(
+        ident=ident,
+        epoch=epoch,
+        count=len(lost),
+        own_count=sum(each.is_own for each in lost),
+        first=str(lost[0].gtid),
+        last=str(lost[-1].gtid),
+        tables=tuple(sorted({table for each in lost if not each.is_own for table in each.tables})),
+        path=str(folder / SQL_NAME),
+        is_certain=tail.is_whole,
+        parts_at=parts_at,
+        obstacle=NO_REWIND,
+        is_errant=bool(errant),
+    )
+
+
+async def _save(settings: MariaDbSettings, files: list[Path], lost: GtidSet, folder: Path) -> None:
+    await to_its_end(make_private, folder)
+    for name, rows in ((SQL_NAME, "auto"), (READABLE_NAME, "decode-rows")):
+        options = ("--verbose", f"--include-gtids={lost}", f"--base64-output={rows}")
+        with (folder / name).open("wb") as copy:
+            await read_log(settings, files, *options, copy=copy)
+    await to_its_end(keep_files, folder, files, "")

@@ -1,0 +1,75 @@
+"""The MySQL engine: `BinlogEngine` with GTID sets and the clone plugin."""
+
+from collections.abc import Sequence
+
+from primacy.engines.api import Branch, Diverged, ProgressSink
+from primacy.engines.capabilities import MYSQL
+from primacy.engines.mariadb.base_engine import BinlogEngine, Components
+from primacy.engines.mariadb.clone import download
+from primacy.engines.mariadb.diverged import Remembered
+from primacy.engines.mariadb.observe import Status
+from primacy.engines.mysql.clone import UNPACK, MySqlCloneServer
+from primacy.engines.mysql.directory import MySqlDirectory
+from primacy.engines.mysql.diverged import NO_REWIND, save_diverged
+from primacy.engines.mysql.gtids import parse_set, sequence_of, written_by
+from primacy.engines.mysql.harmless_writes import MySqlHarmlessWrites
+from primacy.engines.mysql.logs import logged_set
+from primacy.engines.mysql.replica import MySqlFollower, MySqlReceiver
+from primacy.engines.mysql.server import MySqlLifecycle, MySqlServer
+from primacy.engines.mysql.source import MySqlSource
+from primacy.errors import Conflict
+from primacy.model import Epoch, NodeId
+from primacy.replication.gtid import GtidSet
+
+
+class MySqlEngine(BinlogEngine):
+    """Manages one MySQL server on this host."""
+
+    capabilities = MYSQL
+    components = Components(
+        directory=MySqlDirectory,
+        server=MySqlServer,
+        lifecycle=MySqlLifecycle,
+        receiver=MySqlReceiver,
+        follower=MySqlFollower,
+        source=MySqlSource,
+        clone_server=MySqlCloneServer,
+        harmless_writes=MySqlHarmlessWrites,
+    )
+
+    _foreign: tuple[int, GtidSet] | None = None
+    """The server's count of starts and its foreign GTIDs, at the last health check."""
+
+    async def _health(self) -> tuple[Status, bool]:
+        status, is_undecided = await super()._health()
+        logged, starts = parse_set(status.logged_text), self._seals.notes.starts
+        before, self._foreign = self._foreign, (starts, logged - written_by(logged))
+        if before and before[0] == starts and (added := self._foreign[1] - before[1]):
+            self._notices.add_event(
+                "foreign-gtids-added",
+                f"GTIDs of another server appeared ({added.sources[0]}). If a dump made without"
+                " --set-gtid-purged=OFF was loaded, no replica has its data: run `primacy reinit`"
+                " for each replica",
+            )
+        return status, is_undecided
+
+    async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
+        del found, primary, epoch
+        raise Conflict(NO_REWIND, hint="Clone the node.")
+
+    async def _save_diverged(self, branches: Sequence[Branch], known: Remembered) -> Diverged:
+        has_led = self._seals.notes.led_epoch > 0
+        return await save_diverged(self._settings, branches, known, has_led=has_led)
+
+    async def _fetch(self, donor: NodeId, progress: ProgressSink) -> str:
+        await download(self._settings, self._directory, donor, progress, UNPACK)
+        return "unknown"  # The server reports the copy's position after its first start.
+
+    def _sequence_of_copy(self, position: str) -> int:
+        """A copy has at least one epoch row. At 0, the planner would take it for empty."""
+        del position
+        return 1
+
+    async def _log_end(self) -> tuple[int, str]:
+        logged = await logged_set(self._settings)
+        return sequence_of(logged), str(logged)

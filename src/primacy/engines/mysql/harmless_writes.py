@@ -1,0 +1,33 @@
+"""Removes the GTIDs of statements such as FLUSH PRIVILEGES from a MySQL replica."""
+
+from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.harmless_writes import HarmlessWrites, end_log_readers
+from primacy.engines.mariadb.observe import Status
+from primacy.engines.mysql.gtids import GtidNotes, parse_set, sequence_of
+from primacy.engines.mysql.logs import read_tail, set_of
+from primacy.engines.mysql.server import read_status
+
+
+class MySqlHarmlessWrites(HarmlessWrites):
+    """Restarts the replica's binary log without its own transactions, if they changed no data."""
+
+    async def _are_harmless(self, status: Status) -> bool:
+        errant = parse_set(status.errant_text)
+        only = f"--include-gtids={errant}"
+        tail, _ = await read_tail(self._settings, lambda before: not before & errant, only)
+        return errant <= set_of([each for each in tail.transactions if each.is_idle])
+
+    def _restart_log(self, connection: Connection, examined: Status) -> int:
+        rows(connection, "STOP REPLICA SQL_THREAD")
+        rows(connection, "FLUSH LOCAL TABLES WITH READ LOCK")
+        status = read_status(connection, self._settings)
+        kept = status.logged - status.errant_set
+        is_unchanged = status.errant == examined.errant
+        if is_unchanged:
+            end_log_readers(connection)
+            GtidNotes.update(self._settings.layout, base=str(kept))
+            rows(connection, "RESET BINARY LOGS AND GTIDS")
+            rows(connection, "SET GLOBAL gtid_purged = %s", str(kept))
+        rows(connection, "UNLOCK TABLES")
+        rows(connection, "START REPLICA SQL_THREAD")
+        return sequence_of(kept) if is_unchanged else 0

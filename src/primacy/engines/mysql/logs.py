@@ -1,0 +1,114 @@
+"""Reads MySQL's binary and relay logs with `mysqlbinlog`. Incomplete transactions are left out."""
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import BinaryIO
+
+from primacy.engines.mariadb.binlog_parser import IDLE, ROWS_OF, Scan
+from primacy.engines.mariadb.logs import binary_logs, lines_of
+from primacy.engines.mariadb.orphans import ends_group
+from primacy.engines.mariadb.programs import running
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mysql.gtids import GtidNotes, parse_set
+from primacy.replication.gtid import Gtid, GtidSet, Interval
+
+_NEXT = re.compile(rb"SET @@SESSION.GTID_NEXT= '(\S+):(\d+)'")
+_PREAMBLE = (b"#", b"SET @@", b"SET TIMESTAMP", b"/*!", b"use ", b"DELIMITER", b"ROLLBACK /* added")
+
+
+@dataclass(slots=True)
+class Transaction:
+    """One transaction. Its tables are known only if the log was read with `--verbose`."""
+
+    gtid: Gtid
+    tables: set[str] = field(default_factory=set)
+    is_group: bool = False
+    is_idle: bool = False
+    """It is a statement that changes no data, such as FLUSH."""
+
+    @property
+    def is_own(self) -> bool:
+        """It changed nothing, or only primacy's tables."""
+        return self.is_idle or {each.split(".")[0] for each in self.tables} == {"`primacy`"}
+
+
+class LogText:
+    """Collects transactions and epoch rows from the lines passed to `feed`."""
+
+    def __init__(self) -> None:
+        self._rows = Scan()
+        self.epochs = self._rows.epochs
+        self.transactions: list[Transaction] = []
+        self.previous = GtidSet()
+        """The transactions that precede the file."""
+        self.is_whole = True
+        self._is_in_previous = False
+        self._open: Transaction | None = None
+
+    def feed(self, line: bytes) -> None:
+        if line.startswith(b"###"):
+            self._rows.feed(line)
+            if self._open is not None and (table := ROWS_OF.match(line)):
+                self._open.tables.add(table[2].decode(errors="replace"))
+        elif self._is_in_previous and re.match(rb"# [0-9a-f]{8}-", line):
+            self.previous |= parse_set(line[2:].decode())
+        elif found := _NEXT.match(line):
+            self._open = Transaction(Gtid(found[1].decode(), int(found[2])))
+        elif self._open is None or line.startswith(_PREAMBLE):
+            self._is_in_previous = line.endswith(b"\tPrevious-GTIDs")
+        elif line.startswith((b"BEGIN", b"XA START")):
+            self._open.is_group = True
+        elif not self._open.is_group or ends_group(line):
+            self._open.is_idle = IDLE.match(line) is not None
+            self.transactions.append(self._open)
+            self._open = None
+
+
+def set_of(transactions: list[Transaction]) -> GtidSet:
+    intervals: dict[str, list[Interval]] = {}
+    for each in transactions:
+        intervals.setdefault(each.gtid.source, []).append((each.gtid.number, each.gtid.number))
+    return GtidSet.of(intervals)
+
+
+async def read_log(
+    settings: MariaDbSettings, files: list[Path], *options: str, copy: BinaryIO | None = None
+) -> LogText:
+    """Parse log files, and write the program's output to `copy`."""
+    text = LogText()
+    argv = [settings.programs.binlog, "--no-defaults", "--base64-output=decode-rows", *options]
+    async with running([*argv, *map(str, files)], has_output=True) as program:
+        async for line in lines_of(program):
+            text.feed(line)
+            if copy is not None and not line.startswith(
+                b"# at "
+            ):  # Printed for skipped events too.
+                copy.write(line + b"\n")
+        text.is_whole = await program.ended() == 0
+    return text
+
+
+async def read_tail(
+    settings: MariaDbSettings, is_enough: Callable[[GtidSet], bool], *options: str
+) -> tuple[LogText, list[Path]]:
+    """Read binary logs from the newest back, until `is_enough` accepts what precedes them."""
+    tail, files = LogText(), list[Path]()
+    tail.previous = base = parse_set(GtidNotes.load(settings.layout).base)
+    for path in reversed(binary_logs(settings.layout.data)):
+        text = await read_log(settings, [path], *options)
+        files.insert(0, path)
+        tail.transactions[:0] = text.transactions
+        tail.epochs += text.epochs
+        tail.is_whole &= text.is_whole
+        tail.previous = base | text.previous
+        if text.previous and is_enough(tail.previous):
+            break
+    return tail, files
+
+
+async def logged_set(settings: MariaDbSettings) -> GtidSet:
+    """Return the transactions that a stopped server will have after its next start."""
+    tail, _ = await read_tail(settings, lambda _: True)
+    return tail.previous | set_of(tail.transactions)

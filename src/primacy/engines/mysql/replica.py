@@ -1,0 +1,116 @@
+"""A MySQL server as a replica: stopping its receiver, applying its relay log, attaching it.
+
+The relay log survives a crash and a stop of both threads, so the applier can always be started on
+it. Pointing the server elsewhere deletes it, so everything received is applied first. The server
+accepts a diverged replica without an error, so the GTID sets are compared before attaching.
+"""
+
+import asyncio
+
+from primacy.engines.mariadb.blockers import kill
+from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.follower import Follower, History, unlocking
+from primacy.engines.mariadb.logs import Reading, relay_logs
+from primacy.engines.mariadb.observe import Status, Upstream, read_epochs
+from primacy.engines.mariadb.replica import Receiver, are_threads_down
+from primacy.engines.mysql.gtids import GtidNotes, parse_set, sequence_of, written_by
+from primacy.engines.mysql.logs import read_log
+from primacy.engines.mysql.server import read_logged, read_upstream
+from primacy.engines.mysql.settings import replica_format
+from primacy.errors import Conflict, Unavailable
+from primacy.model import NodeId
+from primacy.runtime.threads import to_its_end
+
+STOP_WAIT_S = 0.1
+_WORKERS = "SELECT ID FROM information_schema.PROCESSLIST WHERE USER = 'system user'"
+
+
+class MySqlReceiver(Receiver):
+    """The replication threads of the local server."""
+
+    @property
+    def is_stuck(self) -> bool:
+        """The server reports the end of its relay log even if it cannot apply it."""
+        return True
+
+    async def stop_receiving(self) -> None:
+        upstream = await self._server.run(read_upstream)
+        if upstream is not None and not upstream.is_io_stopped:
+            await self._server.execute("STOP REPLICA IO_THREAD")
+
+    async def has_unapplied_relay_log(self) -> bool:
+        status = await self._server.status()
+        is_behind = status.received_sequence > status.applied_sequence
+        return is_behind and are_threads_down(status.upstream)
+
+    async def read_unapplied(self, status: Status) -> Reading:
+        """Find the epoch rows in the relay log. The applier may delete files meanwhile."""
+        epochs, skipped = [], f"--exclude-gtids={status.logged_text}"
+        for path in relay_logs(self._settings.layout.data):
+            epochs += (await read_log(self._settings, [path], "--verbose", skipped)).epochs
+        return Reading(epochs=(*epochs, *(await self._server.status()).epochs))
+
+    async def salvage(self) -> None:
+        upstream = await self._server.run(read_upstream)
+        if upstream is not None and not upstream.is_io_stopped:
+            raise Conflict("the receiver is running", hint="Wait for the applier instead.")
+        await self.drain(within_s=self._settings.timing.drain_s)
+
+    async def detach(self) -> None:
+        if await self._server.run(read_upstream) is None:
+            return
+        await self.settle()
+        # A worker waits a minute for the rest of a transaction that was only partly received.
+        stopping = self._server.begin(lambda connection: rows(connection, "STOP REPLICA"))
+        if not (await asyncio.wait([stopping], timeout=STOP_WAIT_S))[0]:
+            await self._server.aside(_kill_workers)
+        await self._server.end(stopping)
+        await self._server.execute("RESET REPLICA ALL")
+
+    async def _revive_applier(self, upstream: Upstream) -> None:
+        if upstream.sql_error_code:
+            await super()._revive_applier(upstream)
+        try:
+            await self._server.execute("START REPLICA SQL_THREAD")
+        except Conflict as error:
+            raise Unavailable(error.what, hint="Clone the node.") from error
+
+    async def _wait_applied(self, status: Status, *, within_s: float) -> None:
+        if status.upstream is not None:
+            wait, gtids = "SELECT WAIT_FOR_EXECUTED_GTID_SET(%s, %s)", status.upstream.received_text
+            await self._server.run(lambda c: rows(c, wait, gtids, max(within_s, 0.001)))
+
+
+class MySqlFollower(Follower):
+    """Points the local server to its upstream, with GTID auto-positioning."""
+
+    def _read_history(self, connection: Connection) -> History:
+        logged = read_logged(connection)
+        return History(read_epochs(connection), sequence_of(logged), logged)
+
+    def _parting(self, status: Status, theirs: History) -> str | None:
+        extra = written_by(parse_set(status.logged_text)) - theirs.gtids
+        return f"only this node has {extra}" if extra else None
+
+    async def _point(
+        self, primary: NodeId, status: Status, *, acknowledge: bool, until: str = ""
+    ) -> None:
+        del until  # Only a rewind stops at a position.
+        settings = self._settings
+        own = written_by(parse_set(status.logged_text), GtidNotes.load(settings.layout).uuid)
+        await to_its_end(GtidNotes.update, settings.layout, shared=str(own))
+        await self._receiver.detach()
+        await self._server.execute(
+            "SET GLOBAL rpl_semi_sync_source_enabled = 0",  # It would block the applier.
+            f"SET GLOBAL binlog_format = {replica_format(settings)}",
+            *unlocking(status.excluded.intersection(settings.peers)),
+            *self._acknowledging(is_on=acknowledge),
+            f"CHANGE REPLICATION SOURCE TO {self._connection_clauses(primary)},"
+            " SOURCE_AUTO_POSITION = 1, SOURCE_RETRY_COUNT = 0, GET_SOURCE_PUBLIC_KEY = 1",
+            "START REPLICA",
+        )
+
+
+def _kill_workers(connection: Connection) -> None:
+    for row in rows(connection, _WORKERS):
+        kill(connection, row["ID"])

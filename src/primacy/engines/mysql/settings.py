@@ -1,0 +1,67 @@
+"""The settings of one MySQL server, and the option file generated from them."""
+
+from dataclasses import dataclass
+
+from primacy.engines.mariadb import config_file as shared
+from primacy.engines.mariadb.dialect import Dialect
+from primacy.engines.mariadb.settings import SERVER_IDS_PER_NODE, MariaDbSettings
+from primacy.engines.mariadb.tls import tls_options
+
+PLUGINS = "semisync_source.so;semisync_replica.so;mysql_clone.so;auth_socket.so"
+SQL_MODE = (
+    "ONLY_FULL_GROUP_BY,STRICT_TRANS_TABLES,NO_ZERO_IN_DATE,NO_ZERO_DATE,ERROR_FOR_DIVISION_BY_ZERO"
+)
+"""The server's default without NO_ENGINE_SUBSTITUTION."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MySqlSettings(MariaDbSettings):
+    """One node's MySQL server. Of `programs`, only `server` and `binlog` are used."""
+
+    dialect = Dialect(
+        engine="mysql",
+        source="source",
+        replica="replica",
+        accounts_table="mysql.user",
+        admin_privileges="ALL",
+        reload_tls="ALTER INSTANCE RELOAD TLS",
+    )
+
+    def server_id_of_start(self, starts: int) -> int:
+        """Return the same id for every start. The primary counts acknowledgements by server id,
+        so a replica with a new one could acknowledge a commit twice."""
+        del starts
+        return self.server_id * SERVER_IDS_PER_NODE
+
+
+def replica_format(settings: MariaDbSettings) -> str:
+    """Return the log format of a replica. In STATEMENT format it could not apply row events."""
+    return "MIXED" if settings.binlog_format == "STATEMENT" else settings.binlog_format
+
+
+def server_config(settings: MariaDbSettings) -> str:
+    """Return the text of the option file."""
+    own = [
+        ("plugin_load_add", PLUGINS, ""),
+        ("mysqlx", "OFF", "a second SQL port would bypass the router"),
+        ("persisted_globals_load", "OFF", "SET PERSIST would override this file"),
+        ("gtid_mode", "ON", ""),
+        ("enforce_gtid_consistency", "ON", ""),
+        ("binlog_format", replica_format(settings), ""),
+        ("max_binlog_size", "64M", "the end of the log is found quickly"),
+        ("super_read_only", "OFF", "it would block the agent's health checks"),
+        ("skip_replica_start", "ON", "only the agent starts replication"),
+        ("replicate_same_server_id", "ON", "GTIDs already prevent loops"),
+        ("replica_net_timeout", "2", "a silent primary is noticed"),
+        ("replica_parallel_workers", "8", ""),
+        ("replica_preserve_commit_order", "ON", "the applied transactions have no gaps"),
+        ("replica_exec_mode", "STRICT", "a conflict stops the applier"),
+        ("rpl_semi_sync_source_wait_point", "AFTER_SYNC", "rows are invisible until acknowledged"),
+        ("rpl_semi_sync_source_timeout", str(shared.NEVER_MS), "only the agent degrades"),
+        ("rpl_semi_sync_source_wait_no_replica", "ON", "commits wait even without a replica"),
+        ("disabled_storage_engines", "MyISAM,MEMORY,ARCHIVE,CSV", "a clone copies only InnoDB"),
+        ("sql_mode", SQL_MODE, "a disabled engine is replaced by InnoDB"),
+        ("max_connect_errors", "4294967295", "all clients have the router's address"),
+    ]
+    sections = [shared.common_options(settings), own, tls_options(settings)]
+    return shared.option_file("mysqld", [*sections, shared.operator_options(settings.further)])
