@@ -5,6 +5,11 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:  # Imported when asked for: the guard imports this package and nothing else.
     from contextlib import AbstractContextManager
 
+    from primacy.coordination.client import election as election
+    from primacy.coordination.client import lock as lock
+    from primacy.coordination.connect import open_store as open_store
+    from primacy.coordination.fencing import FENCE_TABLE as FENCE_TABLE
+    from primacy.coordination.fencing import fence as fence
     from primacy.driver import Connection
     from primacy.driver.aio import AsyncConnection
     from primacy.local.cluster import Cluster
@@ -33,8 +38,21 @@ def local_cluster(**options: Any) -> "AbstractContextManager[Cluster]":
     return local_cluster_(**options)
 
 
+_COORDINATION = {
+    "lock": "client",
+    "election": "client",
+    "open_store": "connect",
+    "fence": "fencing",
+    "FENCE_TABLE": "fencing",
+}
+
+
 def __getattr__(name: str) -> Any:
     """The names of the database API, such as `primacy.Error` and `primacy.Row`."""
+    if name in _COORDINATION:
+        from importlib import import_module
+
+        return getattr(import_module(f"primacy.coordination.{_COORDINATION[name]}"), name)
     if name[:1].isupper() or name in ("apilevel", "paramstyle", "threadsafety"):
         from primacy import driver
 

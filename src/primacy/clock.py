@@ -4,6 +4,9 @@ import asyncio
 import time
 from typing import Protocol
 
+_BOOTTIME = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+"""Clients also run on macOS, where CLOCK_MONOTONIC counts sleep, and on Windows."""
+
 
 class Clock(Protocol):
     """Three clocks, each for one purpose, and a way to wait."""
@@ -30,7 +33,7 @@ class SystemClock:
         return time.monotonic()
 
     def boottime_s(self) -> float:
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
+        return time.monotonic() if _BOOTTIME is None else time.clock_gettime(_BOOTTIME)
 
     def wall_s(self) -> float:
         return time.time()

@@ -10,11 +10,12 @@ TOKEN_VARIABLE = "PRIMACY_TOKEN"
 
 
 async def start(command: list[str], token: int | None) -> asyncio.subprocess.Process:
-    """Start the command in its own session. The kernel kills it if this process dies."""
+    """Start the command in its own session. On Linux it is killed if this process dies."""
     libc = ctypes.CDLL(None, use_errno=True)
 
     def die_with_parent() -> None:
-        libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        if hasattr(libc, "prctl"):
+            libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
     return await asyncio.create_subprocess_exec(
         "env",

@@ -58,6 +58,7 @@ COMMANDS = {
     "log": "log",
     "lock": "lock",
     "elect": "lock",
+    "locks": "locks",
     "sql": "sql",
     "demo": "processes",
     "sim": "simulate",

@@ -7,9 +7,11 @@ from typing import Annotated
 import typer
 
 from primacy.cli.options import loaded
-from primacy.coordination.connect import open_store
+from primacy.coordination.connect import open_locks, open_store
 from primacy.coordination.guarantees import DeclaredStore
-from primacy.daemon.store_access import store_of
+from primacy.coordination.lock_backend import LockBackend
+from primacy.coordination.store_locks import Kind
+from primacy.daemon.store_access import store_of, store_url
 from primacy.errors import Rejected
 
 StoreOption = Annotated[
@@ -22,12 +24,19 @@ StoreOption = Annotated[
 ]
 
 OpeningStore = AbstractAsyncContextManager[DeclaredStore]
+OpeningLocks = AbstractAsyncContextManager[LockBackend]
 
 
 def chosen_store(url: str | None, config: Path | None) -> OpeningStore:
     """Return a context manager for the store named by `--store` or by the configuration."""
     _check_choice(url, config)
     return store_of(loaded(config)) if url is None else open_store(url)
+
+
+def chosen_locks(url: str | None, config: Path | None, kind: Kind) -> OpeningLocks:
+    """Return a context manager for the locks or elections of that store."""
+    _check_choice(url, config)
+    return open_locks(store_url(loaded(config)) if url is None else url, kind)
 
 
 def _check_choice(url: str | None, config: Path | None) -> None:

@@ -1,13 +1,17 @@
 """Opens the backend that a store URL names. Its client library is imported on first use."""
 
+import importlib
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from types import ModuleType
 
 from primacy.clock import Clock, SystemClock
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.guarantees import DeclaredStore
+from primacy.coordination.lock_backend import LockBackend
 from primacy.coordination.prefixed import PrefixedStore
+from primacy.coordination.store_locks import Kind, StoreLocks
 from primacy.coordination.url import EMBEDDED, StoreUrl, parse_url
 from primacy.errors import Rejected
 from primacy.model import NodeId
@@ -18,12 +22,41 @@ from primacy.net.tls import Tls
 async def open_store(
     url: str | StoreUrl, *, clock: Clock | None = None
 ) -> AsyncIterator[DeclaredStore]:
-    """Open the key-value store at `url`. All tasks of one event loop can share it."""
+    """Open the key-value store at `url`. All tasks of one event loop can share it.
+
+    Raises `Rejected` for a backend that offers only locks.
+    """
     url = parse_url(url) if isinstance(url, str) else url
+    url.require_store()
+    clock = clock or SystemClock()
     if url.scheme != EMBEDDED:
-        raise Rejected(f"{url.scheme}:// is not a key-value store", hint="Use another store.")
+        async with _backend(url).open_store(url, clock) as store:
+            yield store
+        return
     files = [url.options.get(each, "") for each in ("tls_ca", "tls_cert", "tls_key")]
     members = {NodeId(name): address for name, address in url.members.items()}
     tls = Tls(*files) if url.uses_tls else None
-    async with StoreClient(members, clock or SystemClock(), random.Random(), tls=tls) as store:
-        yield PrefixedStore(store, url.prefix) if url.path else store
+    async with StoreClient(members, clock, random.Random(), tls=tls) as client:
+        yield PrefixedStore(client, url.prefix) if url.path else client
+
+
+@asynccontextmanager
+async def open_locks(url: str | StoreUrl, kind: Kind = "locks") -> AsyncIterator[LockBackend]:
+    """Open the locks at `url`. Only the embedded store keeps elections apart from locks."""
+    url = parse_url(url) if isinstance(url, str) else url
+    if url.scheme == EMBEDDED:
+        async with open_store(url) as store:
+            yield StoreLocks(store, SystemClock(), kind)
+    else:
+        async with _backend(url).open_locks(url, SystemClock()) as backend:
+            yield backend
+
+
+def _backend(url: StoreUrl) -> ModuleType:
+    try:
+        return importlib.import_module(f"primacy.coordination.backends.{url.scheme}")
+    except ModuleNotFoundError as error:
+        raise Rejected(
+            f"{url.scheme}:// needs the Python module {error.name}",
+            hint=f"Install it with: pip install 'primacy[{url.scheme}]'",
+        ) from error

@@ -72,7 +72,7 @@ class Contender:
             if ours == 0:
                 return
             if not is_patient:
-                raise Conflict(f"somebody else holds {self._prefix}", hint="Try again later.")
+                raise Conflict(f"another process holds {self._prefix}", hint="Try again later.")
             await self._until_gone(place[ours - 1].key, Revision(line.revision + 1))
 
     async def _until_gone(self, key: str, from_revision: Revision) -> None:

@@ -19,10 +19,11 @@ Does not  Stop what else the lease protects: the holder does, on `lost` or on `o
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from typing import Protocol
 
 from primacy.clock import Clock
 from primacy.coordination.api import Lease, LeaseId, Store
-from primacy.errors import LeaseLost, OutcomeUnknown, Unavailable
+from primacy.errors import LeaseLost, PrimacyError
 
 RENEWALS_PER_TTL = 8
 TRUSTED_SHARE = 0.95
@@ -34,6 +35,14 @@ ATTEMPTS_MAX = 8
 LOOK_S = 1.0
 """Timers stand still while a host is suspended, and a lease does not: a holder that woke up looks
 at the clock within this time, however long it would have slept."""
+
+
+class Leases(Protocol):
+    """The part of a store that keeps an existing lease."""
+
+    async def renew(self, lease: LeaseId, /) -> Lease: ...
+
+    async def revoke(self, lease: LeaseId, /) -> None: ...
 
 
 def always() -> bool:
@@ -58,7 +67,7 @@ class LeaseKeeper:
 
     def __init__(  # noqa: PLR0913 - a lease, its clock, and what its holder wants to be told
         self,
-        store: Store,
+        store: Leases,
         lease: Lease,
         clock: Clock,
         *,
@@ -205,7 +214,7 @@ class LeaseKeeper:
                 await self._store.renew(self.lease)
         except LeaseLost as error:
             self._lose(error.what)
-        except (Unavailable, OutcomeUnknown, TimeoutError):
+        except (PrimacyError, TimeoutError):
             return  # The next attempt is on its way, or the deadline decides.
         else:
             self._extend(sent_at_s)
@@ -238,8 +247,8 @@ class LeaseKeeper:
                 scope.reschedule(asyncio.get_running_loop().time())
 
     def _loss(self) -> LeaseLost:
-        why = "it was let go" if self._over.is_set() else "its deadline has passed"
+        why = "it was released" if self._over.is_set() else "its deadline has passed"
         return LeaseLost(
             f"lease {self.lease} was lost: {self.lost_reason or why}",
-            hint="Whatever it protected may belong to somebody else now: stop, then start anew.",
+            hint="Another process may hold the lock now. Stop, then acquire it again.",
         )

@@ -11,6 +11,7 @@ from primacy.coordination.api import (
     Lease,
     LeaseId,
     Op,
+    Put,
     Range,
     RangeResult,
     StoreStatus,
@@ -83,7 +84,8 @@ class PrefixedStore:
     def _op(self, op: Op) -> Op:
         if isinstance(op, Range) and op.after:
             op = replace(op, after=self._prefix + op.after)
-        return replace(op, key=self._prefix + op.key)
+        is_empty = not op.key and (isinstance(op, Put) or not op.is_prefix)
+        return op if is_empty else replace(op, key=self._prefix + op.key)  # Refused by the store.
 
     def _page(self, page: RangeResult) -> RangeResult:
         return replace(page, items=tuple(map(self._item, page.items)))

@@ -81,6 +81,16 @@ class StoreUrl:
             return self.options["tls"] == "true"
         return self.scheme == "kubernetes" or any(each in self.options for each in _FILES)
 
+    def require_store(self) -> float:
+        """Return the default lease of a cluster, or raise `Rejected` for a lock-only backend."""
+        if (lease_s := SCHEMES[self.scheme].cluster_lease_s) is None:
+            able = ", ".join(name for name, each in SCHEMES.items() if each.cluster_lease_s)
+            raise Rejected(
+                f"{self.scheme}:// offers locks and elections, but no transactions or watches",
+                hint=f"Keys and database clusters need one of: {able}.",
+            )
+        return lease_s
+
     def secret(self, name: str) -> str:
         """Return the "password" or "token". Its file is read each time, so it can be rotated."""
         path = self.options.get(f"{name}_file")
@@ -132,7 +142,15 @@ def parse_url(text: str) -> StoreUrl:
     path = unquote(path).strip("/")
     if path and (not path.isprintable() or {"", ".", ".."} & set(path.split("/"))):
         raise Rejected("the path of the store URL is malformed", hint=_FORM)
+    if name == "kubernetes" and not path:
+        raise Rejected("the URL has no namespace", hint="Write kubernetes://HOST:PORT/NAMESPACE.")
     return StoreUrl(name, _members(name, hosts), path, unquote(user), options)
+
+
+def below(url: str, name: str) -> str:
+    """Return the URL with `name` added to its path."""
+    base, mark, query = url.partition("?")
+    return f"{base.rstrip('/')}/{name}{mark}{query}"
 
 
 def _members(scheme: str, text: str) -> dict[str, Address]:
@@ -163,6 +181,10 @@ def _options(scheme: str, query: str) -> dict[str, str]:
     allowed = ("true",) if options.keys() & _FILES else ("true", "false")
     if options.get("tls", "true") not in allowed:
         raise Rejected("the option tls is invalid here", hint=f"Use {' or '.join(allowed)}.")
+    if options.get("lock_delay_s", "0") not in map(str, range(61)):
+        raise Rejected("lock_delay_s is invalid", hint="Use a whole number from 0 to 60.")
+    if "endpoint" in options and not re.fullmatch(r"https?://[^\s@?#]+", options["endpoint"]):
+        raise Rejected("the endpoint is invalid", hint="Write endpoint=https://HOST:PORT.")
     if scheme == EMBEDDED and options and "tls_ca" not in options:
         raise Rejected("TLS needs the option tls_ca", hint="Set it to the cluster's ca.crt.")
     return options

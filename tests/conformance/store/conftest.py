@@ -8,11 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.coordination_services import services  # noqa: F401 - a fixture.
 from tests.ports import free_addresses
 
 from primacy.clock import SystemClock
 from primacy.consensus.interface import Algorithm
 from primacy.consensus.raft.timing import Timing
+from primacy.coordination.connect import open_store
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.embedded.server import StoreServer, StoreSettings
 from primacy.coordination.guarantees import DeclaredStore
@@ -85,11 +87,18 @@ MAKERS: dict[str, MakeStore] = {
         pytest.param("one-member", marks=pytest.mark.integration),
         pytest.param("three-members", marks=pytest.mark.integration),
         pytest.param("paxos", marks=pytest.mark.integration),
+        *(
+            pytest.param(name, marks=[pytest.mark.servers, pytest.mark.soak])
+            for name in ("etcd", "zookeeper", "consul", "kubernetes")
+        ),
     ]
 )
 def run(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[Scenario], None]:
     """Runs a scenario against a fresh store."""
-    make = MAKERS[request.param]
+    make = MAKERS.get(request.param)
+    if make is None:
+        url = request.getfixturevalue("services")(request.param).fresh_url()
+        make = lambda _: open_store(url)  # noqa: E731 - it stands in for an entry of MAKERS.
 
     async def within(scenario: Scenario) -> None:
         async with asyncio.timeout(WITHIN_S), make(tmp_path) as store:

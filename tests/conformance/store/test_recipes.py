@@ -92,7 +92,7 @@ def test_a_lock_without_patience_is_held_at_once_or_not_at_all(run: Run) -> None
     async def scenario(store: DeclaredStore) -> None:
         async with Lock(store, "l", clock=CLOCK, ttl_s=TTL_S, is_patient=False) as lock:
             assert lock.is_held
-            with pytest.raises(Conflict, match="somebody else holds"):
+            with pytest.raises(Conflict, match="another process holds"):
                 await Lock(store, "l", clock=CLOCK, ttl_s=TTL_S, is_patient=False).__aenter__()
             line = await store.range("primacy/locks/l/", is_prefix=True)
             assert len(line.items) == 1

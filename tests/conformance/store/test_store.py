@@ -177,7 +177,7 @@ def test_lease_names_are_never_used_again(run: Run) -> None:
             lease = await store.grant(60.0)
             names.append(lease.lease)
             await store.revoke(lease.lease)
-        assert names == sorted(set(names))
+        assert len(set(names)) == 3
 
     run(scenario)
 

@@ -263,7 +263,7 @@ def test_a_second_holder_waits_for_the_first(shop: ShopLike) -> None:
         assert "was not free within 0.5 s" in late.err
         elsewhere = shop.run("lock", "one", "--no-wait", "--", "true")
         assert elsewhere.code == 1
-        assert "somebody else holds" in elsewhere.err
+        assert "another process holds" in elsewhere.err
     assert shop.run("lock", "one", "--within", "30", "--", "true").code == 0
     assert shop.run("lock", "one", "--no-wait", "--", "true").code == 0
 

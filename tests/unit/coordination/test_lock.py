@@ -193,9 +193,9 @@ def test_a_guarded_block_does_not_outlive_an_office_that_another_task_resigns() 
             async with office.guarding():
                 await office.resign()  # Whoever resigns knows: its own block goes on.
                 assert await election.leader() is None
-            with pytest.raises(LeaseLost, match="it was let go"):
+            with pytest.raises(LeaseLost, match="it was released"):
                 await leading
-            with pytest.raises(LeaseLost, match="it was let go"):
+            with pytest.raises(LeaseLost, match="it was released"):
                 await lead()
 
     asyncio.run(scenario())

@@ -7,10 +7,8 @@ so the protected resource must check the fencing token in `PRIMACY_TOKEN`.
 """
 
 import asyncio
-import os
 import shutil
 import signal
-import socket
 from collections.abc import Coroutine
 from contextlib import AbstractAsyncContextManager
 from typing import Annotated, Any, Literal, Protocol
@@ -20,14 +18,11 @@ import typer
 from primacy.cli import child
 from primacy.cli.commands.peer_election import USAGE, Participant, parse_peers
 from primacy.cli.format import complain, complain_json
-from primacy.cli.options import ConfigOption, JsonOption, loaded
+from primacy.cli.options import ConfigOption, JsonOption
+from primacy.cli.store_option import OpeningLocks, StoreOption, chosen_locks
 from primacy.clock import Clock, SystemClock
-from primacy.config import Config
-from primacy.coordination.election import Election
-from primacy.coordination.lock import Lock
-from primacy.daemon.store_access import store_of
+from primacy.coordination.holding import LockOptions, hold
 from primacy.errors import LeaseLost, Rejected, Unavailable
-from primacy.model import Revision
 
 TERM_SHARE = 0.35
 """Of the ttl left: five renewals have failed, and there is still time to stop cleanly."""
@@ -46,7 +41,7 @@ class Held(Protocol):
     """A lock that is held, or an election that is won."""
 
     @property
-    def token(self) -> Revision: ...
+    def token(self) -> int: ...
     @property
     def deadline_boottime_s(self) -> float: ...
     def guarding(self) -> AbstractAsyncContextManager[None]: ...
@@ -64,14 +59,15 @@ def lock(  # noqa: PLR0913 - the command line: one for each option
     no_wait: Annotated[
         bool, typer.Option("--no-wait", "-n", help="Exit with code 1 if the lock is taken.")
     ] = False,
+    store: StoreOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Acquire the lock NAME, run COMMAND, and release the lock."""
-    found = loaded(config)
+    opening = chosen_locks(store, config, "locks")
     _check_program(command)
     waits_s = 0.0 if no_wait else within_s or None
-    work = _locked(found, name, command, ttl_s=ttl_s, waits_s=waits_s, is_json=as_json)
+    work = _locked(opening, LockOptions(name, ttl_s, waits_s), command, is_json=as_json)
     raise typer.Exit(_run(work))
 
 
@@ -102,6 +98,7 @@ def elect(  # noqa: PLR0913 - one for each option
     is_insecure: Annotated[
         bool, typer.Option("--insecure", help="Allow --peers on non-loopback addresses.")
     ] = False,
+    store: StoreOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -113,7 +110,10 @@ def elect(  # noqa: PLR0913 - one for each option
     if algorithm is None and node_id is None and not peers:
         name, *command = arguments
         _check_program(command)
-        work = _elected(loaded(config), name, command, ttl_s=ttl_s, is_json=as_json)
+        opening = chosen_locks(store, config, "elections")
+        work = _elected(opening, LockOptions(name, ttl_s), command, is_json=as_json)
+    elif store is not None:
+        raise Rejected("--store cannot be combined with --algorithm, --id or --peers", hint=USAGE)
     elif algorithm is None or node_id is None or not peers:
         raise Rejected("--algorithm, --id and --peers must be given together", hint=USAGE)
     else:
@@ -141,49 +141,31 @@ def _run(work: Coroutine[Any, Any, int]) -> int:  # Any: what asyncio says of a 
 
 
 async def _locked(
-    config: Config,
-    name: str,
-    command: list[str],
-    *,
-    ttl_s: float,
-    waits_s: float | None,
-    is_json: bool,
+    opening: OpeningLocks, options: LockOptions, command: list[str], *, is_json: bool
 ) -> int:
-    """Waits for the lock for ever where `waits_s` is None, and not at all where it is 0."""
     child.cancel_on_sigterm()
-    clock = SystemClock()
-    async with store_of(config) as store:
-        lock = Lock(store, name, clock=clock, ttl_s=ttl_s, is_patient=waits_s != 0.0)
-        try:
-            async with asyncio.timeout(waits_s or None) as waiting, lock:
-                waiting.reschedule(None)
-                _tell(f"lock {name} is held", lock, is_json=is_json)
-                code = await run_while_held(lock, command, ttl_s=ttl_s, clock=clock)
-        except TimeoutError as error:
-            raise Unavailable(
-                f"the lock {name} was not free within {waits_s:.1f} s", hint="Try again later."
-            ) from error
+    clock, name = SystemClock(), options.name
+    async with opening as backend, hold(backend, options, clock) as held:
+        _tell(f"lock {name} is held", held, is_json=is_json)
+        code = await run_while_held(held, command, ttl_s=held.ttl_s, clock=clock)
     if code is None:
         raise LeaseLost(f"the lock {name} was lost and the command stopped", hint="Run it again.")
     return code
 
 
 async def _elected(
-    config: Config, name: str, command: list[str], *, ttl_s: float, is_json: bool
+    opening: OpeningLocks, options: LockOptions, command: list[str], *, is_json: bool
 ) -> int:
     child.cancel_on_sigterm()
-    clock = SystemClock()
-    value = f"{socket.gethostname()}:{os.getpid()}".encode()
-    async with store_of(config) as store:
-        while True:  # Ends when the command does.
-            election = Election(store, name, clock=clock, ttl_s=ttl_s)
+    clock, name = SystemClock(), options.name
+    async with opening as backend:
+        while True:
             try:
-                async with election.campaign(value) as office:
-                    _tell(f"election {name} is won", office, is_json=is_json)
-                    code = await run_while_held(office, command, ttl_s=ttl_s, clock=clock)
-            except (LeaseLost, Unavailable) as error:
-                complain(f"{error} Retrying.")
-                await clock.sleep(ttl_s / 4)  # Not a tight loop while the store is away.
+                async with hold(backend, options, clock) as held:
+                    _tell(f"election {name} is won", held, is_json=is_json)
+                    code = await run_while_held(held, command, ttl_s=held.ttl_s, clock=clock)
+            except Unavailable as error:
+                complain(f"{error.what}. Retrying.")
                 continue
             if code is not None:
                 return code

@@ -1,0 +1,1 @@
+"""Locks and key-value stores on outside services. `coordination.connect` opens them by URL."""

@@ -1,0 +1,131 @@
+"""The HTTP client of the etcd, Consul, Kubernetes and Cloud Storage backends.
+
+After a failure it moves to the next host. A request that may have arrived is sent again only if
+the caller has marked it as repeatable.
+"""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import aiohttp
+import msgspec
+
+from primacy.coordination.url import StoreUrl
+from primacy.errors import OutcomeUnknown, Rejected, Unavailable
+
+CONNECT_S = 2.0
+REPLY_S = 5.0
+FAILOVER_REPLY_S = 2.0
+"""The time limit for a reply when there are other hosts to try."""
+REPLY_BYTES_MAX = 64 << 20
+UNREACHABLE_HINT = "Check the URL and that the service is running."
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+
+    @property
+    def summary(self) -> str:
+        return f"HTTP {self.status}: {' '.join(self.body[:400].decode(errors='replace').split())}"
+
+    def json(self) -> Any:
+        try:
+            return msgspec.json.decode(self.body)
+        except msgspec.DecodeError as error:
+            raise Rejected("the store's reply is not JSON", hint=UNREACHABLE_HINT) from error
+
+
+class Http:
+    """Sends requests to one service."""
+
+    def __init__(self, url: StoreUrl, bases: list[str], session: aiohttp.ClientSession) -> None:
+        self.url = url
+        self.session = session
+        self.base = bases[0]
+        self.authorization: Callable[[], Awaitable[str]] = self._bearer_token
+        self._bases = bases
+        self._reply_s = REPLY_S if len(bases) == 1 else FAILOVER_REPLY_S
+
+    async def _bearer_token(self) -> str:
+        token = self.url.secret("token")
+        return token and f"Bearer {token}"
+
+    async def headers(self) -> dict[str, str]:
+        value = await self.authorization()
+        if not value.isprintable():
+            raise Rejected("the token contains control characters", hint="It must be one line.")
+        return {"Authorization": value} if value else {}
+
+    def move_on(self, failed: str) -> None:
+        if self.base == failed:
+            self.base = self._bases[(self._bases.index(failed) + 1) % len(self._bases)]
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        accept: Collection[int] = (),
+        is_repeatable: bool = False,
+        wait_s: float = 0.0,
+        **arguments: Any,
+    ) -> Reply:
+        """Return a successful reply or one with a status in `accept`; otherwise raise."""
+        timeout = aiohttp.ClientTimeout(total=self._reply_s + wait_s, sock_connect=CONNECT_S)
+        arguments |= {"headers": await self.headers(), "timeout": timeout, "allow_redirects": False}
+        problem = ""
+        for _ in self._bases:
+            base, may_have_arrived = self.base, True
+            try:
+                reply = await self._send(method, base + path, arguments)
+                if reply.status < 300 or reply.status in accept:
+                    return reply
+                if reply.status < 500 and reply.status not in (408, 429):
+                    raise self.refusal(reply)
+                problem = reply.summary
+            except aiohttp.ClientConnectorCertificateError as error:
+                raise Rejected(
+                    f"the certificate of {base} is not trusted: {error.certificate_error}",
+                    hint="Set tls_ca, and use a host name that is in the certificate.",
+                ) from error
+            except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+                problem, may_have_arrived = str(error), False
+            except (aiohttp.ClientError, OSError) as error:
+                problem = str(error) or "timed out"
+            self.move_on(base)
+            if may_have_arrived and not is_repeatable and method != "GET":
+                raise OutcomeUnknown(
+                    f"{self.url} did not confirm a write: {problem}",
+                    hint="Read again to see whether it took effect.",
+                )
+        raise Unavailable(f"{self.url} is unavailable: {problem}", hint=UNREACHABLE_HINT)
+
+    async def _send(self, method: str, target: str, arguments: dict[str, Any]) -> Reply:
+        body = bytearray()
+        async with self.session.request(method, target, **arguments) as response:
+            async for chunk in response.content.iter_any():
+                body += chunk
+                if len(body) > REPLY_BYTES_MAX:
+                    raise Rejected("the store's reply exceeds 64 MiB", hint="Use a longer prefix.")
+        return Reply(response.status, response.headers, bytes(body))
+
+    def refusal(self, reply: Reply) -> Rejected:
+        return Rejected(
+            f"{self.url} refused the request with {reply.summary}",
+            hint="Check the URL, the credentials and their permissions.",
+        )
+
+
+@asynccontextmanager
+async def open_http(url: StoreUrl, endpoint: str = "") -> AsyncIterator[Http]:
+    """Connect to `endpoint`, or to the hosts of the URL."""
+    scheme = "https" if url.uses_tls else "http"
+    bases = [endpoint.rstrip("/")] if endpoint else [f"{scheme}://{each}" for each in url.hosts]
+    connector = aiohttp.TCPConnector(ssl=url.ssl_context() if url.uses_tls else True, limit=0)
+    async with aiohttp.ClientSession(connector=connector) as session:
+        yield Http(url, bases, session)

@@ -1,0 +1,136 @@
+"""Kubernetes: locks in Lease objects as client-go writes them, and a `Store` in one Secret.
+
+The token is the Lease's `leaseTransitions`. The store is a Secret because a cluster's state
+includes password hashes.
+"""
+
+from base64 import b64decode, b64encode
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from datetime import UTC, datetime
+from re import fullmatch
+from typing import Any
+
+from primacy.clock import Clock
+from primacy.coordination.backends.heartbeat import HeartbeatLocks, Record
+from primacy.coordination.backends.http import Http, open_http
+from primacy.coordination.backends.object_store import OBJECT_NAME, object_store
+from primacy.coordination.guarantees import DeclaredStore
+from primacy.coordination.lock_backend import LockBackend
+from primacy.coordination.url import StoreUrl
+from primacy.errors import Rejected
+from primacy.model import Address
+
+SERVICE_ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
+_LABEL = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?"
+_NAME = rf"{_LABEL}(\.{_LABEL})*"
+
+
+@asynccontextmanager
+async def open_store(url: StoreUrl, clock: Clock) -> AsyncIterator[DeclaredStore]:
+    async with open_http(_with_pod_defaults(url)) as http:
+        secret = _Secret(_Objects(http, "api/v1", "secrets"))
+        async with object_store(secret, url.scheme, clock) as store:
+            yield store
+
+
+@asynccontextmanager
+async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
+    async with open_http(_with_pod_defaults(url)) as http:
+        yield _Leases(_Objects(http, "apis/coordination.k8s.io/v1", "leases"), clock)
+
+
+def _with_pod_defaults(url: StoreUrl) -> StoreUrl:
+    if url.members:
+        return url
+    files = {"tls_ca": f"{SERVICE_ACCOUNT}/ca.crt", "token_file": f"{SERVICE_ACCOUNT}/token"}
+    members = {"api": Address("kubernetes.default.svc", 443)}
+    return replace(url, members=members, options={**files, **url.options})
+
+
+class _Objects:
+    """The objects of one kind. The URL's path is a namespace and then a prefix for their names."""
+
+    def __init__(self, http: Http, group: str, kind: str) -> None:
+        if not fullmatch(_NAME, http.url.path.replace("/", ".")):
+            raise Rejected(
+                "the URL needs a namespace of lower-case letters, digits and hyphens",
+                hint="Write kubernetes://HOST:PORT/NAMESPACE, or kubernetes:///NAMESPACE in a pod.",
+            )
+        namespace, _, prefix = http.url.prefix.partition("/")
+        self._http = http
+        self._path = f"/{group}/namespaces/{namespace}/{kind}"
+        self._prefix = prefix.replace("/", ".")
+
+    async def get(self, name: str) -> Any:
+        reply = await self._http.request("GET", f"{self._path}/{self._prefix}{name}", accept=[404])
+        return None if reply.status == 404 else reply.json()
+
+    async def put(self, name: str, metadata: dict[str, Any], **fields: object) -> bool:
+        """Create the object, or replace the version in `metadata`. Return False on a conflict."""
+        name = self._prefix + name
+        method, path = ("PUT", f"{self._path}/{name}") if metadata else ("POST", self._path)
+        body = {"metadata": metadata | {"name": name}, **fields}
+        return (await self._http.request(method, path, json=body, accept=[409])).status != 409
+
+    async def names(self) -> list[str]:
+        items = (await self._http.request("GET", self._path)).json()["items"]
+        names = (each["metadata"]["name"] for each in items)
+        return [each.removeprefix(self._prefix) for each in names if each.startswith(self._prefix)]
+
+
+class _Secret:
+    def __init__(self, objects: _Objects) -> None:
+        self._objects = objects
+
+    async def read(self) -> tuple[bytes | None, str | None]:
+        found = await self._objects.get(OBJECT_NAME)
+        if found is None:
+            return None, None
+        data = b64decode(found.get("data", {}).get("state", ""))
+        return data, found["metadata"]["resourceVersion"]
+
+    async def swap(self, version: str | None, data: bytes) -> bool:
+        metadata = {"resourceVersion": version} if version else {}
+        state = b64encode(data).decode()
+        return await self._objects.put(OBJECT_NAME, metadata, data={"state": state})
+
+
+class _Leases(HeartbeatLocks):
+    name_pattern = _NAME
+    name_rule = "lower-case letters, digits, hyphens and dots, as in a host name"
+
+    def __init__(self, objects: _Objects, clock: Clock) -> None:
+        super().__init__(clock)
+        self._objects = objects
+
+    async def read(self, name: str) -> Record:
+        lease = await self._objects.get(name)
+        if lease is None:
+            return Record()
+        spec = lease["spec"]
+        return Record(
+            owner=spec.get("holderIdentity", ""),
+            ttl_s=spec.get("leaseDurationSeconds", 0),
+            token=spec.get("leaseTransitions", 0),
+            version=lease["metadata"]["resourceVersion"],
+            source=lease,
+        )
+
+    async def write(self, name: str, old: Record, new: Record) -> bool:
+        lease = old.source or {"metadata": {}, "spec": {}}
+        now = datetime.fromtimestamp(self._clock.wall_s(), UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+        spec = lease["spec"] | {
+            "holderIdentity": new.owner,
+            # client-go notices a renewal only when renewTime reaches another whole second.
+            "leaseDurationSeconds": int(new.ttl_s) + (new.version is None),
+            "leaseTransitions": new.token,
+            "renewTime": now,
+        }
+        if new.owner != old.owner:
+            spec["acquireTime"] = now
+        return await self._objects.put(name, lease["metadata"], spec=spec)
+
+    async def names(self) -> list[str]:
+        return await self._objects.names()

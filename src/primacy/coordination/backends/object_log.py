@@ -1,0 +1,150 @@
+"""A store's whole state as one value: a snapshot and the most recent commands.
+
+Each client applies the commands to its own copy of the embedded store's state machine. This module
+does no I/O. See docs/formats/object-store.md.
+"""
+
+import zlib
+from collections.abc import Sequence
+
+import msgspec
+
+from primacy.coordination.api import Put
+from primacy.coordination.embedded.access import CLUSTER_PREFIX
+from primacy.coordination.embedded.commands import (
+    Body,
+    Commit,
+    Expire,
+    OpenSession,
+    Renew,
+    SessionId,
+    Write,
+    encoded,
+)
+from primacy.coordination.embedded.kv import Kv
+from primacy.errors import Corrupt, Rejected
+from primacy.model import LogIndex, Term
+
+FORMAT = 1
+SEGMENT_BYTES = 48 << 10
+"""The size of one batch of commands, of the log between snapshots, and of the older log kept."""
+APPLICATION_BYTES_MAX = 128 << 10
+CLUSTER_BYTES_MAX = 256 << 10
+"""Compressed snapshot sizes above which puts are refused. The value stays below 512 KiB."""
+EXPANDED_BYTES_MAX = 16 << 20
+ENTRY_OVERHEAD_BYTES = 100
+
+Request = Body | Renew | Expire
+Entry = tuple[bytes, bytes]
+"""A request's random id and its encoded command."""
+
+_TERM = Term(1)
+_SESSION = SessionId(1)
+
+
+class Document(msgspec.Struct, frozen=True):
+    format: int
+    identity: bytes
+    snapshot: bytes
+    snapshot_index: int
+    log: bytes
+    last_index: int
+
+
+class ObjectLog:
+    """One client's copy of the state."""
+
+    def __init__(self, identity: bytes) -> None:
+        """`identity` is used if this client is the first to write."""
+        self.kv = Kv()
+        self.kv.apply(LogIndex(1), _TERM, encoded(OpenSession()))
+        self._identity = identity
+        self._entries: list[Entry] = []
+        self._take_snapshot()
+
+    def follow(self, data: bytes | None) -> dict[bytes, object] | None:
+        """Apply the stored value. Return the replies by request id, or None if some were missed."""
+        is_new = self.kv.index == 1
+        if data is None and is_new:
+            return {}
+        try:
+            document = None if data is None else msgspec.msgpack.decode(data, type=Document)
+            if document is None or not (is_new or self._continues(document)):
+                raise Rejected(
+                    "the store's object was deleted, replaced or restored while in use",
+                    hint="Stop all processes that use it, then start them again.",
+                )
+            if document.format != FORMAT:
+                raise Rejected(f"the store has format {document.format}", hint="Upgrade primacy.")
+            return self._apply(document)
+        except (msgspec.DecodeError, zlib.error) as error:
+            raise Corrupt(
+                f"the store's object is damaged or was not written by primacy: {error}",
+                hint="Check the path in the URL.",
+            ) from error
+
+    def _continues(self, document: Document) -> bool:
+        return document.identity == self._identity and document.last_index >= self.kv.index
+
+    def _apply(self, document: Document) -> dict[bytes, object] | None:
+        if document.last_index == self.kv.index:
+            return {}
+        entries = msgspec.msgpack.decode(_expanded(document.log), type=list[Entry])
+        first_index = document.last_index - len(entries) + 1
+        has_gap = first_index > self.kv.index + 1
+        if has_gap:
+            pieces = msgspec.msgpack.decode(_expanded(document.snapshot), type=list[bytes])
+            self.kv = Kv.from_pieces(iter(pieces))
+        replies: dict[bytes, object] = {
+            request_id: self.kv.apply(LogIndex(index), _TERM, command).reply
+            for index, (request_id, command) in enumerate(entries, first_index)
+            if index > self.kv.index
+        }
+        self._identity, self._entries = document.identity, entries
+        self._snapshot, self._snapshot_index = document.snapshot, document.snapshot_index
+        return None if has_gap else replies
+
+    def has_space_for(self, request: Request) -> bool:
+        """Renewals and deletions always fit, and applications cannot crowd out a cluster."""
+        ops = (*request.txn.then, *request.txn.otherwise) if isinstance(request, Commit) else ()
+        keys = [op.key for op in ops if isinstance(op, Put)]
+        is_cluster = all(key.startswith(CLUSTER_PREFIX) for key in keys)
+        limit = CLUSTER_BYTES_MAX if is_cluster else APPLICATION_BYTES_MAX
+        if keys and len(self._snapshot) > limit and self._snapshot_index < self.kv.index:
+            self._take_snapshot()  # Keys may have been deleted since the last one.
+        return not keys or len(self._snapshot) <= limit
+
+    def extended(self, requests: Sequence[tuple[bytes, Request]]) -> bytes:
+        """Return the value to store so that these requests take effect next."""
+        unsaved = self._entries[len(self._entries) - (self.kv.index - self._snapshot_index) :]
+        if _size(unsaved) > SEGMENT_BYTES:
+            self._take_snapshot()
+        entries = list(self._entries)
+        for index, (request_id, request) in enumerate(requests, self.kv.index + 1):
+            if isinstance(request, Renew | Expire):
+                entries.append((request_id, encoded(request)))
+            else:
+                entries.append((request_id, encoded(Write(_SESSION, index, index, request))))
+        log = zlib.compress(msgspec.msgpack.encode(entries), 1)
+        last_index = self.kv.index + len(requests)
+        return msgspec.msgpack.encode(
+            Document(FORMAT, self._identity, self._snapshot, self._snapshot_index, log, last_index)
+        )
+
+    def _take_snapshot(self) -> None:
+        pieces = msgspec.msgpack.encode(list(self.kv.freeze()))
+        # Padding makes the quotas limit the expanded size too, however well the values compress.
+        least_bytes = len(pieces) * 2 * CLUSTER_BYTES_MAX // EXPANDED_BYTES_MAX
+        self._snapshot = zlib.compress(pieces).ljust(least_bytes, b"\0")
+        self._snapshot_index = int(self.kv.index)
+        excess = _size(self._entries) - SEGMENT_BYTES
+        while excess > 0:
+            excess -= _size([self._entries.pop(0)])
+
+
+def _size(entries: Sequence[Entry]) -> int:
+    return sum(ENTRY_OVERHEAD_BYTES + len(command) for _, command in entries)
+
+
+def _expanded(data: bytes) -> bytes:
+    return zlib.decompressobj().decompress(data, EXPANDED_BYTES_MAX)

@@ -1,0 +1,259 @@
+"""A `Store` on any service that can read and compare-and-swap one value linearizably.
+
+A write takes effect when its swap succeeds, and a read uses a value fetched after it was called.
+A request is proposed only on top of a log that does not contain its id, so it is applied once.
+
+Any client may end a lease after seeing the same renewal for a whole TTL on its own clock. It saw
+that renewal after the holder sent it, so the holder's deadline has passed by then.
+"""
+
+import asyncio
+import random
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Protocol, cast
+
+import msgspec
+
+from primacy.clock import Clock
+from primacy.coordination.api import (
+    Lease,
+    LeaseId,
+    Range,
+    RangeResult,
+    StoreStatus,
+    Txn,
+    TxnResult,
+    WatchBatch,
+)
+from primacy.coordination.backends.object_log import (
+    ENTRY_OVERHEAD_BYTES,
+    SEGMENT_BYTES,
+    ObjectLog,
+    Request,
+)
+from primacy.coordination.backends.requests import check_request, external_status
+from primacy.coordination.embedded.commands import (
+    Commit,
+    Committed,
+    Expire,
+    Failure,
+    Grant,
+    Granted,
+    Renew,
+    Renewed,
+    Revoke,
+)
+from primacy.coordination.embedded.failures import READ_FIRST, raised_by
+from primacy.coordination.embedded.keyspace import matches
+from primacy.coordination.guarantees import ALL
+from primacy.coordination.holding import in_background
+from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
+from primacy.model import Revision
+
+OBJECT_NAME = "primacy-state"
+WITHIN_S = 8.0
+WATCH_POLL_S = 0.2
+BACKOFF_S = 0.02
+ID_BYTES = 12
+
+
+class Register(Protocol):
+    """One value in an outside service."""
+
+    async def read(self) -> tuple[bytes | None, str | None]:
+        """Return the latest value and its version, or two Nones if it does not exist."""
+        ...
+
+    async def swap(self, version: str | None, data: bytes) -> bool:
+        """Store `data` if the value still has this version."""
+        ...
+
+
+@dataclass(slots=True)
+class _Call:
+    request: Request | None
+    """None for a read."""
+    size_bytes: int
+    reply: asyncio.Future[object]
+    was_sent: bool = False
+
+
+@asynccontextmanager
+async def object_store(
+    register: Register, service: str, clock: Clock
+) -> AsyncIterator["ObjectStore"]:
+    store = ObjectStore(register, service, clock)
+    async with in_background(store.run()):
+        yield store
+
+
+class ObjectStore:
+    """Queues calls for `run`, which serves each batch with one read and at most one swap."""
+
+    guarantees = ALL
+
+    def __init__(self, register: Register, service: str, clock: Clock) -> None:
+        self._register = register
+        self._service = service
+        self._clock = clock
+        self._log = ObjectLog(secrets.token_bytes(ID_BYTES))
+        self._calls: dict[bytes, _Call] = {}
+        self._expiries: dict[Expire, float] = {}
+        self._watch_count = 0
+        self._wake = asyncio.Event()
+        self._refreshed = asyncio.Event()
+        self._error: PrimacyError | None = None
+
+    async def range(
+        self,
+        key: str,
+        *,
+        is_prefix: bool = False,
+        is_serializable: bool = False,  # noqa: ARG002 - every read is linearizable.
+    ) -> RangeResult:
+        check_request(op := Range(key, is_prefix))
+        await self._call(None)
+        return self._log.kv.range(op)
+
+    async def txn(self, txn: Txn) -> TxnResult:
+        check_request(Commit(txn))
+        return cast(Committed, await self._call(Commit(txn))).result
+
+    async def grant(self, ttl_s: float) -> Lease:
+        check_request(Grant(ttl_s))
+        return cast(Granted, await self._call(Grant(ttl_s))).lease
+
+    async def renew(self, lease: LeaseId) -> Lease:
+        return cast(Renewed, await self._call(Renew((lease,)))).lease
+
+    async def revoke(self, lease: LeaseId) -> None:
+        await self._call(Revoke(lease))
+
+    async def status(self) -> StoreStatus:
+        await self._call(None)
+        return external_status(self._service, self._log.kv.revision)
+
+    def watch(
+        self, key: str, *, is_prefix: bool = False, from_revision: Revision
+    ) -> aclosing[AsyncGenerator[WatchBatch, None]]:
+        return aclosing(self._batches(Range(key, is_prefix), from_revision))
+
+    async def _batches(self, keys: Range, start: Revision) -> AsyncGenerator[WatchBatch, None]:
+        self._watch_count += 1
+        self._wake.set()
+        try:
+            while True:
+                refreshed = self._refreshed
+                for batch in self._log.kv.history.since(start):
+                    start = Revision(batch.revision + 1)
+                    seen = matches(batch, keys.key, is_prefix=keys.is_prefix)
+                    yield seen or WatchBatch(batch.revision, ())
+                await refreshed.wait()
+                if isinstance(self._error, Rejected):
+                    raise self._error
+        finally:
+            self._watch_count -= 1
+
+    async def _call(self, request: Request | None) -> object:
+        size_bytes = len(msgspec.msgpack.encode(request)) + ENTRY_OVERHEAD_BYTES
+        if size_bytes > SEGMENT_BYTES:
+            raise Rejected(
+                f"a transaction has {size_bytes} bytes",
+                hint=f"The limit on {self._service} is {SEGMENT_BYTES}.",
+            )
+        request_id = secrets.token_bytes(ID_BYTES)
+        call = self._calls[request_id] = _Call(request, size_bytes, asyncio.Future())
+        self._wake.set()
+        try:
+            await asyncio.wait([call.reply], timeout=WITHIN_S)
+        finally:
+            self._calls.pop(request_id, None)
+        if not call.reply.done():
+            what = self._error.what if self._error else f"{self._service} did not answer in time"
+            if call.was_sent:
+                raise OutcomeUnknown(what, hint=READ_FIRST)
+            raise Unavailable(what, hint="Check the URL and that the service is running.")
+        reply = call.reply.result()
+        reply = reply[0] if isinstance(reply, tuple) else reply
+        if isinstance(reply, Failure):
+            raise raised_by(reply)
+        if isinstance(reply, PrimacyError):
+            raise reply
+        return reply
+
+    async def run(self) -> None:
+        """Serve calls and watches until cancelled."""
+        jitter = random.Random()
+        while True:
+            self._wake.clear()
+            if not self._calls:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(WATCH_POLL_S if self._watch_count else None):
+                        await self._wake.wait()
+            try:
+                if not await self._exchange():
+                    await self._clock.sleep(jitter.random() * BACKOFF_S)
+                self._error = None
+            except PrimacyError as error:
+                self._error = error
+                if isinstance(error, Rejected):
+                    self._abandon_sent(error.what)
+                    self._answer(dict.fromkeys(self._calls, error))
+                    self._notify_watches()
+                await self._clock.sleep(WATCH_POLL_S)
+
+    async def _exchange(self) -> bool:
+        """Read the value and append the waiting requests. Return False if another writer won."""
+        reads = [key for key, call in self._calls.items() if call.request is None]
+        data, version = await self._register.read()
+        self._follow(data)
+        if batch := self._next_batch():
+            data = self._log.extended(batch)
+            if not await self._register.swap(version, data):
+                self._answer(dict.fromkeys(reads))
+                return False
+            self._follow(data)
+        self._answer(dict.fromkeys(reads))
+        return True
+
+    def _next_batch(self) -> list[tuple[bytes, Request]]:
+        now_s = self._clock.now_s()
+        due = [expire for expire, at_s in self._expiries.items() if at_s <= now_s]
+        batch: list[tuple[bytes, Request]] = [(b"", expire) for expire in due]
+        size_bytes = 0
+        for request_id, call in list(self._calls.items()):
+            if call.request is None or size_bytes + call.size_bytes > SEGMENT_BYTES:
+                continue
+            if call.was_sent or self._log.has_space_for(call.request):
+                size_bytes += call.size_bytes
+                call.was_sent = True
+                batch.append((request_id, call.request))
+            else:
+                self._answer({request_id: Rejected("the store is full", hint="Delete keys first.")})
+        return batch
+
+    def _follow(self, data: bytes | None) -> None:
+        replies = self._log.follow(data)
+        if replies is None:
+            self._abandon_sent("the outcome of a write is no longer in the store's log")
+        self._answer(replies or {})
+        now_s = self._clock.now_s()
+        ttls = {Expire(each.lease, each.renewal): each.ttl_s for each in self._log.kv.leases}
+        self._expiries = {each: self._expiries.get(each, now_s + ttls[each]) for each in ttls}
+        self._notify_watches()
+
+    def _notify_watches(self) -> None:
+        self._refreshed.set()
+        self._refreshed = asyncio.Event()
+
+    def _abandon_sent(self, reason: str) -> None:
+        sent = [key for key, call in self._calls.items() if call.was_sent]
+        self._answer({key: OutcomeUnknown(reason, hint=READ_FIRST) for key in sent})
+
+    def _answer(self, replies: dict[bytes, object]) -> None:
+        for request_id, reply in replies.items():
+            if call := self._calls.pop(request_id, None):
+                call.reply.set_result(reply)

@@ -1,0 +1,275 @@
+"""ZooKeeper: locks as ephemeral sequential nodes with Curator's names, and a `Store` in one znode.
+
+Each candidate has its own session, and its token is the zxid that created its node. A follower
+reports session activity to the leader with a delay, so only two thirds of the timeout are trusted.
+"""
+
+import asyncio
+import logging
+import re
+import threading
+import uuid
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing, asynccontextmanager, suppress
+from typing import Any
+
+from kazoo import exceptions
+from kazoo.client import KazooClient
+from kazoo.security import make_digest_acl
+
+from primacy.clock import Clock
+from primacy.coordination.backends.object_store import OBJECT_NAME, object_store
+from primacy.coordination.guarantees import DeclaredStore
+from primacy.coordination.lock_backend import (
+    Candidate,
+    Holder,
+    LockBackend,
+    LockGuarantee,
+    LockRequest,
+    PathLockBackend,
+)
+from primacy.coordination.url import StoreUrl
+from primacy.errors import OutcomeUnknown, Rejected, Unavailable
+
+REPLY_S = 5.0
+CONNECT_POLL_S = 0.02
+STORE_TTL_S = 3.0
+"""A silent server is abandoned after about this long. The store keeps nothing in its session."""
+LISTED_NODES_MAX = 10_000
+
+_CONTENDER = re.compile(r"(lock-|__r?lock__)\d{10}$")
+_LOG = logging.getLogger(__name__)
+_LOG.addHandler(logging.NullHandler())
+
+
+@asynccontextmanager
+async def open_store(url: StoreUrl, clock: Clock) -> AsyncIterator[DeclaredStore]:
+    async with (
+        aclosing(_Session(url, STORE_TTL_S, clock)) as session,
+        object_store(_Znode(session, f"/{url.prefix}{OBJECT_NAME}"), url.scheme, clock) as store,
+    ):
+        yield store
+
+
+@asynccontextmanager
+async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
+    async with aclosing(_Session(url, STORE_TTL_S, clock)) as session:
+        yield _Locks(url, session, clock)
+
+
+def _setter(event: asyncio.Event) -> Callable[..., None]:
+    """Return a callback with which another thread can set `event`."""
+    loop = asyncio.get_running_loop()
+
+    def set_event(*_: object) -> None:
+        with suppress(RuntimeError):  # The loop may have been closed.
+            loop.call_soon_threadsafe(event.set)
+
+    return set_event
+
+
+class _Session:
+    """A kazoo client for asyncio. It connects on first use and replaces an expired session."""
+
+    def __init__(self, url: StoreUrl, ttl_s: float, clock: Clock) -> None:
+        self._url = url
+        self._clock = clock
+        self._client: Any = None
+        self.ttl_s = ttl_s
+        """Two thirds of the session timeout that the server granted."""
+
+    def _start(self) -> Any:
+        url, password = self._url, self._url.secret("password")
+        if url.uses_tls:
+            url.ssl_context()  # Report unreadable files here, and not on kazoo's thread.
+        client = KazooClient(
+            ",".join(map(str, url.hosts)),
+            timeout=1.5 * self.ttl_s,
+            connection_retry={"max_tries": -1, "max_delay": 0.5},
+            auth_data=[("digest", f"{url.user}:{password}")] if url.user else None,
+            default_acl=[make_digest_acl(url.user, password, all=True)] if url.user else None,
+            use_ssl=url.uses_tls,
+            check_hostname=url.uses_tls,
+            ca=url.options.get("tls_ca"),
+            certfile=url.options.get("tls_cert"),
+            keyfile=url.options.get("tls_key", url.options.get("tls_cert")),
+            logger=_LOG,
+        )
+        connect = client._connection._connect  # noqa: SLF001 - kazoo hides the granted timeout.
+
+        def connect_and_record(*arguments: object) -> Any:
+            timeouts_ms = connect(*arguments)
+            self.ttl_s = timeouts_ms[0] / 1000
+            return timeouts_ms
+
+        client._connection._connect = connect_and_record  # noqa: SLF001 - as above.
+        client.start_async()
+        return client
+
+    async def call(self, send: Callable[[Any], Any]) -> Any:
+        """Return the result of a kazoo request, or None if the node is not as it requires."""
+        client = self._client = self._client or self._start()
+        done, result = asyncio.Event(), None
+        try:
+            async with asyncio.timeout(REPLY_S):
+                while not client.connected:
+                    await self._clock.sleep(CONNECT_POLL_S)
+                result = send(client)
+                result.rawlink(_setter(done))
+                await done.wait()
+            return result.get_nowait()
+        except (exceptions.NoNodeError, exceptions.NodeExistsError, exceptions.BadVersionError):
+            return None
+        except (
+            exceptions.NoAuthError,
+            exceptions.AuthFailedError,
+            exceptions.BadArgumentsError,
+        ) as error:
+            raise Rejected(
+                f"{self._url} refused the request with {type(error).__name__}",
+                hint="Check the path, the user and the password.",
+            ) from error
+        except (exceptions.KazooException, TimeoutError) as error:
+            raise (Unavailable if result is None else OutcomeUnknown)(
+                f"{self._url} is unavailable: {type(error).__name__}",
+                hint="Check the URL, the TLS options and that ZooKeeper is running.",
+            ) from error
+
+    async def get(self, path: str, watch: Callable[..., None] | None = None) -> Any:
+        return await self.call(lambda client: client.get_async(path, watch))
+
+    async def children(self, path: str) -> list[str]:
+        return await self.call(lambda client: client.get_children_async(path)) or []
+
+    async def check(self, path: str) -> bool:
+        """Whether a node exists. Unlike `sync`, this needs a quorum, so later reads are current."""
+
+        def send(client: Any) -> Any:
+            transaction = client.transaction()
+            transaction.check(path, -1)
+            return transaction.commit_async()
+
+        return bool(await self.call(send) == [True])
+
+    async def queue(self, path: str) -> list[str]:
+        """Return the paths of a lock's contenders, the holder first."""
+        await self.check(path)
+        names = filter(_CONTENDER.search, await self.children(path))
+        return [f"{path}/{each}" for each in sorted(names, key=lambda name: name[-10:])]
+
+    async def aclose(self) -> None:
+        client, self._client = self._client, None
+        if client is None:
+            return
+        closed = asyncio.Event()
+        report = _setter(closed)
+
+        def close() -> None:
+            with suppress(exceptions.KazooException):
+                client.stop()
+                client.close()
+            report()
+
+        threading.Thread(target=close, name="primacy-zookeeper-close", daemon=True).start()
+        timer = asyncio.get_running_loop().call_later(REPLY_S, closed.set)
+        await closed.wait()
+        timer.cancel()
+
+
+class _Znode:
+    def __init__(self, session: _Session, path: str) -> None:
+        self._session = session
+        self._path = path
+
+    async def read(self) -> tuple[bytes | None, str | None]:
+        await self._session.check(self._path)
+        found = await self._session.get(self._path)
+        return (found[0] or b"", str(found[1].version)) if found else (None, None)
+
+    async def swap(self, version: str | None, data: bytes) -> bool:
+        def send(client: Any) -> Any:
+            if version is None:
+                return client.create_async(self._path, data, makepath=True)
+            return client.set_async(self._path, data, int(version))
+
+        return await self._session.call(send) is not None
+
+
+class _Locks(PathLockBackend):
+    guarantees = frozenset(LockGuarantee)
+
+    def __init__(self, url: StoreUrl, session: _Session, clock: Clock) -> None:
+        self._url = url
+        self._root = f"/{url.prefix}"
+        self._session = session
+        self._clock = clock
+
+    def candidate(self, request: LockRequest) -> Candidate:
+        return _Candidate(request, self._clock, self._url)
+
+    async def holder(self, name: str) -> Holder | None:
+        for node in await self._session.queue(self._root + name):
+            if found := await self._session.get(node):
+                return Holder(name, (found[0] or b"").decode(errors="replace"), found[1].czxid)
+        return None
+
+    async def names(self) -> list[str]:
+        names, paths = [], [""]
+        for path in paths:
+            for child in await self._session.children(self._root + path):
+                if _CONTENDER.search(child):
+                    names.append(path)
+                else:
+                    paths.append(f"{path}/{child}".lstrip("/"))
+            if len(paths) > LISTED_NODES_MAX:
+                raise Rejected(
+                    f"{self._url} has over {LISTED_NODES_MAX} nodes", hint="Use a longer path."
+                )
+        return names
+
+    async def break_lock(self, name: str) -> None:
+        if queue := await self._session.queue(self._root + name):
+            await self._session.call(lambda client: client.delete_async(queue[0]))
+
+
+class _Candidate(Candidate):
+    def __init__(self, request: LockRequest, clock: Clock, url: StoreUrl) -> None:
+        super().__init__(request, clock)
+        self._session = _Session(url, request.ttl_s, clock)
+        self._path = f"/{url.prefix}{request.name}"
+        self._stem = f"{self._path}/_c_{uuid.UUID(request.nonce)}-lock-"
+        self._node = self._predecessor = ""
+        self._changed = asyncio.Event()
+        self._watcher = _setter(self._changed)
+
+    async def acquire(self) -> int | None:
+        while True:
+            queue = await self._session.queue(self._path)
+            if own := [each for each in queue if each.startswith(self._stem)]:
+                break
+            await self._session.call(self._create)
+        self._node, self.ttl_s = own[0], self._session.ttl_s
+        if place := queue.index(self._node):
+            self._predecessor = queue[place - 1]
+            return None
+        if found := await self._session.get(self._node):
+            return int(found[1].czxid)
+        raise self.lost()
+
+    def _create(self, client: Any) -> Any:
+        value = self.request.value.encode()
+        return client.create_async(self._stem, value, ephemeral=True, sequence=True, makepath=True)
+
+    async def wait(self) -> None:
+        self._changed.clear()
+        if await self._session.get(self._predecessor, self._watcher):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self.ttl_s):  # A reconnection can drop the watch.
+                    await self._changed.wait()
+
+    async def renew(self) -> None:
+        if not await self._session.check(self._node) or self._session.ttl_s < self.ttl_s:
+            raise self.lost()
+
+    async def release(self) -> None:
+        await self._session.aclose()
