@@ -14,6 +14,7 @@ take effect twice is never sent twice. When a response is lost:
 from collections.abc import Callable, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from primacy.driver.channel import Channel, Clock, Lost, NotSent
 from primacy.driver.direct import Shortcut
@@ -32,6 +33,7 @@ from primacy.driver.handshake import Connector
 from primacy.driver.target import Target, Wanted
 from primacy.errors import Rejected
 from primacy.sqlwire.protocol import (
+    ROLLED_BACK,
     SMALLER_PARTS,
     Access,
     Branch,
@@ -96,6 +98,7 @@ class Core:
         self.is_in_transaction = False
         self.access = Access.NONE
         """How the latest transaction began."""
+        self._is_begin_pending = False
         self.is_aborted = False
         """The transaction ended against the caller's will. Nothing may continue it."""
         self._is_cut_short = False
@@ -122,7 +125,27 @@ class Core:
         yield from self._drop()
 
     def run(self, asked: Asked) -> Steps[Done]:
+        if self._is_begin_pending:
+            return self._run_with_begin(asked)
         return self._run_with_key(asked) if asked.key else self._run(asked, [])
+
+    def defer_begin(self) -> None:
+        """Open a write transaction whose BEGIN is sent with its first statement."""
+        self.is_in_transaction = self._is_begin_pending = True
+        self.access = Access.WRITE
+
+    def _run_with_begin(self, asked: Asked) -> Steps[Done]:
+        self.is_in_transaction = self._is_begin_pending = False
+        try:
+            return (yield from self._run(replace(asked, begin=self.access), []))
+        except BaseException as error:
+            if self.is_in_transaction:
+                raise
+            if isinstance(error, Rejected) and not error.what.startswith(ROLLED_BACK):
+                self.defer_begin()  # An invalid statement does not end a transaction.
+            else:
+                self.is_aborted, self._is_cut_short = True, not isinstance(error, Error)
+            raise
 
     def _run_with_key(self, asked: Asked) -> Steps[Done]:
         lost: list[Lost] = []
@@ -157,6 +180,8 @@ class Core:
         return done
 
     def _end(self, *, is_commit: bool) -> Steps[Done | None]:
+        if self._is_begin_pending:
+            self.is_in_transaction = self._is_begin_pending = False
         if not self.is_in_transaction:
             return None
         line = self._line
@@ -359,7 +384,7 @@ class Core:
             yield Close()
 
     def _forget(self) -> None:
-        self._line = None
+        self._line, self._is_begin_pending = None, False
         if self.is_in_transaction:
             self.is_aborted, self.is_in_transaction = True, False
             self.state = after_transaction(self.state)

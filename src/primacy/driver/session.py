@@ -189,7 +189,7 @@ class Session:
         yield from self._settle()
         return (yield from self.core.run(Asked(statements=made, is_read=is_read, key=key)))
 
-    def begin(self, access: Access) -> Steps[None]:
+    def begin(self, access: Access, *, is_deferred: bool = False) -> Steps[None]:
         if self.core.is_in_transaction:
             raise TransactionStateError(
                 "cannot start a transaction within a transaction", hint="Use SAVEPOINT to nest."
@@ -197,7 +197,10 @@ class Session:
         yield from self._settle()
         self.core.forget_abort()
         self._savepoints, self._is_begun_by_savepoint = [], False
-        yield from self.core.run(Asked(statements=(), begin=access))
+        if is_deferred and access is Access.WRITE:
+            self.core.defer_begin()
+        else:
+            yield from self.core.run(Asked(statements=(), begin=access))
 
     def commit(self) -> Steps[None]:
         self.core.check_open()
@@ -307,7 +310,8 @@ class Session:
     def _control(self, control: Control, name: str, sql: str) -> Steps[None]:
         match control:
             case Control.BEGIN:
-                yield from self.begin(self._access)
+                is_immediate = "IMMEDIATE" in sql.upper() or "EXCLUSIVE" in sql.upper()
+                yield from self.begin(self._access, is_deferred=not is_immediate)
             case Control.COMMIT | Control.ROLLBACK:
                 if not (self.core.is_in_transaction or self.core.is_aborted):
                     raise TransactionStateError(

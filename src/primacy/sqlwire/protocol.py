@@ -33,6 +33,9 @@ STATEMENTS_MAX = 1000
 EXECUTIONS_MAX = 100_000
 """Of one request: statements, and rows of parameters over all of them."""
 
+ROLLED_BACK = "the transaction was rolled back"
+"""How the message begins when a statement has ended its whole transaction."""
+
 SMALLER_PARTS = "Send it in smaller parts."
 
 NONCE_BYTES = 16

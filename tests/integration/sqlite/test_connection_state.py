@@ -9,6 +9,7 @@ from tests.integration.sqlite.serving import Served, drop_everything
 
 import primacy
 import primacy.driver as db
+from primacy.driver import core
 
 pytestmark = pytest.mark.integration
 
@@ -40,6 +41,7 @@ READS = [
     "RELEASE a",
     'RELEASE SAVEPOINT "b\'b"',
     "COMMIT WORK",
+    "SELECT missing",
     "BEGIN READ ONLY",
 ]
 WRITES = [
@@ -209,3 +211,14 @@ def test_describe_and_declared_types(connect, first):
     assert one.describe("PRAGMA foreign_keys = OFF").columns == one.describe("BEGIN;").columns == []
     cursor = one.execute("SELECT day, 1 FROM d")
     assert (cursor.column_types, cursor.fetchall()) == (("DATE", None), [])
+
+
+@pytest.mark.parametrize("script", ["BEGIN IMMEDIATE", "BEGIN; SELECT 1"])
+def test_a_transaction_holds_the_writer_before_its_first_write(connect, monkeypatch, script):
+    connect().executescript(script)
+    other = connect()
+    monkeypatch.setattr(core, "SERVER_SHARE", 0.01)
+    other.execute("BEGIN")
+    for error in (db.Unavailable, db.TransactionAborted):
+        with pytest.raises(error):
+            other.execute("DELETE FROM w")

@@ -77,7 +77,7 @@ def test_the_router_ends_a_direct_session_even_if_the_server_is_silent(session):
     async def work():
         async with session() as (router, ask):
             assert (await ask("PRAGMA cache_size"), router.count) == ((77,), 0)
-            await ask("BEGIN")
+            await ask("BEGIN IMMEDIATE")
             asyncio.get_running_loop().call_later(0.05, router.clients[0].close)
             with pytest.raises(primacy.Unavailable, match="closed the connection"):
                 await ask(ENDLESS)

@@ -27,7 +27,6 @@ from primacy.sqlwire.protocol import (
     Login,
     Run,
     Statement,
-    Welcome,
 )
 from primacy.sqlwire.scram import verifier_of
 
@@ -457,7 +456,7 @@ def test_a_router_may_say_who_the_client_is(server: Served) -> None:
         raw.send(header + b"\x12\x34\x0c\xea")
         assert isinstance(raw.receive(), Greeting)
         raw.send(Login(PROTOCOL_VERSION, "", "", b""))
-        assert raw.receive() == Welcome(b"")
+        assert raw.receive().address == f"127.0.0.1:{server.port}"
         raw.send(Run(1, [Statement("SELECT 1", [[]])]))
         answer = raw.receive()
         assert isinstance(answer, Done)

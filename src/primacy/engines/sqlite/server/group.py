@@ -14,7 +14,7 @@ from primacy.sqlwire.protocol import Branch, Done, End, Failure
 GROUP_BYTES_MAX = 8 << 20
 """Syncing much more at once could take so long that the disk would count as hung."""
 
-COLLECT_S = 0.005
+COLLECT_S = 0.02
 """For how long a group keeps taking requests that are already waiting."""
 
 

@@ -16,13 +16,13 @@ from msgspec.structs import replace
 from primacy.engines.sqlite.server.committer import Committer
 from primacy.engines.sqlite.server.execution import done_of, is_quick, job_failure, run_undoably
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
-from primacy.engines.sqlite.server.group import COLLECT_S, Group, rolled_back
+from primacy.engines.sqlite.server.group import Group, rolled_back
 from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job, Left
 from primacy.engines.sqlite.storage.failures import GroupLost, TooLarge, is_damage
-from primacy.sqlwire.protocol import Branch, Done, End, Failure, Run
+from primacy.sqlwire.protocol import ROLLED_BACK, Branch, Done, End, Failure, Run
 
-SHARE_S = 2 * COLLECT_S
-"""The age at which a group stops waiting for the transaction on top of it."""
+SHARE_S = 0.01
+"""For how long a group waits for the transaction on top of it."""
 
 QUICK_REQUESTS_MAX = 32
 
@@ -34,7 +34,8 @@ class InteractiveTransaction:
         self._committer, self._inbox, self._group = committer, inbox, group
         self._writer = committer.writer
         self._scope = self._writer.transaction()
-        self._until_s = committer.clock.now_s() + committer.limits.transaction_total_s
+        self._began_s = committer.clock.now_s()
+        self._until_s = self._began_s + committer.limits.transaction_total_s
         self._shared: list[tuple[Job, Run, Answer]] = []
         """What it has run on top of other transactions."""
         self._damage: BaseException | None = None
@@ -84,7 +85,7 @@ class InteractiveTransaction:
         inbox, group, now_s = self._inbox, self._group, self._committer.clock.now_s
         until_s = min(self._until_s, now_s() + self._committer.limits.transaction_idle_s)
         while not inbox.is_aborting:
-            left_s = (group.opened_s + SHARE_S if group.answers else until_s) - now_s()
+            left_s = (self._began_s + SHARE_S if group.answers else until_s) - now_s()
             if left_s <= 0:
                 if not (group.answers and await self._step_aside()):
                     return None
@@ -132,7 +133,7 @@ class InteractiveTransaction:
             failure = job_failure(job, error, writer, self._committer.limits.statement_s)
             self._damage = error if is_damage(error) else None
             if self._damage or isinstance(error, TooLarge) or not writer.is_in_group:
-                return replace(failure, what=f"the transaction was rolled back: {failure.what}")
+                return replace(failure, what=f"{ROLLED_BACK}: {failure.what}")
             # As in sqlite3, a first statement that breaks a constraint leaves a transaction open.
             is_open = not job.begins or isinstance(error, apsw.ConstraintError)
             return replace(failure, is_in_transaction=is_open)

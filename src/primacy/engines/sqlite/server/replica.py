@@ -9,7 +9,6 @@ failed write to the log ends the process through `on_broken`.
 import asyncio
 import math
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Protocol
 
@@ -27,12 +26,13 @@ from primacy.replication.log.log import Log
 from primacy.replication.log.record import ORIGIN_POINT, Point, decode
 from primacy.replication.pull.follower import Receiver, ReceiverState
 from primacy.replication.pull.receiver import Following
+from primacy.runtime.worker import Worker
 from primacy.telemetry import Event, Sink
 
 GROUP_BYTES = 256 << 10
 """About what is applied in one COMMIT: some hundred small transactions."""
 
-APPLY_EVERY_S = 0.01
+APPLY_EVERY_S = 0.025
 """Under load, records are collected for this long and applied together, which costs far less."""
 
 HURRY_S = 1.0
@@ -75,7 +75,7 @@ class Replica:
         self._on_broken = on_broken
         self._clock = clock
         self._events = events
-        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="apply")
+        self._thread = Worker("apply")
         self._applier: Applier | None = None
         self._applied = ORIGIN_POINT
         self._acknowledges = False
@@ -91,6 +91,8 @@ class Replica:
         self._had_data = False
         self._hurry_until_s = self._next_apply_s = 0.0
         self._apply_timer: asyncio.TimerHandle | None = None
+        self._as_of_s = -math.inf
+        """When the primary last had nothing beyond what is applied here."""
         self._is_more = asyncio.Event()
         self._is_over = asyncio.Event()
         self._receiving: asyncio.Task[None] | None = None
@@ -98,14 +100,11 @@ class Replica:
 
     async def start(self, path: Path, settings: StorageSettings, tasks: asyncio.TaskGroup) -> None:
         """Opens the database. `Rejected` where it is of no use, or not of this log."""
-        loop = asyncio.get_running_loop()
         try:
             with opening(path):
-                self._applier = await loop.run_in_executor(
-                    self._thread, self._opened, path, settings
-                )
+                self._applier = await self._thread.run(lambda: self._opened(path, settings))
         except BaseException:
-            self._thread.shutdown(wait=False)
+            self._thread.close()
             raise
         self._applied = self._applier.position
         self.receiver.applied(self._applied)
@@ -121,6 +120,7 @@ class Replica:
                 f"the replica has stopped applying the log: {self.trouble}", hint="Clone this node."
             )
         self.is_halted = False
+        self._as_of_s = -math.inf
         self._epoch = following.epoch
         self._acknowledges = acknowledge
         is_well = not self.trouble
@@ -164,10 +164,10 @@ class Replica:
                 await asyncio.wait(tasks)
             applier, self._applier = self._applier, None
             if applier is not None:  # After what its thread was in the middle of.
-                await asyncio.get_running_loop().run_in_executor(self._thread, applier.close)
+                await self._thread.run(applier.close)
                 self._applied = applier.position
                 self._on_applied(self._applied)  # Else its log could be cut below its database.
-            self._thread.shutdown()
+            self._thread.close()
 
     def more(self, _durable: Point) -> None:
         """The log has more durable records."""
@@ -205,9 +205,9 @@ class Replica:
         status = self.receiver.status
         if status.state is not ReceiverState.STREAMING or self.trouble:
             return None
-        if self._applied.index < status.source_end.index:
-            return None
-        age_s = self._clock.now_s() - status.as_of_s
+        if self._applied.index >= status.source_end.index:
+            self._as_of_s = status.as_of_s
+        age_s = self._clock.now_s() - self._as_of_s
         return age_s if math.isfinite(age_s) else None
 
     async def _keep_receiving(self, is_ready: asyncio.Event) -> None:
@@ -239,8 +239,7 @@ class Replica:
     async def _apply_group(self, applier: Applier) -> Point:
         self.is_applying = True
         try:
-            loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(self._thread, self._apply_some, applier)
+            return await self._thread.run(lambda: self._apply_some(applier))
         finally:
             self.is_applying = False
 
