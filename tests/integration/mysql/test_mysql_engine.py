@@ -1,16 +1,19 @@
 """The behaviour in which MySQL differs from MariaDB. The conformance suite covers the rest."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from tests import servers
 from tests.integration.mariadb import test_operator_mistakes as shared
-from tests.integration.mariadb.conftest import A, B, C, run
+from tests.integration.mariadb.conftest import TIMING, A, B, C, run
 
 from primacy.daemon.adapters.mysql import MySqlAdapter
-from primacy.engines.api import Branch
+from primacy.engines.api import Branch, ServerState
+from primacy.engines.mariadb.connection import rows
 from primacy.engines.mariadb.installation import rejected_options
+from primacy.engines.mariadb.logs import relay_logs
 from primacy.errors import Conflict, OutcomeUnknown
 from primacy.model import Epoch
 
@@ -92,3 +95,36 @@ def test_server_checks_variables():
     valid = {"innodb_io_capacity": "300", "performance_schema": "OFF"}
     assert rejected_options(server, valid, arguments) == []
     assert "max_conections" in rejected_options(server, {"max_conections": "8"}, arguments)[0]
+
+
+@pytest.mark.soak
+def test_promotion_does_not_wait_for_a_partly_received_transaction(trio):
+    def many_inserts(connection):
+        connection.begin()
+        for row in range(5000):
+            rows(connection, "INSERT INTO shop.t VALUES (%s, 0)", row)
+        connection.commit()
+
+    async def story():
+        async with trio:
+            await trio.up()
+            backup, writer = trio[C].session(), trio[A].session()
+            await backup.run(lambda c: rows(c, "FLUSH TABLES WITH READ LOCK"), within_s=60)
+            trio[C].settings = replace(trio[C].settings, timing=replace(TIMING, health_s=0.9))
+            trio[C].restart_agent()
+            await trio[C].engine.attach()
+            await trio[C].until(lambda seen: seen.state is ServerState.RUNNING)  # Locked, not hung.
+            backup.reset()
+
+            relay = relay_logs(trio[B].settings.layout.data)[-1]
+            size = relay.stat().st_size
+            writer.begin(many_inserts).cancel()
+            while relay.stat().st_size < size + 5000:
+                await asyncio.sleep(0.001)
+            await trio[B].engine.seal(Epoch(2))
+            await trio[A].engine.kill()
+            writer.reset()
+            await trio.lead(B, 2, acks=0)
+            assert await trio[B].number("SELECT COUNT(*) FROM shop.t") == 0
+
+    run(story())

@@ -1,24 +1,32 @@
 """Whole MariaDB and MySQL clusters with TLS, used as an application would use them."""
 
-import subprocess
-import sys
+import time
+from operator import itemgetter
 from urllib.parse import parse_qsl, urlsplit
 
 import pymysql
 import pytest
 from tests import servers
+from tests.integration.security.test_deployments import apply, cli
 
 from primacy.engines.mariadb.accounts import login
 from primacy.local.cluster import local_cluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.servers]
+_LINK = itemgetter(3, 10, 11)
+"""The upstream's port and the state of both threads, in SHOW REPLICA STATUS."""
 
 
-def secure_cluster(engine):
+def secure_cluster(engine, *, tls=True, nodes=3, more=None):
     server = servers.program(engine, f"{engine}d")
     settings = {"cluster": {"lease_ttl_s": 10.0}, engine: {"server": server, "user": "nobody"}}
     return local_cluster(
-        engine=engine, tls=True, settings=settings, partitions=False, timeout_s=240
+        engine=engine,
+        tls=tls,
+        nodes=nodes,
+        settings=settings | (more or {}),
+        partitions=False,
+        timeout_s=240,
     )
 
 
@@ -53,11 +61,43 @@ def test_nodes_and_certificates_change_while_running(engine):
         query(cluster, "CREATE TABLE app.t AS SELECT 7 AS id")
         before = set(cluster.nodes)
         cluster.resize(4)
-        rotate = [sys.executable, "-m", "primacy.cli.main", "certs", "rotate", "--ca"]
-        subprocess.run(rotate, cwd=cluster.config.directory, check=True, timeout=240)
+        cli(cluster, "certs", "rotate", "--ca")
         cluster.switchover(*set(cluster.nodes) - before)
         assert query(cluster, "SELECT @@server_id DIV 10000000") == ((10,),)
         query(cluster, "INSERT INTO app.t VALUES (8)")
         cluster.resize(3)
         cluster.switchover()
         assert query(cluster, "SELECT id FROM app.t") == ((7,), (8,))
+
+
+@pytest.mark.soak
+def test_running_cluster_moves_to_tls():
+    with secure_cluster("mariadb", tls=False) as cluster:
+        query(cluster, "CREATE TABLE app.t AS SELECT 7 AS id", ssl_disabled=True)
+        cli(cluster, "certs", "init")
+        for mode in ("allow", "prefer", "require"):
+            apply(cluster, {"tls": {"mode": mode}, "api": {"token_file": "primacy.token"}})
+        query(cluster, "INSERT INTO app.t VALUES (8)", ssl_ca=str(cluster.directory / "tls/ca.crt"))
+        with pytest.raises(pymysql.OperationalError, match=r"1045|3159"):
+            query(cluster, "SELECT 1", ssl_disabled=True)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("engine", ["mariadb", "mysql"])
+def test_cascade_reattaches_when_the_middle_node_dies(engine):
+    def wait_for_upstream(name):
+        deadline_s, path = time.monotonic() + 120, cluster.config.state_dir("a") / "run/db.sock"
+        wanted = {cluster.config.node(name).database_port, "Yes"}
+        with pymysql.connect(unix_socket=str(path)) as connection, connection.cursor() as cursor:
+            while not (
+                cursor.execute("SHOW REPLICA STATUS") and wanted == set(_LINK(cursor.fetchone()))
+            ):
+                assert time.monotonic() < deadline_s
+                time.sleep(0.2)
+
+    with secure_cluster(engine, nodes=4, more={"nodes": {"a": {"upstream": "b"}}}) as cluster:
+        wait_for_upstream("b")
+        cluster.kill("b")
+        wait_for_upstream(cluster.primary)
+        cluster.start("b")
+        wait_for_upstream("b")

@@ -67,8 +67,7 @@ class MySqlEngine(BinlogEngine):
 
     def _sequence_of_copy(self, position: str) -> int:
         """A copy has at least one epoch row. At 0, the planner would take it for empty."""
-        del position
-        return 1
+        return 1 if position else 0
 
     async def _log_end(self) -> tuple[int, str]:
         logged = await logged_set(self._settings)
