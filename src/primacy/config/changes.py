@@ -137,6 +137,13 @@ def _loads_code(variable: str) -> bool:
     return is_one_of(name, LOADS_CODE) or _LOADS_CODE_TOO.search(name) is not None
 
 
+def is_reload(changed: list[Changed]) -> bool:
+    """Whether running servers can load all of these changes, so that the primary need not move."""
+    sections = tuple(f"{each.section}." for each in ENGINE_KEYS.values() if each.reloads)
+    is_theirs = bool(changed) and all(each.key.startswith(sections) for each in changed)
+    return is_theirs and not needs_server_restart(changed)
+
+
 def needs_server_restart(changed: list[Changed]) -> bool:
     return any(each.key == "tls.mode" or NEEDS_SERVER.fullmatch(each.key) for each in changed)
 

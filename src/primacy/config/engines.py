@@ -40,6 +40,8 @@ class EngineKeys:
     """The argument of `pip install` that provides `driver`."""
     changeable_keys: str = ""
     """A pattern for the keys of its section that may change while the cluster runs."""
+    reloads: bool = False
+    """Whether a restarted agent makes the running server reload the other keys of its section."""
     restart_keys: str = ""
     """A pattern for the keys of its section that take effect only when the server starts."""
 
@@ -76,6 +78,7 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         demo_client="primacy.demo.postgresql_client:PostgresClient",
         router_session="primacy.routing.postgresql:PostgresSession",
         driver="psycopg",
+        reloads=True,
         requirement="primacy[postgresql]",
         changeable_keys=rf"hba|clone_mb_s|settings\.(?!{RUNS_CODE}$).+",
         restart_keys=rf"settings\.({NEEDS_RESTART})",

@@ -53,7 +53,7 @@ class SmallDisk:
         """With `is_kept` all that is on the disk stays, on the disk below."""
         beside = self.place.with_name(self.place.name + ".kept")
         if is_kept:
-            shutil.copytree(self.place, beside, ignore=shutil.ignore_patterns("*.sock"))
+            shutil.copytree(self.place, beside, ignore=shutil.ignore_patterns("*.sock", ".s.*"))
         run(["umount", "--lazy", str(self.place)])
         if is_kept:
             self.place.rmdir()

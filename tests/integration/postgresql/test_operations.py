@@ -138,7 +138,7 @@ def test_a_logical_slot_survives_a_failover_and_the_way_back():
 def test_the_router_withholds_a_cancel_and_explains_a_refusal():
     with start_cluster({"router": {"hold_s": 1.0}}) as cluster, ThreadPoolExecutor() as pool:
         primary = cluster.primary
-        with psycopg.connect(cluster.url, autocommit=True) as connection:
+        with psycopg.connect(cluster.url, autocommit=True, sslmode="disable") as connection:
             with commits_blocked(cluster):
                 commit = pool.submit(connection.execute, "CREATE TABLE waited (n int)")
                 eventually(lambda: "blocked" in command(cluster, "status").stdout)

@@ -31,10 +31,12 @@ from primacy.config import Config, ConfigRejected, Problem, path_of, warnings
 from primacy.config.changes import (
     changes,
     digest,
+    is_reload,
     needs_server_restart,
     refusals,
 )
 from primacy.config.loader import read_config_text
+from primacy.config.sections import PROFILES
 from primacy.coordination.api import Put, Store, Txn, unchanged
 from primacy.daemon.adapter import server_setting_problems
 from primacy.daemon.config_sync import PREVIOUS, parsed
@@ -97,7 +99,7 @@ def apply(
     after, text = _accepted(file, before.directory)
     changed = changes(before, after)
     problems = refusals(before, after)
-    if not problems and needs_server_restart(changed):
+    if not problems and (needs_server_restart(changed) or is_reload(changed)):
         known = server_setting_problems(before)  # A plugin's variables work although refused here.
         problems += [each for each in server_setting_problems(after) if each not in known]
     if REMOVED in Redactor(()).text(text):
@@ -118,7 +120,9 @@ def apply(
         else:
             parts = run_to_end(_unfinished(before, path, base, tell))
         if parts and not no_restart:
-            run_to_end(_restart(after, parts, progress, timeout_s, tell))
+            # A shorter lease would expire while the primary's agent restarts.
+            in_place = is_reload(changed) and after.lease_ttl_s >= PROFILES["default"]
+            run_to_end(_restart(after, parts, progress, timeout_s, tell, in_place=in_place))
     except PrimacyError as error:
         if is_json:
             ended = progress.answer(is_done=False, detail=str(error))
@@ -290,10 +294,16 @@ def _parts(needs_servers: bool) -> Parts:  # noqa: FBT001 - its one question.
 
 
 async def _restart(
-    config: Config, parts: Parts, progress: Progress, timeout_s: float, tell: Tell
+    config: Config,
+    parts: Parts,
+    progress: Progress,
+    timeout_s: float,
+    tell: Tell,
+    *,
+    in_place: bool,
 ) -> None:
     async with store_of(config) as store, singles_of(config) as singles:
         desk = ControlContext(store, roster(config), SystemClock(), singles)
         await rolling_restart.restart(
-            desk, parts=parts, progress=progress, timeout_s=timeout_s, tell=tell
+            desk, parts=parts, progress=progress, timeout_s=timeout_s, tell=tell, in_place=in_place
         )

@@ -67,7 +67,7 @@ def parts_of(*, databases: bool, agents: bool) -> tuple[tasks.Kind, ...]:
     return tuple(part for part in PARTS if wanted.get(part))
 
 
-async def restart(
+async def restart(  # noqa: PLR0913  # All but one are keywords.
     desk: ControlContext,
     *,
     parts: Sequence[tasks.Kind],
@@ -75,10 +75,11 @@ async def restart(
     only: NodeId | None = None,
     timeout_s: float = tasks.RESTART_WITHIN_S,
     tell: Tell = tell_nobody,
+    in_place: bool = False,
 ) -> None:
     """Replicas first, the primary last by a switchover; or `only` one of them. `progress` says how
     far it came, also when an error ends it: `Conflict` where it may not begin, else the error of
-    the step that failed."""
+    the step that failed. `in_place` restarts the primary's agent without a switchover."""
     wanted = tuple(part for part in PARTS if part in parts)
     if not wanted:
         raise Rejected("nothing to restart", hint="Use --databases, --agents, or both.")
@@ -92,7 +93,7 @@ async def restart(
         async with following(desk) as watch:
             belong = who_belongs(watch.view()) - desk.roster.cascaded
             roll = _Roll(desk, watch, wanted, belong, progress, timeout_s, tell)
-            await roll.all() if only is None else await roll.one(only)
+            await roll.all(in_place=in_place) if only is None else await roll.one(only)
     except* PrimacyError as group:
         failure = group.exceptions[0]
     if failure is not None:
@@ -109,7 +110,7 @@ class _Roll:
     timeout_s: float
     tell: Tell
 
-    async def all(self) -> None:
+    async def all(self, *, in_place: bool) -> None:
         """Whoever leads comes last, also where that has changed since the beginning."""
         self.begin()
         if "restart-agent" in self.parts:
@@ -121,7 +122,8 @@ class _Roll:
             node = next((each for each in left if primary is None or each != primary.node), None)
             if node is None:
                 node = left[0]
-                await self.switch_away_from(node)
+                if not in_place:
+                    await self.switch_away_from(node)
             await self.node(node)
             left.remove(node)
 
