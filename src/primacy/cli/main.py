@@ -60,6 +60,7 @@ COMMANDS = {
     "elect": "lock",
     "locks": "locks",
     "sql": "sql",
+    "export": "export",
     "demo": "processes",
     "sim": "simulate",
     "lab": "lab",

@@ -149,6 +149,9 @@ class Sqlite(Section):
     """A write transaction that is open for this long is rolled back."""
     statement_s: Seconds = 30.0
     """Time limit of one write request. Other writers wait while it runs."""
+    transaction_max_mb: Annotated[int, Field(ge=16, le=1_048_576)] = 8192
+    """Limit on the changes of one transaction. Updated and deleted rows count with their old
+    values."""
     read_idle_s: Seconds = 30.0
     """A cursor or read-only transaction that is idle for this long is closed."""
     read_total_s: Seconds = 300.0

@@ -47,6 +47,7 @@ from primacy.sqlwire.protocol import (
     Statement,
     after_transaction,
     excess_of,
+    raised_limit_s,
 )
 from primacy.sqlwire.tokens import later
 
@@ -187,7 +188,7 @@ class Core:
         line = self._line
         if line is None:  # Unreachable while is_in_transaction is cleared with the line.
             return None
-        deadline_s = self._now_s() + self.target.timeout_s
+        deadline_s = self._now_s() + raised_limit_s(self.state, self.target.timeout_s)
         try:
             answer = yield from self._asked(line, End(self._number(), is_commit), deadline_s)
         except Lost as lost:
@@ -210,7 +211,7 @@ class Core:
         line = self._line
         if line is None or generation != self.generation:
             raise rows_lost("its connection was lost")
-        deadline_s = self._now_s() + self.target.timeout_s
+        deadline_s = self._now_s() + raised_limit_s(self.state, self.target.timeout_s)
         try:
             answer = yield from self._asked(line, Fetch(self._number(), cursor), deadline_s)
         except Lost as lost:
@@ -252,7 +253,7 @@ class Core:
     def _run(self, asked: Asked, sent_in_vain: list[Lost]) -> Steps[Done]:
         """`sent_in_vain` hears of each answer that was lost."""
         self._admit(asked)
-        deadline_s = self._now_s() + self.target.timeout_s
+        deadline_s = self._now_s() + raised_limit_s(self.state, self.target.timeout_s)
         is_first = not self.is_in_transaction
         is_safe = is_first and (asked.is_read or asked.begin is not _NONE or bool(asked.key))
         while True:

@@ -105,6 +105,16 @@ class ConnectionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 DEFER = "defer_foreign_keys"
 
 
+TIME_LIMIT = "time_limit_s"
+TIME_LIMIT_MAX_S = 86_400
+
+
+def raised_limit_s(state: ConnectionState, limit_s: float) -> float:
+    """A time limit, as far as the client has raised it with `PRAGMA time_limit_s`."""
+    wanted_s = state.pragmas.get(TIME_LIMIT)
+    return limit_s if wanted_s is None else max(limit_s, min(wanted_s, TIME_LIMIT_MAX_S))
+
+
 def after_transaction(state: ConnectionState) -> ConnectionState:
     """A client's state once its transaction has ended."""
     if DEFER not in state.pragmas:

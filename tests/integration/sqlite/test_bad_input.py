@@ -53,14 +53,14 @@ MALFORMED = [
     "PRAGMA schema_version = 1",
     "DELETE FROM sqlite_schema",
     "DELETE FROM _primacy_position",
-    "VACUUM",
+    "VACUUM INTO 'other.db'",
     "WITH RECURSIVE n(i) AS (SELECT i FROM n) SELECT * FROM n",
 ]
 
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Served]:
-    with Served(tmp_path) as served:
+    with Served(tmp_path, limits={"transaction_bytes_max": 16 << 20}) as served:
         yield served
 
 

@@ -67,6 +67,7 @@ BLOBS = (
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     limits = {"transaction_idle_s": 60.0, "transaction_total_s": 60.0, "readers": 2}
+    limits["transaction_bytes_max"] = 16 << 20
     with Served(tmp_path_factory.mktemp("served"), limits=limits) as served:
         yield served
 

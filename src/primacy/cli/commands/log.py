@@ -11,8 +11,7 @@ import typer
 
 from primacy.cli.format import Json, console, printable, say, say_json, table
 from primacy.cli.options import JsonOption
-from primacy.engines.sqlite.storage.images import DATA
-from primacy.engines.sqlite.storage.sql_text import sql_of
+from primacy.engines.sqlite.storage.sql_text import sql_of_record
 from primacy.errors import Corrupt, Rejected
 from primacy.replication.gtid import GtidSet
 from primacy.replication.log import inspection
@@ -58,7 +57,7 @@ def dump_command(  # noqa: PLR0913  # The options of one command.
     """Print the records in order. With --json, print one object per line."""
     found = inspection.records(inspection.log_directory(directory), after=after, file=file)
     for each in islice(found, limit):
-        lines = list(sql_of(each.payload)) if sql and each.header.kind in DATA else []
+        lines = list(sql_of_record(each.header, each.payload)) if sql else []
         if is_json:
             told: dict[str, Json] = {"sql": list[Json](lines)} if sql else {}
             say_json({**record_json(each, has_payload=payload), **told}, is_compact=True)

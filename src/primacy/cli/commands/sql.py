@@ -23,12 +23,15 @@ from primacy.driver.exceptions import at_line
 from primacy.driver.scripts import is_complete, numbered_statements
 from primacy.driver.target import target_of
 from primacy.errors import PrimacyError, Rejected
+from primacy.sqlwire.protocol import TIME_LIMIT_MAX_S
 from primacy.textfile import decode_text, read_first_line, read_stream, stray_space_hint
 
 DEFAULT_URL = "primacy://127.0.0.1/"
 HISTORY = Path("~/.primacy_sql_history")
 HISTORY_LINES_MAX = 2000
 SCRIPT_BYTES_MAX = 1 << 30
+LONG_SCRIPT_CHARS = 256 << 10
+"""A longer script is probably a dump, which is one long transaction."""
 
 
 def sql(  # noqa: PLR0913 - one parameter per option is typer's way.
@@ -78,7 +81,11 @@ def sql(  # noqa: PLR0913 - one parameter per option is typer's way.
         elif sys.stdin.isatty():
             _converse(shell)
         else:
-            _run_script(shell, _standard_input())
+            script = _standard_input()
+            with suppress(Rejected):  # Release 0.1.0 lacks the pragma.
+                if len(script) > LONG_SCRIPT_CHARS:
+                    connection.execute(f"PRAGMA time_limit_s = {TIME_LIMIT_MAX_S}")
+            _run_script(shell, script)
             if connection.in_transaction:
                 connection.rollback()
                 raise Rejected(

@@ -132,6 +132,7 @@ def _settings(config: Config, node: NodeId, *, secret: bytes) -> SqliteSettings:
             read_total_s=sqlite.read_total_s,
             statement_s=sqlite.statement_s,
             requests_keep_s=sqlite.idempotency_keep_s,
+            transaction_bytes_max=sqlite.transaction_max_mb << 20,
             log_keep_bytes=sqlite.log_keep_mb << 20,
             reserve_bytes=sqlite.reserve_mb << 20,
         ),

@@ -20,8 +20,12 @@ from primacy.engines.sqlite.copies import Copies, Held, Maker
 from primacy.engines.sqlite.directory import database_in
 from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.errors import PrimacyError, Rejected
+from primacy.model import NodeId
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event, Sink, Value
+
+EXPORTER = NodeId("_export")
+"""The name under which `primacy export` asks for a copy. No node can have it."""
 
 STATUS_S = 1.0
 """Between two words to a receiver that waits for its copy."""
@@ -67,7 +71,7 @@ class CloneServer:
     async def _give(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         ends = ends_of(self._settings)
         request, challenge = await admitted(reader, writer, ends, Request)
-        if request.node not in self._settings.clone_doors:
+        if request.node != EXPORTER and request.node not in self._settings.clone_doors:
             raise Rejected(f"{request.node!r} is not a data node", hint="Check its configuration.")
         total_bytes = await asyncio.to_thread(self._size_bytes)
         await wire.send(writer, header(ends, request, challenge, total_bytes=total_bytes))

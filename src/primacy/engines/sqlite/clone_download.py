@@ -86,7 +86,7 @@ async def fetch(
         moved_at_s, moved_bytes = clock.now_s(), download.done_bytes
         while not download.is_whole:
             try:
-                await _receive(settings, donor, download, progress)
+                await receive_copy(settings, donor, download, progress)
             except (Declined, DiskFull):
                 raise
             except Unavailable as error:
@@ -113,7 +113,7 @@ async def ask_sums(settings: SqliteSettings, donor: NodeId, tables: Sequence[str
         return await wire.receive(reader, Sums, within_s=within_s, limit=SUMS_BYTES_MAX)
 
 
-async def _receive(
+async def receive_copy(
     settings: SqliteSettings, donor: NodeId, download: "Download", progress: ProgressSink
 ) -> None:
     """Over one connection, to the end of the copy."""
@@ -170,11 +170,11 @@ class Download:
         self._fd = -1
         """Of the file, from `begin` to `close`."""
 
-    def begin(self, directory: Directory) -> None:
+    def begin(self, directory: Directory | None) -> None:
         """From what an earlier call has of this donor's copy, or from nothing."""
         note = _note_in(self._path.parent)
         is_known = note is not None and note.donor == self._donor
-        if not is_known:
+        if not is_known and directory is not None:
             directory.clear_incoming()
         self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         if note is not None and is_known:

@@ -7,6 +7,7 @@ Nothing is removed here, and repeating the call writes the same directory:
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from primacy.engines.api import Branch, Diverged
 from primacy.engines.histories import parting
@@ -16,6 +17,7 @@ from primacy.engines.sqlite.tail_export import beginning
 from primacy.errors import Conflict, Corrupt, NotFound
 from primacy.replication.log.inspection import opened_until_damage
 from primacy.replication.log.reader import LogReader
+from primacy.replication.log.transactions import transactions
 from primacy.runtime.threads import to_its_end
 
 READ_BYTES = 4 << 20
@@ -45,6 +47,9 @@ def _save(
 ) -> Diverged:
     """What was purged of it is not there to be saved; no cut and no rewind goes back so far."""
     after, last = max(branch.first_sequence - 1, log.first.index), log.end.index
+    with suppress(Corrupt):  # Reported below.
+        if (first := next(transactions(log, after=after, until=last), None)) is not None:
+            after = max(first.first_index - 1, log.first.index)  # All parts of a large one.
     ident = f"{settings.node}-{branch.epoch}-{last}"
     words = "" if damage is None else damage.what
     with beginning(settings.layout.diverged / ident, log, after=after) as saving:

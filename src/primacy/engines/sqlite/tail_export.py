@@ -10,8 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TextIO
 
-from primacy.engines.sqlite.storage.images import DATA
-from primacy.engines.sqlite.storage.sql_text import sql_of
+from primacy.engines.sqlite.storage.sql_text import sql_of_record
 from primacy.engines.sqlite.tail_summary import TailSummary
 from primacy.errors import Corrupt
 from primacy.replication.log.inspection import commit_time
@@ -102,7 +101,7 @@ class TailExport:
         if is_own:
             lines.append(f"-- {header.kind.name}: primacy's own")
         try:
-            lines += sql_of(payload) if header.kind in DATA else ()
+            lines += sql_of_record(header, payload)
         except Corrupt as error:  # Its checksum is right: a newer release wrote it.
             lines.append(f"-- {_one_line(error.what)}")
         self._sql.writelines(f"{line}\n" for line in lines)

@@ -6,7 +6,7 @@ from primacy.engines.sqlite.storage.failures import NotInvertible
 from primacy.engines.sqlite.storage.images import DATA, Rows, Step, decode, quoted
 from primacy.engines.sqlite.storage.inverse import inverse_of
 from primacy.errors import Corrupt
-from primacy.replication.log.record import Header
+from primacy.replication.log.record import PART_PREFIX, Header, Kind, run_of
 
 TRANSACTIONS_MAX = 10_000
 ROWS_MAX = 100_000
@@ -29,9 +29,13 @@ class TailSummary:
     touched: set[str] = field(default_factory=set)
     """Tables whose rows were changed, primacy's own among them."""
     _obstacle: str = ""
+    _part_tables: set[str] = field(default_factory=set)
 
     def add(self, header: Header, payload: bytes) -> bool:
         """Whether it was primacy's own."""
+        if header.kind is Kind.PART:
+            self._add_part(header, payload)
+            return False
         steps: list[Step] = []
         if header.kind in DATA:
             try:
@@ -51,6 +55,21 @@ class TailSummary:
         )
         self.own_count += is_own
         return is_own
+
+    def _add_part(self, header: Header, payload: bytes) -> None:
+        """Only the last part counts as a transaction: without it, the others have no effect."""
+        run = run_of(header, payload)
+        if header.index == run[0]:
+            self._part_tables.clear()
+        for step in decode(payload[PART_PREFIX.size :]):
+            if isinstance(step, Rows):
+                self._part_tables |= {table.name for table in step.maps.values()}
+        self.count += 1
+        if header.index == run[-1]:
+            self.touched |= self._part_tables
+            self._hinders(header, "the transaction is too large to be undone")
+        else:
+            self.own_count += 1
 
     @property
     def obstacle(self) -> str:

@@ -45,11 +45,15 @@ class Kind(IntEnum):
     """A place at which a change of the sync set becomes valid. No data."""
     HEARTBEAT = 6
     CHECKPOINT = 7
+    """The primary has run VACUUM, and replicas do the same. It changes no data."""
     GTID_LIST = 8
     """Stands at the head of a file and nowhere else: not part of the sequence, not sent."""
     PART = 9
     """A piece of a large transaction (`transactions.py`). Needs feature level 2."""
 
+
+PART_PREFIX = struct.Struct("<II")
+"""Begins the payload of a PART record: its number, from 0, and the number of parts."""
 
 DATA = frozenset({Kind.ROWS, Kind.STATEMENT, Kind.DDL})
 """The records whose payload is a whole transaction."""
@@ -290,6 +294,18 @@ def plain_run(data: bytes, offset: int, *, after: Point, source: bytes) -> tuple
             break
         chain, index, offset = stored, its_index, end
     return offset, Point(epoch, index, int.from_bytes(chain, "little"))
+
+
+def run_of(header: Header, payload: bytes) -> range:
+    """The indexes that a record's transaction occupies if it is complete."""
+    if header.kind is not Kind.PART:
+        return range(header.index, header.index + 1)
+    number, count = PART_PREFIX.unpack_from(payload) if len(payload) > PART_PREFIX.size else (0, 0)
+    if number >= min(count, header.index):
+        raise Corrupt(
+            f"record {header.point.position} has an invalid part number", hint="Clone this node."
+        )
+    return range(header.index - number, header.index - number + count)
 
 
 def epoch_start(payload: bytes) -> EpochStart:

@@ -4,18 +4,14 @@ A transaction is one record, or a run of consecutive PART records that takes eff
 one. If another record interrupts the run, as after a failover, the transaction never happened.
 """
 
-import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from primacy.errors import Corrupt
 from primacy.replication.log.reader import LogReader
-from primacy.replication.log.record import DATA, Header, Kind, decode
+from primacy.replication.log.record import DATA, PART_PREFIX, Header, Kind, decode, run_of
 
 READ_BYTES = 1 << 20
-
-PART_PREFIX = struct.Struct("<II")
-"""Begins the payload of a PART record: its number, from 0, and the number of parts."""
 
 Record = tuple[Header, bytes]
 
@@ -63,18 +59,6 @@ def transactions(log: LogReader, *, after: int, until: int | None = None) -> Ite
                     after = run[-1]
                     break
             yield Transaction(header, header.index, header.kind in DATA, payload)
-
-
-def run_of(header: Header, payload: bytes) -> range:
-    """The indexes that a record's transaction occupies if it is complete."""
-    if header.kind is not Kind.PART:
-        return range(header.index, header.index + 1)
-    number, count = PART_PREFIX.unpack_from(payload) if len(payload) > PART_PREFIX.size else (0, 0)
-    if number >= min(count, header.index):
-        raise Corrupt(
-            f"record {header.point.position} has an invalid part number", hint="Clone this node."
-        )
-    return range(header.index - number, header.index - number + count)
 
 
 def record_at(log: LogReader, index: int) -> Record:

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
+from itertools import islice
 from typing import TypeVar
 
 from primacy.clock import Clock
@@ -28,6 +29,9 @@ from primacy.sqlwire.tokens import token_prefix
 from primacy.telemetry import Event, Sink
 
 T = TypeVar("T")
+
+PARTS_PER_SYNC = 4
+"""Syncing a large transaction all at once would look like a hung disk."""
 
 QUICK_BYTES_MAX = 256 << 10
 """More data than this is not handled on the event loop."""
@@ -133,16 +137,45 @@ class Committer:
     async def commit_changes(self, changes: Sequence[Change], *, is_quick: bool) -> None:
         """After `DiskFull` nothing was logged. After any other error the outcome is unknown."""
         now_us = self._now_us()
-        entries = [Entry(c.kind, c.payload, c.schema_hash, now_us) for c in changes]
-        await self._commit(entries, waits=True, is_quick=is_quick)
+        entries = [Entry(c.kind, c.payload, c.schema_hash, now_us) for c in changes if not c.parts]
+        if len(entries) == len(changes):
+            await self._commit(entries, waits=True, is_quick=is_quick)
+        else:
+            await self._commit_in_parts(changes, now_us)
         self.committed_groups += 1
+
+    async def _commit_in_parts(self, changes: Sequence[Change], now_us: int) -> None:
+        """Stream a group with a large transaction, which has no effect without its last part."""
+        log, start = self._log, self._log.end.index
+        entries = (
+            Entry(change.kind, payload, change.schema_hash, now_us)
+            for change in changes
+            for payload in (change.parts.drain() if change.parts else [change.payload])
+        )
+
+        def append_next() -> bytes:
+            if log.end.index % PARTS_PER_SYNC == 0:
+                log.sync()
+            return log.append(list(islice(entries, 1)), epoch=self._epoch, source=self._node)
+
+        try:
+            while data := await self.worker.run(append_next):
+                if self.outside.appended is not None:
+                    self.outside.appended(data, log.end.index - 1, log.end)
+        except DiskFull as error:
+            await self.worker.run(self.writer.rollback)
+            if len(changes) > 1 and log.end.index > start:  # Whole ones may have been logged.
+                raise Unavailable(error.what, hint=error.hint) from error
+            await self.worker.run(log.sync)
+            raise
+        await self._commit([], waits=True, is_quick=False)
 
     async def _commit(self, entries: Sequence[Entry], *, waits: bool, is_quick: bool) -> None:
         log, outside, after = self._log, self.outside, self._log.end.index
         append = partial(log.append, entries, epoch=self._epoch, source=self._node)
         try:
             data = await self.call(append, is_quick=is_quick)
-            if outside.appended is not None:
+            if data and outside.appended is not None:
                 outside.appended(data, after, log.end)
             end = await self.worker.run(log.sync)
             if waits:

@@ -8,7 +8,9 @@ from primacy.engines.sqlite.server.jobs import Job
 from primacy.engines.sqlite.storage.pragmas import FLAGS
 from primacy.engines.sqlite.storage.recorder import Change
 from primacy.engines.sqlite.storage.runner import Result, weight_of
+from primacy.engines.sqlite.storage.statements import words_of
 from primacy.engines.sqlite.storage.writer import Writer
+from primacy.sqlwire.keywords import first_word
 from primacy.sqlwire.protocol import (
     PAGE_BYTES,
     PAGE_ROWS_MAX,
@@ -18,6 +20,7 @@ from primacy.sqlwire.protocol import (
     Parameters,
     Row,
     Run,
+    raised_limit_s,
 )
 
 QUICK_EXECUTIONS_MAX = 16
@@ -44,6 +47,15 @@ def is_quick(writer: Writer, job: Job) -> bool:
                 if isinstance(value, _SIZED) and len(value) > QUICK_VALUE_BYTES_MAX:
                     return False
     return True
+
+
+def is_vacuum(job: Job) -> bool:
+    """Whether a request is a plain VACUUM, which has to run outside any transaction."""
+    run = job.request
+    if type(run) is not Run or job.begins or job.state.pragmas.get("query_only"):
+        return False
+    sql, _ = _only(run) or ("", ())
+    return first_word(sql) == "VACUUM" and words_of(sql)[1:] in ([], ["MAIN"])
 
 
 def run_alone(
@@ -114,6 +126,7 @@ def done_of(
 
 def job_failure(job: Job, error: BaseException, writer: Writer, limit_s: float) -> Failure:
     """The answer to a job whose statement has just failed."""
+    limit_s = raised_limit_s(job.state, limit_s)
     failure = failure_of(timed_out(limit_s) if job.has_timed_out else error, job.request.number)
     return replace(failure, state=writer.client.state)
 

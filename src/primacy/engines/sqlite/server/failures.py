@@ -63,7 +63,7 @@ def failure_of(error: BaseException, number: int, *, is_in_transaction: bool = F
 def timed_out(limit_s: float) -> Rejected:
     return Rejected(
         f"the statement was interrupted at the time limit of {limit_s:g} s",
-        hint="Nothing was applied. Add an index, or do the work in smaller parts.",
+        hint="Nothing was applied. Add an index, or raise the limit with PRAGMA time_limit_s.",
     )
 
 

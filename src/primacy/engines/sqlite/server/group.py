@@ -1,5 +1,7 @@
 """The transactions that have run but are not logged yet, and will share one commit."""
 
+from itertools import accumulate
+
 import apsw
 from msgspec.structs import force_setattr
 
@@ -53,13 +55,16 @@ class Group:
             self.changes.append(change)
             self.size_bytes += len(change.payload)
             job.has_written = True
+            if change.parts is not None:
+                self.size_bytes += change.parts.size_bytes
         self.answers.append((job, answer, len(self.changes)))
 
     async def flush(self) -> bool:
         """Commit and answer. Returns False if the disk was full; other errors end the pipeline."""
         committer, answers, changes = self._committer, self.answers, self.changes
         is_quick = self.is_quick and self.size_bytes <= QUICK_BYTES_MAX
-        first = committer.end_index
+        counts = (1 if each.parts is None else each.parts.part_count for each in changes)
+        indexes = list(accumulate(counts, initial=committer.end_index))
         self._reset()
         try:
             if changes:
@@ -77,7 +82,7 @@ class Group:
             raise
         for job, answer, count in answers:
             if type(answer) is Done:
-                force_setattr(answer, "token", f"{committer.token_prefix}{first + count}")
+                force_setattr(answer, "token", f"{committer.token_prefix}{indexes[count]}")
             job.answer(answer)
         return True
 

@@ -19,7 +19,7 @@ from primacy.engines.sqlite.server.failures import ERRORS, failure_of
 from primacy.engines.sqlite.server.group import Group, rolled_back
 from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job, Left
 from primacy.engines.sqlite.storage.failures import GroupLost, TooLarge, is_damage
-from primacy.sqlwire.protocol import ROLLED_BACK, Branch, Done, End, Failure, Run
+from primacy.sqlwire.protocol import ROLLED_BACK, Branch, Done, End, Failure, Run, raised_limit_s
 
 SHARE_S = 0.01
 """For how long a group waits for the transaction on top of it."""
@@ -35,7 +35,6 @@ class InteractiveTransaction:
         self._writer = committer.writer
         self._scope = self._writer.transaction()
         self._began_s = committer.clock.now_s()
-        self._until_s = self._began_s + committer.limits.transaction_total_s
         self._shared: list[tuple[Job, Run, Answer]] = []
         """What it has run on top of other transactions."""
         self._damage: BaseException | None = None
@@ -83,13 +82,13 @@ class InteractiveTransaction:
         """The client's next request. None if the transaction has to end, which the client learns
         from its next request."""
         inbox, group, now_s = self._inbox, self._group, self._committer.clock.now_s
-        until_s = min(self._until_s, now_s() + self._committer.limits.transaction_idle_s)
+        until_s = self._deadline_s()
         while not inbox.is_aborting:
             left_s = (self._began_s + SHARE_S if group.answers else until_s) - now_s()
             if left_s <= 0:
                 if not (group.answers and await self._step_aside()):
                     return None
-                until_s = min(self._until_s, now_s() + self._committer.limits.transaction_idle_s)
+                until_s = self._deadline_s()
             elif not inbox.held:
                 timer = asyncio.get_running_loop().call_later(left_s + 0.001, inbox.wake)
                 await inbox.news(wants_jobs=False)
@@ -101,6 +100,13 @@ class InteractiveTransaction:
                 if isinstance(item, Job):
                     item.answer(expired(item.request.number))
         return None
+
+    def _deadline_s(self) -> float:
+        limits, state = self._committer.limits, self._writer.client.state
+        return min(
+            self._began_s + raised_limit_s(state, limits.transaction_total_s),
+            self._committer.clock.now_s() + raised_limit_s(state, limits.transaction_idle_s),
+        )
 
     async def _step_aside(self) -> bool:
         """Let the group commit first. Returns False if this transaction could not be restored."""
@@ -163,7 +169,8 @@ def expired(number: int) -> Failure:
         Branch.CONFLICT,
         "the transaction was rolled back: it was idle or open for too long",
         "Call rollback() and run it again from its beginning. The limits are "
-        "sqlite.transaction_idle_s and sqlite.transaction_total_s.",
+        "sqlite.transaction_idle_s and sqlite.transaction_total_s;"
+        " PRAGMA time_limit_s raises both.",
     )
 
 

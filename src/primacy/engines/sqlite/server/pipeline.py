@@ -13,9 +13,16 @@ from functools import partial
 from typing import cast
 
 import apsw
+from msgspec.structs import replace
 
 from primacy.engines.sqlite.server.committer import Committer, InDoubt, State
-from primacy.engines.sqlite.server.execution import done_of, is_quick, job_failure, run_alone
+from primacy.engines.sqlite.server.execution import (
+    done_of,
+    is_quick,
+    is_vacuum,
+    job_failure,
+    run_alone,
+)
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
 from primacy.engines.sqlite.server.group import GROUP_BYTES_MAX, Group
 from primacy.engines.sqlite.server.idempotency import IdempotencyTable
@@ -30,10 +37,11 @@ from primacy.engines.sqlite.server.jobs import (
     why_unwanted,
 )
 from primacy.engines.sqlite.storage.failures import RECLONE, GroupLost, is_damage
+from primacy.engines.sqlite.storage.recorder import Change
 from primacy.errors import Conflict, PrimacyError
 from primacy.replication.log.record import Kind
 from primacy.runtime.files import DiskFull
-from primacy.sqlwire.protocol import Failure, Run
+from primacy.sqlwire.protocol import Done, Failure, Run
 
 QUICK_JOBS_MAX = 256
 """More requests than this would hold up the event loop, however small each one is."""
@@ -148,7 +156,7 @@ class Pipeline:
             await group.flush()
             return
         if not group.is_open:
-            if not committer.has_space(jobs):
+            if not committer.has_space(jobs) or (not quick and await self._vacuum_among(jobs)):
                 return
             await group.open()
         group.is_quick &= quick
@@ -159,6 +167,29 @@ class Pipeline:
             first.answer(failure)
         else:
             await InteractiveTransaction(committer, self.inbox, group).run(first)
+
+    async def _vacuum_among(self, jobs: list[Job]) -> bool:
+        """If a job is VACUUM, run it alone and put the others back. No group may be open."""
+        job, committer = next(filter(is_vacuum, jobs), None), self.committer
+        if job is None:
+            return False
+        self.inbox.put_back([each for each in jobs if each is not job])
+        failure = why_unwanted(job, committer.clock.now_s())
+        committer.runs(job)
+        try:
+            if failure is None:
+                await committer.worker.run(self._writer.vacuum)
+        except ERRORS as error:
+            failure = replace(self._failure(job, error), state=job.state)
+        finally:
+            committer.runs(None)
+        if failure is not None:
+            job.answer(failure)
+            return True
+        await self._group.open()
+        done = Done(job.request.number, None, [], 0, -1, 0, "", is_in_transaction=False)
+        self._group.add(job, done, Change(Kind.CHECKPOINT, b"", self._writer.schema_hash))
+        return True
 
     async def _run_whole(self, jobs: list[Job], *, quick: bool) -> None:
         """Run requests that are each a whole transaction."""

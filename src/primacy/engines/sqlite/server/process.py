@@ -31,7 +31,7 @@ from primacy.replication.pull.acks import Requirement
 from primacy.replication.pull.server import PullServer
 from primacy.replication.pull.source import Identity
 from primacy.runtime.page import PageReader
-from primacy.sqlwire.protocol import Branch
+from primacy.sqlwire.protocol import Branch, raised_limit_s
 from primacy.sqlwire.scram import Verifier
 from primacy.telemetry import Event, Sink
 
@@ -233,7 +233,7 @@ class SqliteServer:
                 continue
             took_s = self._clock.now_s() - pipeline.committer.running_since_s
             is_unwanted = job.is_withdrawn or pipeline.inbox.is_aborting
-            if is_unwanted or took_s > self.spec.limits.statement_s:
+            if is_unwanted or took_s > raised_limit_s(job.state, self.spec.limits.statement_s):
                 job.has_timed_out |= not is_unwanted
                 pipeline.committer.interrupt(job)
                 self._events(Event("sql-statement-interrupted", {"after_s": took_s}))

@@ -14,7 +14,7 @@ from primacy.engines.sqlite.storage.failures import opening
 from primacy.engines.sqlite.storage.wal_sync import sync_commits
 from primacy.errors import Rejected
 from primacy.replication.log.log import Log
-from primacy.replication.log.record import Header, Kind, Point, decode
+from primacy.replication.log.record import Header, Kind, Point
 from primacy.replication.pull.retention import let_go_of_receivers
 from primacy.runtime.files import free_bytes
 
@@ -51,8 +51,9 @@ class Replay:
     def step(self) -> Point:
         """About `READ_BYTES` of it. Returns where the database is then."""
         if not self.is_done:
-            records = list(decode(self._log.read(self.applied.index, bytes_max=READ_BYTES)))
-            self._applier.apply(records)
+            records = self._applier.advance(self._log, bytes_max=READ_BYTES)
+            if not records:  # The rest is an unfinished transaction, which the next epoch voids.
+                self._applier.skip_to(self._log.durable)
             self.heartbeat = newest_heartbeat(records) or self.heartbeat
         return self.applied
 

@@ -23,7 +23,7 @@ from primacy.engines.sqlite.storage.images import DATA
 from primacy.errors import Conflict, PrimacyError, Unavailable
 from primacy.model import Address, Epoch
 from primacy.replication.log.log import Log
-from primacy.replication.log.record import ORIGIN_POINT, Point, decode
+from primacy.replication.log.record import ORIGIN_POINT, Kind, Point
 from primacy.replication.pull.follower import Receiver, ReceiverState
 from primacy.replication.pull.receiver import Following
 from primacy.runtime.worker import Worker
@@ -226,7 +226,9 @@ class Replica:
             try:
                 until = self._log.durable.index
                 while self._may_apply() and self._applied.index < until:
-                    self._applied = await self._apply_group(applier)
+                    before, self._applied = self._applied, await self._apply_group(applier)
+                    if self._applied == before:
+                        break  # The rest of a large transaction is still to come.
                     self._on_applied(self._applied, has_data=self._had_data)
                     self._on_heartbeat(self._heartbeat)
                     self.receiver.applied(self._applied)
@@ -263,10 +265,14 @@ class Replica:
 
     def _apply_some(self, applier: Applier) -> Point:
         """In its thread."""
-        reached = applier.position.index
-        records = list(decode(self._log.read(reached, bytes_max=GROUP_BYTES, until=self._wanted())))
-        applier.apply(records)
-        self._had_data = any(header.kind in DATA for header, _ in records)
+        records = applier.advance(self._log, until=self._wanted(), bytes_max=GROUP_BYTES)
+        kinds = {header.kind for header, _ in records}
+        self._had_data = Kind.PART in kinds or not DATA.isdisjoint(kinds)
+        if Kind.CHECKPOINT in kinds:
+            try:
+                applier.vacuum()
+            except (PrimacyError, apsw.Error) as error:
+                self._events(Event("sql-vacuum-failed", {"why": str(error)[:300]}))
         self._heartbeat = newest_heartbeat(records) or self._heartbeat
         return applier.position
 

@@ -28,6 +28,7 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     read_total_s: float = 300.0
     statement_s: float = 30.0
     """One request at the writer. Others wait meanwhile."""
+    transaction_bytes_max: int = StorageSettings().transaction_bytes_max
     waiting_max: int = 4096
     """Requests that wait for the writer. Above, newcomers are refused."""
     group_max: int = 1024
@@ -88,7 +89,12 @@ class Spec(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     @property
     def storage(self) -> StorageSettings:
         state_dir = Path(self.directory).parent if self.control_path else None
-        return StorageSettings(logging=self.logging, state_dir=state_dir)
+        return StorageSettings(
+            logging=self.logging,
+            state_dir=state_dir,
+            transaction_bytes_max=self.limits.transaction_bytes_max,
+            reserve_bytes=self.limits.reserve_bytes,
+        )
 
 
 def read_spec(path: Path) -> Spec:

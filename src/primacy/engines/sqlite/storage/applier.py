@@ -10,13 +10,14 @@ tables are written through their shadow tables and must not be queried on this c
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import groupby
+from itertools import takewhile
 from pathlib import Path
 
 import apsw
 import msgspec
 
-from primacy.engines.sqlite.storage import counters, external_writes, position
+from primacy.engines.sqlite.storage import counters, external_writes, maintenance, position
+from primacy.engines.sqlite.storage.batches import check_order, check_tail, joined, name_of
 from primacy.engines.sqlite.storage.connection import (
     VALUE_BYTES_MAX,
     StorageSettings,
@@ -35,6 +36,7 @@ from primacy.engines.sqlite.storage.failures import (
     RowExists,
     SchemaMismatch,
     StatementDiffers,
+    TooLarge,
 )
 from primacy.engines.sqlite.storage.images import (
     DATA,
@@ -53,17 +55,17 @@ from primacy.engines.sqlite.storage.images import (
 from primacy.engines.sqlite.storage.inverse import inverse_of
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.tables import Binding, TableSql
-from primacy.errors import Conflict, Rejected, Unavailable
+from primacy.errors import Rejected, Unavailable
+from primacy.replication.log import record
+from primacy.replication.log.reader import LogReader, Purged
 from primacy.replication.log.record import Header, Kind, Point
+from primacy.replication.log.transactions import READ_BYTES, Record, Transaction, transactions
 from primacy.runtime.files import DiskFull, free_bytes
 
 WAL_INDEX_BYTES = 64 << 10
 """With less free than its index of the WAL grows by, SQLite says that reading or writing failed."""
 
 MAKE_SPACE = "Free space in the node's state directory, and replication will resume."
-
-Unit = tuple[Header, list[Step]]
-"""A record, and what it did."""
 
 KNOWN_MAX = 1_000
 """Maps of tables that are remembered: their numbers change with a primary's schema."""
@@ -108,6 +110,50 @@ class Applier:
     def close(self) -> None:
         self._connection.close()
 
+    def advance(
+        self, log: LogReader, *, until: int | None = None, bytes_max: int = READ_BYTES
+    ) -> list[Record]:
+        """Apply the next batch of records, or the next large transaction, in one commit.
+
+        Returns the records; for a large transaction, only its last header. Returns none if the log
+        has no further complete transaction up to `until`, by default its durable end.
+        """
+        after, until = self.position.index, log.durable.index if until is None else until
+        found = record.decode(log.read(after, bytes_max=bytes_max, until=until))
+        if batch := list(takewhile(lambda each: each[0].kind is not Kind.PART, found)):
+            self.apply(batch)
+            return batch
+        large = next(transactions(log, after=after, until=until), None)
+        if large is None:
+            return []
+        try:
+            self._apply_large(large)
+        except Purged as error:
+            raise ApplyFailed(error.what, hint=RECLONE) from error
+        return [(large.header, b"")]
+
+    def _apply_large(self, large: Transaction) -> None:
+        self._at = large.header
+        with self._committing(large.header.point):
+            for payload in large.payloads():
+                self._apply_steps(decode(payload))
+                self._flush()
+            if large.has_changes:
+                self._check_schema()
+
+    def skip_to(self, point: Point) -> None:
+        """Pass over the parts of an unfinished transaction. Should it be completed after all,
+        `advance` reads them again."""
+        with self._committing(point):
+            pass
+
+    def vacuum(self) -> None:
+        """Reclaim free space, keeping all rowids."""
+        try:
+            maintenance.vacuum(self._connection, self._recording, self._settings)
+        finally:
+            self._for_rows()
+
     def apply(self, records: Sequence[tuple[Header, bytes]]) -> None:
         """All of them or none. `ApplyFailed` and its kinds: this copy must be cloned again."""
         done = self.position.index
@@ -136,36 +182,15 @@ class Applier:
         `records`: exactly those, oldest first. `NotInvertible` where one of them has no inverse,
         `ApplyFailed` where the file is not as they left it; then nothing was done.
         """
-        self._check_tail(records, to)
+        check_tail(records, to, self.position)
         steps = [inverse_of(decode(data)) if h.kind in DATA else [] for h, data in records]
-        self._cursor.execute("BEGIN IMMEDIATE")
-        try:
-            self._check_alone()
+        with self._committing(to):
             for (header, _), its_steps in zip(reversed(records), reversed(steps), strict=True):
                 self._at = header
                 if its_steps:
                     self._check_schema()
                 for step in its_steps:
                     self._take_back(step)
-            position.write(self._cursor.execute, to)
-            self._cursor.execute("COMMIT")
-            self._recording.is_committed()
-        except BaseException as error:
-            self._give_up()
-            if isinstance(error, apsw.Error):
-                raise self._translated(error) from error
-            raise
-        self.position = to
-
-    def _check_tail(self, records: Sequence[tuple[Header, bytes]], to: Point) -> None:
-        indices = [header.index for header, _ in records]
-        ends_here = bool(records) and records[-1][0].point == self.position
-        if not ends_here or indices != list(range(to.index + 1, self.position.index + 1)):
-            raise Conflict(
-                f"{len(records)} records are not the tail of the log between {to} and "
-                f"{self.position}",
-                hint="Read the log from the point to rewind to, up to the database's position.",
-            )
 
     def _take_back(self, step: Step) -> None:
         if not isinstance(step, Rows):
@@ -186,17 +211,21 @@ class Applier:
     def _apply_group(
         self, todo: Sequence[tuple[Header, bytes]], steps: Sequence[list[Step]]
     ) -> None:
-        self._cursor.execute("BEGIN IMMEDIATE")
-        try:
-            self._check_alone()
-            _check_order(todo, after=self.position)
+        with self._committing(todo[-1][0].point):
+            check_order(todo, after=self.position)
             units = zip([header for header, _ in todo], steps, strict=True)
-            for header, its_steps in units if self._is_row_by_row else _joined(units):
+            for header, its_steps in units if self._is_row_by_row else joined(units):
                 if its_steps:
                     self._at = header
                     self._apply_record(its_steps)
+
+    @contextmanager
+    def _committing(self, reached: Point) -> Iterator[None]:
+        self._cursor.execute("BEGIN IMMEDIATE")
+        try:
+            self._check_alone()
+            yield
             self._flush()
-            reached = todo[-1][0].point
             position.write(self._cursor.execute, reached)
             commit(self._connection)
             self._recording.is_committed()
@@ -219,6 +248,11 @@ class Applier:
         is_ddl = at.kind is Kind.DDL
         if not is_ddl:
             self._check_schema()
+        self._apply_steps(steps)
+        if is_ddl:
+            self._check_schema()
+
+    def _apply_steps(self, steps: list[Step]) -> None:
         for step in steps:
             match step:
                 case Rows():
@@ -230,14 +264,12 @@ class Applier:
                 case Counters():
                     self._flush()
                     counters.apply(self._connection, step)
-        if is_ddl:
-            self._check_schema()
 
     def _check_schema(self) -> None:
         at, schema = self._at, self._recording.schema
         if at.schema_hash != schema.hash:
             raise SchemaMismatch(
-                f"record {_name(at)} is for schema {at.schema_hash:016x}, "
+                f"record {name_of(at)} is for schema {at.schema_hash:016x}, "
                 f"this file has {schema.hash:016x}",
                 hint=RECLONE,
             )
@@ -271,7 +303,7 @@ class Applier:
         for row in rows:
             table = self._numbered.get(row.table)
             if table is None:
-                what = f"record {_name(self._at)} has rows of table {row.table}, and no map of it"
+                what = f"record {name_of(self._at)} has rows of table {row.table}, and no map of it"
                 raise SchemaMismatch(what, hint=RECLONE)
             if type(row) is Insert:
                 sql = table.insert
@@ -315,9 +347,9 @@ class Applier:
 
     def _which(self) -> str:
         if self._suspect is None:
-            return f"a row of record {_name(self._at)} or shortly before it"
+            return f"a row of record {name_of(self._at)} or shortly before it"
         header, table, row = self._suspect
-        return f"row {row.rowid} of {table.table.name} in record {_name(header)}"
+        return f"row {row.rowid} of {table.table.name} in record {name_of(header)}"
 
     def _table(self, raw: msgspec.Raw) -> tuple[int, TableSql]:
         """The number that the record gives it, and its SQL."""
@@ -327,7 +359,7 @@ class Applier:
             named = decode_table(raw)
             table = self._tables.get(named.name)
             if table is None:
-                what = f"record {_name(self._at)} names table {named.name}, which is not here"
+                what = f"record {name_of(self._at)} names table {named.name}, which is not here"
                 raise SchemaMismatch(what, hint=RECLONE)
             if len(self._known) >= KNOWN_MAX:
                 self._known.clear()
@@ -340,9 +372,8 @@ class Applier:
         self._flush()
         if not self._is_repeating:
             self._for_statements()
-        events = self._recording.events
-        self._recording.capture.cut(0)
-        self._recording.capture.fold_from(0)
+        capture = self._recording.capture
+        capture.cut(0)
         self._time.now_ms = step.now_ms
         self._chance.reseed(step.seed)
         self._connection.set_last_insert_rowid(step.last_insert_rowid)
@@ -351,13 +382,18 @@ class Applier:
                 self._connection.execute(step.sql, step.params).fetchall()
         except apsw.ConstraintError as error:
             raise StatementDiffers(
-                f"a statement of record {_name(self._at)} fails here: {error}: {step.sql[:80]!r}",
+                f"a statement of record {name_of(self._at)} fails here: {error}: {step.sql[:80]!r}",
                 hint=RECLONE,
             ) from error
+        finally:
+            if isinstance(capture.problem, TooLarge):
+                raise DiskFull(capture.problem.what, hint=MAKE_SPACE)
         changed, digest = self._connection.changes(), self._recording.digest(0)
+        count = capture.count
+        capture.cut(0)
         if (changed, digest) != (step.rows_affected, step.rows_digest):
             raise StatementDiffers(
-                f"a statement of record {_name(self._at)} changed {len(events)} rows, {changed} of "
+                f"a statement of record {name_of(self._at)} changed {count} rows, {changed} of "
                 f"them itself, digest {digest:08x}; on the primary {step.rows_affected} itself, "
                 f"digest {step.rows_digest:08x}: {step.sql[:80]!r}",
                 hint=RECLONE,
@@ -440,40 +476,3 @@ class Applier:
                     f"the records after {self.position} do not fit this file: {error}",
                     hint=RECLONE,
                 )
-
-
-def _name(header: Header) -> str:
-    return f"{header.epoch}/{header.index}"
-
-
-def _joined(units: Iterable[Unit]) -> Iterator[Unit]:
-    """The same, but neighbours that only write rows of the same tables as one: most of them do, and
-    then a record costs more than its row."""
-    for alike, neighbours in groupby(units, _schema_and_tables):
-        if alike is None:
-            yield from neighbours
-            continue
-        group = list(neighbours)
-        rows = [row for _, (step,) in group if type(step) is Rows for row in step.rows]
-        yield group[-1][0], [Rows(alike[1], rows)]
-
-
-def _schema_and_tables(unit: Unit) -> tuple[int, tuple[msgspec.Raw, ...]] | None:
-    """None for a record that does not only write rows."""
-    header, steps = unit
-    if len(steps) == 1 and type(steps[0]) is Rows:
-        return header.schema_hash, steps[0].tables
-    return None
-
-
-def _check_order(records: Sequence[tuple[Header, bytes]], *, after: Point) -> None:
-    """One behind the other, and none of an older epoch."""
-    indices = [header.index for header, _ in records]
-    epochs = [after.epoch, *(header.epoch for header, _ in records)]
-    first = after.index + 1
-    if indices != list(range(first, first + len(records))) or epochs != sorted(epochs):
-        raise Conflict(
-            f"records {_name(records[0][0])} to {_name(records[-1][0])} do not follow "
-            f"{after.position} one by one",
-            hint="Read the log again from the position of the database.",
-        )

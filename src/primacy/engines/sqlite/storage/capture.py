@@ -7,9 +7,12 @@ limit is interrupted at once.
 The hook sees neither AUTOINCREMENT counters nor rollbacks; call `cut` after a rollback.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
+from pathlib import Path
 
 import apsw
+import msgspec
 
 from primacy.engines.sqlite.storage.failures import TooLarge
 from primacy.engines.sqlite.storage.images import (
@@ -17,42 +20,31 @@ from primacy.engines.sqlite.storage.images import (
     INSERT,
     OPAQUE,
     UPDATE,
-    Counters,
-    Ddl,
+    Event,
     Images,
     RowTuple,
-    Statement,
     Value,
-    digest,
     encode,
 )
 from primacy.engines.sqlite.storage.schema import Table
-from primacy.replication.log.record import HEADER_BYTES, RECORD_BYTES_MAX
+from primacy.engines.sqlite.storage.spool import PAYLOAD_BYTES_MAX, SizeLimit, Spool, unsplittable
 
-Event = RowTuple | Statement | Ddl | Counters
-
-EVENTS_MAX = 1_000_000
-"""Rows of one transaction. Its record is too large long before: this bounds memory."""
-
-PAYLOAD_BYTES_MAX = RECORD_BYTES_MAX - HEADER_BYTES
-
-FOLDED_LENGTH = 3
-"""A folded row keeps only its tag, table and rowid."""
-
-
-def too_large() -> TooLarge:
-    return TooLarge(
-        f"the transaction exceeds the limit of {RECORD_BYTES_MAX >> 20} MiB of changes "
-        f"or {EVENTS_MAX} rows",
-        hint="Split it into several transactions.",
-    )
+PART_BYTES = 1 << 20
+"""Changes move from memory to the spool whenever they exceed this size."""
 
 
 class Capture:
     """The changes of the open transaction on one connection."""
 
-    def __init__(self, connection: apsw.Connection, *, images: Images) -> None:
+    def __init__(
+        self, connection: apsw.Connection, *, images: Images, limit: SizeLimit | None
+    ) -> None:
         self.events: list[Event] = []
+        """The newest changes. Earlier ones are in `spool`."""
+        self.spool: Spool | None = None
+        self.limit = limit
+        self.maps: dict[int, msgspec.Raw] = {}
+        """The encoded description of each table, by its number."""
         self.problem: Exception | None = None
         self.opaque_count = 0
         self.blobs: list[tuple[Table, int, int, list[Value]]] = []
@@ -60,9 +52,10 @@ class Capture:
         the value belongs, which nobody knows before it is written."""
         self.size_bytes = 0
         """The encoded size of `events`."""
-        self.folded_digest: int | None = None
-        """The digest of the current statement's folded rows, if there are any."""
-        self._fold_from: int | None = None
+        self.is_provisional = False
+        """The current statement is expected to replace its rows in the log."""
+        self._directory = Path(connection.filename).parent
+        self._is_lost = False
         self._tables: dict[str, Table] = {}
         self._numbers: dict[str, int] = {}
         """Of the tables whose rows can be seen."""
@@ -81,36 +74,57 @@ class Capture:
     def stop(self) -> None:
         self._connection.preupdate_hook(None)
 
+    @property
+    def count(self) -> int:
+        """The number of changes so far, which serves as a mark."""
+        return len(self.events) + (0 if self.spool is None else self.spool.event_count)
+
+    def rows_since(self, mark: int) -> Iterator[RowTuple]:
+        start = mark - (self.count - len(self.events))
+        older = self.spool.events_since(mark) if self.spool is not None and start < 0 else ()
+        return (each for each in chain(older, self.events[max(0, start) :]) if type(each) is tuple)
+
     def cut(self, mark: int) -> None:
-        """SQLite has undone what came behind `mark`."""
-        self.size_bytes = self.size_bytes - _size_of(self.events[mark:]) if mark else 0
-        del self.events[mark:]
-        self.folded_digest = self._fold_from = None
+        """Forget the changes after `mark`, which SQLite has undone."""
+        if not mark:
+            self.events.clear()
+            self.spool, self.size_bytes, self._is_lost = None, 0, False
+        elif (start := mark - (self.count - len(self.events))) >= 0:
+            self.size_bytes -= _size_of(self.events[start:])
+            del self.events[start:]
+        elif self.spool is not None and not self._is_lost:
+            self.events[:] = self.spool.cut(mark)
+            self.size_bytes = _size_of(self.events)
+        self.is_provisional = False
         self.problem = None
         self.opaque_count = 0
         self.blobs.clear()
 
-    def fold_from(self, mark: int | None) -> None:
-        """Rows after `mark` will be logged as a statement, so only their digest has to fit."""
-        self._fold_from = mark
-
     def add(self, event: Event) -> None:
-        """Raises `TooLarge` as soon as the transaction no longer fits into a log record."""
+        """Raises `TooLarge`, after which the whole transaction has to be undone."""
         self.events.append(event)
         self.size_bytes += len(encode(event))
-        if self.size_bytes > PAYLOAD_BYTES_MAX and self._fold_from is not None:
-            self._fold(self._fold_from)
-        if self.size_bytes > PAYLOAD_BYTES_MAX or len(self.events) > EVENTS_MAX:
-            raise too_large()
+        if self.size_bytes > PART_BYTES:
+            if not self.blobs:  # Their values are filled in when the statement ends.
+                self.spill()
+            elif self.size_bytes > PAYLOAD_BYTES_MAX:
+                raise unsplittable()
 
-    def _fold(self, start: int) -> None:
-        names = {number: name for name, number in self._numbers.items()}
-        rows = [row for row in self.events[start:] if type(row) is tuple]
-        seen = (row for row in rows if row[0] != OPAQUE)
-        self.folded_digest = (self.folded_digest or 0) + digest(seen, names)
-        self.events[start:] = [row if row[0] == OPAQUE else row[:FOLDED_LENGTH] for row in rows]
-        self.size_bytes += _size_of(self.events[start:]) - _size_of(rows)
-        self._fold_from = len(self.events)
+    def spill(self) -> Spool:
+        """Move `events` to the spool, and check the limits."""
+        spool = self.spool = self.spool or Spool(self._directory)
+        if self._is_lost:
+            raise TooLarge("the transaction's changes could not be stored", hint="Roll it back.")
+        if self.events:
+            self._is_lost = True
+            spool.push(self.events, self.maps)
+            self.events.clear()
+            self.size_bytes, self._is_lost = 0, False
+        if self.limit is not None:
+            self.limit.check(spool.size_bytes, spool.event_count, is_logged=not self.is_provisional)
+            if spool.size_bytes > PAYLOAD_BYTES_MAX:
+                self.limit.check_space(spool.size_bytes, self._directory)
+        return spool
 
     def _make_hook(self, *, is_full: bool) -> Callable[[apsw.PreUpdate], None]:
         append, number_of = self.add, self._numbers.get

@@ -13,7 +13,7 @@ from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
 from primacy.engines.sqlite.storage.connection import StorageSettings, set_flag
 from primacy.engines.sqlite.storage.pragmas import Reply
 from primacy.sqlwire.commands import pragma_of
-from primacy.sqlwire.protocol import DEFER, ConnectionState, after_transaction
+from primacy.sqlwire.protocol import DEFER, TIME_LIMIT, ConnectionState, after_transaction
 
 
 class ClientContext:
@@ -78,7 +78,7 @@ class ClientContext:
                 self._apply(self._pragmas | {name: pragmas.parse_value(name, argument)})
             if name not in pragmas.ECHOED:
                 return Reply()
-        value = self._pragmas.get(name, self._defaults.get(name))
+        value = self._pragmas.get(name, 0 if name == TIME_LIMIT else self._defaults.get(name))
         if value is None:
             with self._rules.as_caller(Caller.OWN):
                 value = self._connection.pragma(name)

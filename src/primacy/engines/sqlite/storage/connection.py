@@ -39,6 +39,9 @@ class StorageSettings:
     checkpoint_pages: int = 4_000
     """16 MB of WAL between two checkpoints."""
     busy_timeout_ms: int = 5_000
+    transaction_bytes_max: int = 8 << 30
+    reserve_bytes: int = 64 << 20
+    """Disk space that large transactions and VACUUM leave free."""
     state_dir: Path | None = None
     """Where the cluster's feature level is recorded. None for a server outside a cluster."""
 
@@ -60,6 +63,9 @@ _LIMITS = {
     apsw.SQLITE_LIMIT_ATTACHED: 0,
     apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH: 10_000,
 }
+
+WAL_KEPT_BYTES = 64 << 20
+"""The WAL shrinks to this size after a large transaction."""
 
 STATEMENTS_CACHED = 512
 """Prepared statements that a connection keeps: beyond what an application usually has."""
@@ -152,5 +158,6 @@ def _open(path: Path, settings: StorageSettings, *, vfs: str | None) -> apsw.Con
     connection.pragma("journal_mode", "wal")
     connection.pragma("synchronous", "normal")
     connection.pragma("cache_size", -settings.cache_kib)
+    connection.pragma("journal_size_limit", WAL_KEPT_BYTES)
     connection.wal_autocheckpoint(settings.checkpoint_pages)
     return connection

@@ -6,15 +6,22 @@ replica, and the rows of other tables that DROP TABLE changes through foreign ke
 
 from collections.abc import Callable
 from contextlib import closing
+from pathlib import Path
 
 import apsw
 
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
+from primacy.engines.sqlite.storage.capture import Capture
 from primacy.engines.sqlite.storage.images import INSERT, Ddl, quoted
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import OWN, Schema
+from primacy.engines.sqlite.storage.spool import SizeLimit, no_space
 from primacy.engines.sqlite.storage.statements import Form, Plan
 from primacy.errors import Rejected
+from primacy.runtime.files import free_bytes
+
+FILE_GROWTH_FACTOR = 3
+"""Rows take up to about twice as much space in pages as in the log."""
 
 
 def define(
@@ -30,11 +37,14 @@ def define(
 
     Returns the other tables whose rows a DROP TABLE changed.
     """
-    mark, before, capture = len(recording.events), recording.schema, recording.capture
+    mark, before, capture = recording.capture.count, recording.schema, recording.capture
     watched = before.tables if plan.dropped else {}
     capture.start({name: table for name, table in watched.items() if name != plan.dropped})
     try:
-        run()
+        if plan.form is Form.CREATE_FROM_QUERY and capture.limit is not None:
+            _run_within(capture.limit, capture, connection, rules, run)
+        else:
+            run()
     finally:
         capture.start(before.tables)
     if capture.problem is not None:
@@ -46,7 +56,7 @@ def define(
             hint="To keep those rows, run PRAGMA foreign_keys = OFF first. Otherwise delete the "
             "table's rows before dropping it.",
         )
-    changed = {row[1] for row in recording.events[mark:] if type(row) is tuple}
+    changed = {row[1] for row in capture.rows_since(mark)}
     with rules.as_caller(Caller.OWN):
         recording.load_schema()
     after = recording.schema
@@ -60,6 +70,30 @@ def define(
     else:
         recording.see_counters()
     return {table.name for table in before.tables.values() if table.number in changed}
+
+
+def _run_within(
+    limit: SizeLimit,
+    capture: Capture,
+    connection: apsw.Connection,
+    rules: Authorizer,
+    run: Callable[[], None],
+) -> None:
+    """The hook does not see CREATE TABLE ... AS, so limit the file's growth while it runs."""
+    directory = Path(connection.filename).parent
+    allowed_bytes, spare_bytes = FILE_GROWTH_FACTOR * limit.bytes_max, free_bytes(directory) // 2
+    with rules.as_caller(Caller.OWN):
+        pages_max = connection.pragma("max_page_count")
+        growth = min(allowed_bytes, spare_bytes) // connection.pragma("page_size")
+        connection.pragma("max_page_count", connection.pragma("page_count") + growth)
+    try:
+        run()
+    except apsw.FullError as error:
+        capture.problem = limit.error() if allowed_bytes < spare_bytes else no_space(directory)
+        raise capture.problem from error
+    finally:
+        with rules.as_caller(Caller.OWN):
+            connection.pragma("max_page_count", pages_max)
 
 
 def _check_own_names(before: Schema, after: Schema, caller: Caller) -> None:

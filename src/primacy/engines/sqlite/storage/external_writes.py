@@ -5,6 +5,7 @@ foreign. A foreign write that was already checkpointed is found only when a reco
 it. The WAL format is described at https://www.sqlite.org/walformat.html.
 """
 
+import os
 import struct
 from pathlib import Path
 
@@ -25,7 +26,7 @@ def check(connection: apsw.Connection, expected: Point) -> None:
     a transaction, before anything is written."""
     found = position.read(connection)
     path = Path(connection.filename)
-    if found == expected and not _ends_with_a_strangers(path, position.page(connection)):
+    if found == expected and not _ends_with_foreign_commit(path, position.page(connection)):
         return
     raise ChangedByOthers(
         f"another program wrote to {path}, bypassing the log (at {found.position})",
@@ -33,22 +34,24 @@ def check(connection: apsw.Connection, expected: Point) -> None:
     )
 
 
-def _ends_with_a_strangers(path: Path, own_page: int) -> bool:
+def _ends_with_foreign_commit(path: Path, own_page: int) -> bool:
     """By the frames' heads. SQLite locks the database file and the WAL's index, never the WAL: it
     may be opened and closed here without taking those locks away."""
     wal = path.with_name(path.name + "-wal")
     if not wal.exists():
         return True  # Nobody may remove it while we have the file open.
-    data = wal.read_bytes()
-    if len(data) < _HEAD_BYTES:
-        return False
-    _, _, page_bytes, _, salts = _HEAD.unpack_from(data)
-    is_own = is_strangers = False
-    for offset in range(_HEAD_BYTES, len(data) - _FRAME_BYTES + 1, _FRAME_BYTES + page_bytes):
-        page, pages_at_commit, frame_salts = _FRAME.unpack_from(data, offset)
-        if frame_salts != salts:
-            break  # Of an earlier use of the file.
-        is_own = is_own or page == own_page
-        if pages_at_commit:
-            is_strangers, is_own = not is_own, False
-    return is_strangers
+    with wal.open("rb") as file:
+        head = file.read(_HEAD_BYTES)
+        if len(head) < _HEAD_BYTES:
+            return False
+        _, _, page_bytes, _, salts = _HEAD.unpack_from(head)
+        is_own = is_foreign = False
+        while len(frame := file.read(_FRAME_BYTES)) == _FRAME_BYTES:
+            page, pages_at_commit, frame_salts = _FRAME.unpack_from(frame)
+            if frame_salts != salts:
+                break  # From an earlier use of the file.
+            is_own = is_own or page == own_page
+            if pages_at_commit:
+                is_foreign, is_own = not is_own, False
+            file.seek(page_bytes, os.SEEK_CUR)
+    return is_foreign

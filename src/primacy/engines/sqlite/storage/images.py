@@ -136,6 +136,10 @@ class Counters(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 Step = Rows | Statement | Ddl | Counters | StatementWithPragmas | DdlWithPragmas
+_NoRows = Statement | Ddl | Counters | StatementWithPragmas | DdlWithPragmas
+
+Event = RowTuple | Statement | Ddl | Counters
+"""A change as the writer records it."""
 
 _ENCODER = msgspec.msgpack.Encoder()
 _TABLES = msgspec.msgpack.Decoder(TableMap)
@@ -156,9 +160,7 @@ def decode_table(raw: msgspec.Raw) -> TableMap:
         raise _unreadable(raw, error) from error
 
 
-def encode_events(
-    events: Iterable[RowTuple | Statement | Ddl | Counters], tables: Mapping[int, msgspec.Raw]
-) -> bytes:
+def encode_events(events: Iterable[Event], tables: Mapping[int, msgspec.Raw]) -> bytes:
     """What a transaction did, in order. Rows that stand together become one step."""
     steps: list[object] = []
     run: list[RowTuple] = []
@@ -173,6 +175,25 @@ def encode_events(
     if run:
         steps.append(_rows_step(run, tables))
     return encode(steps)
+
+
+def decode_events(payload: bytes) -> list[Event]:
+    """The inverse of `encode_events`, except that a row's values come back as lists."""
+    events: list[Event] = []
+    for step in msgspec.msgpack.decode(payload):
+        if step[0] == 0:
+            events += map(tuple, step[2])
+        else:
+            events.append(msgspec.convert(step, _NoRows))
+    return events
+
+
+def kind_of(events: Iterable[Event]) -> record.Kind:
+    types = set(map(type, events))
+    if any(issubclass(each, Ddl) for each in types):
+        return record.Kind.DDL
+    has_statement = any(issubclass(each, Statement) for each in types)
+    return record.Kind.STATEMENT if has_statement else record.Kind.ROWS
 
 
 def _rows_step(rows: list[RowTuple], tables: Mapping[int, msgspec.Raw]) -> object:

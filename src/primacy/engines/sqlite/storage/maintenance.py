@@ -1,36 +1,67 @@
-"""Maintenance of the database file that is not logged."""
+"""Reclaims the free space of a database file without changing any rowid.
+
+SQLite's VACUUM may renumber rows, which the log identifies by rowid, but VACUUM INTO keeps them.
+So a compact copy is made, checked and written back in one transaction. Readers continue meanwhile.
+"""
+
+from contextlib import closing, suppress
+from pathlib import Path
 
 import apsw
 
-from primacy.engines.sqlite.storage import counters
+from primacy.engines.sqlite.storage.connection import StorageSettings, open_copy
+from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
+from primacy.engines.sqlite.storage.schema import SEQUENCE, Schema
 from primacy.errors import Rejected
+from primacy.runtime.files import free_bytes
 
 
-def vacuum(connection: apsw.Connection, recording: ChangeRecorder) -> None:
-    """`Rejected` where a table's rowids are SQLite's to choose: VACUUM may choose them anew, and
-    the log names rows by them."""
-    tables = recording.schema.tables.values()
-    loose = sorted(each.name for each in tables if not each.is_keyed and each.map.alias is None)
-    if loose:
+def vacuum(
+    connection: apsw.Connection, recording: ChangeRecorder, settings: StorageSettings
+) -> None:
+    """Call it outside a transaction. The data is unchanged whether or not it succeeds."""
+    path = Path(connection.filename)
+    pages = connection.pragma("page_count") - connection.pragma("freelist_count")
+    needed_bytes = 2 * pages * connection.pragma("page_size") + settings.reserve_bytes
+    if free_bytes(path.parent) < needed_bytes:
         raise Rejected(
-            f"VACUUM could renumber the rows of {', '.join(loose[:5])} "
-            f"({len(loose)} tables without an INTEGER PRIMARY KEY)",
-            hint="Give them one, or let a clone of the node make a compact copy.",
+            f"VACUUM needs {needed_bytes >> 20} MiB of free space in {path.parent}",
+            hint="Free some space first. Deleted rows' pages are reused without VACUUM.",
         )
-    if recording.schema.has_counters:
-        rowids = list(counters.read(connection))
-        if rowids != list(range(1, len(rowids) + 1)):
-            raise Rejected(
-                "VACUUM would renumber the rows of sqlite_sequence, which the log names by number",
-                hint="Let a clone of the node make a compact copy.",
-            )
-    if connection.in_transaction:
-        raise Rejected("VACUUM runs outside of groups", hint="End the group first.")
-    limit = connection.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)  # It attaches the copy that it makes.
+    limit = connection.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)
     recording.capture.stop()
     try:
-        connection.execute("VACUUM")
+        connection.execute("VACUUM INTO ?", (str(scratch_of(path)),), can_cache=False)
+        with closing(open_copy(scratch_of(path))) as copy:
+            if _identity(copy, recording.schema) != _identity(connection, recording.schema):
+                raise Rejected(
+                    "VACUUM would change rowids or the text of the schema",
+                    hint="Nothing was changed. Start a new cluster from `primacy export` instead.",
+                )
+            with connection.backup("main", copy, "main") as backup:
+                backup.step()
     finally:
+        recording.capture.start(recording.schema.tables)
         connection.limit(apsw.SQLITE_LIMIT_ATTACHED, limit)
-        recording.load_schema()
+        scratch_of(path).unlink(missing_ok=True)
+    recording.load_schema()
+    with suppress(apsw.BusyError):  # A long read defers the shrinking to a later checkpoint.
+        connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+
+
+def scratch_of(path: Path) -> Path:
+    return path.with_name(f"{path.name}-vacuum")
+
+
+def _identity(connection: apsw.Connection, schema: Schema) -> list[object]:
+    """Renumbering would make a table's rowids run from 1 without gaps, and so move an end."""
+    rowids = {name: each.rowid_name for name, each in schema.tables.items() if not each.is_keyed}
+    if schema.has_counters:
+        rowids[SEQUENCE] = "rowid"
+    queries = ["SELECT name, tbl_name, sql FROM sqlite_schema ORDER BY type, name"] + [
+        f"SELECT {end}({quoted(rowid)}) FROM {quoted(name)}"
+        for name, rowid in rowids.items()
+        for end in ("min", "max")
+    ]
+    return [connection.execute(sql, can_cache=False).fetchall() for sql in queries]

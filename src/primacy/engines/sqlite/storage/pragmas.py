@@ -4,6 +4,7 @@ Clients share the server's SQLite connections, so these pragmas never run as wri
 are kept in the client's `ConnectionState`, and `client_context.py` applies those that matter.
 """
 
+import re
 from contextlib import closing
 from functools import lru_cache
 from typing import NamedTuple
@@ -12,6 +13,7 @@ import apsw
 
 from primacy.engines.sqlite.storage.images import Value, quoted
 from primacy.errors import Rejected
+from primacy.sqlwire.protocol import TIME_LIMIT, TIME_LIMIT_MAX_S
 
 FLAGS = (
     "foreign_keys",
@@ -63,7 +65,9 @@ ECHOED = frozenset(
 )
 """SQLite returns the new value when one of these is set."""
 
-PER_CLIENT = frozenset({*FLAGS, *TUNING, *FIXED, *ALWAYS_OFF, *NO_EFFECT, "data_version"})
+PER_CLIENT = frozenset(
+    {*FLAGS, *TUNING, *FIXED, *ALWAYS_OFF, *NO_EFFECT, "data_version", TIME_LIMIT}
+)
 
 
 def reply_with(name: str, value: Value) -> Reply:
@@ -78,6 +82,13 @@ def columns_of(name: str, argument: str | None) -> tuple[str, ...]:
 
 def parse_value(name: str, argument: str) -> int:
     """The number that SQLite makes of an argument such as `yes` or `MEMORY`."""
+    if name == TIME_LIMIT:
+        if not re.fullmatch("[0-9]{1,9}", argument) or int(argument) > TIME_LIMIT_MAX_S:
+            raise Rejected(
+                f"PRAGMA {name} takes whole seconds from 0 to {TIME_LIMIT_MAX_S}",
+                hint="With 0, the configured limits apply.",
+            )
+        return int(argument)
     if name in TUNING:
         is_size = name == "mmap_size"  # An in-memory database does not keep this one.
         return _read_back("journal_size_limit" if is_size else name, argument[:100])

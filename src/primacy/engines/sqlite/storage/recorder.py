@@ -1,19 +1,13 @@
 """Collects the changes of the open transaction, with marks for rolling back to savepoints."""
 
-from collections.abc import Sequence
-
 import apsw
 import msgspec
 
 from primacy.engines.sqlite.storage import counters, images
-from primacy.engines.sqlite.storage.capture import (
-    FOLDED_LENGTH,
-    PAYLOAD_BYTES_MAX,
-    Capture,
-    too_large,
-)
-from primacy.engines.sqlite.storage.images import Ddl, Images, Statement
+from primacy.engines.sqlite.storage.capture import Capture
+from primacy.engines.sqlite.storage.images import Images
 from primacy.engines.sqlite.storage.schema import Schema, load
+from primacy.engines.sqlite.storage.spool import PAYLOAD_BYTES_MAX, SizeLimit, Spool
 from primacy.errors import Rejected
 from primacy.replication.log.record import Kind
 
@@ -29,6 +23,8 @@ class Change(msgspec.Struct, frozen=True, gc=False):
     kind: Kind
     payload: bytes
     schema_hash: int
+    parts: Spool | None = None
+    """Takes the place of `payload` if the kind is PART."""
 
 
 class Mark(msgspec.Struct, frozen=True):
@@ -42,13 +38,14 @@ class Mark(msgspec.Struct, frozen=True):
 class ChangeRecorder:
     """Tracks the schema, captured rows and AUTOINCREMENT counters of one connection."""
 
-    def __init__(self, connection: apsw.Connection, *, images: Images) -> None:
+    def __init__(
+        self, connection: apsw.Connection, *, images: Images, limit: SizeLimit | None = None
+    ) -> None:
         self._connection = connection
-        self.capture = Capture(connection, images=images)
-        self.events = self.capture.events
+        self.capture = Capture(connection, images=images, limit=limit)
         self._schema_loads = 0
         self._numbers_used = 0
-        self._raws: dict[int, msgspec.Raw] = {}
+        self._raws = self.capture.maps
         self._names: dict[int, str] = {}
         self._counters: counters.State | None = None
         self._data_version: object = None
@@ -77,12 +74,12 @@ class ChangeRecorder:
         """Whether a virtual table does by itself what no log could carry: FTS4 with `automerge`
         writes at the COMMIT of the group, and FTS3 creates a table for it, or for `merge`."""
         return self._connection.pragma("schema_version") != self._schema_version or any(
-            type(row) is tuple and row[0] == images.INSERT and self._sets_automerge(row)
-            for row in self.events[since:]
+            row[0] == images.INSERT and self._sets_automerge(row)
+            for row in self.capture.rows_since(since)
         )
 
     def _sets_automerge(self, row: images.RowTuple) -> bool:
-        if row[2] != AUTOMERGE_ROWID or row[3] == (AUTOMERGE_ROWID, 0):
+        if row[2] != AUTOMERGE_ROWID or row[3] in ((AUTOMERGE_ROWID, 0), [AUTOMERGE_ROWID, 0]):
             return False
         name = self._names[row[1]].lower()  # type: ignore[index]  # A number.
         return name.endswith("_stat") and name.removesuffix("_stat") in self.schema.virtual
@@ -96,12 +93,12 @@ class ChangeRecorder:
 
     def _forget_old_tables(self) -> None:
         kept = {table.number for table in self.schema.tables.values()}
-        self._raws = {number: raw for number, raw in self._raws.items() if number in kept}
-        self._names = {number: name for number, name in self._names.items() if number in kept}
+        for number in self._names.keys() - kept:
+            del self._raws[number], self._names[number]
         self._schema_loads = 1
 
     def mark(self) -> Mark:
-        return Mark(len(self.events), self._schema_loads, self._counters)
+        return Mark(self.capture.count, self._schema_loads, self._counters)
 
     def back_to(self, mark: Mark) -> bool:
         """SQLite has undone what came since. Whether the schema is another now."""
@@ -147,12 +144,16 @@ class ChangeRecorder:
     def has_drawn_rowids(self, since: int) -> bool:
         """Whether SQLite may have chosen some by a chance of its own: it does so in a table whose
         last rowid is taken."""
-        rows = [row for row in self.events[since:] if type(row) is tuple]
-        names = {self._names[row[1]] for row in rows if _adds(row) and row[2] != ROWID_MAX}  # type: ignore[index]  # A number.
+        names, at_end = set[str](), set[object]()
+        for row in self.capture.rows_since(since):
+            if row[2] == ROWID_MAX:
+                at_end.add(row[1])
+            elif _adds(row):
+                names.add(self._names[row[1]])  # type: ignore[index]  # A number.
         for table in map(self.schema.tables.__getitem__, names):
             if table.is_keyed or table.has_counter:
                 continue
-            if any(row[1:3] == (table.number, ROWID_MAX) for row in rows):
+            if table.number in at_end:
                 return True
             name, rowid = images.quoted(table.name), images.quoted(table.rowid_name)
             last = f"SELECT 1 FROM {name} WHERE {rowid} = {ROWID_MAX}"
@@ -162,11 +163,10 @@ class ChangeRecorder:
 
     def digest(self, since: int) -> int:
         """Of the rows behind `since`. Those that the hook cannot see count as they are now."""
-        rows = [row for row in self.events[since:] if type(row) is tuple]
+        rows = self.capture.rows_since(since)
         if self.capture.opaque_count:
-            rows = [self._shown(row) if row[0] == images.OPAQUE else row for row in rows]
-        whole = (row for row in rows if len(row) > FOLDED_LENGTH)
-        return (images.digest(whole, self._names) + (self.capture.folded_digest or 0)) & 0xFFFF_FFFF
+            rows = (self._shown(row) if row[0] == images.OPAQUE else row for row in rows)
+        return images.digest(rows, self._names)
 
     def _shown(self, row: images.RowTuple) -> images.RowTuple:
         table = self.schema.tables[self._names[row[1]]]  # type: ignore[index]  # A number.
@@ -188,8 +188,10 @@ class ChangeRecorder:
         self._own_version = self._connection.data_version()
 
     def take(self) -> Change | None:
-        """All of the transaction, which then is over. `Rejected` where no record could hold it."""
-        events = self.events
+        """End the transaction and return its changes. Raises `TooLarge`."""
+        if self.capture.spool is not None:
+            return self._take_spooled()
+        events = self.capture.events
         if not events:
             return None
         first, kind = events[0], _ROWS
@@ -198,20 +200,20 @@ class ChangeRecorder:
             payload = images.encode(((0, (self._raws[number],), events),))
         else:
             payload = images.encode_events(events, self._raws)
-            kind = _kind_of(events)
+            kind = images.kind_of(events)
         if len(payload) > PAYLOAD_BYTES_MAX:
-            raise too_large()
+            return self._take_spooled()
         events.clear()
         self.capture.size_bytes = 0
         return Change(kind, payload, self.schema.hash)
 
+    def _take_spooled(self) -> Change:
+        spool = self.capture.spill()
+        self.capture.cut(0)
+        if spool.size_bytes > PAYLOAD_BYTES_MAX:
+            return Change(Kind.PART, b"", self.schema.hash, spool)
+        return Change(spool.kind, spool.joined(), self.schema.hash)
+
 
 def _adds(row: images.RowTuple) -> bool:
     return row[0] == images.INSERT or (row[0] == images.OPAQUE and row[4] == apsw.SQLITE_INSERT)
-
-
-def _kind_of(events: Sequence[object]) -> Kind:
-    kinds = {type(event) for event in events}
-    if any(issubclass(kind, Ddl) for kind in kinds):
-        return Kind.DDL
-    return Kind.STATEMENT if any(issubclass(kind, Statement) for kind in kinds) else Kind.ROWS

@@ -8,7 +8,6 @@ import msgspec
 
 from primacy.engines.sqlite.storage import position
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
-from primacy.engines.sqlite.storage.capture import too_large
 from primacy.engines.sqlite.storage.client_context import ClientContext
 from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
 from primacy.engines.sqlite.storage.ddl import define
@@ -244,14 +243,13 @@ class Runner:
         return bool(self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
 
     def _write(self, plan: Plan, sql: str, params: Params, rows_max: int) -> Result:
-        connection, events = self._connection, self._recording.events
-        mark = len(events)
+        connection, mark = self._connection, self._recording.capture.count
         self._freeze(plan)
         if plan.is_opaque:
             self._check_opaque(plan, params)
         last, capture = connection.last_insert_rowid(), self._recording.capture
         may_replay = plan.is_opaque or self._may_replay(plan, params)
-        capture.fold_from(mark if may_replay else None)
+        capture.is_provisional = may_replay
         if plan.columns:
             rows = self._rows(sql, params, rows_max)
         else:
@@ -267,16 +265,14 @@ class Runner:
             if self._recording.merges_unseen(mark):
                 self._forget_merging()
         self.check_captured(plan)
-        capture.fold_from(None)
-        if may_replay and len(events) > mark and self._goes_as_statement(plan, mark):
+        capture.is_provisional = False
+        if may_replay and capture.count > mark and self._goes_as_statement(plan, mark):
             now_ms = self._stillness.now_ms if plan.reads_time else 0
             seed = self._stillness.seed if plan.draws else 0
             step = (sql, _plain(params), now_ms, seed, last, changes, self._digest(mark))
             flags = self._replayed_flags()
             capture.cut(mark)
             capture.add(StatementWithPragmas(*step, flags) if flags else Statement(*step))
-        elif capture.folded_digest is not None:
-            raise too_large()
         if plan.is_counting:
             self._recording.note_counters()
         return Result(plan.columns, rows, changes, connection.last_insert_rowid(), plan.types)
@@ -378,8 +374,8 @@ class Runner:
             self._check_replayed(mark)
             return True
         recording = self._recording
-        is_few = len(recording.events) - mark < self._settings.mixed_rows_min
-        is_small = is_few and recording.capture.folded_digest is None
+        is_few = recording.capture.count - mark < self._settings.mixed_rows_min
+        is_small = is_few and recording.capture.spool is None
         if self._settings.logging is Logging.MIXED and is_small:
             return False
         return not recording.has_drawn_rowids(mark)
@@ -404,7 +400,7 @@ class Runner:
 
         self._rules.refusal = None
         recording, step = self._recording, self._ddl_step(sql)
-        mark = len(recording.events)
+        mark = recording.capture.count
         copies = self.rebuilds.copies_of(plan.dropped, recording.schema) if plan.dropped else set()
         changed = define(recording, self._connection, self._rules, plan=plan, step=step, run=run)
         self.forget_plans()

@@ -24,6 +24,7 @@ from primacy.engines.sqlite.storage.images import (
     decode,
     quoted,
 )
+from primacy.replication.log.record import DATA, PART_PREFIX, Header, Kind, run_of
 
 _ROWID_NAMES = ("rowid", "_rowid_", "oid")
 
@@ -31,6 +32,20 @@ _ROWID_NAMES = ("rowid", "_rowid_", "oid")
 def sql_of(payload: bytes) -> Iterator[str]:
     """Statements, each with its semicolon, and remarks. `Corrupt` for what is no change."""
     return lines_of(decode(payload))
+
+
+def sql_of_record(header: Header, payload: bytes) -> Iterator[str]:
+    """The same for any record. The parts of a large transaction get BEGIN and COMMIT."""
+    if header.kind in DATA:
+        yield from sql_of(payload)
+    elif header.kind is Kind.PART:
+        run = run_of(header, payload)
+        yield f"-- part {header.index - run[0] + 1} of {len(run)}; void without the last"
+        if header.index == run[0]:
+            yield "BEGIN;"
+        yield from sql_of(payload[PART_PREFIX.size :])
+        if header.index == run[-1]:
+            yield "COMMIT;"
 
 
 def lines_of(steps: Iterable[Step]) -> Iterator[str]:

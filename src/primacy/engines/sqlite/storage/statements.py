@@ -145,8 +145,8 @@ _OF_ONE_FILE = ("sqlite_", "pragma_", "dbstat")
 
 _NO_PLACE_HERE = {
     "VACUUM": (
-        "VACUUM is not supported",
-        "The space of deleted rows is reused without it.",
+        "VACUUM is not supported in a transaction or batch, or with INTO",
+        "Commit first and run VACUUM alone. For a copy, use `primacy export FILE`.",
     ),
     "BEGIN": ("cannot start a transaction within a transaction", "Use SAVEPOINT to nest."),
 }

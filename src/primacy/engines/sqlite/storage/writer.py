@@ -37,6 +37,7 @@ from primacy.engines.sqlite.storage.images import Params
 from primacy.engines.sqlite.storage.prepare import describe
 from primacy.engines.sqlite.storage.recorder import Change, ChangeRecorder, Mark
 from primacy.engines.sqlite.storage.runner import ROWS_MAX, Result, Runner
+from primacy.engines.sqlite.storage.spool import SizeLimit
 from primacy.engines.sqlite.storage.statements import Form, Plan
 from primacy.errors import NotFound, Rejected, Unavailable
 from primacy.replication.log.record import Point
@@ -90,6 +91,7 @@ class Writer:
             seeds=seeds,
             blob_bytes_max=VALUE_BYTES_MAX,
         )
+        maintenance.scratch_of(path).unlink(missing_ok=True)  # Left by a crash.
         self._rules = Authorizer()
         self._connection = open_writer(
             path, settings, rules=self._rules, vfs=self._stillness.time.name
@@ -97,7 +99,9 @@ class Writer:
         self._stillness.chance.register(self._connection)
         with self._rules.as_caller(Caller.OWN):
             position.prepare(self._connection)
-            self._recording = ChangeRecorder(self._connection, images=settings.images)
+            self._recording = ChangeRecorder(
+                self._connection, images=settings.images, limit=SizeLimit(settings)
+            )
             self.position: Point = position.read(self._connection)
         self._runner = Runner(
             self._connection,
@@ -295,7 +299,7 @@ class Writer:
     def _insert_inside(self, sql: str, params: Params) -> Result:
         """A single-row INSERT needs no savepoint, because SQLite undoes it when it fails."""
         capture = self._recording.capture
-        mark = len(capture.events)
+        mark = capture.count
         try:
             result = self._runner.run_simple(sql, params)
         except BaseException as error:
@@ -331,9 +335,10 @@ class Writer:
         return change
 
     def vacuum(self) -> None:
-        """Outside of groups. `Rejected` where it would renumber rows that the log names."""
+        """Reclaim free space, keeping all rowids. Call it between groups."""
         with self._rules.as_caller(Caller.OWN):
-            maintenance.vacuum(self._connection, self._recording)
+            maintenance.vacuum(self._connection, self._recording, self._settings)
+        self._wal_pages = 0
 
     def _open(self) -> None:
         if self._start is not None or not self._connection.in_transaction:

@@ -165,10 +165,7 @@ def test_a_long_text_with_its_values_in_it_is_not_remembered(filled: Pair) -> No
     assert [sys.getrefcount(each) for each in texts] == before
 
 
-def test_a_transaction_that_no_record_can_hold_is_undone(filled: Pair) -> None:
-    with pytest.raises(Rejected, match="exceeds the limit"):
-        filled.together(*["INSERT INTO t(b) VALUES(zeroblob(7000000))"] * 3)
-    filled.writer.rollback()
+def test_an_oversized_value_is_refused(filled: Pair) -> None:
     with pytest.raises(apsw.TooBigError):
         filled.run("INSERT INTO t(b) VALUES(randomblob(90000000))")
     assert contents_of(filled.paths[0])["t"] == ["(1, 1, 1)"]
@@ -192,22 +189,6 @@ def test_a_deferred_key_is_not_left_to_a_statement_that_violates_it(pair: Pair) 
     pair.writer.rollback()
     pair.together("INSERT INTO t VALUES(1)", "INSERT INTO u VALUES(1)")
     pair.assert_equal()
-
-
-def test_vacuum_is_refused_where_it_could_renumber_rows(pair: Pair) -> None:
-    pair.run("CREATE TABLE t(a INTEGER PRIMARY KEY)")
-    pair.run("INSERT INTO t VALUES(5)")
-    pair.writer.vacuum()
-    pair.run("INSERT INTO t VALUES(6)")
-    pair.assert_equal()
-    pair.run("CREATE TABLE u(a)")
-    with pytest.raises(Rejected, match="renumber the rows of u"):
-        pair.writer.vacuum()
-    for sql in ("CREATE TABLE {}(a INTEGER PRIMARY KEY AUTOINCREMENT)", "INSERT INTO {} VALUES(1)"):
-        pair.together(*(sql.format(name) for name in ("v", "w")))
-    pair.together("DROP TABLE u", "DROP TABLE v")
-    with pytest.raises(Rejected, match="rows of sqlite_sequence"):
-        pair.writer.vacuum()
 
 
 def test_calls_in_a_wrong_order_are_refused(pair: Pair) -> None:

@@ -1,0 +1,80 @@
+"""`primacy export`: write the cluster's database to a plain SQLite file."""
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from primacy.cli.format import say, say_json
+from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.cli.progress import progress_printer
+from primacy.config import Config
+from primacy.daemon.adapters.sqlite import sqlite_settings
+from primacy.daemon.store_access import store_of
+from primacy.engines.api import Progress
+from primacy.engines.sqlite.export import check_target, export_database
+from primacy.errors import Rejected, Unavailable
+from primacy.model import NodeId
+from primacy.replication.records import (
+    DURABILITY_KEY,
+    PRIMARY_KEY,
+    DurabilityRecord,
+    PrimaryRecord,
+    decoded,
+)
+
+
+def export(
+    file: Annotated[Path, typer.Argument(help="The SQLite file to write.")],
+    *,
+    node: Annotated[
+        str | None,
+        typer.Option(help="The node to read. A replica may lag.", show_default="the primary"),
+    ] = None,
+    force: Annotated[bool, typer.Option("--force", help="Replace FILE if it exists.")] = False,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Write a consistent copy of the database to a plain SQLite file, while writes continue."""
+    found = loaded(config)
+    if found.cluster.engine != "sqlite":
+        raise Rejected(
+            f"`primacy export` needs the SQLite engine; this cluster runs {found.cluster.engine}",
+            hint="Use that database's own dump program.",
+        )
+    check_target(file, may_replace=force)
+    settings = sqlite_settings(found, _local_node(found))
+    donor = NodeId(node) if node else run_to_end(_primary(found))
+    settings.check_peer(donor)
+    show = progress_printer()
+
+    def progress(step: Progress) -> None:
+        show(f"{step.label}: {step.done_bytes >> 20} of {step.total_bytes >> 20} MiB")
+
+    gtids = run_to_end(export_database(settings, donor, file, progress))
+    size = file.stat().st_size
+    if as_json:
+        say_json({"file": str(file.resolve()), "size_bytes": size, "node": donor, "gtids": gtids})
+    else:
+        say(f"Wrote {file} ({size:,} bytes) from node {donor}.")
+
+
+def _local_node(config: Config) -> NodeId:
+    """A node whose credentials are on this host."""
+    for node in config.members:
+        tls = config.network(node).tls
+        if tls is None or os.access(tls.key_file or tls.cert_file, os.R_OK):
+            return node
+    raise Rejected("an export needs a node's certificate", hint="Run it on a node's host.")
+
+
+async def _primary(config: Config) -> NodeId:
+    """The primary, provided that it has applied every acknowledged write."""
+    async with store_of(config) as store:
+        elected, opened = [(await store.range(key)).items for key in (PRIMARY_KEY, DURABILITY_KEY)]
+    if elected and opened:
+        primary = decoded(PrimaryRecord, elected[0].value)
+        if decoded(DurabilityRecord, opened[0].value).epoch == primary.epoch:
+            return primary.node
+    raise Unavailable("the cluster has no primary", hint="Try again, or name a node with --node.")

@@ -1,0 +1,67 @@
+"""Downloads a consistent copy of a node's database as a plain SQLite file.
+
+It uses the clone protocol, so the node keeps serving and may be on another host.
+"""
+
+import os
+import tempfile
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import apsw
+
+from primacy.engines.api import ProgressSink
+from primacy.engines.sqlite.clone import EXPORTER
+from primacy.engines.sqlite.clone_download import Download, receive_copy
+from primacy.engines.sqlite.settings import SqliteSettings
+from primacy.engines.sqlite.storage.connection import open_copy
+from primacy.engines.sqlite.storage.images import quoted
+from primacy.engines.sqlite.storage.schema import OWN
+from primacy.errors import Rejected, Unavailable
+from primacy.model import NodeId
+from primacy.runtime.files import sync_directory, sync_file
+from primacy.runtime.threads import to_its_end
+
+
+async def export_database(
+    settings: SqliteSettings, donor: NodeId, target: Path, progress: ProgressSink
+) -> str:
+    """Replace `target` atomically, and return the GTID set that the copy contains."""
+    with tempfile.TemporaryDirectory(prefix=".export-", dir=target.parent) as scratch:
+        copy = Path(scratch) / "copy"
+        with closing(Download(copy, donor)) as download:
+            download.begin(None)
+            await receive_copy(replace(settings, node=EXPORTER), donor, download, progress)
+        await to_its_end(make_plain, copy)
+        copy.replace(target)
+    sync_directory(target.parent)
+    return download.offer.gtids if download.offer else ""
+
+
+def check_target(target: Path, *, may_replace: bool) -> None:
+    if target.exists() and not target.is_file():
+        raise Rejected(f"{target} is not a regular file", hint="Give the name of a new file.")
+    if not os.access(target.parent, os.W_OK):
+        raise Rejected(f"{target.parent} is not a writable directory", hint="Choose another one.")
+    if target.exists() and not may_replace:
+        raise Rejected(f"{target} exists", hint="Choose another name, or replace it with --force.")
+    for journal in (Path(f"{target}-wal"), Path(f"{target}-journal")):
+        if journal.exists():
+            raise Rejected(
+                f"{journal} exists, and SQLite would apply it to the exported file",
+                hint="Close the programs that use the database, or choose another name.",
+            )
+
+
+def make_plain(path: Path) -> None:
+    """Remove primacy's tables from a copy and take it out of WAL mode, durably."""
+    own = f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{OWN}*'"
+    try:
+        with closing(open_copy(path)) as copy:
+            copy.pragma("secure_delete", "on")
+            for (name,) in list(copy.execute(own)):
+                copy.execute(f"DROP TABLE {quoted(name)}")
+    except apsw.Error as error:
+        raise Unavailable(f"the copy cannot be written: {error}", hint="Check the disk.") from error
+    sync_file(path)

@@ -1,0 +1,154 @@
+"""Keeps the changes of a large transaction in a temporary file until it commits.
+
+The file holds a sequence of parts, each encoded like the payload of an ordinary record. It has no
+name, so a crash leaves nothing behind. Changes that fit into one record stay in memory.
+"""
+
+import weakref
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from tempfile import SpooledTemporaryFile
+from typing import NamedTuple
+
+import msgspec
+
+from primacy.engines.sqlite.storage import images
+from primacy.engines.sqlite.storage.connection import StorageSettings
+from primacy.engines.sqlite.storage.failures import TooLarge
+from primacy.engines.sqlite.storage.images import Event
+from primacy.replication.log.record import HEADER_BYTES, PART_PREFIX, RECORD_BYTES_MAX, Kind
+from primacy.runtime.features import FeatureGate, Level, level_too_low
+from primacy.runtime.files import free_bytes
+
+PAYLOAD_BYTES_MAX = RECORD_BYTES_MAX - HEADER_BYTES - PART_PREFIX.size
+
+LEVEL_1_ROWS_MAX = 1_000_000
+"""Release 0.1.0 cannot repeat a statement that changes more rows."""
+
+
+class SizeLimit:
+    """Decides how large a transaction may grow."""
+
+    def __init__(self, settings: StorageSettings) -> None:
+        self._settings = settings
+        self._gate = None if settings.state_dir is None else FeatureGate(settings.state_dir)
+
+    @property
+    def bytes_max(self) -> int:
+        configured = self._settings.transaction_bytes_max
+        return configured if self._allows_parts() else min(configured, PAYLOAD_BYTES_MAX)
+
+    def check(self, size_bytes: int, row_count: int, *, is_logged: bool = True) -> None:
+        """`is_logged` is False for rows that a statement will replace in the log."""
+        bytes_max = self.bytes_max if is_logged else self._settings.transaction_bytes_max
+        if size_bytes > bytes_max or (row_count > LEVEL_1_ROWS_MAX and not self._allows_parts()):
+            raise self.error()
+
+    def check_space(self, size_bytes: int, directory: Path) -> None:
+        """The commit writes the changes twice more: to the log and to the database file."""
+        if free_bytes(directory) < 2 * size_bytes + self._settings.reserve_bytes:
+            raise no_space(directory)
+
+    def error(self) -> TooLarge:
+        if self._allows_parts():
+            return TooLarge(
+                f"the transaction exceeds the limit of {self.bytes_max >> 20} MiB of changes",
+                hint="Split it into several transactions, or raise sqlite.transaction_max_mb.",
+            )
+        what = f"a transaction of more than {RECORD_BYTES_MAX >> 20} MiB or {LEVEL_1_ROWS_MAX} rows"
+        error = level_too_low(what, Level.V2, Level.V1)
+        return TooLarge(error.what, hint=error.hint)
+
+    def _allows_parts(self) -> bool:
+        return self._gate is None or self._gate.allows(Level.V2)
+
+
+def no_space(directory: Path) -> TooLarge:
+    return TooLarge(
+        f"the transaction is too large for the free space in {directory}",
+        hint="It needs about four times the size of its changes. Free some space, or split it.",
+    )
+
+
+def unsplittable() -> TooLarge:
+    return TooLarge(
+        f"a change that cannot be split exceeds the limit of {RECORD_BYTES_MAX >> 20} MiB",
+        hint="Use smaller values, or change fewer rows in this statement.",
+    )
+
+
+class _Part(NamedTuple):
+    offset: int
+    size_bytes: int
+    first_event: int
+    end_event: int
+    kind: Kind
+
+
+class Spool:
+    """A stack of parts. Use it from one thread at a time."""
+
+    def __init__(self, directory: Path) -> None:
+        self.event_count = self.size_bytes = 0
+        self._parts: list[_Part] = []
+        self._file = SpooledTemporaryFile(RECORD_BYTES_MAX, buffering=0, dir=str(directory))  # noqa: SIM115 - finalized below.
+        self._directory = directory
+        weakref.finalize(self, self._file.close)
+
+    @property
+    def part_count(self) -> int:
+        return len(self._parts)
+
+    @property
+    def kind(self) -> Kind:
+        return max(part.kind for part in self._parts)
+
+    def push(self, events: Sequence[Event], tables: Mapping[int, msgspec.Raw]) -> None:
+        """Add the events as one part, or as several if necessary. Raises `TooLarge`."""
+        payload = images.encode_events(events, tables)
+        if len(payload) > PAYLOAD_BYTES_MAX:
+            if len(events) == 1:
+                raise unsplittable()
+            self.push(events[: len(events) // 2], tables)
+            self.push(events[len(events) // 2 :], tables)
+            return
+        end_offset, end_event = self.size_bytes + len(payload), self.event_count + len(events)
+        try:
+            self._file.seek(self.size_bytes)
+            self._file.write(payload)
+            if self._file.seek(0, 2) != end_offset:  # A short write.
+                raise no_space(self._directory)
+        except OSError as error:
+            raise no_space(self._directory) from error
+        kind = images.kind_of(events)
+        self._parts.append(_Part(self.size_bytes, len(payload), self.event_count, end_event, kind))
+        self.size_bytes, self.event_count = end_offset, end_event
+
+    def cut(self, mark: int) -> list[Event]:
+        """Remove the parts that end after event `mark`. Return their events before that one."""
+        while (part := self._parts.pop()).first_event > mark:
+            pass
+        events = images.decode_events(self._read(part))[: mark - part.first_event]
+        self.size_bytes, self.event_count = part.offset, part.first_event
+        self._file.truncate(part.offset)
+        return events
+
+    def events_since(self, mark: int) -> Iterator[Event]:
+        for part in self._parts:
+            if part.end_event > mark:
+                yield from images.decode_events(self._read(part))[max(0, mark - part.first_event) :]
+
+    def joined(self) -> bytes:
+        """All parts as the payload of one record."""
+        decode = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+        return images.encode([step for part in self._parts for step in decode(self._read(part))])
+
+    def drain(self) -> Iterator[bytes]:
+        """Yield the payloads of the PART records, then delete the file."""
+        with self._file:
+            for number, part in enumerate(self._parts):
+                yield PART_PREFIX.pack(number, self.part_count) + self._read(part)
+
+    def _read(self, part: _Part) -> bytes:
+        self._file.seek(part.offset)
+        return self._file.read(part.size_bytes)
