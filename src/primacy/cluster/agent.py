@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from primacy.clock import Clock
+from primacy.cluster import idleness
 from primacy.cluster.actions import (
     Action,
     AnyAction,
@@ -29,6 +30,7 @@ from primacy.cluster.actions import (
 )
 from primacy.cluster.backoff import NOT_FAILING, RETRY_AFTER_S, ActionBackoff
 from primacy.cluster.executor import Executor
+from primacy.cluster.failure_detector import RHYTHM_S
 from primacy.cluster.planner.plan import plan
 from primacy.cluster.policy import Policy
 from primacy.cluster.primary_lease import PrimaryLease
@@ -86,6 +88,7 @@ class Agent:
         on_role: Callable[[RoleSeen], None] | None = None,
         life: str = "",
         restart: Callable[[], None] | None = None,
+        may_idle: bool = False,
     ) -> None:
         """`show` is given the newest view after each look at the database; `on_role` hears the role
         with every plan, once the records are known, and returns at once. `life` names this
@@ -119,6 +122,8 @@ class Agent:
         self._look = asyncio.Event()
         self._looking = asyncio.Lock()
         self._moved = asyncio.Event()
+        self._may_idle = may_idle and policy.lease_ttl_s >= idleness.LEASE_MIN_S
+        self._idleness = idleness.Idleness(clock.now_s())
         self._is_loaded = False
         self._confirmed_at_s = clock.now_s()
         self._reason = ""
@@ -142,7 +147,9 @@ class Agent:
             tasks.create_task(self._beat(), name="agent-heartbeat")
             tasks.create_task(self._holding.run(self._wake.set), name="agent-lease")
             tasks.create_task(
-                self._publisher.run(self._status_view, lambda: self._is_eager),
+                self._publisher.run(
+                    self._status_view, lambda: self._is_eager, lambda: self._idleness.is_idle
+                ),
                 name="agent-publish",
             )
             tasks.create_task(self._think(), name="agent-think")
@@ -185,6 +192,10 @@ class Agent:
                 if had_primary and PRIMARY_KEY in keys and keys[PRIMARY_KEY] is None:
                     self._hands.steps.restart(self._sight.engine.heartbeat_age_s)
                 if SWITCHOVER_KEY in keys or HANDOVER_KEY in keys or PRIMARY_KEY in keys:
+                    self._idleness.interrupt(now_s)
+                    self._look.set()
+                upstream = self._sight.engine.replication.upstream
+                if self._idleness.is_idle and f"{PREFIX}nodes/{upstream}" in keys:
                     self._look.set()
 
     def _tell_unread(self, keys: list[str]) -> None:
@@ -205,9 +216,11 @@ class Agent:
         """Is what the watch shows still the present? Asked by linearizable reads."""
         while True:
             asked_at_s = self._clock.now_s()
+            is_recent = asked_at_s - self._publisher.confirmed_at_s < RHYTHM_S
             try:
-                await self._store.range(PRIMARY_KEY)
-                self._confirmed_at_s = asked_at_s
+                if not (self._idleness.is_idle and is_recent):  # A committed write proves as much.
+                    await self._store.range(PRIMARY_KEY)
+                    self._confirmed_at_s = asked_at_s
             except PrimacyError as error:
                 self._events(Event("store-unconfirmed", {"reason": error.what}))
             await self._clock.sleep(self._policy.lease_ttl_s / 4)
@@ -216,6 +229,9 @@ class Agent:
         while True:
             await self._observe_once()
             every_s = OBSERVE_SOON_S if self._is_eager else OBSERVE_EVERY_S
+            if self._idleness.is_idle and not self._is_eager:
+                is_replica = self._sight.engine.is_read_only
+                every_s = idleness.REPLICA_EVERY_S if is_replica else idleness.PRIMARY_EVERY_S
             try:
                 async with asyncio.timeout(every_s):
                     await self._look.wait()
@@ -229,6 +245,8 @@ class Agent:
             before = self._sight.engine
             seen = await self._engine.observe()
             self._sight.observe(seen, self._clock.now_s())
+        if self._may_idle:
+            self._idleness.observe(before, seen, self._clock.now_s())
         if seen != before:
             self._wake.set()
             self._publisher.wake()
@@ -256,6 +274,8 @@ class Agent:
                 continue
             try:
                 await self._engine.beat()
+                if self._idleness.is_idle:
+                    self._look.set()
             except PrimacyError as error:
                 self._events(Event("heartbeat-failed", {"reason": error.what}))
 
@@ -264,7 +284,7 @@ class Agent:
     def _view(self) -> View:
         now_s = self._clock.now_s()
         store = self._records.view(now_s, self._clock.wall_s())
-        age_s = now_s - self._confirmed_at_s
+        age_s = now_s - max(self._confirmed_at_s, self._publisher.confirmed_at_s)
         return self._sight.view(
             store,
             now_s,
@@ -319,6 +339,9 @@ class Agent:
         if not is_new:
             return
         self._reason = step.reason
+        if self._idleness.is_idle:
+            self._look.set()
+        self._idleness.interrupt(self._clock.now_s())
         action = type(step.action).__name__ if step.action else "Wait"
         self._events(Event("decided", {"action": action, "reason": step.reason}))
         steps_s, is_again = dict(self._hands.steps.actions_s), action in self._failures

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import msgspec
 
 from primacy.clock import Clock
-from primacy.cluster.failure_detector import STATUS_EVERY_S
+from primacy.cluster.failure_detector import RHYTHM_S, STATUS_EVERY_S
 from primacy.cluster.lag import LagMeter
 from primacy.cluster.planner.plan_sync_set import BLOCKED_SHOWN_AFTER_S
 from primacy.cluster.transactions import decision_txn, status_txn
@@ -47,6 +47,8 @@ class Publisher:
         self._store = store
         self._clock = clock
         self._events = events
+        self.confirmed_at_s = float("-inf")
+        """When the latest status that the store committed was sent."""
         self._wake = asyncio.Event()
         self._decisions: deque[Decision] = deque(maxlen=DECISIONS_WAITING_MAX)
         self._number: int | None = None
@@ -87,7 +89,10 @@ class Publisher:
         self._wake.set()
 
     async def run(
-        self, look: Callable[[], tuple[View, Acting]], is_urgent: Callable[[], bool]
+        self,
+        look: Callable[[], tuple[View, Acting]],
+        is_urgent: Callable[[], bool],
+        is_idle: Callable[[], bool] = bool,
     ) -> None:
         lag = LagMeter()
         published: NodeStatus | None = None
@@ -101,17 +106,20 @@ class Publisher:
             age_s = self._clock.now_s() - published_at_s
             if _is_due(status, published, age_s=age_s, is_urgent=is_urgent()):
                 try:
+                    sent_at_s = self._clock.now_s()
                     await self._store.txn(status_txn(status))
+                    self.confirmed_at_s = sent_at_s
                     published, published_at_s = status, self._clock.now_s()
                 except PrimacyError as error:
                     self._events(Event("publish-failed", {"reason": error.what}))
                     await self._clock.sleep(PUBLISH_AT_MOST_EVERY_S)
             await self._publish_decisions()
-            await self._pause()
+            left_s = published_at_s + RHYTHM_S - self._clock.now_s() if is_idle() else 0.0
+            await self._pause(max(left_s, PUBLISH_AT_MOST_EVERY_S))
 
-    async def _pause(self) -> None:
+    async def _pause(self, seconds: float) -> None:
         try:
-            async with asyncio.timeout(PUBLISH_AT_MOST_EVERY_S):
+            async with asyncio.timeout(seconds):
                 await self._wake.wait()
         except TimeoutError:
             return

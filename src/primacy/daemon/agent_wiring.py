@@ -106,4 +106,6 @@ async def agent_of(
             on_role=hooks.tell,
             life=life,
             restart=restart,
+            # Other servers must be watched for changed settings and unknown replicas.
+            may_idle=config.cluster.engine == "sqlite",
         )

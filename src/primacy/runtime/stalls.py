@@ -10,8 +10,10 @@ STALL_S = 0.020
 """No step may hold the loop for longer."""
 
 PERIOD_S = 0.050
-"""Twenty looks a second cost nothing, and meet a stall of STALL_S in about two of five cases, one
-of PERIOD_S or more always."""
+"""Sampling this often finds two in five stalls of STALL_S, and every one longer than both."""
+
+CALM_AFTER_S, CALM_PERIOD_S = 10.0, 0.25
+"""Without stalls, fewer samples are taken: waking up is most of an idle process's work."""
 
 
 class StallMeter:
@@ -21,6 +23,7 @@ class StallMeter:
         self.stall_count = 0
         """Looks that came more than STALL_S late."""
         self.longest_s = 0.0
+        self._calm_at_s = 0.0
         self._sink = sink
         self._handle: asyncio.TimerHandle | None = None
 
@@ -40,7 +43,7 @@ class StallMeter:
 
     def _look_later(self) -> None:
         loop = asyncio.get_running_loop()
-        due_s = loop.time() + PERIOD_S
+        due_s = loop.time() + (PERIOD_S if loop.time() < self._calm_at_s else CALM_PERIOD_S)
         self._handle = loop.call_at(due_s, self._look, due_s)
 
     def _look(self, due_s: float) -> None:
@@ -48,5 +51,6 @@ class StallMeter:
         self.longest_s = max(self.longest_s, late_s)
         if late_s > STALL_S:
             self.stall_count += 1
+            self._calm_at_s = due_s + late_s + CALM_AFTER_S
             self._sink(Event("loop-stalled", {"late_s": late_s}))
         self._look_later()

@@ -9,7 +9,7 @@ import asyncio
 import socket
 import threading
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from http import HTTPStatus
 from typing import Any, cast
@@ -107,7 +107,7 @@ class _Life:
         self._build = build
         self._clock = clock
         self._events = events
-        self._server: uvicorn.Server | None = None
+        self._server: _Server | None = None
         self._is_stopped = False
         self._accept: Factory | None = None
 
@@ -122,10 +122,10 @@ class _Life:
             tell(reason)
 
     def stop(self) -> None:
-        """From any thread. The server looks at it ten times a second."""
+        """May be called from any thread."""
         self._is_stopped = True
         if self._server is not None:
-            self._server.should_exit = True
+            self._server.stop()
 
     def _protocol(self, **arguments: Any) -> asyncio.Protocol:  # Any: uvicorn's own arguments.
         """Called by uvicorn for each connection, always with the same arguments."""
@@ -137,11 +137,30 @@ class _Life:
     async def _serve(self) -> None:
         with _listening(self._listen) as door:
             async with self._build() as app:
-                self._server = uvicorn.Server(_settings(Paced(app, self._clock)))
+                self._server = _Server(_settings(Paced(app, self._clock)))
                 self._server.config.http = cast(type[asyncio.Protocol], self._protocol)
                 self._server.should_exit = self._is_stopped
                 self._events(Event("api-open", {"listen": str(self._listen)}))
                 await self._server.serve(sockets=[door])
+
+
+class _Server(uvicorn.Server):
+    """Waits for `stop`, where uvicorn would wake up ten times a second to look for it."""
+
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self._loop, self._stopped = asyncio.get_running_loop(), asyncio.Event()
+
+    def stop(self) -> None:
+        self.should_exit = True
+        with suppress(RuntimeError):  # The loop has already ended.
+            self._loop.call_soon_threadsafe(self._stopped.set)
+
+    async def main_loop(self) -> None:
+        while not await self.on_tick(0):  # It refreshes the Date header.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1.0):
+                    await self._stopped.wait()
 
 
 class Paced:

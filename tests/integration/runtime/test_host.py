@@ -175,7 +175,7 @@ def test_a_snapshot_of_many_pieces_is_saved_without_a_stall_and_told(tmp_path: P
 
 def test_a_stalled_loop_is_counted_and_told(tmp_path: Path) -> None:
     async def story(stage: Stage) -> None:
-        time.sleep(0.1)
+        time.sleep(0.3)
         await stage.until(lambda: stage.host.stalls.stall_count)
         assert stage.host.stalls.longest_s > 0.02
 

@@ -15,7 +15,7 @@ from primacy.net.versions import Versions
 
 VERSIONS = Versions("store", 1, 1)
 
-PROGRESS_S = 0.2
+PROGRESS_S = 0.33
 """A watch hears this often that nothing happened."""
 
 SILENCE_MAX_S = 1.0

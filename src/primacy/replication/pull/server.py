@@ -476,7 +476,8 @@ class PullServer:
             client.is_held = True
             held = self._kept.behind(hello.node)
             index = needed_behind(hello, report, self._log.first, held)
-            self._tasks.create_task(self._kept.keep(hello.node, index))
+            if index != held or report is None:
+                self._tasks.create_task(self._kept.keep(hello.node, index))
 
     def _held(self) -> set[NodeId]:
         known = [(each.session.hello, each.is_held) for each in self._clients.values()]

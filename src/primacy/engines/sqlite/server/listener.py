@@ -53,7 +53,7 @@ from primacy.wire import FrameDecoder
 
 VERSIONS = Versions("SQL", 1, PROTOCOL_VERSION)
 
-USERS_CHECK_S = 0.25
+USERS_CHECK_S = 0.5
 
 WRITE_BUFFER_MAX = 1 << 20
 """Of one connection that does not read: then none of its requests is looked at."""
