@@ -30,6 +30,14 @@ SourceOption = Annotated[
         "--from", help="Start from a copy of this SQLite file or stopped server's data directory."
     ),
 ]
+ExternalStoreOption = Annotated[
+    str | None,
+    typer.Option(
+        "--store",
+        metavar="URL",
+        help="Use etcd, ZooKeeper, Consul or Kubernetes instead of the embedded store.",
+    ),
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
 ApiOption = Annotated[
     str | None,

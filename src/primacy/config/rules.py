@@ -96,9 +96,13 @@ def _node_problems(config: Config) -> Iterator[Problem]:
             yield Problem(f"nodes.{name}", "", rule)
         elif len(name) > 32 or not name.isascii() or name != name.lower():
             yield Problem(f"nodes.{name}", "", "a node's name is lower-case ASCII, at most 32 long")
-    if not config.data_nodes:
-        yield Problem("nodes", "", "no node has a database: every one is a witness")
-    elif all(config.nodes[name].never_promote for name in config.data_nodes):
+    yield from config.store.problems(
+        has_databases=bool(config.data_nodes), consensus=config.cluster.consensus
+    )
+    if not config.data_nodes and not config.store.only:
+        rule = "no node has a database: every one is a witness. If that is meant, set store.only"
+        yield Problem("nodes", "", rule)
+    elif config.data_nodes and all(config.nodes[name].never_promote for name in config.data_nodes):
         yield Problem("nodes", "", "every data node has never_promote, so none can be primary")
     yield from _voter_problems(config)
     yield from _site_problems(config)
@@ -185,11 +189,11 @@ def warnings(config: Config) -> list[str]:
     """What is allowed and will surprise somebody one day."""
     voters = len(config.voters)
     said: list[str] = []
-    if voters < 3:
+    if voters < 3 and not config.store.url:
         said.append(
             f"{voters} node(s): the cluster stops if one fails. Use three, or two and a witness."
         )
-    elif voters % 2 == 0:
+    elif voters % 2 == 0 and not config.store.url:
         said.append(
             f"{voters} voters tolerate no more losses than {voters - 1}: use an odd number."
         )
@@ -197,6 +201,8 @@ def warnings(config: Config) -> list[str]:
 
 
 def _durability_warnings(config: Config) -> Iterator[str]:
+    if config.store.only:
+        return
     data, acks = len(config.active_nodes), config.acks
     is_strict = acks != 0 and config.durability.on_timeout == "block"
     if note := layout_note(data, acks=acks, on_timeout=config.durability.on_timeout):

@@ -19,6 +19,7 @@ from primacy.config.mysql import MySql
 from primacy.config.postgresql import Postgresql
 from primacy.config.problems import ConfigRejected, Problem
 from primacy.config.secret import secret_problems, token_in, token_problems
+from primacy.config.store import StoreSection
 from primacy.model import Address, NodeId
 from primacy.net.network import Mode, Network
 from primacy.net.tls import Tls
@@ -307,13 +308,14 @@ class Config(Section):
     api: Api = Api()
     tls: TlsSection = TlsSection()
     hooks: Hooks = Hooks()
+    store: StoreSection = StoreSection()
     nodes: Annotated[dict[str, Node], Field(min_length=1, max_length=MEMBERS_MAX)]
     directory: Path = Field(default=Path(), exclude=True)
     """The directory of the configuration file, for relative paths. It is not a key."""
 
     @property
     def lease_ttl_s(self) -> float:
-        given = self.cluster.lease_ttl_s
+        given = self.cluster.lease_ttl_s or self.store.default_lease_s
         return PROFILES[self.cluster.profile] if given is None else given
 
     @property

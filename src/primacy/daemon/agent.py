@@ -12,17 +12,20 @@ import sys
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
+from typing import cast
 
 from primacy.clock import SystemClock
 from primacy.cluster.causes import CauseRecorder
 from primacy.cluster.snapshot import SnapshotSlot
 from primacy.config import Config
 from primacy.coordination.api import Store
+from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.embedded.server import StoreServer
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.agent_wiring import agent_of, hooks_of, policy, store_server
 from primacy.daemon.components import Components, store_client
 from primacy.daemon.config_sync import ConfigSync
+from primacy.daemon.external_store import announce, join
 from primacy.daemon.feature_sync import sync_feature_level
 from primacy.daemon.job_resumer import resume_jobs
 from primacy.daemon.lifecycle import ProcessLifecycle, event_sink, pid_file, until_signal
@@ -106,8 +109,7 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
         store = await stack.enter_async_context(
             store_client(parts.config, parts.clock, near=parts.node)
         )
-        server = store_server(parts, on_leader=store.led_by)
-        tasks.create_task(_keep_store(server, parts), name="store")
+        server = await _start_store(parts, store, tasks)
         files = ConfigSync(
             parts.path, parts.node, life.name, store=store, clock=parts.clock, events=parts.events
         )
@@ -138,6 +140,19 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
             life.ends_first(api)
 
 
+async def _start_store(
+    parts: Components, store: Store, tasks: asyncio.TaskGroup
+) -> StoreServer | None:
+    """Start this node's member of the embedded store, or join the external one."""
+    if parts.config.store.url:
+        await join(parts.config, parts.node, store, parts.clock, parts.events)
+        tasks.create_task(announce(parts.config, parts.node, store, parts.clock), name="store")
+        return None
+    server = store_server(parts, on_leader=cast(StoreClient, store).led_by)
+    tasks.create_task(_keep_store(server, parts), name="store")
+    return server
+
+
 async def _sync_security(parts: Components, store: Store) -> None:
     module = await asyncio.to_thread(importlib.import_module, "primacy.security.node_sync")
     await module.NodeSync(parts.config, parts.node, store, parts.clock, parts.events).run()
@@ -152,10 +167,11 @@ async def _witness(parts: Components, life: ProcessLifecycle, store: Store) -> N
 
 
 async def _api(
-    parts: Components, server: StoreServer, window: SnapshotSlot, counted: Counted
+    parts: Components, server: StoreServer | None, window: SnapshotSlot, counted: Counted
 ) -> None:
     """Begins when the member does, so that its imports are in nobody's way at the start."""
-    await server.is_open.wait()
+    if server is not None:
+        await server.is_open.wait()
     http = await asyncio.to_thread(importlib.import_module, "primacy.daemon.http_wiring")
     await http.api_server(parts, window=window, server=server, counted=counted).run()
 

@@ -1,6 +1,7 @@
 """The dependencies and file locations that the agent and the router share."""
 
 import random
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -9,6 +10,8 @@ from primacy.config import Config
 from primacy.config.changes import digest
 from primacy.config.live import NodeMap
 from primacy.coordination.embedded.client import ATTEMPT_S, StoreClient
+from primacy.coordination.guarantees import DeclaredStore
+from primacy.daemon.external_store import external_store
 from primacy.model import NodeId
 from primacy.telemetry import Sink
 
@@ -46,8 +49,12 @@ def chance() -> random.Random:
     return random.Random()
 
 
-def store_client(config: Config, clock: Clock, *, near: NodeId) -> StoreClient:
+def store_client(
+    config: Config, clock: Clock, *, near: NodeId
+) -> AbstractAsyncContextManager[DeclaredStore]:
     """Of an agent or a router on the host of `near`."""
+    if config.store.url:
+        return external_store(config)
     return StoreClient(
         NodeMap(config, lambda each: each.store),
         clock,
@@ -68,7 +75,7 @@ def router_digest(config: Config) -> str:
     clients their connections. So neither what only the planner reads is in it, nor a default, such
     as that of a key that a later release knows."""
     shown = config.model_dump_json(
-        include={"router", "tls", "nodes", "cluster"},
+        include={"router", "tls", "nodes", "cluster", "store"},
         exclude={"nodes": {"__all__": PLANNER_KEYS}, "cluster": PLANNER_KEYS},
         exclude_defaults=True,
     )

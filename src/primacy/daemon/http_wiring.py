@@ -28,7 +28,7 @@ from primacy.web.server import ApiServer
 
 
 def api_server(
-    parts: Components, *, window: SnapshotSlot, server: StoreServer, counted: Counted
+    parts: Components, *, window: SnapshotSlot, server: StoreServer | None, counted: Counted
 ) -> ApiServer:
     """The API of this node, for a task of the agent."""
     config, node = parts.config, parts.node
@@ -103,8 +103,10 @@ def node_of(parts: Components) -> Node:
     )
 
 
-def process_facts(server: StoreServer, counted: Counted) -> ProcessFacts:
+def process_facts(server: StoreServer | None, counted: Counted) -> ProcessFacts:
     """Plain numbers, read from another thread: each is right, and they may be of two moments."""
+    if server is None:
+        return ProcessFacts(events=dict(counted.counts))
     counts, stalls = server.counts, server.stalls
     return ProcessFacts(
         loop_stalls=0 if stalls is None else stalls.stall_count,

@@ -14,6 +14,7 @@ from primacy.coordination.api import Store
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.url import EMBEDDED
+from primacy.daemon.external_store import AgentView, external_store, external_url
 from primacy.model import NodeId
 from primacy.replication.records import DurabilityPolicy
 
@@ -23,6 +24,7 @@ def roster(config: Config) -> Roster:
     return Roster(
         cluster=config.cluster.name,
         members=config.members,
+        external_store=config.store.service,
         data_nodes=config.data_nodes,
         position_unit=ENGINES[config.cluster.engine].position_unit,
         never_promote=frozenset(name for name in config.members if config.node(name).never_promote),
@@ -46,6 +48,8 @@ def configured_durability(config: Config) -> DurabilityPolicy:
 
 def store_url(config: Config) -> str:
     """The URL of the cluster's store, with the credentials that commands on this host use."""
+    if config.store.url:
+        return external_url(config)
     url = f"{EMBEDDED}://{','.join(f'{name}={config.node(name).store}' for name in config.members)}"
     if (tls := config.admin_tls()) is None:
         return url
@@ -56,6 +60,10 @@ def store_url(config: Config) -> str:
 @asynccontextmanager
 async def store_of(config: Config) -> AsyncIterator[DeclaredStore]:
     """The store, by whichever member leads it."""
+    if config.store.url:
+        async with external_store(config) as store:
+            yield audited(store, SystemClock())
+        return
     addresses = NodeMap(config, lambda each: each.store)
     async with StoreClient(
         addresses, SystemClock(), random.Random(), tls=config.admin_tls()
@@ -66,6 +74,10 @@ async def store_of(config: Config) -> AsyncIterator[DeclaredStore]:
 @asynccontextmanager
 async def singles_of(config: Config) -> AsyncIterator[Mapping[NodeId, Store]]:
     """One store per member, each of that member alone: for its own view."""
+    if config.store.url:
+        async with external_store(config) as store:
+            yield {name: AgentView(store, name) for name in config.members}
+        return
     async with AsyncExitStack() as stack:
         singles: dict[NodeId, Store] = {}
         for name in config.members:

@@ -7,6 +7,7 @@ on the primary.
 
 import asyncio
 import random
+import secrets
 import shutil
 import signal
 import subprocess
@@ -30,8 +31,9 @@ from primacy.demo.faults.catalogue import DISK, NETWORK, FaultSchedule, programm
 from primacy.demo.faults.context import FaultContext
 from primacy.demo.rounds import FaultResult, Rounds
 from primacy.demo.writers import WritersSpec
-from primacy.errors import PrimacyError, Unavailable
+from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.local.disks import SmallDisk, enter_room, needs_room
+from primacy.local.external_store import StoreRelayNetwork, check_store
 from primacy.local.network import LOOPBACK, CuttableNetwork, Loopback, Network
 from primacy.local.nodes import LocalCluster
 from primacy.local.observer import ClusterObserver
@@ -40,6 +42,7 @@ from primacy.local.relay_network import cuttable
 from primacy.model import NodeId
 
 NODES = ("a", "b", "c")
+EXTERNAL_STORE_FAULTS = ("crash", "host", "freeze", "partition", "switchover")
 READY_WITHIN_S = 120.0
 EQUAL_WITHIN_S = 60.0
 DIFFERENCES_SHOWN = 10
@@ -51,6 +54,7 @@ class DemoOptions:
     fault: str = "all"
     profile: str = "default"
     consensus: str = "raft"
+    store: str = ""
     rounds: int = 1
     is_verbose: bool = False
     is_json: bool = False
@@ -75,6 +79,13 @@ def run_demo(options: DemoOptions) -> int:
     database_of(options.engine)  # `Rejected` before anything is done.
     chance = random.Random(options.seed)
     plan = programme(options.fault, engine=options.engine, rounds=options.rounds, chance=chance)
+    if options.store:
+        if not set(options.fault.split(",")).issubset(EXTERNAL_STORE_FAULTS):
+            raise Rejected(
+                f"--fault {options.fault} is not available with --store",
+                hint=f"Choose from {','.join(EXTERNAL_STORE_FAULTS)}.",
+            )
+        asyncio.run(check_store(options.store))
     if plan.needs(DISK) and needs_room():
         enter_room([sys.executable, *sys.orig_argv[1:], "--relay"])
     root = Path(tempfile.mkdtemp(prefix="primacy-demo-"))
@@ -128,7 +139,9 @@ class Demo:
     def _network(self) -> Iterator[Network]:
         """One that can be cut where a fault cuts it; else all on loopback."""
         network: Network = Loopback()
-        if self._plan.needs(NETWORK):
+        if self._plan.needs(NETWORK) and self._options.store:
+            network = self._cut = StoreRelayNetwork(NODES, self._options.store)
+        elif self._plan.needs(NETWORK):
             network, said = cuttable(NODES, random.Random(), is_relayed=self._options.is_relayed)
             self._cut = network
             if said:
@@ -167,7 +180,11 @@ class Demo:
             "failovers_before_back_off": 10_000,  # Failovers are caused on purpose here.
             "insecure": is_beyond_loopback,  # The network exists only inside this machine.
         }
+        if self._options.store:
+            cluster["name"] = f"demo-{secrets.token_hex(4)}"
+            del cluster["lease_ttl_s"]
         return merged(
+            {"store": {"url": self._options.store}} if self._options.store else {},
             {"cluster": cluster, "durability": {"acks": self._options.acks}},
             tomllib.loads(database_of(self._options.engine).settings),
         )

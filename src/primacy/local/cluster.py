@@ -87,6 +87,8 @@ class Cluster:
     @property
     def primary(self) -> str:
         """The name of the primary. During a failover, this waits for the new one."""
+        if self.config.store.only:
+            raise NotFound("a store-only cluster has no primary", hint="Name a node.")
         return self._wait(lambda view: primary_problems(view, self._reachable(), self._changed_s))
 
     @property
@@ -107,6 +109,9 @@ class Cluster:
 
     def describe(self) -> dict[str, Any]:
         """Return what `primacy up --json` prints."""
+        if self.config.store.only:
+            path = str(self.config_path)
+            return {"store_url": self.store_url, "config": path, "nodes": self.nodes}
         return {
             "url": self.url,
             "read_url": self.read_url,

@@ -24,6 +24,7 @@ from primacy.clock import Clock
 from primacy.config import CONFIG_NAME, DEFAULT_ENGINE, SECRET_BYTES, Node, door_keys, load
 from primacy.config.sections import PORTS_PER_NODE
 from primacy.errors import Unavailable
+from primacy.local.external_store import StoreRelayNetwork
 from primacy.local.network import Loopback, Network
 from primacy.local.options import Settings, merged
 from primacy.local.processes import (
@@ -153,6 +154,8 @@ class LocalCluster:
             if self.config_of(name) != self.config_path:
                 hosts = {each: {"host": self.network.seen(each, name)} for each in self.nodes}
                 tree = merged(tomllib.loads(read_text(self.config_path)), {"nodes": hosts})
+                if isinstance(self.network, StoreRelayNetwork):
+                    tree["store"]["url"] = self.network.store_url(name)
                 self.config_of(name).write_text(tomlkit.dumps(tree))
 
     def start(self, node: NodeId) -> None:

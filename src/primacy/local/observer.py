@@ -8,8 +8,10 @@ from primacy.clock import Clock
 from primacy.cluster.control.health import health_problems
 from primacy.cluster.view import StoreView
 from primacy.cluster.view_builder import Records
-from primacy.coordination.api import Change
+from primacy.config import load
+from primacy.coordination.api import Change, Store
 from primacy.coordination.embedded.client import StoreClient
+from primacy.daemon.external_store import external_store
 from primacy.errors import PrimacyError, Unavailable
 from primacy.local.nodes import LocalCluster
 from primacy.model import NodeId, Revision
@@ -42,13 +44,16 @@ class ClusterObserver:
         self.nodes = tuple(name for name, node in cluster.nodes.items() if not node.is_witness)
         self._counted = [name for name in self.nodes if not cluster.nodes[name].upstream]
         addresses = {name: node.address("store_port") for name, node in cluster.nodes.items()}
-        self.store = StoreClient(addresses, clock, random.Random())  # For backoff only.
+        self._client = StoreClient(addresses, clock, random.Random())  # For backoff only.
+        self.store: Store = self._client
+        self._config_path = cluster.config_path
         self.primaries: dict[int, tuple[NodeId, float]] = {}
         """Of each epoch: its primary, and when its record was first seen here, in wall seconds."""
         self.history: dict[int, HistoryRecord] = {}
 
     async def run(self) -> None:
-        async with self.store:
+        config = load(self._config_path)
+        async with external_store(config) if config.store.url else self._client as self.store:
             while True:
                 try:
                     found = await self.store.range(PREFIX, is_prefix=True)

@@ -1,5 +1,6 @@
 """The options of a local cluster, and the configuration that follows from them."""
 
+import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -30,6 +31,12 @@ class ClusterOptions:
     """Require TLS and credentials on every port."""
     source: str | Path | None = None
     """A SQLite file or a server's data directory. A new cluster starts from a copy of it."""
+    store: str | None = None
+    """The URL of an external store to use instead of the embedded one."""
+    store_only: bool | None = None
+    """Run only the embedded store, without a database."""
+    unique_name: str = field(default_factory=lambda: f"local-{secrets.token_hex(4)}", init=False)
+    """The name of a new cluster on an external store, which other clusters may share."""
     settings: Settings = field(default_factory=dict)
     """Further configuration. Keys of a single node go under `{"nodes": {"c": {...}}}`."""
 
@@ -51,6 +58,8 @@ class ClusterOptions:
             "cluster.seed": None if self.source is None else True,
             "tls.mode": "require" if self.tls else None,
             "api.token_file": "primacy.token" if self.tls else None,
+            "store.url": self.store,
+            "store.only": self.store_only,
             "cluster.consensus": self.consensus,
         }
         given = [nested(key, value) for key, value in keys.items() if value is not None]
@@ -61,13 +70,15 @@ class ClusterOptions:
         engine = self.requested().get("cluster", {}).get("engine", DEFAULT_ENGINE)
         defaults = {
             "cluster": {
-                "name": "local",
+                "name": self.unique_name if self.store else "local",
                 "engine": engine,
                 "state_dir": ".",
                 "failovers_before_back_off": 10_000,  # Failovers are caused on purpose here.
             },
             "durability": {"acks": min(1, len(self.names) - 1)},
         }
+        if self.store_only:
+            defaults["nodes"] = {name: {"database": False} for name in self.names}
         return merged(defaults, local_engine(engine).SETTINGS, self.requested())
 
 

@@ -35,6 +35,8 @@ def cluster_problems(
     config: Config, view: StoreView, nodes: Collection[NodeId], since_s: float
 ) -> list[str]:
     """Say why `nodes` are not all in sync and listening. Reports before `since_s` are ignored."""
+    if config.store.only:
+        return [problem for name in nodes for problem in _closed_ports(config, name)]
     data_nodes = [name for name in config.data_nodes if name in nodes]
     is_synchronous = view.durability is not None and view.durability.acks > 0
     direct = set(config.active_nodes) - set(config.upstreams)

@@ -11,6 +11,7 @@ from primacy.daemon.adapter import adapter_for
 from primacy.daemon.seeding import stage
 from primacy.engines.seed import Report
 from primacy.errors import NotFound, Rejected
+from primacy.local.external_store import StoreRelayNetwork
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import ClusterOptions, Settings, merged
 from primacy.local.processes import processes_under
@@ -59,8 +60,14 @@ def prepared(
         clock=SystemClock(),
         names=config.members if is_new else (),
         settings=options.initial() if is_new else {},
-        network=RelayNetwork(config.members, random.Random()) if partitions else None,
+        network=_relay(config) if partitions else None,
     )
+
+
+def _relay(config: Config) -> RelayNetwork:
+    if config.store.url:
+        return StoreRelayNetwork(config.members, config.store.url)
+    return RelayNetwork(config.members, random.Random())
 
 
 def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Report) -> Config:

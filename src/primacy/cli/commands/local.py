@@ -9,7 +9,13 @@ from typing import Annotated, Any
 import typer
 
 from primacy.cli.format import complain, say, say_json
-from primacy.cli.options import ConsensusOption, JsonOption, SourceOption, run_to_end
+from primacy.cli.options import (
+    ConsensusOption,
+    ExternalStoreOption,
+    JsonOption,
+    SourceOption,
+    run_to_end,
+)
 from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
 from primacy.cluster.control.requests import SWITCHOVER_WITHIN_S
@@ -18,6 +24,7 @@ from primacy.config.loader import LOCAL_DIRECTORY
 from primacy.errors import Rejected
 from primacy.local.cluster import TIMEOUT_S, Cluster
 from primacy.local.engines import local_engine
+from primacy.local.external_store import check_store
 from primacy.local.options import ClusterOptions, merged, nested
 from primacy.local.processes import kill_all
 from primacy.local.setup import existing, is_local, orphans, prepared
@@ -60,6 +67,10 @@ def up(
     nodes: NodesOption = None,
     source: SourceOption = None,
     consensus: ConsensusOption = None,
+    store: ExternalStoreOption = None,
+    store_only: Annotated[
+        bool, typer.Option("--store-only", help="Run only the store, for locks and keys.")
+    ] = False,
     tls: Annotated[bool, typer.Option("--tls", help="Require TLS and credentials.")] = False,
     directory: DirectoryOption = None,
     settings: SetOption = None,
@@ -75,9 +86,13 @@ def up(
         nodes=nodes,
         source=source,
         consensus=consensus,
+        store=store,
+        store_only=store_only or None,
         tls=tls or None,
         settings=merged(*map(_setting, settings or [])),
     )
+    if store is not None:
+        run_to_end(check_store(store))
     processes = prepared(
         _directory(directory), options, partitions=False, progress=progress_printer(), warn=complain
     )
@@ -171,6 +186,9 @@ def _introduce(cluster: Cluster) -> None:
     say("\nTry next:")
     if path_of(None).resolve() != cluster.config_path:
         say(f"  export {CONFIG_VARIABLE}={shlex.quote(str(cluster.config_path))}")
+    if cluster.config.store.only:
+        say("  primacy lock nightly -- date\n  primacy kv put greeting hello\n  primacy down")
+        return
     steps = {
         local_engine(facts["engine"]).shell(cluster.config): "open a SQL shell",
         "primacy status": "show roles and replication lag",

@@ -7,7 +7,14 @@ from typing import Annotated, Literal
 import typer
 
 from primacy.cli.format import complain
-from primacy.cli.options import ConfigOption, ConsensusOption, JsonOption, NodeOption, loaded
+from primacy.cli.options import (
+    ConfigOption,
+    ConsensusOption,
+    ExternalStoreOption,
+    JsonOption,
+    NodeOption,
+    loaded,
+)
 from primacy.config import ENGINES, path_of, warnings
 from primacy.daemon.preflight import check_router, check_run
 
@@ -63,6 +70,7 @@ def demo(  # noqa: PLR0913 - one parameter per option is typer's way.
         ),
     ] = "crash,host,partition,switchover",
     consensus: ConsensusOption = None,
+    store: ExternalStoreOption = None,
     profile: Annotated[
         Literal["default", "fast"], typer.Option(help="Lease length: 3 s (default) or 1 s (fast).")
     ] = "default",
@@ -93,6 +101,7 @@ def demo(  # noqa: PLR0913 - one parameter per option is typer's way.
         profile=profile,
         rounds=rounds,
         consensus=consensus or "raft",
+        store=store or "",
         is_verbose=verbose,
         is_kept=keep,
         seed=seed,

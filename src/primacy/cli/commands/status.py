@@ -102,7 +102,9 @@ def headline(answer: ClusterAnswer) -> list[str]:
         lines.append(policy_line(answer.policy))
     answering = sum(each.is_reachable for each in store.members)
     lines.append(
-        f"store: leader {store.leader or 'unknown'},"
+        f"store: {store.external}, {answering} of {len(store.members)} agents are connected"
+        if store.external
+        else f"store: leader {store.leader or 'unknown'},"
         f" {answering} of {len(store.members)} members answer"
     )
     if last is not None:

@@ -81,6 +81,8 @@ class StoreAnswer(Answer, frozen=True, kw_only=True):
     has_majority: bool
     leader: str | None
     members: list[MemberAnswer]
+    external: str | None = None
+    """The external store's service. The members are then the agents that use it."""
 
 
 class DurabilityAnswer(Answer, frozen=True, kw_only=True):

@@ -23,6 +23,8 @@ class Roster:
     """What the file says, resolved to numbers."""
 
     non_voters: frozenset[NodeId] = frozenset()
+    external_store: str = ""
+    """The service that replaces the embedded store, such as "etcd"."""
 
     @property
     def voting_data_nodes(self) -> tuple[NodeId, ...]:

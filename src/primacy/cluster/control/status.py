@@ -115,7 +115,7 @@ def problems(picture: ClusterStatus) -> list[str]:
     said: list[str] = []
     if not picture.has_majority:
         said.append(_no_majority(picture))
-    elif picture.primary is None:
+    elif picture.primary is None and set(picture.members) - picture.witnesses:
         said.append(_no_primary(picture))
     if picture.pause is not None:
         why = f" ({picture.pause.reason})" if picture.pause.reason else ""
@@ -162,10 +162,12 @@ def notes(picture: ClusterStatus) -> list[str]:
         return []
     data_nodes = len(picture.members) - len(picture.witnesses)
     note = layout_note(data_nodes, acks=policy.acks, on_timeout=policy.on_timeout)
-    return [note] if note else []
+    return [note] if note and data_nodes else []
 
 
 def _no_majority(picture: ClusterStatus) -> str:
+    if picture.external_store:
+        return f"{picture.external_store} does not answer. Writes stop when the lease expires"
     missing = _names(node for node in picture.members if node not in picture.stores)
     count = f"{len(picture.stores)} of {len(picture.members)} members answer"
     if missing and picture.stores and not any(each.term for each in picture.stores.values()):
@@ -221,6 +223,7 @@ def answer_of(picture: ClusterStatus) -> ClusterAnswer:
         policy=_policy_answer(picture),
         diverged=[diverged_answer(each) for each in picture.diverged],
         store=StoreAnswer(
+            external=picture.external_store or None,
             has_majority=picture.has_majority,
             leader=picture.leader,
             members=[_member_answer(picture, node) for node in picture.members],

@@ -67,8 +67,9 @@ async def read_picture(
         configured=roster.durability,
         read_at_s=clock.wall_s(),
         stores=stores,
+        external_store=roster.external_store,
     )
-    if not stores:
+    if not stores and not roster.external_store:
         return replace(base, has_majority=False)
     try:
         async with asyncio.timeout(READ_WITHIN_S):

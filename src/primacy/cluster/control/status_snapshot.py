@@ -63,6 +63,7 @@ class ClusterStatus:
     diverged: tuple[DivergedRecord, ...] = ()
     """Those that nobody has dismissed, oldest first."""
     nodes: Mapping[NodeId, NodeStatus] = field(default_factory=dict)
+    external_store: str = ""
     stores: Mapping[NodeId, StoreStatus] = field(default_factory=dict)
     """The members that answered."""
     pause: Pause | None = None

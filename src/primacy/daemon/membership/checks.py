@@ -56,7 +56,7 @@ def check_majority(after: Config, change: NodeChange, reachable: Collection[Node
     gone = change.nodes if change.action == "replace" else ()
     voters = [name for name in after.voters if name not in gone]
     up = [name for name in voters if name in reachable and name not in change.nodes]
-    if 2 * len(up) <= len(voters):
+    if 2 * len(up) <= len(voters) and not after.store.url:
         raise Conflict(
             f"this change would lose the majority: only {len(up)} of the voters"
             f" {', '.join(voters)} would be running",

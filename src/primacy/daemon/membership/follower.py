@@ -51,14 +51,14 @@ class NodeFollower:
     """Keeps one agent in step with the cluster's node list."""
 
     def __init__(
-        self, parts: Components, life: ProcessLifecycle, store: Store, server: StoreServer
+        self, parts: Components, life: ProcessLifecycle, store: Store, server: StoreServer | None
     ) -> None:
         self._parts = parts
         self._life = life
         self._store = store
         self._server = server
         self._is_reconciled = False
-        self.on_change: list[Callable[[], object]] = [server.update_peers]
+        self.on_change: list[Callable[[], object]] = [server.update_peers] if server else []
         """Called after `parts.config` has been given new nodes."""
 
     async def follow(self, record: ConfigRecord) -> bool:
@@ -100,6 +100,8 @@ class NodeFollower:
 
     async def run(self) -> None:
         """Ask the other nodes directly, since a node that was away may not know the leader."""
+        if self._server is None:
+            return
         await self._server.is_open.wait()
         checks_left = 0
         while True:
@@ -108,16 +110,16 @@ class NodeFollower:
                 checks_left = ASK_PEERS_EVERY
                 async with singles_of(self._parts.config) as singles:
                     for peer in list(singles.values()):
-                        await self._ask(peer)
+                        await self._ask(peer, self._server.incarnation)
             elif not self._is_reconciled:
                 with contextlib.suppress(PrimacyError, OSError, msgspec.DecodeError):
                     self._is_reconciled = await self._reconcile()
             checks_left -= 1
             await self._parts.clock.sleep(CHECK_EVERY_S)
 
-    async def _ask(self, peer: Store) -> None:
+    async def _ask(self, peer: Store, incarnation: str) -> None:
         with contextlib.suppress(PrimacyError, OSError, msgspec.DecodeError):
-            key = REMOVED_PREFIX + self._server.incarnation
+            key = REMOVED_PREFIX + incarnation
             for item in (await peer.range(key, is_serializable=True)).items:
                 await self._retire(item.value.decode(errors="replace"))
             for item in (await peer.range(CONFIG_KEY, is_serializable=True)).items:

@@ -94,6 +94,11 @@ async def recover(path: Path, node: NodeId, confirm: Callable[[Recovery], bool])
 
 async def _check(config: Config, node: NodeId) -> None:
     require_raft(config)
+    if config.store.url:
+        raise Rejected(
+            "`primacy recover` applies only to the embedded store",
+            hint="Repair the external store, then see `primacy why`.",
+        )
     state_dir = config.state_dir(node)
     if not Layout(state_dir).data.exists() or not (state_dir / "store").exists():
         raise Rejected(

@@ -170,6 +170,8 @@ class NodeJob:
 
     async def _record_members(self, run: JobRun) -> None:
         """Put the Raft configuration into the log before any node sees a different file."""
+        if self._config.store.url:
+            return
 
         async def obstacle() -> str:
             target, mod = await read(self._store, TARGET_KEY, Target)
@@ -186,6 +188,9 @@ class NodeJob:
         await self._until(run, obstacle)
 
     async def _set_role(self, role: Role, run: JobRun) -> None:
+        if self._config.store.url:
+            return  # The nodes are not members of an external store.
+
         async def obstacle() -> str:
             names = set(self._names)
             voters = names.intersection(self._config.voters) if role == "configured" else set()

@@ -1,0 +1,88 @@
+"""Runs a cluster on an external store.
+
+The first agent marks the cluster's prefix with a digest of the cluster's secret, so that another
+cluster of the same name cannot use it. Each agent also keeps a leased key, which tells commands
+that it is running.
+"""
+
+import hmac
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+from msgspec.structs import replace
+
+from primacy.clock import Clock
+from primacy.config import Config
+from primacy.coordination.api import Put, Store, StoreStatus, Txn, absent
+from primacy.coordination.connect import open_store
+from primacy.coordination.guarantees import EXCLUSION, DeclaredStore, Guarantee, require
+from primacy.coordination.prefixed import PrefixedStore
+from primacy.coordination.url import below
+from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
+from primacy.model import NodeId
+from primacy.telemetry import Event, Sink
+
+OWNER_KEY = "primacy/owner"
+AGENTS_PREFIX = "cluster/agents/"
+RETRY_S = 1.0
+
+
+def external_url(config: Config) -> str:
+    return below(config.store.url, config.cluster.name)
+
+
+@asynccontextmanager
+async def external_store(config: Config) -> AsyncIterator[DeclaredStore]:
+    async with open_store(external_url(config)) as store:
+        require(store, EXCLUSION | {Guarantee.SURVIVES_RESTART}, what="a database cluster")
+        yield store
+
+
+async def join(config: Config, node: NodeId, store: Store, clock: Clock, events: Sink) -> None:
+    """Wait for the store, and raise `Rejected` if this node must not use it."""
+    embedded = config.state_dir(node) / "store"
+    if any(embedded.rglob("wal-*.log")):
+        raise Rejected(
+            f"store.url is set, but {embedded} holds an embedded store",
+            hint="A cluster cannot change its store. Create a new one and import the data.",
+        )
+    mark = hmac.digest(config.secret(), b"store-owner", "sha256").hex().encode()
+    owners: list[bytes] = []
+    while not owners:
+        try:
+            await store.txn(Txn((absent(OWNER_KEY),), (Put(OWNER_KEY, mark),)))
+            owners = [each.value for each in (await store.range(OWNER_KEY)).items]
+        except (Unavailable, OutcomeUnknown) as error:
+            events(Event("store-unconfirmed", {"reason": error.what}))
+            await clock.sleep(RETRY_S)
+    if owners != [mark]:
+        raise Rejected(
+            f"the store already has a cluster named {config.cluster.name} with another secret",
+            hint="Choose another cluster.name or another path in store.url. If you changed the"
+            f" secret on purpose, run `primacy kv delete {OWNER_KEY}`.",
+        )
+
+
+async def announce(config: Config, node: NodeId, store: Store, clock: Clock) -> None:
+    """Keep this agent's key in the store until cancelled."""
+    while True:
+        with suppress(PrimacyError):
+            lease = await store.grant(config.lease_ttl_s)
+            await store.txn(Txn(then=(Put(AGENTS_PREFIX + node, b"", lease.lease),)))
+            while True:
+                await clock.sleep(lease.ttl_s / 3)
+                await store.renew(lease.lease)
+        await clock.sleep(RETRY_S)
+
+
+class AgentView(PrefixedStore):
+    """Stands in for a node's own store member: `status` fails unless its agent is running."""
+
+    def __init__(self, store: DeclaredStore, node: NodeId) -> None:
+        super().__init__(store, "")
+        self._node = node
+
+    async def status(self) -> StoreStatus:
+        if not (await self.range(AGENTS_PREFIX + self._node)).items:
+            raise Unavailable(f"{self._node} is not connected to the store", hint="Check its log.")
+        return replace(await super().status(), node=self._node, membership=None)

@@ -1,0 +1,134 @@
+"""Database clusters on an external store, and clusters that run only the store."""
+
+import json
+import subprocess
+import sys
+import time
+from contextlib import closing
+
+import pytest
+from tests import coordination_services
+from tests.ports import free_addresses
+
+import primacy
+from primacy.cli.main import exit_code_of
+from primacy.errors import LeaseLost, PrimacyError
+
+pytestmark = [pytest.mark.integration, coordination_services.LEAKY_CLIENTS]
+services = coordination_services.services
+
+
+def write(cluster, statement, timeout_s=120):
+    timeouts = {"timeout_s": timeout_s, "connect_timeout_s": timeout_s}
+    with closing(primacy.connect(cluster.url, isolation_level=None, **timeouts)) as connection:
+        return connection.execute(statement).fetchall()
+
+
+def status(cluster, capsys):
+    capsys.readouterr()
+    exit_code_of(["status", "--json", "-c", str(cluster.config_path)])
+    return json.loads(capsys.readouterr().out)
+
+
+@pytest.mark.servers
+@pytest.mark.parametrize(
+    "name",
+    [
+        "etcd",
+        *(pytest.param(n, marks=pytest.mark.soak) for n in ("zookeeper", "consul", "kubernetes")),
+    ],
+)
+def test_failover_keeps_writes_and_fences(services, name, capsys):
+    settings = {"cluster": {"lease_ttl_s": 10.0}}
+    url = services(name).url
+    with primacy.local_cluster(store=url, partitions=False, settings=settings) as cluster:
+        write(cluster, primacy.FENCE_TABLE)
+        with (
+            primacy.lock(cluster.store_url, "job", 60) as lock,
+            closing(primacy.connect(cluster.url)) as connection,
+        ):
+            primacy.fence(connection, "job", lock.token)
+            connection.commit()
+        assert status(cluster, capsys)["store"]["external"] == name
+        old = cluster.kill()
+        assert cluster.wait_until_ready() != old
+        with closing(primacy.connect(cluster.url)) as connection, pytest.raises(LeaseLost):
+            primacy.fence(connection, "job", lock.token - 1)
+        assert not list(cluster.directory.glob("*/store/**/wal-*.log"))
+
+
+@pytest.mark.servers
+@pytest.mark.soak
+@pytest.mark.parametrize("name", ["etcd", "zookeeper"])
+def test_writes_stop_while_the_store_is_down_and_resume_afterwards(services, name, capsys):
+    service = services(name)
+    with primacy.local_cluster(store=service.url, partitions=False) as cluster:
+        write(cluster, "CREATE TABLE t (id INTEGER PRIMARY KEY)")
+        write(cluster, "INSERT INTO t VALUES (1)")
+        assert status(cluster, capsys)["problems"] == []
+        replica = cluster.config.node(cluster.replicas[0]).database_door
+        service.kill()
+        time.sleep(cluster.config.lease_ttl_s)
+        with pytest.raises(primacy.Error):
+            write(cluster, "INSERT INTO t VALUES (2)", timeout_s=2)
+        with closing(primacy.connect(f"primacy://{replica}/db?target=any")) as connection:
+            assert connection.execute("SELECT id FROM t").fetchall() == [(1,)]
+        assert f"{name} does not answer" in status(cluster, capsys)["problems"][0]
+        service.start()
+        cluster.heal()
+        write(cluster, "INSERT INTO t VALUES (3)")
+        assert write(cluster, "SELECT id FROM t") == [(1,), (3,)]
+
+
+@pytest.mark.servers
+@pytest.mark.soak
+def test_clusters_share_a_store_but_not_a_name_and_can_be_resized(services):
+    options = {"store": services("etcd").url, "nodes": 1, "partitions": False}
+    with primacy.local_cluster(**options) as one, primacy.local_cluster(**options) as two:
+        for cluster in (one, two):
+            write(cluster, "CREATE TABLE t (id INTEGER PRIMARY KEY)")
+        same_name = {"cluster": {"name": one.config.cluster.name}}
+        one.resize(2)
+        assert one.switchover() == "b"
+        one.resize(1)
+        assert write(one, "SELECT count(*) FROM t") == [(0,)]
+        with (
+            pytest.raises(PrimacyError, match="another secret"),
+            primacy.local_cluster(**options, settings=same_name),
+        ):
+            pytest.fail("two clusters used one prefix")
+
+
+@pytest.mark.servers
+@pytest.mark.soak
+@pytest.mark.parametrize("name", ["etcd", "zookeeper"])
+def test_demo_faults_lose_nothing(services, name):
+    command = [sys.executable, "-m", "primacy.cli.main", "demo", "--json", "--fault"]
+    command += ["crash,host,freeze,partition", "--store", services(name, is_secure=False).url]
+    demo = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert demo.returncode == 0, demo.stderr[-3000:]
+    assert len(json.loads(demo.stdout)["results"]) == 4
+
+
+def test_agent_refuses_to_move_an_embedded_store(tmp_path):
+    with primacy.local_cluster(directory=tmp_path, nodes=1, store_only=True, partitions=False):
+        path = tmp_path / "primacy.toml"
+    text = path.read_text().replace("database = false", "")
+    path.write_text(text.replace("only = true", f'url = "etcd://{free_addresses(1)[0]}"'))
+    command = [sys.executable, "-m", "primacy.cli.main", "run", "-c", path, "-n", "a"]
+    agent = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+    assert agent.returncode == 2
+    assert "holds an embedded store" in agent.stderr
+
+
+def test_store_only_cluster_serves_locks_and_keys(capsys):
+    with primacy.local_cluster(store_only=True, nodes=1, tls=True, partitions=False) as cluster:
+        url = cluster.describe()["store_url"]
+        assert exit_code_of(["kv", "put", "k", "v", "--store", url]) == 0
+        assert exit_code_of(["kv", "get", "k", "--store", url]) == 0
+        assert capsys.readouterr().out.endswith("\nv\n")
+        for command in ("lock", "elect"):
+            run = ["--", "sh", "-c", "exit $((PRIMACY_TOKEN > 0 ? 7 : 0))"]
+            assert exit_code_of([command, "job", "--ttl", "60", "--store", url, *run]) == 7
+        assert "no primary" not in str(status(cluster, capsys)["problems"])
+        assert not (cluster.directory / "a/data").exists()
