@@ -1,1 +1,1 @@
-"""One API for keys, leases and watches; locks and elections written once over it."""
+"""Keys, leases, watches, locks and elections, on the embedded store or an outside service."""

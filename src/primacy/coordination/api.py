@@ -1,9 +1,8 @@
-"""Keys, transactions, leases and watches: what every store offers. Values and one protocol.
+"""The `Store` protocol and its values: etcd's v3 data model, with keys as text.
 
-Promises  Each write transaction gets the next revision. A linearizable read sees every write
-          that finished before it began. A watch delivers every change from its revision on,
-          in order, a transaction's changes together, once; or raises `Compacted`.
-Source    The model is etcd's v3 data model (create, mod, version, lease), with keys as text.
+Each transaction that writes gets the next revision. A linearizable read sees every write that
+finished before it began. A watch delivers each change once and in order, with a transaction's
+changes together, or raises `Compacted`.
 """
 
 from collections.abc import AsyncIterator
@@ -17,7 +16,7 @@ from primacy.consensus.membership import Membership
 from primacy.model import NodeId, Revision
 
 LeaseId = NewType("LeaseId", int)
-"""The log index of the lease's grant: never used again. 0 means no lease."""
+"""Identifies a lease, and is never reused. 0 means no lease."""
 
 NO_LEASE = LeaseId(0)
 
@@ -28,11 +27,11 @@ RANGE_ITEMS_MAX = 10_000
 """Limits of one request. Past one the request is `Rejected`; a range is cut and says so."""
 
 LEASE_TTL_MAX_S = 86_400.0
-"""One day. A claim that nobody renews must end while somebody still remembers it."""
+"""The longest lease: one day."""
 
 
 class KeyValue(msgspec.Struct, frozen=True, gc=False):
-    """One key as it stands."""
+    """A key with its value, revisions and lease."""
 
     key: str
     value: bytes
@@ -172,12 +171,10 @@ class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Store(Protocol):
-    """What recipes, brain and router are written against.
+    """A linearizable key-value store with transactions, leases and watches.
 
-    Errors: `Unavailable` (nothing was applied), `OutcomeUnknown` (a write whose answer was
-    lost: it is sent again by itself under its request id as long as the session lives, and this
-    is raised only past `within_s`), `Rejected` (limits). Cancellation of a write leaves its
-    outcome unknown.
+    Calls raise `Unavailable` if nothing was applied, `OutcomeUnknown` if a write may have been
+    applied, and `Rejected` if a limit is exceeded. A cancelled write may still take effect.
     """
 
     async def range(
@@ -213,7 +210,7 @@ def absent(key: str) -> Compare:
 
 
 def unchanged(key: str, mod: Revision) -> Compare:
-    """The key stands as it was last written at `mod` (0: it is absent)."""
+    """True if the key was last written at `mod`, or if it is absent and `mod` is 0."""
     return Compare(key, Field.MOD, Test.EQUAL, mod)
 
 

@@ -1,10 +1,7 @@
-"""The line before a lock or an election: whoever came first holds, the next waits for it alone.
+"""The first-come queue behind locks and elections, as in etcd's `concurrency` package.
 
-Source    The recipe of etcd's `concurrency` package: one key for each contender, bound to its
-          lease, ordered by create revision; each waits for its direct predecessor to go.
-Promises  At most one contender is first at any instant. The token (the create revision of its
-          key) is higher than that of every holder before it, for ever. Nobody polls.
-Does not  Stop a holder whose lease has ended: the token does, at the resource, and the keeper.
+Each contender creates a key attached to its lease and watches only its predecessor. The key with
+the lowest create revision holds the lock, and that revision is the fencing token.
 """
 
 from collections.abc import AsyncIterator
@@ -36,7 +33,7 @@ def line_prefix(kind: str, name: str) -> str:
 
 
 class Contender:
-    """One place in the line, under one lease."""
+    """One leased key in the queue."""
 
     def __init__(self, store: Store, prefix: str, lease: LeaseId) -> None:
         self._store = store
@@ -67,7 +64,7 @@ class Contender:
             ours = next((n for n, item in enumerate(place) if item.key == self.key), None)
             if ours is None:
                 raise LeaseLost(
-                    f"{self.key} has gone while it waited", hint="Take a new lease and try again."
+                    f"{self.key} was deleted while waiting", hint="Take a new lease and try again."
                 )
             if ours == 0:
                 return

@@ -1,11 +1,7 @@
-"""Elect one of many: the same line as a lock's, and a value that says who won.
+"""Leader election on an open `Store`. `primacy.election` takes a URL instead.
 
-    async with Election(store, "scheduler", clock=clock, ttl_s=5.0).campaign(b"node-a") as term:
-        async with term.guarding():
-            await lead(token=term.token)
-
-Promises  One winner at a time by the store's count; a winner's token is higher than all before.
-          `observe` names the winner of now, then each later one, without polling.
+Candidates queue as they do for a lock, each with a value that identifies it. There is one leader at
+a time, and its token is higher than all earlier ones. Observers follow changes with a watch.
 """
 
 import asyncio
@@ -62,7 +58,7 @@ class Office:
 
 
 class Election:
-    """Any number of candidates and observers share a name."""
+    """A named election, which any number of processes can campaign in or observe."""
 
     def __init__(
         self, store: DeclaredStore, name: str, *, clock: Clock, ttl_s: float = DEFAULT_TTL_S

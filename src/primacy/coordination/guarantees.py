@@ -1,4 +1,4 @@
-"""What a store declares that it keeps, and what a recipe needs of it. No feature is emulated."""
+"""The guarantees that a store declares, and the check that they are enough for a given use."""
 
 from collections.abc import Iterable
 from enum import Enum
@@ -11,15 +11,15 @@ from primacy.errors import Rejected
 class Guarantee(Enum):
     LINEARIZABLE_READS = "a read sees every write that finished before it began"
     TRANSACTIONS = "several keys are compared and written at one instant"
-    FENCING_TOKENS = "a key's create revision grows with each holder, for ever"
-    LEASED_KEYS = "the keys of a lease go when it ends, not before"
+    FENCING_TOKENS = "a key's create revision increases with each holder"
+    LEASED_KEYS = "the keys of a lease are deleted when it ends, and not before"
     ORDERED_WATCHES = "a watch delivers every change once, in order, or says that it cannot"
     EXACTLY_ONCE_WRITES = "a write that is sent again takes effect once"
-    SURVIVES_RESTART = "what was acknowledged is there after every process was killed"
+    SURVIVES_RESTART = "acknowledged writes survive a restart of all processes"
 
 
 class DeclaredStore(Store, Protocol):
-    """A store that says what it keeps. The conformance suite holds it to that."""
+    """A store that declares its guarantees."""
 
     @property
     def guarantees(self) -> frozenset[Guarantee]: ...
@@ -41,10 +41,10 @@ EXCLUSION = frozenset(
 
 
 def require(store: DeclaredStore, needs: Iterable[Guarantee], *, what: str) -> None:
-    """`Rejected` where the store does not keep all that `what` needs."""
+    """Raise `Rejected` if the store lacks a guarantee that `what` needs."""
     missing = sorted(f"{each.name} ({each.value})" for each in set(needs) - store.guarantees)
     if missing:
         raise Rejected(
-            f"{what} needs what this store does not keep: {'; '.join(missing)}",
+            f"{what} needs guarantees that this store lacks: {'; '.join(missing)}",
             hint="Use another store.",
         )

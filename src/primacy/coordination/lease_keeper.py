@@ -1,19 +1,12 @@
-"""Keeps one lease alive, and knows until when its holder may act. Written once, over `Store`.
+"""Renews a lease and tracks the deadline until which its holder may act.
 
-Promises  Every attempt is a new renewal, and its answer counts from the moment *that* attempt was
-          sent, on CLOCK_BOOTTIME: deadline = max(deadline, sent + 0.95 ttl - margin). The holder is
-          told at once when the lease is lost or its deadline has passed, and lost is final. After
-          `release` or `abandon` every later answer is ignored.
-          No block in `guarding()` outlives the lease, however it ends.
-Assumes   Clocks run within 2.5 % of true: the store then ends the lease after the deadline only.
-Does not  Stop what else the lease protects: the holder does, on `lost` or on `on_lost`.
+A confirmed renewal counts from when it was sent, on CLOCK_BOOTTIME: the deadline becomes
+`max(deadline, sent + 0.95 * ttl - margin)`. If clocks run within 2.5% of the true rate, the store
+ends the lease only after that deadline.
 
-                 an answer: max(deadline, sent + 0.95 ttl - margin)
-                      |   ^
-                      v   |
-    granted ---->    KEPT      ---- the deadline passes, or "it has ended" ----> LOST
-                      |
-                      +------------ release(), abandon() ----------------------> LET GO
+The lease is lost for good when the deadline passes or the store reports its end. Blocks inside
+`guarding()` are then cancelled; the holder must stop any other work. Replies that arrive after a
+loss, `release` or `abandon` are ignored.
 """
 
 import asyncio
@@ -58,11 +51,11 @@ def ignore_loss(_reason: str) -> None:
 
 
 class LeaseKeeper:
-    """One lease's holder. Make it with `acquire`; `run` renews until the lease is lost or let go.
+    """Keeps one lease. Create it with `acquire`, then call `run` in a task.
 
-    The callbacks are called on the loop, between two steps, and must return at once:
-    `on_extended(deadline_boottime_s)` for the grant and each later deadline that is higher;
-    `on_lost(reason)` at most once, and never after `release` or `abandon`.
+    The callbacks run on the event loop and must not block. `on_extended` receives the first
+    deadline and each later one. `on_lost` is called at most once, and never after `release` or
+    `abandon`.
     """
 
     def __init__(  # noqa: PLR0913 - a lease, its clock, and what its holder wants to be told

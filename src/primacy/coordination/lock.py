@@ -1,13 +1,8 @@
-"""A lock for which its holder has a fencing token, and hears at once when it is lost.
+"""A lock with a fencing token on an open `Store`. `primacy.lock` takes a URL instead.
 
-    async with Lock(store, "nightly", clock=clock, ttl_s=5.0) as lock:
-        async with lock.guarding():              # cancelled when the lock is lost
-            await write(rows, token=lock.token)  # checked where it is written
-
-Promises  One holder at a time by the store's count; the token grows with each holder, for ever. The
-          lock is given up by compare-and-delete, and ends by itself when its holder dies.
-Assumes   Whatever the lock protects compares tokens. Without that no lock survives a pause.
-Does not  Queue beyond the store's limit of leases. Re-enter.
+The store admits one holder at a time, and the token increases with each. The lock expires when its
+holder dies. A paused holder can outlive its lease, so the protected resource must check the token.
+Each waiter uses one lease, and locks are not re-entrant.
 """
 
 import asyncio
@@ -30,13 +25,12 @@ from primacy.model import Revision
 
 DEFAULT_TTL_S = 5.0
 
-LAST_WORD_S = 1.0
-"""For the store to hear that it is free from a holder who is cancelled or has lost it: who waits
-next would else pay with a whole ttl. Longer, and no timeout around a lock could be kept to."""
+RELEASE_WITHIN_S = 1.0
+"""How long a cancelled holder tries to release, so that the next one need not wait a whole TTL."""
 
 
 class Claim:
-    """A place in line with the lease under it: what a lock and a candidacy have in common."""
+    """A place in a queue and the lease that keeps it. Locks and elections are built on it."""
 
     def __init__(
         self, store: DeclaredStore, prefix: str, *, clock: Clock, ttl_s: float, value: bytes
@@ -78,8 +72,8 @@ class Claim:
         first, which nobody could give up then."""
         if self._is_in_use:
             raise Rejected(
-                f"this claim to {self._prefix} is in use already",
-                hint="Make a new one for each task, and do not enter it again within its block.",
+                f"this claim on {self._prefix} is already in use",
+                hint="Locks are not re-entrant. Create one for each task.",
             )
         self._is_in_use = True
         self._is_won = False
@@ -115,9 +109,9 @@ class Claim:
             try:
                 found = await asyncio.shield(acquiring)
             except asyncio.CancelledError:
-                await asyncio.wait([acquiring], timeout=LAST_WORD_S)
+                await asyncio.wait([acquiring], timeout=RELEASE_WITHIN_S)
                 if acquiring.done() and isinstance(late := acquiring.result(), LeaseKeeper):
-                    await _last_word(late)
+                    await _release_quickly(late)
                 raise
         if isinstance(found, PrimacyError):
             raise found
@@ -128,7 +122,7 @@ class Claim:
         try:
             return await LeaseKeeper.acquire(self._store, self._ttl_s, self._clock)
         except OutcomeUnknown as error:  # At worst of a lease without a key, which ends by itself.
-            return Unavailable(error.what, hint="Nothing was taken by it: try again.")
+            return Unavailable(error.what, hint="The lock was not acquired. Try again.")
         except PrimacyError as error:
             return error
 
@@ -147,7 +141,7 @@ class Claim:
         keeper.abandon()
         try:
             if keeper.lost.is_set() or _cancel_count() > 0:
-                await _last_word(keeper)
+                await _release_quickly(keeper)
                 return
             if contender is not None and self._token is not None:
                 await contender.leave(self._token)
@@ -155,13 +149,13 @@ class Claim:
         except (Unavailable, OutcomeUnknown):
             pass  # Nobody renews it any more: it ends after its ttl, and its key with it.
         except asyncio.CancelledError:
-            await _last_word(keeper)
+            await _release_quickly(keeper)
             raise
         finally:
             await tasks.__aexit__(None, None, None)
 
     def _not_yet(self) -> Conflict:
-        return Conflict(f"{self._prefix} is not held yet", hint="Enter it first, and wait for it.")
+        return Conflict(f"{self._prefix} is not held yet", hint="Enter it with `async with` first.")
 
 
 def _cancel_count() -> int:
@@ -170,10 +164,10 @@ def _cancel_count() -> int:
     return 0 if task is None else task.cancelling()
 
 
-async def _last_word(keeper: LeaseKeeper) -> None:
+async def _release_quickly(keeper: LeaseKeeper) -> None:
     cancel_count = _cancel_count()
     try:
-        async with asyncio.timeout(LAST_WORD_S):
+        async with asyncio.timeout(RELEASE_WITHIN_S):
             await keeper.release()
     except (Unavailable, OutcomeUnknown, TimeoutError):
         return  # It ends by itself.
@@ -184,7 +178,7 @@ async def _last_word(keeper: LeaseKeeper) -> None:
 
 
 class Lock:
-    """One task's way to hold `name`: an async context manager, for one block at a time."""
+    """An async context manager that holds the lock `name`. Create one for each task."""
 
     def __init__(
         self,
@@ -195,7 +189,7 @@ class Lock:
         ttl_s: float = DEFAULT_TTL_S,
         is_patient: bool = True,
     ) -> None:
-        """Without patience it is not waited for: `Conflict` where somebody else holds it."""
+        """With `is_patient=False`, entering raises `Conflict` instead of waiting."""
         prefix = line_prefix("locks", name)
         self._claim = Claim(store, prefix, clock=clock, ttl_s=ttl_s, value=b"")
         self._is_patient = is_patient

@@ -1,7 +1,4 @@
-"""The reference: the shortest correct store. One process, no disk, no network.
-
-Promises  What `api` promises. It is gone with its process.
-"""
+"""An in-memory `Store` for one process, used in tests and as the reference implementation."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -50,7 +47,7 @@ _TERM = Term(1)
 
 
 class MemoryStore:
-    """A log of one member that is applied as it is written."""
+    """Applies each command directly to the embedded store's state machine."""
 
     def __init__(self, clock: Clock, *, ttl_min_s: float = LEASE_TTL_MIN_S) -> None:
         self._clock = clock

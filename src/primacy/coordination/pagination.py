@@ -1,4 +1,4 @@
-"""Everything under a prefix, however much it is: one read returns 10,000 keys or 4 MiB at most."""
+"""Reads all keys under a prefix, in pages of at most 10,000 keys or 4 MiB."""
 
 from primacy.coordination.api import Range, RangeResult, Store, Txn
 from primacy.errors import InvariantBroken

@@ -58,9 +58,10 @@ async def _grow(
             if name in processes.nodes:
                 processes.start(name)
 
+    role = {"database": False} if config.store.only else {}
     change = NodeChange(
         action="add",
-        nodes={name: processes.new_node_table(name) for name in names},
+        nodes={name: processes.new_node_table(name) | role for name in names},
         acks=1 if len(config.nodes) == 1 and config.durability.acks == 0 else None,
     )
     await change_nodes(

@@ -149,7 +149,7 @@ def test_one_lock_that_two_tasks_enter_is_refused_to_the_second_and_free_after_t
 
         async with asyncio.timeout(WITHIN_S):
             async with shared:
-                with pytest.raises(Rejected, match="in use already"):
+                with pytest.raises(Rejected, match="already in use"):
                     await enter()
                 assert shared.is_held
             assert not (await store.range("primacy/", is_prefix=True)).items

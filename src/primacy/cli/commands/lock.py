@@ -1,9 +1,8 @@
-"""`primacy lock` and `primacy elect`: run a command only while this host holds a lease.
+"""`primacy lock` and `primacy elect`: run a command only while holding a lock or a leadership.
 
-If renewals fail, the command gets SIGTERM, and SIGKILL before the lease can expire. This assumes
-clock rates within 2.5% of true. The kernel kills the command if primacy is killed. Processes that
-the command moves to another session are not stopped. A frozen host can resume its command too late,
-so the protected resource must check the fencing token in `PRIMACY_TOKEN`.
+When renewals fail, the command gets SIGTERM and then SIGKILL before the lease can end. On Linux it
+is also killed if primacy is. Processes that it starts in another session are not stopped. After a
+host freeze it may run past the lease, so what it writes to must check `PRIMACY_TOKEN`.
 """
 
 import asyncio
