@@ -23,7 +23,7 @@ def fence(connection: Any, name: str, token: int) -> None:
     """Roll back and raise `LeaseLost` if a higher token has been committed for `name`.
 
     Call it at the start of each transaction, on a DB-API connection to SQLite, PostgreSQL, MariaDB
-    or MySQL. It gives no protection in autocommit mode, unless a transaction has been begun.
+    or MySQL. In autocommit mode, begin a transaction first.
     """
     if inspect.iscoroutinefunction(connection.rollback):
         raise Rejected("fence() needs a blocking connection", hint="Use primacy.connect().")
@@ -48,3 +48,13 @@ def fence(connection: Any, name: str, token: int) -> None:
             f"token {token} of {name!r} is outdated, and the transaction was rolled back",
             hint="A later holder has written. Acquire the lock again.",
         )
+    if not _is_in_transaction(connection):
+        raise Rejected("fence() was called outside a transaction", hint="Execute BEGIN first.")
+
+
+def _is_in_transaction(connection: Any) -> bool:
+    """DB-API has no way to ask this, so an unknown driver is trusted."""
+    if hasattr(connection, "server_status"):  # PyMySQL
+        return bool(connection.server_status & 1)
+    status = getattr(getattr(connection, "info", None), "transaction_status", True)  # psycopg
+    return bool(getattr(connection, "in_transaction", status))

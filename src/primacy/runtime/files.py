@@ -1,7 +1,6 @@
 """Atomic file replacement, syncing, directory locks and detection of a full disk."""
 
 import errno
-import fcntl
 import os
 from collections.abc import Iterable
 from pathlib import Path
@@ -91,6 +90,8 @@ def lock_directory(directory: Path) -> int:
     another process has it."""
     fd = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
     try:
+        import fcntl  # Store clients import this module, also on Windows.
+
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         os.close(fd)

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from primacy.coordination import api
 from primacy.coordination.api import (
     Delete,
     Done,
@@ -239,5 +240,16 @@ def test_status_names_the_leader_and_the_revision(run: Run) -> None:
             await asyncio.sleep(0.01)
             status = await store.status()
         assert status.revision <= written.revision
+
+    run(scenario)
+
+
+def test_a_missing_value_differs_from_every_value(run: Run) -> None:
+    async def scenario(store: Store) -> None:
+        differs = api.Compare("k", api.Field.VALUE, api.Test.NOT_EQUAL, b"v")
+        txn = Txn((differs, absent("other")), (Put("k", b"v"),), (Delete("none"),))
+        first, second = await store.txn(txn), await store.txn(txn)
+        assert (first.is_success, first.results) == (True, (Done(1),))
+        assert (second.is_success, second.results) == (False, (Done(0),))
 
     run(scenario)

@@ -5,9 +5,10 @@ import subprocess
 import sys
 import time
 from contextlib import closing
+from urllib.parse import urlsplit
 
 import pytest
-from tests import coordination_services
+from tests import coordination_services, servers
 from tests.ports import free_addresses
 
 import primacy
@@ -132,3 +133,30 @@ def test_store_only_cluster_serves_locks_and_keys(capsys):
             assert exit_code_of([command, "job", "--ttl", "60", "--store", url, *run]) == 7
         assert "no primary" not in str(status(cluster, capsys)["problems"])
         assert not (cluster.directory / "a/data").exists()
+
+
+@pytest.mark.servers
+@pytest.mark.soak
+@pytest.mark.parametrize("engine", ["postgresql", "mariadb"])
+def test_other_engines_fail_over_on_etcd_and_can_be_fenced(services, engine, monkeypatch):
+    import psycopg
+    import pymysql
+
+    def connect():
+        if engine == "postgresql":
+            return psycopg.connect(cluster.url)
+        url = urlsplit(cluster.url)
+        login = {"user": url.username, "password": url.password or "", "database": url.path[1:]}
+        return pymysql.connect(host=url.hostname, port=url.port, **login)
+
+    monkeypatch.setenv("PATH", str(servers.directory(engine) / "bin"), prepend=":")
+    store = services("etcd").url
+    with primacy.local_cluster(engine=engine, store=store, partitions=False) as cluster:
+        with closing(connect()) as connection:
+            connection.cursor().execute(primacy.FENCE_TABLE)
+            for token in (4, 5, 5):
+                primacy.fence(connection, "job", token)
+                connection.commit()
+        assert cluster.kill() != cluster.wait_until_ready()
+        with closing(connect()) as connection, pytest.raises(LeaseLost):
+            primacy.fence(connection, "job", 4)
