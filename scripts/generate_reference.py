@@ -122,7 +122,7 @@ def python_lines() -> Iterator[str]:
         yield f"\n## `{module.__name__}`\n\n{inspect.getdoc(module)}"
         for name in getattr(module, "__all__", sorted(vars(module))):
             value = getattr(module, name)
-            is_own = getattr(value, "__module__", "").startswith(module.__name__)
+            is_own = str(getattr(value, "__module__", "")).startswith(module.__name__)
             if is_own and callable(value) and not name.startswith("_") and value not in seen:
                 seen.append(value)
                 yield from object_lines(name, value)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:  # Imported when asked for: the guard imports this package and
     from primacy.local.cluster import Cluster
 
 
-def connect(url: str, *, isolation_level: str | None = "", **options: str | float) -> "Connection":
+def connect(url: str, *, isolation_level: str | None = "", **options: Any) -> "Connection":
     """A connection of the Python database API; see `primacy.driver.connect`."""
     from primacy.driver import connect as connect_
 
@@ -23,7 +23,7 @@ def connect(url: str, *, isolation_level: str | None = "", **options: str | floa
 
 
 async def connect_async(
-    url: str, *, isolation_level: str | None = "", **options: str | float
+    url: str, *, isolation_level: str | None = "", **options: Any
 ) -> "AsyncConnection":
     """The same for asyncio; see `primacy.driver.aio`."""
     from primacy.driver.aio import connect_async as connect_async_
@@ -53,7 +53,11 @@ def __getattr__(name: str) -> Any:
         from importlib import import_module
 
         return getattr(import_module(f"primacy.coordination.{_COORDINATION[name]}"), name)
-    if name[:1].isupper() or name in ("apilevel", "paramstyle", "threadsafety"):
+    if (
+        name[:1].isupper()
+        or name.startswith(("register_", "sqlite_"))
+        or name in ("apilevel", "paramstyle", "threadsafety", "transactional")
+    ):
         from primacy import driver
 
         if hasattr(driver, name):

@@ -48,6 +48,7 @@ PORT_OFFSETS = (
     "clone_port",
     "pull_port",
     "peer_router_port",
+    "http_port",
 )
 """The ports that count up from `base_port`. Deployments depend on the order: only append."""
 PORTS_PER_NODE = 16
@@ -135,6 +136,12 @@ class Sqlite(Section):
     """The database name in client URLs."""
     logging: Literal["row", "statement", "mixed"] = "row"
     """Log changed rows, statements, or (`mixed`) the shorter of the two when both are safe."""
+    http: bool = True
+    """Serve libSQL's HTTP protocol on each node's `http_port`."""
+    functions: Annotated[list[str], Field(max_length=32)] = []
+    """Python modules or `.py` files whose `register(connection)` adds SQL functions."""
+    extensions: Annotated[list[str], Field(max_length=32)] = []
+    """Paths of SQLite extensions to load. Only their functions and collations can be used."""
     users_file: str = ""
     """File of SQL users, readable only by its owner. Without it, clients need no password."""
     user: str = ""
@@ -230,7 +237,7 @@ class Node(Section):
     """For a cascading replica, the node to replicate from instead of the primary."""
     base_port: Annotated[int, Field(ge=1, le=65536 - PORTS_PER_NODE)] | None = None
     """The first of 16 ports reserved for this node. Ports that are not set individually count up
-    from it: rw, ro, api, database, peer, store, clone, pull, peer_router."""
+    from it: rw, ro, api, database, peer, store, clone, pull, peer_router, http."""
     peer_port: Port = 7101
     """Port for consensus traffic between nodes."""
     store_port: Port = 7102
@@ -241,6 +248,8 @@ class Node(Section):
     """Port of the HTTP API."""
     pull_port: Port = 7105
     """Port from which replicas receive the log (SQLite only)."""
+    http_port: Port = 7106
+    """Port for SQL over HTTP (SQLite only). If it is taken, the node runs without it."""
     database_port: Port = 3306
     """Port of the database server itself."""
     rw_port: Port = 3307
@@ -289,6 +298,10 @@ class Node(Section):
     @property
     def peer_router(self) -> Address:
         return Address(self.host, self.peer_router_port)
+
+    @property
+    def http(self) -> Address:
+        return Address(self.host, self.http_port)
 
     @property
     def pull(self) -> Address:
@@ -386,6 +399,19 @@ class Config(Section):
             return self.directory / own
         shared = self.cluster.state_dir or f"/var/lib/primacy/{self.cluster.name}"
         return self.directory / shared / name
+
+    @property
+    def serves_http(self) -> bool:
+        return self.cluster.engine == "sqlite" and self.sqlite.http
+
+    @property
+    def sql_functions(self) -> tuple[str, ...]:
+        names = self.sqlite.functions
+        return tuple(str(self.directory / n) if n.endswith(".py") else n for n in names)
+
+    @property
+    def sql_extensions(self) -> tuple[str, ...]:
+        return tuple(str(self.directory / each) for each in self.sqlite.extensions)
 
     @property
     def users_path(self) -> Path | None:

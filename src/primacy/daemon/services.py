@@ -42,7 +42,14 @@ class Service:
     then gets the listening socket; otherwise it gets None and is started at once."""
 
 
-SERVICES: dict[str, Service] = {}
+SERVICES: dict[str, Service] = {
+    "gateway": Service(
+        module="primacy.daemon.gateway",
+        is_enabled=lambda config, _: config.serves_http,
+        sections=("sqlite",),
+        port=lambda config, node: config.node(node).http_port,
+    ),
+}
 
 
 async def _serve(service: Service, parts: Components, listener: socket.socket | None) -> None:

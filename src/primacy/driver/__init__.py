@@ -3,11 +3,19 @@
 import datetime
 import secrets
 import time
+from typing import Any
 
 from primacy.driver.attributes import LEGACY_TRANSACTION_CONTROL as LEGACY_TRANSACTION_CONTROL
+from primacy.driver.blob import Blob as Blob
 from primacy.driver.connection import Connection as Connection
 from primacy.driver.connection import Cursor as Cursor
 from primacy.driver.connection import connect as connect
+from primacy.driver.conversion import PARSE_COLNAMES as PARSE_COLNAMES
+from primacy.driver.conversion import PARSE_DECLTYPES as PARSE_DECLTYPES
+from primacy.driver.conversion import adapt as adapt
+from primacy.driver.conversion import converters as converters
+from primacy.driver.conversion import register_adapter as register_adapter
+from primacy.driver.conversion import register_converter as register_converter
 from primacy.driver.exceptions import Conflict as Conflict
 from primacy.driver.exceptions import DatabaseError as DatabaseError
 from primacy.driver.exceptions import DataError as DataError
@@ -24,6 +32,7 @@ from primacy.driver.exceptions import TransactionAborted as TransactionAborted
 from primacy.driver.exceptions import Unavailable as Unavailable
 from primacy.driver.exceptions import Warning as Warning  # noqa: A004 - PEP 249 names it so.
 from primacy.driver.exceptions import misused
+from primacy.driver.retry import transactional as transactional
 from primacy.driver.rows import Row as Row
 from primacy.driver.rows import dict_row as dict_row
 from primacy.errors import Rejected
@@ -63,3 +72,17 @@ def idempotency_key(text: str = "", *, created_at_s: float | None = None) -> str
         return key_at(int(at_s * 1000), text or secrets.token_hex(12))
     except Rejected as error:
         raise misused(error) from None
+
+
+def __getattr__(name: str) -> Any:
+    """The names of sqlite3 that need a SQLite library, which is loaded on first use."""
+    if name in ("sqlite_version", "sqlite_version_info"):
+        import apsw  # A server from the same installation uses this version.
+
+        version = apsw.sqlite_lib_version()
+        return tuple(map(int, version.split("."))) if name.endswith("info") else version
+    if name.startswith("SQLITE_") or name in ("PrepareProtocol", "complete_statement"):
+        import sqlite3
+
+        return getattr(sqlite3, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

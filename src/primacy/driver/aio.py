@@ -5,7 +5,11 @@ from types import TracebackType
 from typing import Any, Literal, Self
 
 from primacy.driver.async_sockets import AsyncRunner as AsyncRunner
-from primacy.driver.attributes import ConnectionAttributes, CursorAttributes
+from primacy.driver.attributes import (
+    LEGACY_TRANSACTION_CONTROL,
+    ConnectionAttributes,
+    CursorAttributes,
+)
 from primacy.driver.connection import monotonic_s, nonce
 from primacy.driver.parameters import Given
 from primacy.driver.rows import RowFactory
@@ -165,9 +169,15 @@ class AsyncCursor(CursorAttributes):
 
 
 async def connect_async(
-    url: str, *, isolation_level: str | None = "", **options: Value
+    url: str,
+    *,
+    isolation_level: str | None = "",
+    detect_types: int = 0,
+    autocommit: int = LEGACY_TRANSACTION_CONTROL,
+    **options: Value,
 ) -> AsyncConnection:
     """As `connect`."""
     connection = AsyncConnection(target_of(url, **options), isolation_level=isolation_level)
+    connection.detect_types, connection.autocommit = detect_types, autocommit
     await connection.open()
     return connection

@@ -1,13 +1,17 @@
 """The attributes that blocking and asyncio connections and cursors have in common."""
 
+import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NoReturn
 
+from primacy.driver import rows
+from primacy.driver.conversion import PARSE_COLNAMES, Converter, convert, converter_for
 from primacy.driver.exceptions import NotSupportedError, ProgrammingError
 from primacy.driver.results import Results
 from primacy.driver.rows import Described, RowFactory
 from primacy.driver.session import Session
-from primacy.sqlwire.protocol import Row
+from primacy.driver.tracing import tracer
+from primacy.sqlwire.protocol import ConnectionState, Row
 
 LEGACY_TRANSACTION_CONTROL = -1
 
@@ -19,22 +23,55 @@ class ConnectionAttributes:
     text_factory: Callable[[bytes], object] = str
     """Called with the UTF-8 bytes of each TEXT value, as in sqlite3."""
 
+    detect_types = 0
+    """`PARSE_DECLTYPES` and `PARSE_COLNAMES` choose converters, as in sqlite3."""
+
     @property
     def autocommit(self) -> int:
-        """True or `LEGACY_TRANSACTION_CONTROL`, as in sqlite3. False is not supported."""
+        """As in sqlite3, except that with False a transaction begins only at its first write."""
+        if self._session.is_manual:
+            return False
         return True if self._session.is_autocommit else LEGACY_TRANSACTION_CONTROL
 
     @autocommit.setter
     def autocommit(self, value: int) -> None:
-        if value is not True and value != LEGACY_TRANSACTION_CONTROL:
-            raise NotSupportedError(
-                f"autocommit = {value!r} is not supported",
-                hint="Use True or LEGACY_TRANSACTION_CONTROL. A transaction that is always open "
-                "would block every other writer.",
-            )
+        if not isinstance(value, bool) and value != LEGACY_TRANSACTION_CONTROL:
+            raise ValueError("autocommit must be True, False or LEGACY_TRANSACTION_CONTROL")
         if value is True and self.in_transaction:
             self._commit_now()
         self._session.is_autocommit = value is True
+        self._session.is_manual = value is False
+
+    def set_trace_callback(self, trace_callback: Callable[[str], object] | None) -> None:
+        """Call a function with each statement, its parameters filled in. None turns this off."""
+        self._session.core.check_open()
+        self._session.core.trace = None if trace_callback is None else tracer(trace_callback)
+
+    def create_function(self, *_: object, **__: object) -> NoReturn:
+        """Not supported, because SQL runs on the server."""
+        self._session.core.check_open()
+        raise NotSupportedError(
+            "functions, collations and extensions cannot be added by a client",
+            hint="Name them in sqlite.functions or sqlite.extensions in the configuration.",
+        )
+
+    create_aggregate = create_collation = load_extension = create_function
+
+    @property
+    def is_aborted(self) -> bool:
+        """Whether the server has rolled the transaction back, so that `rollback` must be called."""
+        return self._session.core.is_aborted
+
+    @property
+    def session_state(self) -> ConnectionState:
+        """The connection's pragmas and counters."""
+        return self._session.core.state
+
+    def reset_session(self, state: ConnectionState) -> None:
+        """For pools: prepare an idle connection for a client that has this state."""
+        self._session.core.adopt_state(state)
+        self._session.core.forget_abort()
+        self.token = ""
 
     def _commit_now(self) -> None:
         raise ProgrammingError("a transaction is open", hint="Await commit() first.")
@@ -70,6 +107,8 @@ class CursorAttributes:
     """The properties of a cursor."""
 
     connection: ConnectionAttributes
+    _converters: tuple[object, list[Converter | None]] = (None, [])
+    """The columns of a result, and the converter of each."""
 
     def __init__(self, session: Session, row_factory: RowFactory | None) -> None:
         self.arraysize = 1
@@ -79,7 +118,10 @@ class CursorAttributes:
 
     @property
     def description(self) -> Described | None:
-        return self._results.description
+        described = self._results.description
+        if described and self.connection.detect_types & PARSE_COLNAMES:
+            return tuple((re.split(r" ?\[", each[0])[0], *each[1:]) for each in described)
+        return described
 
     @property
     def column_types(self) -> tuple[str | None, ...]:
@@ -97,6 +139,19 @@ class CursorAttributes:
 
     def _made(self, row: Row) -> Any:  # Any: what the row factory makes.
         values: tuple[Any, ...] = row  # Any: what the text factory makes.
-        if (text := self.connection.text_factory) is not str:
-            values = tuple(text(each.encode()) if type(each) is str else each for each in row)
-        return values if self.row_factory is None else self.row_factory(self, values)
+        text, detect, factory = (
+            self.connection.text_factory,
+            self.connection.detect_types,
+            self.row_factory,
+        )
+        if detect or text is not str:
+            if self._converters[0] is not (columns := self._results.columns):
+                typed = zip(columns or (), self.column_types, strict=True)
+                self._converters = columns, [converter_for(*each, detect) for each in typed]
+            pairs = zip(row, self._converters[1], strict=True)
+            values = tuple(convert(value, converter, text) for value, converter in pairs)
+        if factory is None:
+            return values
+        if getattr(factory, "__module__", "") == "sqlite3":  # Its Row accepts only its own cursors.
+            factory = rows.Row
+        return factory(self, values)

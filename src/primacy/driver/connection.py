@@ -1,15 +1,22 @@
 """The blocking connection and cursor, with the interface of Python's sqlite3."""
 
+import hashlib
 import secrets
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
 from primacy.driver import exceptions
-from primacy.driver.attributes import ConnectionAttributes, CursorAttributes
-from primacy.driver.dump import dumped
+from primacy.driver.attributes import (
+    LEGACY_TRANSACTION_CONTROL,
+    ConnectionAttributes,
+    CursorAttributes,
+)
+from primacy.driver.blob import Blob
+from primacy.driver.dump import dumped, quoted_name
 from primacy.driver.effects import Steps
 from primacy.driver.parameters import Given
 from primacy.driver.results import Results
@@ -47,8 +54,20 @@ class Connection(ConnectionAttributes):
     ProgrammingError = exceptions.ProgrammingError
     NotSupportedError = exceptions.NotSupportedError
 
-    def __init__(self, target: Target, *, isolation_level: str | None = "") -> None:
-        """Connects. `Unavailable` where no server that is wanted answers in time."""
+    def __init__(
+        self,
+        target: Target | str,
+        *,
+        isolation_level: str | None = "",
+        detect_types: int = 0,
+        check_same_thread: bool = False,
+        autocommit: int = LEGACY_TRANSACTION_CONTROL,
+        **options: Value,
+    ) -> None:
+        """Connect, or raise `Unavailable` if no suitable server answers in time."""
+        if not isinstance(target, Target):
+            target = target_of(str(target), **options)
+        self._thread = threading.get_ident() if check_same_thread else None
         self._runner = BlockingRunner()
         self._session = Session(
             target,
@@ -59,6 +78,7 @@ class Connection(ConnectionAttributes):
         )
         self._calling = threading.RLock()
         self.row_factory: RowFactory | None = None
+        self.detect_types, self.autocommit = detect_types, autocommit
         try:
             self.run(self._session.open())
         except BaseException:
@@ -67,9 +87,23 @@ class Connection(ConnectionAttributes):
 
     # ---- the database API ------------------------------------------------------------------
 
-    def cursor(self) -> "Cursor":
+    def cursor(self, factory: "Callable[[Self], Cursor] | None" = None) -> "Cursor":
+        self._check_usable()
+        cursor: object = Cursor(self, self._session) if factory is None else factory(self)
+        if not isinstance(cursor, Cursor):
+            raise TypeError(f"factory must return a cursor, not {type(cursor).__name__}")
+        return cursor
+
+    def _check_usable(self) -> None:
         self._session.core.check_open()
-        return Cursor(self, self._session)
+        if self._thread is not None:
+            self._check_thread()
+
+    def _check_thread(self) -> None:
+        if self._thread != threading.get_ident():
+            raise exceptions.ProgrammingError(
+                "the connection was opened in another thread", hint="Use check_same_thread=False."
+            )
 
     def commit(self) -> None:
         """`OutcomeUnknown` where the answer is lost. No open transaction: nothing happens."""
@@ -112,6 +146,48 @@ class Connection(ConnectionAttributes):
             if not core.is_closed and core.access is Access.READ:
                 self.run(self._session.end(is_commit=False))
 
+    def backup(self, target: Any, **options: Any) -> None:
+        """Replace the contents of a `sqlite3.Connection` with a snapshot of the database.
+
+        The snapshot is first loaded into a temporary file. The options are those of sqlite3.
+        """
+        with self._local_copy() as copy:
+            copy.backup(target, **options)
+
+    def serialize(self, *, name: str = "main") -> bytes:
+        """Return a snapshot as the contents of a SQLite file."""
+        with self._local_copy() as copy:
+            return bytes(copy.serialize(name=name))
+
+    @contextmanager
+    def _local_copy(self) -> Iterator[Any]:
+        import sqlite3
+
+        with closing(sqlite3.connect("", isolation_level=None)) as copy:
+            copy.execute("PRAGMA user_version = 0")  # Gives an empty database its first page.
+            for statement in self.iterdump():
+                copy.execute(statement)
+            yield copy
+
+    def blobopen(
+        self, table: str, column: str, row: int, /, *, readonly: bool = False, name: str = "main"
+    ) -> Blob:
+        """Open the BLOB in the row with this rowid."""
+        table, column = f"{quoted_name(name)}.{quoted_name(table)}", quoted_name(column)
+        value, where = f"CAST({table}.{column} AS BLOB)", f"WHERE _rowid_ = {row:d}"
+        (content,) = next(self._plain_rows(f"SELECT {value} FROM {table} {where}"), (None,))
+        if not isinstance(content, bytes):
+            raise exceptions.StatementRefused(f"no such rowid or value: {row}", hint="Insert it.")
+
+        def store(old: bytes, new: bytes) -> None:
+            if readonly:
+                raise exceptions.StatementRefused("the blob is readonly", hint="Open it again.")
+            update = f"UPDATE {table} SET {column} = ? {where} AND sha256({value}) = ?"
+            if not self.batch([(update, (new, hashlib.sha256(old).hexdigest()))]).rowcount:
+                raise exceptions.Conflict("the blob has changed", hint="Open it again.")
+
+        return Blob(content, store, self._check_usable)
+
     def _plain_rows(self, sql: str) -> Iterator[Row]:
         """The rows of a query, untouched by the connection's factories."""
         results = Results()
@@ -142,6 +218,7 @@ class Connection(ConnectionAttributes):
             self._runner.send_aside(frame_of(Cancel(number)))
 
     def __enter__(self) -> Self:
+        self._session.core.check_open()
         self._session.core.forget_abort()
         return self
 
@@ -174,6 +251,8 @@ class Connection(ConnectionAttributes):
 
     def run(self, steps: Steps[T]) -> T:
         """For cursors: carry out the steps of one call. It may read its parameters by others."""
+        if self._thread is not None:
+            self._check_thread()
         if not self._calling.acquire(blocking=False):
             steps.close()
             raise self._session.core.busy("thread")
@@ -186,7 +265,11 @@ class Connection(ConnectionAttributes):
 class Cursor(CursorAttributes):
     """Rows arrive in pages as they are fetched."""
 
-    def __init__(self, connection: Connection, session: Session) -> None:
+    def __init__(self, connection: Connection, session: Session | None = None) -> None:
+        if session is None:
+            if not isinstance(connection, Connection):
+                raise TypeError(f"expected a Connection, not {type(connection).__name__}")
+            session = connection._session  # noqa: SLF001 - subclasses pass only the connection.
         super().__init__(session, connection.row_factory)
         self.connection: Connection = connection
 
@@ -259,7 +342,13 @@ class Cursor(CursorAttributes):
         return self.connection.run(steps)
 
 
-def connect(url: str, *, isolation_level: str | None = "", **options: Value) -> Connection:
-    """`primacy://USER:PASSWORD@HOST1,HOST2:PORT/DATABASE?option=value`. Options are those of
-    `target.Target`; `target=replica` and `target=any` are for reads."""
-    return Connection(target_of(url, **options), isolation_level=isolation_level)
+def connect(
+    url: str, *, factory: Callable[..., Connection] = Connection, **options: Any
+) -> Connection:
+    """Connect to `primacy://USER:PASSWORD@HOST1,HOST2:PORT/DATABASE?option=value`.
+
+    The options are those of the URL and the keyword arguments of `sqlite3.connect`.
+    """
+    if "target" in options:
+        options["wanted"] = options.pop("target")
+    return factory(url, **options)

@@ -20,6 +20,7 @@ from primacy.driver.channel import Channel, Clock, Lost, NotSent
 from primacy.driver.direct import Shortcut
 from primacy.driver.effects import Close, Pause, Steps
 from primacy.driver.exceptions import (
+    ConnectionClosed,
     DataError,
     Error,
     InterfaceError,
@@ -30,6 +31,7 @@ from primacy.driver.exceptions import (
     raised_by,
 )
 from primacy.driver.handshake import Connector
+from primacy.driver.scope import current_scope
 from primacy.driver.target import Target, Wanted
 from primacy.errors import Rejected
 from primacy.sqlwire.protocol import (
@@ -109,6 +111,8 @@ class Core:
         self._state_generation = 1
         """The connection whose server knows `state`."""
         self.is_closed = False
+        self.cluster = ""
+        self.trace: Callable[[Sequence[Statement]], None] | None = None
         self.token = ""
         """Of the newest transaction that this session has written or seen."""
 
@@ -125,7 +129,17 @@ class Core:
         self.is_closed = True
         yield from self._drop()
 
+    def adopt_state(self, state: ConnectionState) -> None:
+        if state != self.state:
+            self.state, self._state_generation = state, 0
+
     def run(self, asked: Asked) -> Steps[Done]:
+        if (scope := current_scope.get()) is not None:
+            scope.join(self)
+        if self.trace is not None:
+            begins = self._is_begin_pending or asked.begin is not _NONE
+            begin = [Statement("BEGIN", [[]])] if begins else []
+            self.trace([*begin, *asked.statements])
         if self._is_begin_pending:
             return self._run_with_begin(asked)
         return self._run_with_key(asked) if asked.key else self._run(asked, [])
@@ -185,6 +199,8 @@ class Core:
             self.is_in_transaction = self._is_begin_pending = False
         if not self.is_in_transaction:
             return None
+        if self.trace is not None:
+            self.trace([Statement("COMMIT" if is_commit else "ROLLBACK", [[]])])
         line = self._line
         if line is None:  # Unreachable while is_in_transaction is cleared with the line.
             return None
@@ -376,6 +392,7 @@ class Core:
             until_s = min(deadline_s, self._now_s() + self.target.connect_timeout_s)
             self._line = yield from self._joiner.join(deadline_s=until_s, leader=leader)
             self.generation += 1
+            self.cluster = self._line.greeting.cluster if self._line.greeting else ""
             self._shortcut = Shortcut(self._line, self.target, self._now_s)
         return self._line
 
@@ -409,7 +426,7 @@ class Core:
 
     def check_open(self) -> None:
         if self.is_closed:
-            raise InterfaceError("the connection is closed", hint="Open another one.")
+            raise ConnectionClosed("the connection is closed", hint="Open another one.")
 
 
 def _transaction_lost(lost: Lost) -> Unavailable:

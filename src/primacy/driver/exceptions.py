@@ -74,6 +74,14 @@ class TransactionStateError(ProgrammingError, OperationalError):
     """BEGIN inside a transaction, or COMMIT outside one. sqlite3 raises `OperationalError`."""
 
 
+class ConnectionClosed(InterfaceError, ProgrammingError):
+    """The application has closed the connection. sqlite3 raises `ProgrammingError`."""
+
+
+class IntegerOverflow(DataError, OverflowError):
+    """A parameter has more than 64 bits. sqlite3 raises `OverflowError`."""
+
+
 class TransactionAborted(ProgrammingError):
     """A statement would continue a transaction that the server has rolled back."""
 
@@ -126,7 +134,7 @@ def raised_by(failure: Failure) -> Error:
 
 
 def misused(error: errors.Rejected) -> ProgrammingError:
-    """What the lower rooms refuse of a caller's tokens and keys, as the database API wants it."""
+    """Convert the rejection of a token or key into an exception of the database API."""
     return ProgrammingError(error.what, hint=error.hint)
 
 

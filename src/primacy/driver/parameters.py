@@ -2,8 +2,10 @@
 
 import datetime
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 
-from primacy.driver.exceptions import DataError, ProgrammingError
+from primacy.driver.conversion import adapt, adapters
+from primacy.driver.exceptions import DataError, IntegerOverflow, ProgrammingError
 from primacy.sqlwire.keywords import parameter_names
 from primacy.sqlwire.protocol import Parameters, Value
 
@@ -11,11 +13,12 @@ Given = Sequence[object] | Mapping[str, object]
 
 _INTEGER_MIN, _INTEGER_MAX = -(2**63), 2**63 - 1
 _PLAIN = frozenset({str, float, bytes, type(None)})
+_BUILT_IN = (str, float, bytes, type(None), int, datetime.date, datetime.time)
 
 
 def parameters_of(given: Given, sql: str = "") -> Parameters:
     """`ProgrammingError`: neither a sequence nor a mapping, or a value of another type."""
-    if type(given) is tuple:  # The usual case, in which no value needs converting.
+    if type(given) is tuple and not adapters:  # Usually no value needs converting.
         for value in given:
             kind = type(value)
             if kind not in _PLAIN and (
@@ -26,12 +29,12 @@ def parameters_of(given: Given, sql: str = "") -> Parameters:
             return list(given)
     if isinstance(given, Mapping):
         return _named(given, sql)
-    if isinstance(given, str | bytes) or not isinstance(given, Sequence):
+    if isinstance(given, str | bytes) or not hasattr(given, "__getitem__"):
         raise ProgrammingError(
             f"parameters are of type {type(given).__name__}",
             hint="Pass a tuple or list for ?, a dict for :name.",
         )
-    return [value_of(value, str(place)) for place, value in enumerate(given, 1)]
+    return [value_of(given[index], str(index + 1)) for index in range(len(given))]
 
 
 def rows_of(given: Iterable[Given], sql: str = "") -> list[Parameters]:
@@ -54,6 +57,9 @@ def _named(given: Mapping[str, object], sql: str) -> Parameters:
 
 
 def value_of(value: object, place: str) -> Value:
+    if type(value) in adapters or not isinstance(value, _BUILT_IN):
+        with suppress(ProgrammingError):  # Reported below, with the parameter's place.
+            value = adapt(value)
     match value:
         case None:
             return None
@@ -63,7 +69,7 @@ def value_of(value: object, place: str) -> Value:
             return str.__str__(value)  # Of an enum its value, not its name.
         case int():  # bool too: 0 and 1, as SQLite has it.
             if not _INTEGER_MIN <= value <= _INTEGER_MAX:
-                raise DataError(
+                raise IntegerOverflow(
                     f"parameter {place} is an integer of more than 64 bits",
                     hint="SQLite's integers have 64 bits with a sign. Store it as text.",
                 )
@@ -77,5 +83,5 @@ def value_of(value: object, place: str) -> Value:
         case _:
             raise ProgrammingError(
                 f"parameter {place} is of type {type(value).__name__}, which is not supported",
-                hint="Values are None, int, float, str, bytes, dates and times. Convert it first.",
+                hint="Values are None, int, float, str, bytes, dates and times. Use an adapter.",
             )

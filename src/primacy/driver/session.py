@@ -22,6 +22,7 @@ from primacy.driver.exceptions import (
 from primacy.driver.local_reads import LocalReads
 from primacy.driver.parameters import Given, parameters_of, rows_of
 from primacy.driver.results import Results
+from primacy.driver.scope import current_scope
 from primacy.driver.scripts import bound, numbered_statements
 from primacy.driver.target import Target, Wanted
 from primacy.errors import Rejected
@@ -67,6 +68,8 @@ class Session:
         self.isolation_level = checked_level(isolation_level)
         self.is_autocommit = False
         """As `autocommit = True` in sqlite3: only SQL statements begin and end transactions."""
+        self.is_manual = False
+        """As `autocommit = False`: nothing is committed until `commit`."""
         self._savepoints: list[bytes] = []
         self._is_begun_by_savepoint = False
         self.local: LocalReads | None = None
@@ -96,8 +99,12 @@ class Session:
             return False
         if core.is_in_transaction or core.is_aborted or core.outstanding:
             return False
-        if not local.read(results, sql, parameters_of(given, sql)):
+        if (scope := current_scope.get()) is not None:
+            scope.join(core)
+        if not local.read(results, sql, parameters := parameters_of(given, sql)):
             return False
+        if core.trace is not None:
+            core.trace([Statement(sql, [parameters])])
         results.lastrowid = core.state.last_rowid
         return True
 
@@ -130,7 +137,7 @@ class Session:
     def execute_script(self, results: Results, script: str) -> Steps[None]:
         """Commit, then run each statement. An error names the statement's line."""
         _check_sql(script)
-        if self.core.is_in_transaction:
+        if self.core.is_in_transaction and not self.is_manual:
             yield from self.commit()
         level, self.isolation_level = self.isolation_level, None
         line = 0
@@ -187,7 +194,8 @@ class Session:
         is_read = all(is_query(each.sql) for each in made)
         self._check_key(key)
         yield from self._settle()
-        return (yield from self.core.run(Asked(statements=made, is_read=is_read, key=key)))
+        begin = self._asked("", [], "", key, is_read=is_read).begin
+        return (yield from self.core.run(Asked(made, begin, is_read, key)))
 
     def begin(self, access: Access, *, is_deferred: bool = False) -> Steps[None]:
         if self.core.is_in_transaction:
@@ -297,9 +305,12 @@ class Session:
         if key:
             self._check_key(key)
         begin = _NO_BEGIN
+        if self.is_manual:
+            begins = not is_read and word not in ("PRAGMA", "VACUUM")
+        else:
+            begins = self.isolation_level is not None and word in CHANGES_ROWS
         if (
-            self.isolation_level is not None
-            and word in CHANGES_ROWS
+            begins
             and not (key or self.is_autocommit or self.core.is_aborted)
             and not self.core.is_in_transaction
         ):
@@ -329,7 +340,7 @@ class Session:
             if not (self._is_begun_by_savepoint and self._savepoints[:1] == [name]):
                 self.core.check_not_aborted()
             yield from self.begin(self._access)
-            self._is_begun_by_savepoint = True
+            self._is_begun_by_savepoint = not self.is_manual
         try:
             yield from self._send_savepoint(sql)
         except Error:

@@ -79,9 +79,16 @@ def target_of(url: str, **options: object) -> Target:
         "password": unquote(password),
         "hosts": tuple(_address(each) for each in places.split(",") if each),
     }
+    query = re.sub(r"^(hosts=[^&?]*)\?", r"\1&", query)  # Options were appended with `?`.
     for key, text in parse_qsl(query, keep_blank_values=True):
         told[key] = text
+    if "wanted" in options:
+        told.pop("target", None)
     told.update(options)
+    if isinstance(more := told["hosts"], str):
+        told["hosts"] = tuple(_address(each) for each in f"{places},{more}".split(",") if each)
+    for name in ("timeout", "uri", "cached_statements", "check_same_thread"):
+        told.pop(name, None)  # Arguments of `sqlite3.connect` that concern only local files.
     return _checked(told)
 
 

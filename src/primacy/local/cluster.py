@@ -21,7 +21,7 @@ from primacy.daemon.adapter import adapter_for
 from primacy.daemon.store_access import roster, store_of, store_url
 from primacy.errors import Conflict, NotFound, OutcomeUnknown, Rejected, Unavailable
 from primacy.local.engines import local_engine
-from primacy.local.forwarder import UNREACHABLE_FILE
+from primacy.local.forwarder import UNREACHABLE_FILE, stable_address
 from primacy.local.nodes import LocalCluster
 from primacy.local.options import ClusterOptions
 from primacy.local.processes import kill_all, send
@@ -85,6 +85,13 @@ class Cluster:
         return store_url(self.config)
 
     @property
+    def http_url(self) -> str | None:
+        """The URL for libSQL clients, on SQLite. It stays valid when any node fails."""
+        config = self.config
+        scheme = "https" if config.tls.mode == "require" else "http"
+        return f"{scheme}://{stable_address(config, port='http')}" if config.serves_http else None
+
+    @property
     def primary(self) -> str:
         """The name of the primary. During a failover, this waits for the new one."""
         if self.config.store.only:
@@ -116,6 +123,7 @@ class Cluster:
             "url": self.url,
             "read_url": self.read_url,
             "store_url": self.store_url,
+            **({"http_url": self.http_url} if self.config.serves_http else {}),
             "config": str(self.config_path),
             "primary": self.primary,
             "dashboard_url": self.dashboard_url,

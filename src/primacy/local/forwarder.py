@@ -26,18 +26,19 @@ PORTS_FILE = "forwarder.json"
 UNREACHABLE_FILE = "unreachable"
 """Lists the nodes that are frozen or partitioned. Their routers accept but never answer."""
 CHUNK_BYTES = 1 << 16
+PORTS = ("rw", "ro", "http")
 
 
-def stable_address(config: Config, *, is_read: bool) -> Address:
-    """Return the address for writes or reads, starting the forwarder if it is not running."""
+def stable_address(config: Config, *, is_read: bool = False, port: str = "") -> Address:
+    """Return the address for writes, reads or one of `PORTS`, starting the forwarder if needed."""
     path = config.directory / PORTS_FILE
     with PortBlocks(random.Random()) as free:
         if not path.exists():
-            replace_file(path, [json.dumps(free.take(2)).encode()])
+            replace_file(path, [json.dumps(free.take(len(PORTS))).encode()])
         ports = json.loads(path.read_text())
         if not processes_under(path):
             _start(path, ports)
-    return Address(LOOPBACK, ports[is_read])
+    return Address(LOOPBACK, ports[PORTS.index(port) if port else is_read])
 
 
 def _start(path: Path, ports: list[int]) -> None:
@@ -86,7 +87,7 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 async def _serve(directory: Path, fds: list[str]) -> None:
     async with asyncio.TaskGroup() as tasks:
-        for port, fd in zip(("rw", "ro"), fds, strict=True):
+        for port, fd in zip(PORTS, fds, strict=True):
             listener = socket.socket(fileno=int(fd))
             server = await asyncio.start_server(partial(_forward, directory, port), sock=listener)
             tasks.create_task(server.serve_forever())

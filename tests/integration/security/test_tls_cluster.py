@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from tests.integration.apps.support import pipeline
 from tests.integration.security.support import LONG_LEASE, cli, query, until, writing
 
 import primacy
@@ -52,7 +53,7 @@ def ca_of(cluster):
 
 
 def url_of(cluster, user, password):
-    hosts = cluster.url.removeprefix("primacy://").partition("?")[0]
+    hosts = ",".join(str(node.rw) for node in cluster.config.nodes.values())
     return f"primacy://{user}:{password}@{hosts}?tls_ca={ca_of(cluster)}"
 
 
@@ -148,6 +149,13 @@ async def check_store_port(cluster, outsiders):
         assert not (await store.range("outsider")).items
 
 
+def check_gateway_port(cluster, port):
+    assert reply_to(port, b"GET /health HTTP/1.0\r\n\r\n", None) == b""
+    for token in ("", "app:wrong"):
+        url = f"https://127.0.0.1:{port}"
+        assert pipeline(url, "SELECT 1", token=token, ca=ca_of(cluster))[0] == 401
+
+
 def check_api_port(cluster, port):
     assert reply_to(port, b"GET /status HTTP/1.0\r\n\r\n", None) == b""
     assert http(cluster, port, "/primary")[0] == 200
@@ -165,7 +173,7 @@ def test_no_listening_port_serves_a_client_without_credentials(cluster, tmp_path
     other_ca = tmp_path / "other.pem"
     other_ca.write_bytes(Authority.create("local").issue(Identity(Kind.NODE, peer)))
     outsiders = (None, Tls(ca), user_tls(cluster, "no-grants"), Tls(ca, str(other_ca)))
-    ports = cluster.config.ports(node)
+    ports = cluster.config.ports(node) | {"http_port": cluster.config.node(node).http_port}
     until(lambda: listening_ports(cluster, node) >= set(ports.values()))
     assert listening_ports(cluster, node) == set(ports.values())
     for key, port in ports.items():
@@ -173,6 +181,8 @@ def test_no_listening_port_serves_a_client_without_credentials(cluster, tmp_path
             check_sql_port(cluster, port, outsiders)
         elif key == "store_port":
             asyncio.run(check_store_port(cluster, outsiders))
+        elif key == "http_port":
+            check_gateway_port(cluster, port)
         elif key == "api_port":
             check_api_port(cluster, port)
         else:

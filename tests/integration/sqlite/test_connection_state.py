@@ -193,8 +193,8 @@ def test_attributes_and_constructors(connect):
     assert connect().execute("SELECT * FROM w").fetchall() == [("2020-01-02",)]
     one.row_factory = db.dict_row
     assert one.execute("SELECT 1 AS a, 'x' AS a").fetchone() == {"a:1": 1, "a": b"x"}
-    with pytest.raises(db.NotSupportedError):
-        one.autocommit = False
+    with pytest.raises(ValueError, match="autocommit"):
+        one.autocommit = "off"
     one.close()
     with pytest.raises(primacy.Error):
         one.cursor()

@@ -3,11 +3,12 @@
 import getpass
 import os
 import re
+import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -99,6 +100,11 @@ def sql(  # noqa: PLR0913 - one parameter per option is typer's way.
 
 
 def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> str:
+    if url and (re.match(r"\s*\w+\s|\.\w", url) or url.endswith(";")):
+        raise Rejected(
+            "the argument must be a URL, but this looks like SQL",
+            hint=f"Pass SQL with -c: primacy sql -c {shlex.quote(url)}",
+        )
     if config is None and not user and not is_read and (url or not path_of(None).exists()):
         return url or DEFAULT_URL
     if url is not None:
@@ -111,7 +117,7 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
 
 
 def _connected(url: str, password_file: Path | None) -> Connection:
-    options: dict[str, str] = {}
+    options: dict[str, Any] = {}
     target = target_of(url)
     if password_file is not None:
         options["password"] = read_first_line(password_file)

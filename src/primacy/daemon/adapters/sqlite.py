@@ -4,7 +4,7 @@ import asyncio
 import os
 import stat
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from pathlib import Path
 from urllib.parse import quote, urlencode
@@ -18,6 +18,7 @@ from primacy.driver.target import SCHEME
 from primacy.engines.api import Engine, ServerState
 from primacy.engines.seed import Report
 from primacy.engines.sqlite.directory import Directory
+from primacy.engines.sqlite.functions import register_functions
 from primacy.engines.sqlite.privileges import account_for
 from primacy.engines.sqlite.server.spec import Limits
 from primacy.engines.sqlite.settings import SqliteSettings, Timing
@@ -85,6 +86,11 @@ class SqliteAdapter:
 
     def program_problems(self, config: Config) -> Iterator[Problem]:
         yield from library_problems(apsw.sqlitelibversion(), apsw.compile_options)
+        try:
+            with closing(apsw.Connection(":memory:")) as scratch:
+                register_functions(scratch, config.sql_functions, config.sql_extensions)
+        except Rejected as error:
+            yield Problem("sqlite.functions or sqlite.extensions", "an entry", error.what)
 
     def data_problems(self, config: Config, node: NodeId) -> Iterator[Problem]:
         yield from _directory_problems(config, node)
@@ -123,6 +129,8 @@ def _settings(config: Config, node: NodeId, *, secret: bytes) -> SqliteSettings:
         cluster_secret=secret,
         database=sqlite.database,
         logging=Logging(sqlite.logging),
+        functions=config.sql_functions,
+        extensions=config.sql_extensions,
         limits=Limits(
             connections_max=sqlite.connections_max,
             readers=sqlite.readers,

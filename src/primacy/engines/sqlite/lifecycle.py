@@ -179,6 +179,8 @@ def spec_of(settings: SqliteSettings) -> Spec:
         pull=PullSpec(host=pull.host, port=pull.port, secret_path=str(layout.secret)),
         control_path=str(layout.control),
         logging=settings.logging,
+        functions=settings.functions,
+        extensions=settings.extensions,
         limits=settings.limits,
     )
 

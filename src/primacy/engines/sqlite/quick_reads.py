@@ -6,11 +6,13 @@ ordinary way, which also reports any error.
 """
 
 import time
+from contextlib import closing
 from itertools import islice
 
 import apsw
 import msgspec
 
+from primacy.errors import Rejected
 from primacy.sqlwire.keywords import REMEMBERED_CHARS_MAX, first_word, is_blank, is_query
 from primacy.sqlwire.protocol import PAGE_ROWS_MAX, Parameters, Row
 
@@ -50,6 +52,10 @@ class QuickReader:
         self._queries: dict[str, Query] = {}
         self._until_s = 0.0
         self._was_prepared = False
+        with closing(apsw.Connection(":memory:")) as plain:  # Added functions have no time bound.
+            listing = "SELECT name, builtin FROM pragma_function_list"
+            added = set(connection.execute(listing)) - set(plain.execute(listing))
+        self._excluded = _EXCLUDED_FUNCTIONS | {name for name, _ in added}
         connection.limit(apsw.SQLITE_LIMIT_LENGTH, value_bytes_max)  # Also bounds each function.
         connection.set_busy_timeout(0)
         connection.set_progress_handler(self._is_overdue, STEPS_PER_CHECK)
@@ -74,7 +80,7 @@ class QuickReader:
                 ):
                     self.query = query
                     return rows
-        except (apsw.Error, KeyError, TypeError, ValueError, OverflowError):
+        except (apsw.Error, KeyError, TypeError, ValueError, OverflowError, Rejected):
             pass
         self._cursor.close(force=True)
         self._cursor = self._connection.cursor()
@@ -122,7 +128,7 @@ class QuickReader:
 
     def _authorize(self, code: int, first: str | None, second: str | None, *_: str | None) -> int:
         self._was_prepared = True
-        is_excluded = (code == apsw.SQLITE_FUNCTION and second in _EXCLUDED_FUNCTIONS) or (
+        is_excluded = (code == apsw.SQLITE_FUNCTION and second in self._excluded) or (
             code == apsw.SQLITE_READ and (first or "").lower().startswith(_EXCLUDED_TABLES)
         )
         return apsw.SQLITE_DENY if is_excluded else apsw.SQLITE_OK

@@ -89,6 +89,8 @@ class SqliteSettings:
     database: str = "db"
     """The name that clients connect to, and of the file."""
     logging: Logging = Logging.ROW
+    functions: tuple[str, ...] = ()
+    extensions: tuple[str, ...] = ()
     limits: Limits = field(default_factory=Limits)
     users_path: Path | None = None
     """Who may connect; None: everybody who reaches the door."""
@@ -119,7 +121,9 @@ class SqliteSettings:
 
     @property
     def storage(self) -> StorageSettings:
-        return StorageSettings(logging=self.logging)
+        return StorageSettings(
+            logging=self.logging, functions=self.functions, extensions=self.extensions
+        )
 
     @property
     def page(self) -> Path:

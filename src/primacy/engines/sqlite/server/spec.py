@@ -76,6 +76,8 @@ class Spec(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     control_path: str = ""
     """The unix socket by which the agent tells it what to be (`control.py`). Empty: nobody does."""
     logging: Logging = Logging.ROW
+    functions: tuple[str, ...] = ()
+    extensions: tuple[str, ...] = ()
     limits: Limits = Limits()
 
     @property
@@ -94,6 +96,8 @@ class Spec(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
             state_dir=state_dir,
             transaction_bytes_max=self.limits.transaction_bytes_max,
             reserve_bytes=self.limits.reserve_bytes,
+            functions=self.functions,
+            extensions=self.extensions,
         )
 
 

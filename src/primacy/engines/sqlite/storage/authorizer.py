@@ -13,6 +13,7 @@ import apsw
 from primacy.engines.sqlite.storage.pragmas import FLAGS, PER_CLIENT
 from primacy.engines.sqlite.storage.schema import OWN
 from primacy.errors import Rejected
+from primacy.sqlwire import receipts
 
 
 class Caller(Enum):
@@ -75,6 +76,15 @@ _NAMED_IN_TEMP = frozenset(
     }
 )
 """As in CREATE TABLE temp.x, which has no word of its own to the authorizer."""
+
+_RECEIPTS = {
+    (apsw.SQLITE_CREATE_TABLE, receipts.TABLE),
+    (apsw.SQLITE_CREATE_INDEX, f"sqlite_autoindex_{receipts.TABLE}_1"),
+    (apsw.SQLITE_READ, receipts.TABLE),
+    (apsw.SQLITE_INSERT, receipts.TABLE),
+    (apsw.SQLITE_UPDATE, receipts.TABLE),
+    (apsw.SQLITE_DELETE, receipts.TABLE),
+}
 
 _TEMPORARY = frozenset(
     {
@@ -157,8 +167,8 @@ def refused(action: Action, *, has_argument: bool) -> Refusal | None:
         )
     if code == apsw.SQLITE_DROP_TABLE and action.first.lower().startswith("sqlite_stat"):
         return Refusal("statistics belong to ANALYZE", "Run ANALYZE to renew them.")
-    if code in (apsw.SQLITE_ANALYZE, apsw.SQLITE_REINDEX):
-        return None  # Without a name they go over all tables.
+    if code in (apsw.SQLITE_ANALYZE, apsw.SQLITE_REINDEX) or (code, action.first) in _RECEIPTS:
+        return None  # Without a name, ANALYZE and REINDEX go over all tables.
     named = action.second if code == apsw.SQLITE_ALTER_TABLE else action.first
     if named.lower().startswith(OWN) or (
         code in (apsw.SQLITE_CREATE_TRIGGER, apsw.SQLITE_CREATE_INDEX)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import apsw
 
+from primacy.engines.sqlite.functions import register_functions
 from primacy.engines.sqlite.storage.authorizer import Authorizer
 from primacy.engines.sqlite.storage.images import Images
 
@@ -30,6 +31,8 @@ class StorageSettings:
     """What the whole cluster must agree on, and a few sizes."""
 
     logging: Logging = Logging.ROW
+    functions: tuple[str, ...] = ()
+    extensions: tuple[str, ...] = ()
     images: Images = Images.FULL
     foreign_keys: bool = True
     recursive_triggers: bool = False
@@ -147,6 +150,7 @@ def open_own_reader(path: Path, settings: StorageSettings) -> apsw.Connection:
 
 def open_copy(path: Path) -> apsw.Connection:
     connection = apsw.Connection(str(path))
+    register_functions(connection)
     connection.pragma("journal_mode", "off")
     connection.pragma("synchronous", "off")
     return connection
@@ -154,6 +158,7 @@ def open_copy(path: Path) -> apsw.Connection:
 
 def _open(path: Path, settings: StorageSettings, *, vfs: str | None) -> apsw.Connection:
     connection = apsw.Connection(str(path), vfs=vfs, statementcachesize=STATEMENTS_CACHED)
+    register_functions(connection, settings.functions, settings.extensions)
     connection.set_busy_timeout(settings.busy_timeout_ms)
     connection.pragma("journal_mode", "wal")
     connection.pragma("synchronous", "normal")

@@ -19,6 +19,7 @@ from primacy.engines.sqlite.storage.spool import SizeLimit, no_space
 from primacy.engines.sqlite.storage.statements import Form, Plan
 from primacy.errors import Rejected
 from primacy.runtime.files import free_bytes
+from primacy.sqlwire import receipts
 
 FILE_GROWTH_FACTOR = 3
 """Rows take up to about twice as much space in pages as in the log."""
@@ -105,7 +106,7 @@ def _check_own_names(before: Schema, after: Schema, caller: Caller) -> None:
 
 
 def _own(schema: Schema) -> set[str]:
-    return {name for name in schema.texts if name.startswith(OWN)}
+    return {name for name in schema.texts if name.startswith(OWN)} - {receipts.TABLE}
 
 
 def _take_down_filled(

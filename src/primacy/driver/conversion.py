@@ -1,0 +1,65 @@
+"""Adapters, which convert parameters, and converters, which convert result columns.
+
+They work as in Python's sqlite3. Those registered with sqlite3 itself are used as a fallback. It is
+imported only then, because most programs never need it.
+"""
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+from primacy.driver.exceptions import ProgrammingError
+
+Converter = Callable[[bytes], Any]
+
+PARSE_DECLTYPES = 1
+PARSE_COLNAMES = 2
+
+adapters: dict[type, Callable[[Any], Any]] = {}
+converters: dict[str, Converter] = {}
+
+_MISSING: Any = object()
+_TYPE_IN_NAME = re.compile(r"\[([^]]*)\]")
+
+
+def register_adapter(kind: type, adapter: Callable[[Any], Any], /) -> None:
+    """Convert parameters of exactly this type into a value that SQLite can store."""
+    adapters[kind] = adapter
+
+
+def register_converter(type_name: str, converter: Converter, /) -> None:
+    """Convert columns of this type from bytes, on connections opened with `detect_types`."""
+    converters[type_name.upper()] = converter
+
+
+def adapt(value: object, protocol: Any = _MISSING, default: Any = _MISSING, /) -> Any:
+    """Apply the value's adapter or `__conform__` method. Without one, return `default` or raise."""
+    import sqlite3
+
+    if protocol in (_MISSING, sqlite3.PrepareProtocol):
+        protocol = sqlite3.PrepareProtocol
+        if type(value) in adapters:
+            return adapters[type(value)](value)
+    if (adapted := sqlite3.adapt(value, protocol, default)) is _MISSING:
+        raise ProgrammingError(f"can't adapt {type(value).__name__}", hint="Register an adapter.")
+    return adapted
+
+
+def converter_for(column: str, declared: str | None, detect_types: int) -> Converter | None:
+    import sqlite3
+
+    names = _TYPE_IN_NAME.findall(column)[:1] if detect_types & PARSE_COLNAMES else []
+    if detect_types & PARSE_DECLTYPES and declared:
+        names.append(re.split(r"[ (]", declared)[0])
+    found = (converters.get(n.upper()) or sqlite3.converters.get(n.upper()) for n in names)
+    return next(filter(None, found), None)
+
+
+def convert(value: object, converter: Converter | None, text_factory: Converter) -> Any:
+    if converter is None:
+        is_custom = text_factory is not str
+        return text_factory(value.encode()) if is_custom and isinstance(value, str) else value
+    if value is None:
+        return None
+    data = value if isinstance(value, bytes) else str(value).encode()
+    return converter(data) if data else None

@@ -1,0 +1,164 @@
+"""Runs a transaction again after a failover, so that it is committed exactly once.
+
+Each attempt begins by inserting a receipt. If the response to COMMIT is lost, the next attempt
+finds out from the receipt whether it was committed. It holds the write lock while it looks, so the
+earlier attempt cannot commit later.
+"""
+
+import functools
+import inspect
+import secrets
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
+
+from primacy.driver.connection import Connection, monotonic_s
+from primacy.driver.exceptions import (
+    OutcomeUnknown,
+    ProgrammingError,
+    StatementRefused,
+    TransactionAborted,
+    Unavailable,
+)
+from primacy.driver.parameters import Given
+from primacy.sqlwire import receipts
+
+if TYPE_CHECKING:
+    from primacy.driver.aio import AsyncConnection
+
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+
+RETRYABLE = (Unavailable, OutcomeUnknown, TransactionAborted)
+TIMEOUT_S = 60.0
+TIMEOUT_MAX_S = 3600.0
+PAUSE_MIN_S, PAUSE_MAX_S = 0.01, 1.0
+
+
+class Attempts:
+    """The retry loop of one transaction. Frameworks may wrap the driver's errors in their own."""
+
+    def __init__(self, timeout_s: float = TIMEOUT_S) -> None:
+        if not 0 <= timeout_s <= TIMEOUT_MAX_S:
+            raise ProgrammingError(f"timeout_s = {timeout_s}", hint="Use 0 to 3600 seconds.")
+        self.receipt = secrets.token_hex(16)
+        self.result: Any = None
+        """What the transaction's function last returned."""
+        self._deadline_s = monotonic_s() + timeout_s
+        self._pause_s = PAUSE_MIN_S
+        self._unknown: Exception | None = None
+
+    def run(self, attempt: Callable[[], T]) -> T:
+        while True:
+            try:
+                return attempt()
+            except Exception as error:  # noqa: BLE001 - raised again unless a retry is safe.
+                time.sleep(self._pause_after(error))  # noqa: TID251 - in the application's thread.
+
+    async def run_async(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        import asyncio  # Blocking applications do not load it.
+
+        while True:
+            try:
+                return await attempt()
+            except Exception as error:  # noqa: BLE001 - raised again unless a retry is safe.
+                await asyncio.sleep(self._pause_after(error))  # noqa: TID251 - as above.
+
+    def _pause_after(self, error: Exception) -> float:
+        cause = error if isinstance(error, Connection.Error) else error.__cause__
+        if isinstance(cause, OutcomeUnknown):
+            self._unknown = error
+        if isinstance(cause, RETRYABLE) and monotonic_s() < self._deadline_s:
+            self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
+            return self._pause_s
+        # A failed look-up must not be mistaken for "nothing was applied".
+        raise (self._unknown or error) if isinstance(cause, Connection.OperationalError) else error
+
+
+def _claim_statements(receipt: str) -> list[tuple[str, Given]]:
+    return [(receipts.EXPIRE, ()), (receipts.CLAIM, (receipt,))]
+
+
+def claim(connection: Connection, receipt: str) -> bool:
+    """Add a receipt to the open transaction. Return True if it was committed before."""
+    try:
+        cursor = connection.batch(_claim_statements(receipt))
+    except StatementRefused as error:
+        if "no such table" not in error.what:
+            raise
+        cursor = connection.batch([(receipts.CREATE, ()), *_claim_statements(receipt)])
+    cursor.row_factory = None
+    return bool(cursor.fetchone()[0])
+
+
+async def claim_async(connection: "AsyncConnection", receipt: str) -> bool:
+    """As `claim`."""
+    try:
+        cursor = await connection.batch(_claim_statements(receipt))
+    except StatementRefused as error:
+        if "no such table" not in error.what:
+            raise
+        cursor = await connection.batch([(receipts.CREATE, ()), *_claim_statements(receipt)])
+    cursor.row_factory = None
+    return bool((await cursor.fetchone())[0])
+
+
+@overload
+def transactional(function: F, /) -> F: ...
+@overload
+def transactional(*, timeout_s: float = TIMEOUT_S) -> Callable[[F], F]: ...
+def transactional(function: Any = None, /, *, timeout_s: float = TIMEOUT_S) -> Any:
+    """Decorate a function or coroutine whose first argument is a connection.
+
+    It runs in one transaction, and again if a failover rolls that back, so it must not commit or
+    have other side effects. After `timeout_s` the last error is raised, or `OutcomeUnknown` if a
+    commit could not be looked up. Inside another transaction it simply becomes part of that one.
+    """
+    if function is None:
+        return functools.partial(transactional, timeout_s=timeout_s)
+    wrap = _wrap_async if inspect.iscoroutinefunction(function) else _wrap
+    return functools.wraps(function)(wrap(function, timeout_s))
+
+
+def _wrap(function: F, timeout_s: float) -> F:
+    def run(connection: Connection, *args: Any, **kwargs: Any) -> Any:
+        if connection.in_transaction or connection.is_aborted:
+            return function(connection, *args, **kwargs)
+        attempts = Attempts(timeout_s)
+
+        def attempt() -> Any:
+            connection.begin()
+            try:
+                if not claim(connection, attempts.receipt):
+                    attempts.result = function(connection, *args, **kwargs)
+                connection.execute("COMMIT")  # commit() does nothing with `autocommit = True`.
+            finally:
+                if connection.in_transaction or connection.is_aborted:
+                    connection.execute("ROLLBACK")
+            return attempts.result
+
+        return attempts.run(attempt)
+
+    return cast(F, run)
+
+
+def _wrap_async(function: F, timeout_s: float) -> F:
+    async def run(connection: "AsyncConnection", *args: Any, **kwargs: Any) -> Any:
+        if connection.in_transaction or connection.is_aborted:
+            return await function(connection, *args, **kwargs)
+        attempts = Attempts(timeout_s)
+
+        async def attempt() -> Any:
+            await connection.begin()
+            try:
+                if not await claim_async(connection, attempts.receipt):
+                    attempts.result = await function(connection, *args, **kwargs)
+                await connection.execute("COMMIT")
+            finally:
+                if connection.in_transaction or connection.is_aborted:
+                    await connection.execute("ROLLBACK")
+            return attempts.result
+
+        return await attempts.run_async(attempt)
+
+    return cast(F, run)

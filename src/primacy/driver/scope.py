@@ -1,0 +1,56 @@
+"""Shares read-your-writes tokens between all connections that one web request uses."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Protocol
+
+from primacy.sqlwire.tokens import later
+
+
+class Holder(Protocol):
+    cluster: str
+    token: str
+
+
+class TokenScope:
+    """The newest token of each cluster. Connections join when they run a statement."""
+
+    def __init__(self, tokens: dict[str, str]) -> None:
+        self._tokens = dict(tokens)
+        self._holders: set[Holder] = set()
+        self._lent: dict[Holder, tuple[str, str]] = {}
+
+    def join(self, holder: Holder) -> None:
+        self._holders.add(holder)
+        newest = self.tokens()[holder.cluster]
+        if newest != holder.token:
+            own, _ = self._lent.get(holder, (holder.token, ""))
+            self._lent[holder] = own, newest
+            holder.token = newest
+
+    def tokens(self) -> dict[str, str]:
+        for holder in list(self._holders):
+            self._tokens[holder.cluster] = later(holder.token, self._tokens.get(holder.cluster, ""))
+        return self._tokens
+
+    def close(self) -> None:
+        """A token of a lost transaction must not stay on a pooled connection."""
+        for holder, (own, lent) in list(self._lent.items()):
+            if holder.token == lent:
+                holder.token = own
+
+
+current_scope: ContextVar[TokenScope | None] = ContextVar("primacy_tokens", default=None)
+
+
+@contextmanager
+def token_scope(tokens: dict[str, str]) -> Iterator[TokenScope]:
+    """Within the block, reads see the given tokens and the writes of every connection used."""
+    scope = TokenScope(tokens)
+    previous = current_scope.set(scope)
+    try:
+        yield scope
+    finally:
+        current_scope.reset(previous)
+        scope.close()

@@ -1,0 +1,42 @@
+"""Formats statements for `set_trace_callback`."""
+
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from primacy.driver.dump import literal
+from primacy.sqlwire.protocol import Parameters, Statement
+
+_TOKENS = re.compile(
+    r"""'[^']*' | "[^"]*" | `[^`]*` | \[[^]]*] | --[^\n]* | /\*.*?(?:\*/|\Z) | \w[\w$]*
+        | (\?\d* | [:@$]\w+)""",
+    re.S | re.X,
+)
+
+
+def tracer(callback: Callable[[str], object]) -> Callable[[Sequence[Statement]], None]:
+    def trace(statements: Sequence[Statement]) -> None:
+        for statement in statements:
+            for parameters in statement.rows:
+                with suppress(Exception):  # As in sqlite3, tracing cannot fail a statement.
+                    callback(_expand(statement.sql, parameters))
+
+    return trace
+
+
+def _expand(sql: str, parameters: Parameters) -> str:
+    numbers: dict[str, int] = {}
+    highest = 0
+
+    def replace(token: re.Match[str]) -> str:
+        nonlocal highest
+        if not (name := token[1]):
+            return token[0]
+        if isinstance(parameters, dict):
+            return literal(parameters[name[1:]])
+        is_named = name[0] != "?"
+        number = numbers.setdefault(name, highest + 1) if is_named else int(name[1:] or highest + 1)
+        highest = max(highest, number)
+        return literal(parameters[number - 1])
+
+    return _TOKENS.sub(replace, sql)

@@ -1,0 +1,104 @@
+"""The SQL functions of the server beyond SQLite's own.
+
+Functions cannot be registered over the network, so the ones that Django and SQLAlchemy expect are
+built in, and others are named in the configuration. Every connection that writes the file needs
+them all, because indexes and generated columns may use them.
+"""
+
+import importlib
+import random
+import runpy
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import Any
+
+import apsw
+
+from primacy.engines.sqlite.functions import dates, general
+from primacy.errors import Rejected
+
+Function = Callable[..., Any]
+
+
+class Registrar:
+    """What a module's `register(connection)` receives. The methods are those of sqlite3."""
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self._connection = connection
+
+    def create_function(
+        self, name: str, narg: int, func: Function, *, deterministic: bool = False
+    ) -> None:
+        guarded = partial(_call, name, func)
+        self._connection.create_scalar_function(name, guarded, narg, deterministic=deterministic)
+
+    def create_aggregate(self, name: str, n_arg: int, aggregate_class: Any) -> None:
+        step = partial(_call, name, aggregate_class.step)
+        final = partial(_call, name, aggregate_class.finalize)
+
+        def start() -> Any:
+            try:
+                return aggregate_class(), step, final
+            except Exception as error:
+                raise _failure(name, error) from error
+
+        self._connection.create_aggregate_function(name, start, n_arg)
+
+    def create_collation(self, name: str, compare: Function) -> None:
+        self._connection.create_collation(name, partial(_call, name, compare))
+
+
+def register_functions(
+    connection: apsw.Connection, modules: Sequence[str] = (), extensions: Sequence[str] = ()
+) -> None:
+    """Add the built-in and the configured functions. Raises `Rejected` if one cannot be loaded."""
+    registrar = Registrar(connection)
+    for name, (count, function) in general.FUNCTIONS.items():
+        registrar.create_function(name, count, partial(_unless_null, function), deterministic=True)
+    for name, (count, function) in dates.FUNCTIONS.items():
+        registrar.create_function(name, count, function, deterministic=True)
+    for name, aggregate in general.AGGREGATES.items():
+        registrar.create_aggregate(name, 1, aggregate)
+    registrar.create_function("rand", 0, random.SystemRandom().random)
+    source = ""
+    try:
+        for source in extensions:
+            connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)  # Not for SQL.
+            connection.load_extension(source)
+        for source in modules:
+            _load(source)(registrar)
+    except Exception as error:
+        raise Rejected(
+            f"{source} cannot be loaded: {type(error).__name__}: {error}",
+            hint="It must be readable by the server's user on every data node.",
+        ) from error
+
+
+@cache
+def _load(source: str) -> Any:
+    is_file = source.endswith(".py")
+    names = runpy.run_path(source) if is_file else vars(importlib.import_module(source))
+    if "register" not in names:
+        raise LookupError("it does not define register(connection)")
+    return names["register"]
+
+
+def _unless_null(function: Function, *values: Any) -> Any:
+    return None if None in values else function(*values)
+
+
+def _call(name: str, function: Function, *values: Any) -> Any:
+    """Any failure ends only the statement."""
+    try:
+        result = function(*values)
+        if isinstance(result, int):
+            result.to_bytes(8, signed=True)
+        elif not isinstance(result, str | float | bytes | None):
+            raise TypeError(f"SQLite cannot store a result of type {type(result).__name__}")
+    except Exception as error:
+        raise _failure(name, error) from error
+    return result
+
+
+def _failure(name: str, error: Exception) -> Rejected:
+    return Rejected(f"{name}() failed: {str(error)[:500]}", hint="Check its arguments.")

@@ -1,0 +1,1 @@
+"""Serves the SQLite engine over Hrana, the HTTP protocol of libSQL."""

@@ -1,0 +1,144 @@
+"""The ASGI application of the gateway: routes, authentication and request limits.
+
+A response is sent only after all its statements have finished, because some clients treat the
+first row of a cursor as proof that a write was committed.
+"""
+
+import asyncio
+import base64
+from collections.abc import Iterator
+from http import HTTPStatus
+from typing import TypeVar
+
+import msgspec
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import JSONResponse, Response
+from starlette.types import Receive, Scope, Send
+
+from primacy import driver
+from primacy.driver.retry import RETRYABLE
+from primacy.gateway import messages as m
+from primacy.gateway.idempotency import run_once
+from primacy.gateway.messages import HttpError, Json
+from primacy.gateway.pool import Login, Pool
+
+T = TypeVar("T")
+
+BODY_BYTES_MAX = 16 << 20
+UPLOAD_BYTES_MAX = 128 << 20
+"""Of all bodies that are being received at one time."""
+BODY_WITHIN_S = 30.0
+TOKEN_CHARS_MAX = 2000
+
+
+class Gateway:
+    """Answers Hrana requests with the connections of a pool."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+        self._upload_bytes = 0
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            response = await self._route(Request(scope, receive))
+        except HttpError as error:
+            response = JSONResponse({"message": str(error), "code": error.code}, error.status)
+        except driver.Error as error:
+            is_temporary = isinstance(error, RETRYABLE)
+            status = HTTPStatus.SERVICE_UNAVAILABLE if is_temporary else HTTPStatus.BAD_REQUEST
+            response = JSONResponse(m.encode_error(error), status)
+        except ClientDisconnect:
+            return
+        await response(scope, receive, send)
+
+    async def _route(self, request: Request) -> Response:
+        if "origin" in request.headers:  # Any web page could otherwise reach a local cluster.
+            raise _error(HTTPStatus.FORBIDDEN, "Requests from web browsers are not accepted.")
+        match request.method, request.scope["path"].strip("/"):
+            case "GET" | "HEAD", "v2" | "v3" | "health":
+                return Response()
+            case "POST", "v2/pipeline" | "v3/pipeline":
+                head, results = await self._run(request, await self._body(request, m.Pipeline))
+                body = msgspec.json.encode(head | {"results": results})
+            case "POST", "v3/cursor":
+                cursor = await self._body(request, m.CursorRequest)
+                pipeline = m.Pipeline([m.Batch(cursor.batch)], cursor.baton)
+                head, (result,) = await self._run(request, pipeline)
+                entries = _cursor_entries(head, result["response"]["result"])
+                body = msgspec.json.Encoder().encode_lines(entries)
+            case _:
+                raise _error(HTTPStatus.NOT_FOUND, "Send SQL with POST /v3/pipeline.")
+        return Response(body, media_type="application/json")
+
+    async def _body(self, request: Request, kind: type[T]) -> T:
+        body = bytearray()
+        try:
+            async with asyncio.timeout(BODY_WITHIN_S):
+                async for chunk in request.stream():
+                    body += chunk
+                    self._upload_bytes += len(chunk)
+                    if len(body) > BODY_BYTES_MAX:
+                        message = f"A request is limited to {BODY_BYTES_MAX >> 20} MiB."
+                        raise _error(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, message)
+                    if self._upload_bytes > UPLOAD_BYTES_MAX:
+                        raise driver.Unavailable("too many large requests", hint="Try again later.")
+            return msgspec.json.decode(body, type=kind)
+        except TimeoutError as error:
+            raise _error(HTTPStatus.REQUEST_TIMEOUT, "The body arrived too slowly.") from error
+        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+            raise _error(HTTPStatus.BAD_REQUEST, f"Invalid request: {error}") from error
+        finally:
+            self._upload_bytes -= len(body)
+
+    async def _run(self, request: Request, pipeline: m.Pipeline) -> tuple[Json, list[Json]]:
+        login = _login(request.headers.get("authorization", ""))
+        baton, key = pipeline.baton or "", request.headers.get("idempotency-key")
+        # Python's libsql can recover from a lost stream only by a ROLLBACK that succeeds.
+        gives_up = self._pool.has_expired(login, baton) and _is_rollback(pipeline.requests)
+        stream = await self._pool.take(login, "" if gives_up else baton)
+        try:
+            if gives_up:
+                await stream.connection.begin(read_only=True)
+            if key is None:
+                results = await stream.run(pipeline.requests)
+            else:
+                results = await run_once(stream, pipeline.requests, user=login.user, key=key)
+        except BaseException:
+            await self._pool.discard(stream.connection)
+            raise
+        return {"baton": await self._pool.put_back(login, stream), "base_url": None}, results
+
+
+def _login(header: str) -> Login:
+    scheme, _, token = header.encode("latin-1").partition(b" ")
+    try:
+        if len(token) > TOKEN_CHARS_MAX:
+            raise ValueError(f"it has more than {TOKEN_CHARS_MAX} characters")
+        text = (base64.b64decode(token) if scheme.lower() == b"basic" else token).decode()
+    except ValueError as error:
+        raise _error(HTTPStatus.UNAUTHORIZED, f"Invalid token: {error}") from error
+    user, colon, password = text.partition(":")
+    return Login(user if colon else "", password)  # A bare secret must not be logged as a name.
+
+
+def _is_rollback(requests: list[m.Request]) -> bool:
+    match requests:
+        case [m.Execute(first) | m.Batch(m.Steps([m.Step(first), *_])), *_]:
+            return (first.sql or "").strip("; \n").upper() == "ROLLBACK"
+        case _:
+            return False
+
+
+def _cursor_entries(head: Json, batch: Json) -> Iterator[Json]:
+    yield head
+    for step, result in enumerate(batch["step_results"]):
+        if result is not None:
+            yield {"type": "step_begin", "step": step, "cols": result.pop("cols")}
+            yield from ({"type": "row", "row": row} for row in result.pop("rows"))
+            yield {"type": "step_end", **result}
+        elif error := batch["step_errors"][step]:
+            yield {"type": "step_error", "step": step, "error": error}
+
+
+def _error(status: HTTPStatus, message: str) -> HttpError:
+    return HttpError(status, status.name, message)

@@ -1,0 +1,122 @@
+"""The gateway's database connections, and the batons that identify streams between requests.
+
+A stream with an open transaction or stored SQL keeps its connection, and gets a random baton. Any
+other stream returns its connection to the pool. Its baton then contains the session's pragmas and
+counters, so it never expires and is valid on every node. It needs no signature, because clients
+may set those values anyway.
+"""
+
+import secrets
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from typing import NamedTuple
+
+import msgspec
+
+from primacy import driver
+from primacy.clock import Clock
+from primacy.driver.aio import AsyncConnection
+from primacy.errors import Rejected
+from primacy.gateway.messages import HttpError
+from primacy.gateway.stream import Stream
+from primacy.sqlwire.protocol import ConnectionState
+
+STREAMS_MAX = 256
+POOLED_MAX = 32
+STREAM_IDLE_S = 30.0
+POOLED_S = 10.0
+"""How long after its login a connection is reused, and so how long a changed password works."""
+
+_PORTABLE = "state-"
+
+
+class Login(NamedTuple):
+    user: str
+    password: str
+
+
+class Pool:
+    """Lends streams. Every `take` is followed by `put_back` or `discard`."""
+
+    def __init__(
+        self, connect: Callable[[Login], Awaitable[AsyncConnection]], clock: Clock
+    ) -> None:
+        self._connect, self._clock = connect, clock
+        self._reuse_until_s: dict[AsyncConnection, float] = {}
+        self._pooled: dict[AsyncConnection, Login] = {}
+        self._waiting: dict[tuple[Login, str], tuple[Stream, float]] = {}
+        self._connecting = 0
+
+    def has_expired(self, login: Login, baton: str) -> bool:
+        is_held = bool(baton) and not baton.startswith(_PORTABLE)
+        return is_held and (login, baton) not in self._waiting
+
+    async def take(self, login: Login, baton: str) -> Stream:
+        if waiting := self._waiting.pop((login, baton), None):
+            return waiting[0]
+        state = _state_in(baton)
+        connection = await self._connection(login)
+        connection.reset_session(state)
+        return Stream(connection)
+
+    async def put_back(self, login: Login, stream: Stream) -> str | None:
+        """Return the baton for the stream's next request, or None if it is closed."""
+        connection = stream.connection
+        if not stream.is_closed and (stream.stored_sql or not stream.is_autocommit):
+            baton = secrets.token_hex(24)
+            self._waiting[login, baton] = (stream, self._clock.now_s() + STREAM_IDLE_S)
+            return baton
+        state = msgspec.msgpack.encode(connection.session_state)
+        if stream.is_autocommit and len(self._pooled) < POOLED_MAX:
+            self._pooled[connection] = login
+        else:
+            await self.discard(connection)
+        return None if stream.is_closed else _PORTABLE + state.hex()
+
+    async def discard(self, connection: AsyncConnection) -> None:
+        """Close a connection, which rolls back its transaction."""
+        del self._reuse_until_s[connection]
+        await connection.close()
+
+    async def expire(self) -> None:
+        """Close abandoned streams and old connections, until cancelled."""
+        while True:
+            await self._clock.sleep(POOLED_S / 2)
+            now_s = self._clock.now_s()
+            old = [each for each in self._pooled if self._reuse_until_s[each] < now_s]
+            for connection in old:
+                del self._pooled[connection]
+            abandoned = [key for key, (_, until_s) in self._waiting.items() if until_s < now_s]
+            old += [self._waiting.pop(key)[0].connection for key in abandoned]
+            for connection in old:
+                await self.discard(connection)
+
+    async def _connection(self, login: Login) -> AsyncConnection:
+        while pooled := next((c for c, owner in self._pooled.items() if owner == login), None):
+            del self._pooled[pooled]
+            if self._clock.now_s() < self._reuse_until_s[pooled]:
+                return pooled
+            await self.discard(pooled)
+        if len(self._reuse_until_s) + self._connecting >= STREAMS_MAX:
+            raise driver.Unavailable(f"{STREAMS_MAX} streams are open", hint="Try again later.")
+        self._connecting += 1
+        try:
+            connection = await self._connect(login)
+        except Rejected as error:
+            message = f"{error.what}. Send USER:PASSWORD of a SQL user as the bearer token."
+            raise HttpError(HTTPStatus.UNAUTHORIZED, "UNAUTHORIZED", message) from error
+        finally:
+            self._connecting -= 1
+        self._reuse_until_s[connection] = self._clock.now_s() + POOLED_S
+        return connection
+
+
+def _state_in(baton: str) -> ConnectionState:
+    if not baton:
+        return ConnectionState()
+    try:
+        state = bytes.fromhex(baton.partition(_PORTABLE)[2])
+        return msgspec.msgpack.decode(state, type=ConnectionState)
+    except (ValueError, msgspec.DecodeError) as error:
+        message = "The stream has expired or belongs to another node. Run the transaction again."
+        raise HttpError(HTTPStatus.BAD_REQUEST, "STREAM_EXPIRED", message) from error

@@ -1,0 +1,1 @@
+"""Support for the frameworks that applications are written in."""

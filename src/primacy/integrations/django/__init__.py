@@ -1,0 +1,48 @@
+"""The Django database backend. Set ENGINE to this package and NAME to the cluster's URL."""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
+
+from primacy.driver.retry import TIMEOUT_S, Attempts, claim
+
+
+def transactional(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    using: str = DEFAULT_DB_ALIAS,
+    timeout_s: float = TIMEOUT_S,
+) -> Callable[..., Any]:
+    """Like `transaction.atomic`, but commits exactly once despite a failover.
+
+    The function may run several times, so other side effects belong in `transaction.on_commit`.
+    Inside another transaction, or on another backend, it is the same as `atomic`.
+    """
+    if function is None:
+        return functools.partial(transactional, using=using, timeout_s=timeout_s)
+
+    @functools.wraps(function)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        database, attempts = connections[using], Attempts(timeout_s)
+        is_nested = database.connection is not None and not database.autocommit
+        if is_nested or database.display_name != "primacy":
+            return transaction.atomic(using)(function)(*args, **kwargs)
+        hooks: list[Any] = []
+
+        def attempt() -> None:
+            with transaction.atomic(using), database.wrap_database_errors:
+                if not claim(database.connection, attempts.receipt):
+                    attempts.result = function(*args, **kwargs)
+                    # Django would drop the hooks of a commit whose response is lost.
+                    hooks[:] = [] if database.needs_rollback else database.run_on_commit
+                    database.run_on_commit = []
+
+        attempts.run(attempt)
+        for _, hook, is_robust in hooks:
+            transaction.on_commit(hook, using, robust=is_robust)
+        return attempts.result
+
+    return run

@@ -1,0 +1,124 @@
+"""Django's SQLite backend, running on the primacy driver."""
+
+import re
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Self
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db.backends.sqlite3 import base, client, features, introspection, operations, schema
+from django.utils.asyncio import async_unsafe
+
+from primacy import driver
+from primacy.driver.dump import OWN_PREFIX, literal
+from primacy.driver.parameters import value_of
+from primacy.integrations.django.creation import TEST_MARK, DatabaseCreation
+from primacy.sqlwire.protocol import TIME_LIMIT
+
+MIGRATION_LIMIT_S = 3600
+
+_PLACEHOLDER = re.compile(r"%(?:%|s|\((\w+)\)s)")
+
+
+def _with_sqlite_placeholders(sql: str) -> str:
+    return _PLACEHOLDER.sub(lambda m: {"%%": "%", "%s": "?"}.get(m[0], f":{m[1]}"), sql)
+
+
+class Cursor(driver.Cursor):
+    """Accepts Django's `%s` and `%(name)s` placeholders."""
+
+    def execute(self, sql: str, parameters: Any = None, **options: Any) -> Self:
+        if parameters is None:
+            return super().execute(sql, **options)
+        return super().execute(_with_sqlite_placeholders(sql), parameters, **options)
+
+    def executemany(self, sql: str, rows: Iterable[Any], **options: Any) -> Self:
+        return super().executemany(_with_sqlite_placeholders(sql), rows, **options)
+
+
+class DatabaseFeatures(features.DatabaseFeatures):
+    test_db_allows_multiple_connections = True
+    supports_json_field = True  # Django's probe would take the write lock.
+    can_alter_table_drop_column = True
+    can_return_columns_from_insert = True
+    max_query_params = 32_766
+
+
+class DatabaseOperations(operations.DatabaseOperations):
+    def _quote_params_for_last_executed_query(self, params: Iterable[Any]) -> tuple[str, ...]:
+        """Django would ask the server, which doubles the round trips under DEBUG."""
+        return tuple(literal(value_of(each, str(n))) for n, each in enumerate(params, 1))
+
+
+class DatabaseIntrospection(introspection.DatabaseIntrospection):
+    def get_table_list(self, cursor: Any) -> list[Any]:
+        return [t for t in super().get_table_list(cursor) if not t.name.startswith(OWN_PREFIX)]
+
+
+class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
+    """Raises the server's time limits for the duration of a migration."""
+
+    def __enter__(self) -> Any:
+        self.connection.ensure_connection()
+        self._raw = self.connection.connection
+        self._limit_s = self._raw.session_state.pragmas.get(TIME_LIMIT, 0)
+        self._raw.execute(f"PRAGMA {TIME_LIMIT} = {max(self._limit_s, MIGRATION_LIMIT_S)}")
+        return super().__enter__()
+
+    def __exit__(self, *error: Any) -> None:
+        try:
+            super().__exit__(*error)
+        finally:
+            with suppress(driver.Error):  # It must not hide the migration's own error.
+                self._raw.execute(f"PRAGMA {TIME_LIMIT} = {self._limit_s}")
+
+
+class DatabaseClient(client.DatabaseClient):
+    executable_name = "primacy"
+
+    @classmethod
+    def settings_to_cmd_args_env(cls, settings_dict: Any, parameters: list[str]) -> Any:
+        """The shell asks for the password, which other users could read on a command line."""
+        login, _, rest = settings_dict["NAME"].partition("://")[2].rpartition("@")
+        url = f"primacy://{settings_dict['USER'] or login.partition(':')[0]}@{rest}"
+        return [sys.executable, "-m", "primacy.cli.main", "sql", url, *parameters], None
+
+
+class DatabaseWrapper(base.DatabaseWrapper):
+    """Its vendor remains `sqlite`, so Django and third-party apps generate SQLite's SQL."""
+
+    display_name = "primacy"
+    Database = driver
+    SchemaEditorClass = DatabaseSchemaEditor
+    client_class = DatabaseClient
+    creation_class = DatabaseCreation
+    features_class = DatabaseFeatures
+    introspection_class = DatabaseIntrospection
+    ops_class = DatabaseOperations
+
+    def get_connection_params(self) -> dict[str, Any]:
+        settings = self.settings_dict
+        if not str(settings["NAME"]).startswith("primacy://"):
+            raise ImproperlyConfigured(
+                f"DATABASES[{self.alias!r}]['NAME'] must be the cluster's primacy:// URL."
+            )
+        options: dict[str, Any] = super().get_connection_params()
+        options["url"] = options.pop("database")
+        options |= {key.lower(): settings[key] for key in ("USER", "PASSWORD") if settings[key]}
+        if options["url"].endswith(TEST_MARK):
+            return {key: options[key] for key in ("url", "detect_types")}
+        return options
+
+    @async_unsafe
+    def get_new_connection(self, conn_params: Mapping[str, Any]) -> driver.Connection:
+        connection = driver.connect(**conn_params)
+        for command in self.init_commands:
+            connection.execute(command)
+        return connection
+
+    def create_cursor(self, name: str | None = None) -> Any:
+        return self.connection.cursor(Cursor)
+
+    def is_in_memory_db(self) -> bool:
+        return False

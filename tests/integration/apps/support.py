@@ -1,0 +1,54 @@
+"""An HTTP client for the gateway, and a way to lose the response to COMMIT."""
+
+import json
+import ssl
+import urllib.error
+import urllib.request
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+from primacy.driver.channel import Channel, Lost
+from primacy.sqlwire.protocol import End
+
+EXAMPLES = Path(__file__).parents[3] / "examples"
+
+
+def fetch(url, body=None, headers=(), ca=None):
+    handlers = [urllib.request.ProxyHandler({})]
+    if ca:
+        handlers.append(urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=ca)))
+    request = urllib.request.Request(url, body, dict(headers))
+    try:
+        response = urllib.request.build_opener(*handlers).open(request, timeout=120)
+    except urllib.error.HTTPError as error:
+        response = error
+    with response:
+        return response.status, response.read()
+
+
+def pipeline(url, *requests, baton=None, key=None, token="", ca=None):
+    """Each request is SQL text or a Hrana request. Returns the status and the decoded body."""
+    requests = [{"type": "execute", "stmt": {"sql": r}} if type(r) is str else r for r in requests]
+    headers = {"Authorization": f"Bearer {token}"} | ({"Idempotency-Key": key} if key else {})
+    body = json.dumps({"baton": baton, "requests": requests}).encode()
+    status, response = fetch(f"{url}/v3/pipeline", body, headers, ca)
+    return status, json.loads(response)
+
+
+@contextmanager
+def lost_commit(*, applied):
+    """Break the connection at the next COMMIT, before or after the server has run it."""
+    original, lost = Channel.ask, []
+
+    def ask(self, request, **options):
+        if lost or not (isinstance(request, End) and request.is_commit):
+            return (yield from original(self, request, **options))
+        lost.append(request)
+        if applied:
+            yield from original(self, request, **options)
+        raise Lost("the test broke the connection")
+
+    with patch.object(Channel, "ask", ask):
+        yield
+    assert lost

@@ -1,0 +1,92 @@
+"""SQLAlchemy, Alembic and Django on a real cluster."""
+
+import asyncio
+import os
+import subprocess
+import sys
+
+import pytest
+import sqlalchemy as sa
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import sessionmaker
+from tests.integration.apps.support import EXAMPLES, lost_commit
+
+from primacy.integrations.sqlalchemy import transactional
+
+pytestmark = pytest.mark.integration
+
+T = sa.table("t", sa.column("v"))
+
+
+@pytest.fixture
+def engine(cluster):
+    engine = sa.create_engine(
+        cluster.url + "&time_limit_s=90", connect_args={"check_same_thread": False}
+    )
+    yield engine
+    engine.dispose()
+
+
+def test_a_batch_migration_keeps_child_rows(engine, db):
+    db.executescript("""
+        CREATE TABLE parent (id INTEGER PRIMARY KEY, name TEXT);
+        CREATE TABLE child (parent INTEGER REFERENCES parent (id) ON DELETE CASCADE);
+        INSERT INTO parent VALUES (1, 'a'); INSERT INTO child VALUES (1);
+    """)
+    with engine.begin() as connection:
+        assert connection.exec_driver_sql("PRAGMA time_limit_s").scalar() == 90
+        operations = Operations(MigrationContext.configure(connection))
+        with operations.batch_alter_table("parent") as batch:
+            batch.alter_column("name", nullable=False)
+    metadata = sa.MetaData()
+    metadata.reflect(engine)
+    assert not metadata.tables["parent"].c.name.nullable
+    assert not [name for name in metadata.tables if name.startswith("_")]
+    assert db.execute("SELECT * FROM child").fetchall() == [(1,)]
+
+
+def test_a_released_savepoint_is_rolled_back_with_its_transaction(engine, db):
+    with engine.connect() as connection, connection.begin_nested():
+        connection.execute(T.insert().values(v=1))
+    assert db.execute("SELECT * FROM t").fetchall() == []
+
+
+@pytest.mark.parametrize("applied", [True, False])
+def test_transactional_commits_once(cluster, engine, db, applied):
+    async def insert(unit, value):
+        await unit.execute(T.insert().values(v=value))
+
+    async def main():
+        engine = create_async_engine(cluster.url + "&foreign_keys=on", pool_pre_ping=True)
+        for source in (engine, async_sessionmaker(engine)):
+            with lost_commit(applied=applied):
+                await transactional(source)(insert)(2)
+        async with engine.connect() as connection:
+            assert await connection.scalar(sa.text("PRAGMA foreign_keys")) == 1
+            rows = [v async for (v,) in await connection.stream(T.select())]
+        await engine.dispose()
+        return rows
+
+    for source in (engine, sessionmaker(engine)):
+        with lost_commit(applied=applied):
+            transactional(source)(lambda unit: unit.execute(T.insert().values(v=1)))()
+    assert asyncio.run(main()) == [1, 1, 2, 2]
+
+
+@pytest.mark.parametrize("workers", ["1", pytest.param("2", marks=pytest.mark.soak)])
+def test_django_test_runner(workers):
+    """The configured URL has no host, so the runner must not use it."""
+    labels = ["guestbook", "tests.integration.apps.django_cases"]
+    done = subprocess.run(
+        [sys.executable, "manage.py", "test", "--parallel", workers, *labels],
+        cwd=EXAMPLES / "django",
+        env=os.environ | {"DATABASE_URL": "primacy://", "PYTHONPATH": str(EXAMPLES.parent)},
+        capture_output=True,
+        text=True,
+        timeout=280,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert "Ran 6 tests" in done.stderr
