@@ -4,6 +4,7 @@ import asyncio
 
 from primacy.engines.postgresql import catalog
 from primacy.engines.postgresql.config_file import SLOT_SYNC_VERSION, remove_overrides
+from primacy.engines.postgresql.parameters import STANDBY_MINIMUMS
 from primacy.engines.postgresql.primary import Primary
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.settings import NODE_PREFIX
@@ -37,6 +38,9 @@ class Maintenance:
             await server.configure()
             self._peers = peers
         sample = await server.sample()
+        if sample.startup.wait == "RecoveryPause" and await self._has_lower_limits():
+            await server.kill()  # The next start takes the primary's values.
+            return
         if not sample.in_recovery:
             await catalog.sync_roles(server.sql, settings)
         elif sample.is_streaming and server.version >= SLOT_SYNC_VERSION:
@@ -53,6 +57,15 @@ class Maintenance:
             if timeline != self._server.wal.history().timeline:
                 await sql.value("CHECKPOINT", within_s=None)
             self._checkpointed_epoch = role.epoch
+
+    async def _has_lower_limits(self) -> bool:
+        """Replay pauses for good when the primary raises a limit above this standby's."""
+        server = self._server
+        control = await server.programs.control_data(server.layout.pgdata)
+        for name, (label, _) in STANDBY_MINIMUMS.items():
+            if int(await server.sql.value(f"SHOW {name}")) < int(control[label]):
+                return True
+        return False
 
     async def _tidy_slots(self) -> None:
         server, now_s = self._server, self._server.clock.now_s()
