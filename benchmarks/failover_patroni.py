@@ -2,7 +2,8 @@
 
 Both manage three servers of the same PostgreSQL installation with one synchronous standby, one
 after the other. The same client writes to both with a multi-host connection string and no proxy.
-Patroni gets the shortest timing that it accepts, and its etcd server never fails.
+Patroni gets the shortest timing that it accepts, and its etcd server never fails. Its
+synchronous mode is strict, because otherwise a new primary commits without any standby.
 """
 
 import http.client
@@ -140,7 +141,11 @@ class Patroni:
             "restapi": {"listen": api, "connect_address": api},
             "watchdog": {"mode": "off"},
             "bootstrap": {
-                "dcs": {**PATRONI_TIMING, "synchronous_mode": True},
+                "dcs": {
+                    **PATRONI_TIMING,
+                    "synchronous_mode": True,
+                    "synchronous_mode_strict": True,
+                },
                 "initdb": ["data-checksums"],
             },
             "postgresql": {
