@@ -117,7 +117,7 @@ def test_a_switchover_that_was_refused_is_not_done_later_and_the_next_one_is() -
     verdict = run.go(40.0)
     assert verdict.broken is None, str(verdict)
     claims_at_s = [float(line.split()[0]) for line in lines if "hands over at" in line]
-    refusals = [line for line in lines if "could not hand over, and goes on: commits wait" in line]
+    refusals = [line for line in lines if "remains primary: commits wait" in line]
     assert refusals
     assert claims_at_s
     assert min(claims_at_s) > 30.0

@@ -120,7 +120,7 @@ def test_points_that_nobody_asked_for_end_the_session() -> None:
     asked = len(lab.to_source[-1].indexes)  # type: ignore[union-attr]  # It is an AskPoints.
     answer = Points(points=(None,) * (asked - 1))
     [ended] = lab.receiver.step(0.0, at_receiver.Heard(answer))
-    assert ended == at_receiver.Ended(Lost("points came that nobody asked for"))
+    assert ended == at_receiver.Ended(Lost("the source sent unrequested points"))
 
 
 def test_a_node_is_known_once_it_has_proven_who_it_is() -> None:
