@@ -358,7 +358,7 @@ def test_a_receiver_without_space_says_so_at_once(
             fill(at, MB)
             with monkeypatch.context() as patched:
                 patched.setattr("primacy.engines.sqlite.clone_download.RESERVE_BYTES", 1 << 60)
-                with pytest.raises(DiskFull, match="the old data are kept"):
+                with pytest.raises(DiskFull, match="old data is kept"):
                     await at.fetch()
             await at.fetch()
 
