@@ -201,7 +201,17 @@ class _Roll:
     async def switch_away_from(self, primary: NodeId) -> None:
         """To the best replica; then the others must have followed it."""
         self.tell(f"{primary} is the primary: switching over")
-        await requests.switchover(self.desk, to=None, timeout_s=self.timeout_s, tell=tell_nobody)
+        try:
+            await requests.switchover(
+                self.desk, to=None, timeout_s=self.timeout_s, tell=tell_nobody
+            )
+        except Conflict:  # The replica restarted last can still drop out of the sync set briefly.
+            await self.all_well()
+            if await tasks.primary_of(self.desk) != primary:
+                raise
+            await requests.switchover(
+                self.desk, to=None, timeout_s=self.timeout_s, tell=tell_nobody
+            )
         new = await tasks.primary_of(self.desk)
         self.progress.switched_to = new
         self.tell(f"{new} is primary now")

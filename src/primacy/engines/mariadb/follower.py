@@ -288,6 +288,7 @@ class Follower:
         """Restart the receiver, which reads the switch when it starts. The applier keeps running,
         and reading the status syncs what was received so far."""
         await self._receiver.stop_receiving()
+        await self._server.finish_health_check()  # It might report "receiving and acknowledging".
         await self._server.execute(*self._acknowledging(is_on=acknowledge))
         status = await self._server.status()
         if are_threads_down(status.upstream):

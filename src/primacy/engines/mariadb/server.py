@@ -125,6 +125,11 @@ class LocalServer:
             status = await self._giving.run(self._read, within_s=self._timing.command_s)
         return self._with_history(status)
 
+    async def finish_health_check(self) -> None:
+        """Wait for a check in progress, so that it does not mix earlier and later changes."""
+        async with self._asking_health:
+            return
+
     def forget_history(self) -> None:
         """These data lose a part of it, or are replaced."""
         self._history.clear()
