@@ -19,7 +19,7 @@ E = TypeVar("E")
 
 VALUE_BYTES_MAX = 1024
 FIRST_CONTACT_S = 4.0
-"""How long to retry a service that has never answered."""
+"""How long to retry a service that has never answered, unless there is a timeout."""
 OUTAGE_S = 60.0
 """How long a waiter retries a service that has stopped answering."""
 RELEASE_S = 5.0
@@ -148,7 +148,7 @@ async def _acquire(
     name = candidate.request.name
     taken = Conflict(f"the lock {name} was not free within {timeout_s} s", hint="Try again later.")
     failure: PrimacyError = Unavailable("the store did not answer in time", hint="Try again.")
-    give_up_s = clock.now_s() + FIRST_CONTACT_S
+    give_up_s = clock.now_s() + (timeout_s or FIRST_CONTACT_S)
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s or None):
             while clock.now_s() < give_up_s:

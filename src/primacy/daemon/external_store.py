@@ -5,6 +5,7 @@ cluster of the same name cannot use it. Each agent also keeps a leased key, whic
 that it is running.
 """
 
+import asyncio
 import hmac
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -25,6 +26,7 @@ from primacy.telemetry import Event, Sink
 OWNER_KEY = "primacy/owner"
 AGENTS_PREFIX = "cluster/agents/"
 RETRY_S = 1.0
+CONNECT_S = 3.0
 
 
 def external_url(config: Config) -> str:
@@ -35,6 +37,10 @@ def external_url(config: Config) -> str:
 async def external_store(config: Config) -> AsyncIterator[DeclaredStore]:
     async with open_store(external_url(config)) as store:
         require(store, EXCLUSION | {Guarantee.SURVIVES_RESTART}, what="a database cluster")
+        # Find a working host now, because status requests allow too little time for that.
+        with suppress(Unavailable, TimeoutError):
+            async with asyncio.timeout(CONNECT_S):
+                await store.status()
         yield store
 
 

@@ -1,10 +1,12 @@
 """Database clusters on an external store, and clusters that run only the store."""
 
 import json
+import signal
 import subprocess
 import sys
 import time
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from urllib.parse import urlsplit
 
 import pytest
@@ -160,3 +162,27 @@ def test_other_engines_fail_over_on_etcd_and_can_be_fenced(services, engine, mon
         assert cluster.kill() != cluster.wait_until_ready()
         with closing(connect()) as connection, pytest.raises(LeaseLost):
             primacy.fence(connection, "job", 4)
+
+
+@pytest.mark.servers
+@pytest.mark.soak
+def test_primary_and_lock_outlast_a_freeze_of_each_etcd_member(tmp_path, capsys):
+    members = {name: coordination_services.Etcd(tmp_path / name, is_secure=False) for name in "xyz"}
+    peers = ",".join(f"{n}=http://127.0.0.1:{each.other_ports[0]}" for n, each in members.items())
+    url = "etcd://" + ",".join(each.address for each in members.values())
+    options = {"nodes": 1, "partitions": False, "settings": {"cluster": {"lease_ttl_s": 10.0}}}
+    with ExitStack() as stack, ThreadPoolExecutor(3) as threads:
+        for name, member in members.items():
+            member.command += [f"--name={name}", f"--initial-cluster={peers}"]
+            stack.callback(member.close)
+        list(threads.map(lambda member: member.start(), members.values()))
+        cluster = stack.enter_context(primacy.local_cluster(store=url, **options))
+        lock = stack.enter_context(primacy.lock(url, "job"))
+        epoch = status(cluster, capsys)["epoch"]
+        for name, member in members.items():
+            member.process.send_signal(signal.SIGSTOP)
+            assert not lock.lost.wait(lock.ttl_s)
+            write(cluster, f"CREATE TABLE {name} (id INTEGER PRIMARY KEY)")
+            assert status(cluster, capsys)["epoch"] == epoch
+            member.process.send_signal(signal.SIGCONT)
+            time.sleep(3)

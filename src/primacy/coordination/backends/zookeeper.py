@@ -31,7 +31,8 @@ from primacy.coordination.lock_backend import (
 from primacy.coordination.url import StoreUrl
 from primacy.errors import OutcomeUnknown, Rejected, Unavailable
 
-REPLY_S = 5.0
+REPLY_S = 10.0
+CLOSE_S = 5.0
 CONNECT_POLL_S = 0.02
 STORE_TTL_S = 3.0
 """A silent server is abandoned after about this long. The store keeps nothing in its session."""
@@ -171,7 +172,7 @@ class _Session:
             report()
 
         threading.Thread(target=close, name="primacy-zookeeper-close", daemon=True).start()
-        timer = asyncio.get_running_loop().call_later(REPLY_S, closed.set)
+        timer = asyncio.get_running_loop().call_later(CLOSE_S, closed.set)
         await closed.wait()
         timer.cancel()
 
