@@ -14,9 +14,10 @@ from msgspec.structs import replace
 
 from primacy.clock import Clock
 from primacy.config import Config
-from primacy.coordination.api import Put, Store, StoreStatus, Txn, absent
+from primacy.coordination.api import Delete, Put, Store, StoreStatus, Txn, absent
 from primacy.coordination.connect import open_store
 from primacy.coordination.guarantees import EXCLUSION, DeclaredStore, Guarantee, require
+from primacy.coordination.holding import in_background
 from primacy.coordination.prefixed import PrefixedStore
 from primacy.coordination.url import below
 from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
@@ -26,6 +27,7 @@ from primacy.telemetry import Event, Sink
 OWNER_KEY = "primacy/owner"
 AGENTS_PREFIX = "cluster/agents/"
 RETRY_S = 1.0
+WITHDRAW_S = 0.5
 CONNECT_S = 3.0
 
 
@@ -71,6 +73,19 @@ async def join(config: Config, node: NodeId, store: Store, clock: Clock, events:
 
 async def announce(config: Config, node: NodeId, store: Store, clock: Clock) -> None:
     """Keep this agent's key in the store until cancelled."""
+
+    async def withdraw() -> None:
+        with suppress(PrimacyError):
+            await store.txn(Txn(then=(Delete(AGENTS_PREFIX + node),)))
+
+    try:
+        await _keep_key(config, node, store, clock)
+    finally:
+        async with in_background(withdraw()) as withdrawing:
+            await asyncio.wait([withdrawing], timeout=WITHDRAW_S)
+
+
+async def _keep_key(config: Config, node: NodeId, store: Store, clock: Clock) -> None:
     while True:
         with suppress(PrimacyError):
             lease = await store.grant(config.lease_ttl_s)

@@ -85,7 +85,7 @@ def test_writes_stop_while_the_store_is_down_and_resume_afterwards(services, nam
 
 @pytest.mark.servers
 @pytest.mark.soak
-def test_clusters_share_a_store_but_not_a_name_and_can_be_resized(services):
+def test_clusters_share_a_store_but_not_a_name_and_can_be_resized(services, capsys):
     options = {"store": services("etcd").url, "nodes": 1, "partitions": False}
     with primacy.local_cluster(**options) as one, primacy.local_cluster(**options) as two:
         for cluster in (one, two):
@@ -100,6 +100,8 @@ def test_clusters_share_a_store_but_not_a_name_and_can_be_resized(services):
             primacy.local_cluster(**options, settings=same_name),
         ):
             pytest.fail("two clusters used one prefix")
+        two.stop()
+        assert status(two, capsys)["nodes"][0]["state"] == "unreachable"
 
 
 @pytest.mark.servers

@@ -140,7 +140,7 @@ def rows(answer: ClusterAnswer) -> list[list[str]]:
 
 def _row(answer: ClusterAnswer, node: NodeAnswer, *, is_reachable: bool) -> list[str]:
     is_replica = node.role == Role.REPLICA.value and node.io_thread is not None
-    store = "follower" if is_reachable else "-"
+    store = (answer.store.external or "follower") if is_reachable else "-"
     return [
         node.node,
         "-" if node.role == Role.REPLICA.value and not is_replica else node.role,

@@ -198,7 +198,7 @@ def _no_primary(picture: ClusterStatus) -> str:
 
 
 def _policy_answer(picture: ClusterStatus) -> PolicyAnswer | None:
-    if picture.configured is None:
+    if picture.configured is None or picture.witnesses.issuperset(picture.members):
         return None
     primary = picture.primary
     standing = EffectivePolicy(
