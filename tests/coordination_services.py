@@ -23,7 +23,7 @@ from primacy.net.tls import Identity, Kind
 from primacy.security.authority import Authority, chain_pem
 
 LEAKY_CLIENTS = pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
-"""kazoo leaves the socket of a failed TLS connection to the garbage collector."""
+"""kazoo and aiohttp leave failed or interrupted TLS connections to the garbage collector."""
 
 HOST = "127.0.0.1"
 SECRET = "c2VjcmV0LWZvci10ZXN0cw00"

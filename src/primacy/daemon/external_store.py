@@ -19,7 +19,7 @@ from primacy.coordination.connect import open_store
 from primacy.coordination.guarantees import EXCLUSION, DeclaredStore, Guarantee, require
 from primacy.coordination.holding import in_background
 from primacy.coordination.prefixed import PrefixedStore
-from primacy.coordination.url import below
+from primacy.coordination.url import below, parse_url
 from primacy.errors import OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.telemetry import Event, Sink
@@ -69,6 +69,13 @@ async def join(config: Config, node: NodeId, store: Store, clock: Clock, events:
             hint="Choose another cluster.name or another path in store.url. If you changed the"
             f" secret on purpose, run `primacy kv delete {OWNER_KEY}`.",
         )
+    if config.store.service == "etcd":
+        from primacy.coordination.backends.etcd import version_warning
+
+        with suppress(PrimacyError, TimeoutError):
+            async with asyncio.timeout(RETRY_S):
+                if warning := await version_warning(parse_url(config.store.url)):
+                    events(Event("store-outdated", {"reason": warning}))
 
 
 async def announce(config: Config, node: NodeId, store: Store, clock: Clock) -> None:

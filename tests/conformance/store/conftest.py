@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.coordination_services import services  # noqa: F401 - a fixture.
+from tests.coordination_services import LEAKY_CLIENTS, services  # noqa: F401 - a fixture.
 from tests.ports import free_addresses
 
 from primacy.clock import SystemClock
@@ -88,7 +88,7 @@ MAKERS: dict[str, MakeStore] = {
         pytest.param("three-members", marks=pytest.mark.integration),
         pytest.param("paxos", marks=pytest.mark.integration),
         *(
-            pytest.param(name, marks=[pytest.mark.servers, pytest.mark.soak])
+            pytest.param(name, marks=[pytest.mark.servers, pytest.mark.soak, LEAKY_CLIENTS])
             for name in ("etcd", "zookeeper", "consul", "kubernetes")
         ),
     ]

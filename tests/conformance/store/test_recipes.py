@@ -102,7 +102,7 @@ def test_a_lock_without_patience_is_held_at_once_or_not_at_all(run: Run) -> None
 
 def test_a_dead_holder_is_replaced_when_its_lease_ends(run: Run) -> None:
     async def scenario(store: DeclaredStore) -> None:
-        dead = Lock(store, "l", clock=CLOCK, ttl_s=0.6)
+        dead = Lock(store, "l", clock=CLOCK, ttl_s=1.0)
         await dead.__aenter__()
         dead._claim.keeper.abandon()  # noqa: SLF001 - as if its process had died
         async with Lock(store, "l", clock=CLOCK, ttl_s=TTL_S) as lock:

@@ -181,10 +181,12 @@ def test_primary_and_lock_outlast_a_freeze_of_each_etcd_member(tmp_path, capsys)
         cluster = stack.enter_context(primacy.local_cluster(store=url, **options))
         lock = stack.enter_context(primacy.lock(url, "job"))
         epoch = status(cluster, capsys)["epoch"]
+        assert "store-outdated" in (cluster.directory / "a/agent.log").read_text()
         for name, member in members.items():
             member.process.send_signal(signal.SIGSTOP)
             assert not lock.lost.wait(lock.ttl_s)
             write(cluster, f"CREATE TABLE {name} (id INTEGER PRIMARY KEY)")
             assert status(cluster, capsys)["epoch"] == epoch
-            member.process.send_signal(signal.SIGCONT)
+            member.kill()  # Before 3.4.31, a leader that resumes revokes leases that are in use.
+            member.start()
             time.sleep(3)

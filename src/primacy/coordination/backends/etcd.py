@@ -6,6 +6,7 @@ etcd cannot recognise a repeated write, so a transaction whose reply is lost rai
 
 import asyncio
 import math
+import re
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
 
@@ -50,6 +51,16 @@ async def open_store(url: StoreUrl, clock: Clock) -> AsyncIterator[DeclaredStore
 async def open_locks(url: StoreUrl, clock: Clock) -> AsyncIterator[LockBackend]:
     async with open_store(url, clock) as store:
         yield NativeStoreLocks(store, clock)
+
+
+async def version_warning(url: StoreUrl) -> str:
+    """Describe the known lease bug of the server's version, if it has it."""
+    async with open_http(url) as http:
+        text = (await http.request("GET", "/version")).json().get("etcdserver", "")
+    version = tuple(map(int, re.findall(r"\d+", text)))
+    if not version or (3, 4, 31) <= version < (3, 5) or version >= (3, 5, 13):
+        return ""
+    return f"etcd {text} can end leases early after its leader stalls; use 3.4.31 or 3.5.13"
 
 
 class EtcdStore:
