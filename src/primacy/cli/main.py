@@ -32,6 +32,7 @@ COMMANDS = {
     "up": "local",
     "down": "local",
     "init": "init",
+    "adopt": "adopt",
     "run": "processes",
     "stop": "stop",
     "router": "processes",

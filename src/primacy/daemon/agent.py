@@ -21,6 +21,7 @@ from primacy.config import Config
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.client import StoreClient
 from primacy.coordination.embedded.server import StoreServer
+from primacy.daemon import adoption
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.agent_wiring import agent_of, hooks_of, policy, store_server
 from primacy.daemon.components import Components, store_client
@@ -125,6 +126,7 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
         tasks.create_task(keeper.run(), name="router-keeper")
         tasks.create_task(supervise_services(parts), name="services")
         if parts.node in parts.config.data_nodes:
+            await _finish_adoption(parts, store)
             hooks = hooks_of(parts)
             agent = await stack.enter_async_context(
                 agent_of(parts, store, window, hooks, life=life.name, restart=life.begin_again)
@@ -151,6 +153,13 @@ async def _start_store(
     server = store_server(parts, on_leader=cast(StoreClient, store).led_by)
     tasks.create_task(_keep_store(server, parts), name="store")
     return server
+
+
+async def _finish_adoption(parts: Components, store: Store) -> None:
+    if (parts.config.state_dir(parts.node) / adoption.STATE_NAME).exists():
+        from primacy.daemon.adoption.follower import follow_source
+
+        await follow_source(parts, store)
 
 
 async def _sync_security(parts: Components, store: Store) -> None:

@@ -70,6 +70,20 @@ def _relay(config: Config) -> RelayNetwork:
     return RelayNetwork(config.members, random.Random())
 
 
+def planned_config(directory: Path, options: ClusterOptions) -> Config:
+    """Return the validated configuration of a new cluster, with placeholder ports."""
+    placeholders = {
+        name: {"host": "127.0.0.1", "base_port": 10_000 + 100 * index}
+        for index, name in enumerate(options.names)
+    }
+    config, problems = parse(merged({"nodes": placeholders}, options.initial()), directory)
+    if config is not None and not problems:
+        problems += adapter_for(config).program_problems(config)
+    if config is None or problems:
+        raise ConfigRejected("the local cluster's configuration", tuple(problems))
+    return config
+
+
 def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Report) -> Config:
     """Validate the options, then write every file except the configuration and the secret."""
     if orphans(directory):
@@ -83,15 +97,7 @@ def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Re
                 f"{directory / name} exists and does not belong to a local cluster",
                 hint="Choose another directory.",
             )
-    placeholders = {
-        name: {"host": "127.0.0.1", "base_port": 10_000 + 100 * index}
-        for index, name in enumerate(options.names)
-    }
-    config, problems = parse(merged({"nodes": placeholders}, options.initial()), directory)
-    if config is not None and not problems:
-        problems += adapter_for(config).program_problems(config)
-    if config is None or problems:
-        raise ConfigRejected("the local cluster's configuration", tuple(problems))
+    config = planned_config(directory, options)
     if not directory.exists():
         make_open_folder(directory)
         (directory / ".gitignore").write_text("*\n")

@@ -89,7 +89,7 @@ def up(
         store=store,
         store_only=store_only or None,
         tls=tls or None,
-        settings=merged(*map(_setting, settings or [])),
+        settings=merged(*map(parse_setting, settings or [])),
     )
     if store is not None:
         run_to_end(check_store(store))
@@ -165,7 +165,7 @@ def _directory(given: Path | None) -> Path:
     return (given or (current if is_local(current) else Path(LOCAL_DIRECTORY))).resolve()
 
 
-def _setting(text: str) -> dict[str, Any]:
+def parse_setting(text: str) -> dict[str, Any]:
     key, equals, value = text.partition("=")
     if not equals or not 1 <= key.count(".") <= 3:
         raise Rejected(

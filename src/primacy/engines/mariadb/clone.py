@@ -178,8 +178,8 @@ async def fetch(
     """
     unpack = (settings.programs.unpack, "-x", "-C")
     incoming = await download(settings, directory, donor, progress, unpack)
-    await _prepare(settings, incoming)
-    return await asyncio.to_thread(_gtid_of, incoming)
+    await prepare_backup(settings, incoming)
+    return await asyncio.to_thread(backup_position, incoming)
 
 
 async def download(
@@ -240,7 +240,7 @@ def _hello(settings: MariaDbSettings, *, compare: tuple[str, ...] = ()) -> Hello
     return Hello(cluster=settings.cluster, node=settings.node, nonce=new_nonce(), compare=compare)
 
 
-async def _prepare(settings: MariaDbSettings, incoming: Path) -> None:
+async def prepare_backup(settings: MariaDbSettings, incoming: Path) -> None:
     argv = [
         settings.programs.backup,
         "--no-defaults",
@@ -256,7 +256,7 @@ async def _prepare(settings: MariaDbSettings, incoming: Path) -> None:
         raise Unavailable("preparing the copy took too long", hint="Try again.") from error
 
 
-def _gtid_of(incoming: Path) -> str:
+def backup_position(incoming: Path) -> str:
     """`binlog.000002  1234  0-1-42`; no third word where nothing was ever written."""
     path = next((incoming / name for name in BINLOG_INFO if (incoming / name).exists()), None)
     if path is None:

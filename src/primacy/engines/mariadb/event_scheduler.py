@@ -49,7 +49,7 @@ class Scheduler:
                 f" the previous primary is unknown: {', '.join(unknown)}",
             )
         wanted = {each: states.get(each.key, default) for each in events}
-        await self._run(lambda connection: _set_states(connection, wanted))
+        await self._run(lambda connection: set_states(connection, wanted))
 
     async def mend(self) -> None:
         """A dump of all databases makes the table of events anew, as all tables are: in InnoDB. A
@@ -89,7 +89,7 @@ def _mend_table(connection: Connection) -> None:
     rows(connection, "ALTER TABLE mysql.event ENGINE = Aria")
 
 
-def _set_states(connection: Connection, enabled: dict[ScheduledEvent, bool]) -> None:
+def set_states(connection: Connection, enabled: dict[ScheduledEvent, bool]) -> None:
     for each, is_enabled in enabled.items():
         user, _, host = each.definer.rpartition("@")
         event = f"{_quoted(each.schema)}.{_quoted(each.name)}"

@@ -119,7 +119,7 @@ class Server:
                 self._check_ready,
                 within_s=within_s,
                 clock=self.clock,
-                last_words=self._last_error,
+                last_words=self.last_error,
                 log=self.layout.log,
             )
         finally:
@@ -258,7 +258,7 @@ class Server:
             file.seek(max(self._log_start, file.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
             return file.read().decode(errors="replace")
 
-    def _last_error(self) -> str:
+    def last_error(self) -> str:
         log = self._log_tail()
         errors = re.findall(r"(?:FATAL|PANIC|DETAIL):  (?!the database system is)(.*)", log)
-        return " ".join(errors[-3:] or log.splitlines()[-3:])
+        return " ".join(dict.fromkeys(errors[-3:] or log.splitlines()[-3:]))

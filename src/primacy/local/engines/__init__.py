@@ -10,6 +10,7 @@ from primacy.errors import Rejected
 from primacy.runtime.files import replace_file
 
 USER = "app"
+USER_FILE = "app.user"
 DATABASE = "app"
 
 
@@ -37,6 +38,12 @@ def local_engine(name: str) -> LocalEngine:
     if not isinstance(name, str) or name not in ENGINES:  # type: ignore[redundant-expr]  # From unchecked settings.
         raise Rejected(f"unknown engine {name!r}", hint=f"Choose one of: {', '.join(ENGINES)}.")
     return cast("LocalEngine", importlib.import_module(f"{__name__}.{name}"))
+
+
+def user(config: Config) -> str:
+    """Return the application user's name, which `USER_FILE` overrides in an adopted database."""
+    path = config.directory / USER_FILE
+    return path.read_text().strip() if path.exists() else USER
 
 
 def password(config: Config) -> str:

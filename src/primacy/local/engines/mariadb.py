@@ -5,7 +5,7 @@ from urllib.parse import quote
 
 from primacy.config import Config
 from primacy.errors import Unavailable
-from primacy.local.engines import DATABASE, USER, password
+from primacy.local.engines import DATABASE, password, user
 from primacy.local.forwarder import stable_address
 
 SETTINGS = {"mariadb": {"innodb_buffer_pool_mb": 32}}
@@ -15,7 +15,7 @@ TIMEOUT_S = 10
 def url(config: Config, *, is_read: bool) -> str:
     address, tls = stable_address(config, is_read=is_read), config.admin_tls()
     query = f"?ssl_ca={quote(str(tls.ca_file))}" if tls else ""
-    return f"mysql://{USER}:{password(config)}@{address}/{DATABASE}{query}"
+    return f"mysql://{user(config)}:{password(config)}@{address}/{DATABASE}{query}"
 
 
 def prepare(config: Config, primary: str) -> None:
@@ -24,7 +24,7 @@ def prepare(config: Config, primary: str) -> None:
     from primacy.engines.mariadb.accounts import agent_user
 
     socket = str(config.state_dir(primary) / "run" / "db.sock")
-    account, address = (USER, "127.%"), stable_address(config, is_read=False)
+    account, address = (user(config), "127.%"), stable_address(config, is_read=False)
     try:
         with (
             pymysql.connect(unix_socket=socket, user=agent_user(), read_timeout=TIMEOUT_S) as admin,
@@ -39,7 +39,7 @@ def prepare(config: Config, primary: str) -> None:
         pymysql.connect(
             host=address.host,
             port=address.port,
-            user=USER,
+            user=user(config),
             password=password(config),
             ssl={"ca": tls.ca_file} if tls else None,
             read_timeout=TIMEOUT_S,
@@ -54,4 +54,5 @@ def shell(config: Config) -> str:
     if tls := config.admin_tls():
         verify = "mode=VERIFY_IDENTITY" if client == "mysql" else "verify-server-cert"
         client += f" --ssl-{verify} --ssl-ca={shlex.quote(str(tls.ca_file))}"
-    return f"{client} -h {address.host} -P {address.port} -u {USER} -p{password(config)} {DATABASE}"
+    login = f"-u {user(config)} -p{password(config)}"
+    return f"{client} -h {address.host} -P {address.port} {login} {DATABASE}"

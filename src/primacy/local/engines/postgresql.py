@@ -10,7 +10,7 @@ from primacy.config import Config
 from primacy.daemon.adapters.postgresql import postgres_settings
 from primacy.engines.postgresql.config_file import conninfo
 from primacy.errors import Unavailable
-from primacy.local.engines import DATABASE, USER, password
+from primacy.local.engines import DATABASE, password, user
 from primacy.local.forwarder import stable_address
 from primacy.model import NodeId
 
@@ -30,7 +30,7 @@ TIMEOUT_S = 10
 def url(config: Config, *, is_read: bool) -> str:
     address, tls = stable_address(config, is_read=is_read), config.admin_tls()
     query = f"?sslmode=verify-full&sslrootcert={quote(str(tls.ca_file))}" if tls else ""
-    return f"postgresql://{USER}:{password(config)}@{address}/{DATABASE}{query}"
+    return f"postgresql://{user(config)}:{password(config)}@{address}/{DATABASE}{query}"
 
 
 @contextmanager
@@ -59,11 +59,11 @@ def prepare(config: Config, primary: str) -> None:
     from psycopg.sql import SQL, Identifier
 
     with superuser(config, primary) as admin:
-        if not admin.execute("SELECT FROM pg_roles WHERE rolname = %s", [USER]).rowcount:
+        if not admin.execute("SELECT FROM pg_roles WHERE rolname = %s", [user(config)]).rowcount:
             create = SQL("CREATE ROLE {} LOGIN CREATEDB PASSWORD {}")
-            admin.execute(create.format(Identifier(USER), password(config)))
+            admin.execute(create.format(Identifier(user(config)), password(config)))
         if not admin.execute("SELECT FROM pg_database WHERE datname = %s", [DATABASE]).rowcount:
-            admin.execute(f"CREATE DATABASE {DATABASE} OWNER {USER}")
+            admin.execute(f"CREATE DATABASE {DATABASE} OWNER {user(config)}")
         for is_read in (False, True):
             psycopg.connect(url(config, is_read=is_read), connect_timeout=TIMEOUT_S).close()
 

@@ -1,0 +1,113 @@
+"""Adoption of a MariaDB server, which is copied with `mariadb-backup`."""
+
+import os
+import socket
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from primacy.daemon.adapters.mariadb import mariadb_settings
+from primacy.daemon.adoption.api import Finding
+from primacy.daemon.adoption.binlog import BinlogReplica, BinlogSource, connected
+from primacy.engines.clone_wire import PIECE_BYTES
+from primacy.engines.mariadb.clone import BINLOG_INFO, backup_position, prepare_backup
+from primacy.engines.mariadb.config_file import ESCAPES
+from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.directory import Directory
+from primacy.engines.mariadb.observe import Upstream, read_upstream
+from primacy.engines.mariadb.programs import running
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.seed import Report, copy_tree
+from primacy.errors import Rejected
+from primacy.model import NodeId
+from primacy.runtime.threads import to_its_end
+
+
+class MariaDbSource(BinlogSource):
+    """`mariadb-backup` reads the server's files, so other hosts start from a backup of it."""
+
+    position_query = "SELECT @@global.gtid_binlog_pos"
+    read_only_statement = "SET GLOBAL read_only = %s"
+    password_bytes_max = 96
+
+    def copy_findings(self, backup: Path | None) -> Iterator[Finding]:
+        remedy = (
+            "Run `mariadb-backup --backup --target-dir DIR` on the source's host, copy DIR to this"
+            " host, and add --backup DIR."
+        )
+        if backup is None and self._local_directory() is None:
+            yield Finding("the source's data directory cannot be read from here", remedy)
+        if backup is not None and not any((backup / name).exists() for name in BINLOG_INFO):
+            yield Finding(f"{backup} is not a backup with a binary log position", remedy)
+
+    def _local_directory(self) -> str | None:
+        with connected(self.url) as connection:
+            row = rows(connection, "SELECT @@hostname AS host, @@datadir AS data")[0]
+        is_here = row["host"] == socket.gethostname() and os.access(f"{row['data']}/mysql", os.R_OK)
+        return str(row["data"]) if is_here else None
+
+    async def copy(self, nodes: list[NodeId], backup: Path | None, report: Report) -> None:
+        settings = mariadb_settings(self.config, nodes[0])
+        incoming = settings.layout.incoming
+        if backup is None:
+            await self._stream(settings, report)
+        else:
+            await to_its_end(copy_tree, backup, incoming, report=report)
+        if link := next(incoming.glob("*/*.isl"), None):  # It would lead to the source's own file.
+            raise Rejected(
+                f"{link.parent.name}.{link.stem} is outside the data directory",
+                hint="Recreate it without DATA DIRECTORY.",
+            )
+        report("preparing the copy")
+        await prepare_backup(settings, incoming)
+        await to_its_end(Directory(settings).hand_over, incoming)
+
+    async def _stream(self, settings: MariaDbSettings, report: Report) -> None:
+        url, programs = self.url, settings.programs
+        login = {"host": url.host, "port": url.port, "user": url.user, "password": url.password}
+        login |= {"protocol": "tcp", "datadir": await to_its_end(self._local_directory)}
+        if url.ca_file:
+            login |= {"ssl-ca": url.ca_file, "ssl-verify-server-cert": 1}
+        escapes = str.maketrans(ESCAPES)
+        lines = [f'{name}="{str(each).translate(escapes)}"\n' for name, each in login.items()]
+        with tempfile.TemporaryDirectory(dir=settings.state_dir) as scratch:
+            options = Path(scratch, "source.cnf")
+            await to_its_end(options.write_text, "".join(["[mariadb-backup]\n", *lines]))
+            read = [programs.backup, f"--defaults-file={options}", "--backup", "--stream=mbstream"]
+            write = [programs.unpack, "-x", "-C", str(settings.layout.incoming)]
+            async with (
+                running([*read, f"--target-dir={scratch}"], has_output=True) as reader,
+                running(write, has_input=True) as writer,
+            ):
+                done_bytes = 0
+                while piece := await reader.read(PIECE_BYTES):
+                    await writer.write(piece)
+                    done_bytes += len(piece)
+                    report(f"copied {done_bytes >> 20} MB")
+                await reader.succeeded()
+                await writer.succeeded()
+
+
+class MariaDbReplica(BinlogReplica):
+    """Follows the source from the position that the backup recorded."""
+
+    directory_class = Directory
+    position_query = "SELECT @@global.gtid_slave_pos"
+    reached_query = "SELECT MASTER_GTID_WAIT(%s, 0) = 0"
+    reset_statements = ("RESET MASTER", "SET GLOBAL gtid_slave_pos = ''")
+    socket_plugin = "unix_socket"
+
+    def _upstream(self, connection: Connection) -> Upstream | None:
+        return read_upstream(connection)
+
+    async def _attach(self) -> None:
+        server, url, has_tls = self._server, self._url, int(bool(self._url.ca_file))
+        if not await server.value("SELECT @@global.gtid_binlog_pos"):  # Nothing was applied yet.
+            position = backup_position(server.settings.layout.incoming)
+            await server.value("SET GLOBAL gtid_slave_pos = %s", position)
+        await server.value(
+            "CHANGE MASTER TO MASTER_HOST = %s, MASTER_PORT = %s, MASTER_USER = %s,"
+            " MASTER_PASSWORD = %s, MASTER_SSL = %s, MASTER_SSL_VERIFY_SERVER_CERT = %s,"
+            " MASTER_SSL_CA = %s, MASTER_USE_GTID = slave_pos, MASTER_CONNECT_RETRY = 1",
+            *(url.host, url.port, url.user, url.password, has_tls, has_tls, url.ca_file),
+        )

@@ -1,0 +1,246 @@
+"""Adopts real servers under a write load with the command line, and leaves primacy again."""
+
+import itertools
+import json
+import random
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import tomllib
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+import tomlkit
+from tests.integration.adoption.sources import (
+    DRIVER_ERRORS,
+    PASSWORD,
+    MariaDb,
+    MySql,
+    Postgres,
+    eventually,
+)
+
+from primacy.cli.commands.local import parse_setting
+from primacy.clock import SystemClock
+from primacy.config.sections import PORTS_PER_NODE
+from primacy.local.cluster import Cluster
+from primacy.local.nodes import LocalCluster
+from primacy.local.options import merged
+from primacy.local.setup import existing, is_local
+from primacy.net.tls import Identity, Kind
+from primacy.runtime.ports import PortBlocks
+from primacy.security.authority import Authority, chain_pem
+
+pytestmark = [pytest.mark.integration, pytest.mark.servers]
+
+
+@pytest.fixture
+def source(request):
+    with ExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="adopt-")))
+        root.chmod(0o755)
+        ports = stack.enter_context(PortBlocks(random.Random()))
+        server = request.param(root / "source", ports.take(1)[0])
+        stack.callback(server.stop)
+        server.create()
+        server.query("CREATE TABLE ledger (id int PRIMARY KEY)")
+        yield server
+        if is_local(root / ".primacy"):
+            cluster_of(server).close()
+        for log in root.glob("*/*/agent.log"):
+            sys.stdout.write(log.read_text()[-4000:])
+
+
+def cluster_of(source):
+    return Cluster(existing(source.root.parent / ".primacy"))
+
+
+def primacy(source, *arguments, code=0):
+    """Return the command's JSON, or its error message if it printed none."""
+    argv = [sys.executable, "-m", "primacy.cli.main", *arguments, "--json"]
+    done = subprocess.run(argv, cwd=source.root.parent, capture_output=True, text=True, check=False)
+    sys.stdout.write(done.stdout + done.stderr)
+    assert done.returncode == code
+    assert "p@ss" not in done.stdout + done.stderr
+    return json.loads(done.stdout) if done.stdout else done.stderr
+
+
+def settings_for(source):
+    return [*source.settings, f"{source.engine}.user=nobody", "cluster.lease_ttl_s=10.0"]
+
+
+def begin(source, *options, code=0):
+    sets = [f"--set={each}" for each in settings_for(source)]
+    return primacy(source, "adopt", source.url, *sets, *options, code=code)
+
+
+@contextmanager
+def writing(source, user="app"):
+    """Yield the growing list of acknowledged rows. The writer reconnects after an error."""
+    acknowledged, done, numbers = [], threading.Event(), itertools.count(1)
+
+    def write():
+        while not done.wait(0.01):
+            with suppress(*DRIVER_ERRORS), source.connect(user=user) as connection:
+                while not done.wait(0.05):
+                    number = next(numbers)
+                    connection.cursor().execute("INSERT INTO ledger VALUES (%s)", [number])
+                    acknowledged.append(number)
+
+    thread = threading.Thread(target=write)
+    thread.start()
+    try:
+        eventually(lambda: acknowledged)
+        yield acknowledged
+    finally:
+        done.set()
+        thread.join()
+
+
+def check_nodes(source, acknowledged):
+    """Every node has every acknowledged row, and none had to be copied a second time."""
+    config = cluster_of(source).config
+    for name, node in config.nodes.items():
+        found = source.query("SELECT id FROM ledger", port=node.database_port)
+        assert set(acknowledged) <= set(found)
+        assert "database-cloned" not in (config.state_dir(name) / "agent.log").read_text()
+        assert not (config.state_dir(name) / "adoption.json").exists()
+
+
+@pytest.mark.parametrize(
+    "source", [MariaDb, Postgres, pytest.param(MySql, marks=pytest.mark.soak)], indirect=True
+)
+def test_adopt_under_load_and_leave(source):
+    is_postgres = source.engine == "postgresql"
+    table = "UNLOGGED TABLE odd (id int)" if is_postgres else "TABLE odd (id int) ENGINE = MyISAM"
+    source.query(f"CREATE {table}")
+    (finding,) = begin(source, "--dry-run", code=2)["must_change"]
+    assert finding["problem"].endswith("odd")
+    assert list(source.root.parent.iterdir()) == [source.root]
+    source.query("DROP TABLE odd")
+
+    with writing(source) as acknowledged, source.connect() as idle:
+        assert begin(source)["state"] == "following"
+        source.query("CREATE TABLE later (id serial PRIMARY KEY)")
+        if not is_postgres:
+            source.query("CREATE EVENT off ON SCHEDULE EVERY 1 DAY DISABLE DO SELECT 1")
+        result = primacy(source, "adopt", "--cutover")
+        with pytest.raises(DRIVER_ERRORS):
+            idle.cursor().execute("SELECT 1")
+    assert result["source_state"] == ("stopped" if is_postgres else "read-only")
+    with pytest.raises(DRIVER_ERRORS, match=r"read-only|Connection refused"):
+        source.query("INSERT INTO ledger VALUES (0)")
+    check_nodes(source, acknowledged)
+    source.stop()
+
+    cluster = cluster_of(source)
+    port = cluster.config.node(primary := cluster.wait_until_ready()).rw_port
+    source.query("INSERT INTO later VALUES (7)", port=port)
+    if not is_postgres:
+        events = source.query("SELECT status FROM information_schema.events", port=port)
+        assert events == ["DISABLED"]
+
+    primacy(source, "pause")
+    primacy(source, "down")
+    source.data = cluster.config.state_dir(primary) / ("data/pgdata" if is_postgres else "data")
+    source.start()
+    source.admin("DROP SCHEMA primacy" + " CASCADE" * is_postgres)
+    assert source.query("INSERT INTO later VALUES (8)", "SELECT id FROM later") == [7, 8]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("source", [MariaDb, Postgres, MySql], indirect=True)
+def test_a_crashed_node_delays_the_cutover_and_then_catches_up(source):
+    with writing(source) as acknowledged:
+        begin(source)
+        cluster = cluster_of(source)
+        cluster.kill("c")
+        assert "c: " in primacy(source, "adopt", "--cutover", "--timeout=3", code=1)
+        source.query("INSERT INTO ledger VALUES (0)")
+        assert set(primacy(source, "adopt", "--status")["nodes"]) == {"a", "b", "c"}
+        begin(source)
+        primacy(source, "adopt", "--cutover")
+    check_nodes(source, [0, *acknowledged])
+    assert primacy(source, "adopt", "--cutover")["pause_s"] is None
+    assert "no node" in primacy(source, "adopt", "--cancel", code=2)
+    cluster.kill()
+    port = cluster.config.node(cluster.wait_until_ready()).rw_port
+    assert source.query("SELECT count(*) FROM ledger", port=port)[0] > len(acknowledged)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("source", [MariaDb], indirect=True)
+def test_a_write_that_bypasses_read_only_abandons_the_cutover(source):
+    source.admin("CREATE USER mighty", "GRANT ALL ON *.* TO mighty")
+    assert "'mighty'@'%'" in begin(source, code=2)["must_change"][0]["problem"]
+    source.admin("REVOKE READ_ONLY ADMIN ON *.* FROM mighty")
+    login = ["--host=127.0.0.1", f"--port={source.port}", "--user=admin", f"--password={PASSWORD}"]
+    backup = source.spawn("mariadb-backup", "--no-defaults", "--backup", "--target-dir=b", *login)
+    assert backup.wait() == 0, (source.root / "log").read_text()
+    with writing(source, user="admin") as acknowledged:
+        begin(source, "--nodes=1", f"--backup={source.root}/b")
+        assert "accepts writes again" in primacy(source, "adopt", "--cutover", code=1)
+    source.query("INSERT INTO ledger VALUES (0)")
+    with source.connect() as blocker:
+        blocker.cursor().execute("LOCK TABLES ledger WRITE")
+        primacy(source, "adopt", "--cutover")
+    check_nodes(source, [0, *acknowledged])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("source", [Postgres], indirect=True)
+def test_cancel_frees_the_slots_and_an_unclean_stop_is_no_cutover(source):
+    begin(source, "--nodes=1")
+    assert source.admin("SELECT count(*) FROM pg_replication_slots") == [1]
+    primacy(source, "adopt", "--cancel")
+    assert source.admin("SELECT count(*) FROM pg_replication_slots") == [0]
+    begin(source)
+    crash = f"--stop-command=sh -c 'kill -QUIT {source.process.pid}'"
+    assert "start it again" in primacy(source, "adopt", "--cutover", crash, "--max-pause=5", code=1)
+    source.stop()
+    source.start()
+    source.query("INSERT INTO ledger VALUES (0)")
+    primacy(source, "adopt", "--cutover", f"--stop-command=sh -c 'kill -INT {source.process.pid}'")
+    check_nodes(source, [0])
+
+
+def restart_with_tls(source):
+    """Return the file of the authority that signed the source's certificate."""
+    authority, ca, pem = Authority.create("old"), source.root / "ca.pem", source.root / "server.pem"
+    ca.write_bytes(chain_pem([authority.certificate]))
+    pem.write_bytes(authority.issue(Identity(Kind.NODE, "old"), ["127.0.0.1"]))
+    pem.chmod(0o600)
+    shutil.chown(pem, "nobody")
+    source.stop()
+    if source.engine == "postgresql":
+        source.start("--ssl=on", f"--ssl-cert-file={pem}", f"--ssl-key-file={pem}")
+    else:
+        source.start(f"--ssl-cert={pem}", f"--ssl-key={pem}", "--require-secure-transport")
+    return ca
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("source", [MariaDb, Postgres, MySql], indirect=True)
+def test_hosts_take_their_own_copies_with_tls(source):
+    root, url = source.root.parent, f"{source.url}?ssl_ca={restart_with_tls(source)}"
+    with PortBlocks(random.Random()) as ports, ExitStack() as stack:
+        places = [f"--base-port={ports.take_range(PORTS_PER_NODE)}", f"--state-dir={root}/state"]
+        nodes = ["--node=a=127.0.0.2", "--node=b=127.0.0.3", "--witness=w=127.0.0.4"]
+        primacy(
+            source, "init", "--name=shop", f"--engine={source.engine}", "--tls", *places, *nodes
+        )
+        file, settings = root / "primacy.toml", map(parse_setting, settings_for(source))
+        file.write_text(tomlkit.dumps(merged(tomllib.loads(file.read_text()), *settings)))
+        cluster = Cluster(LocalCluster(root, clock=SystemClock()))
+        stack.callback(cluster.close)
+        with writing(source) as acknowledged:
+            for node in "ab":
+                assert primacy(source, "adopt", url, "--node", node)["state"] == "copied"
+            cluster.start(wait=False)
+            primacy(source, "adopt", "--cutover")
+        address = cluster.config.node("b").rw
+        found = source.query("SELECT id FROM ledger", host=address.host, port=address.port)
+        assert set(acknowledged) <= set(found)
