@@ -89,6 +89,7 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
         doors=("clone_port", "pull_port", "database_port"),
         users_key="sqlite.users_file",
         adapter="primacy.daemon.adapters.sqlite:SqliteAdapter",
+        router_session="primacy.routing.sqlprotocol:SqliteSession",
         demo="primacy.demo.sqlite:SqliteDemo",
         demo_client="primacy.demo.sqlite_client:SqliteClient",
         driver="apsw",

@@ -95,6 +95,7 @@ class Session:
     """Owned by one task, which runs `run` to its end. `review` may be called at any moment."""
 
     server_side: type[ServerSide] = ServerSide
+    pauses_for_switchover = True
 
     def __init__(self, client: ClientSide, arrival: Arrival, around: SessionContext) -> None:
         self._client = client
@@ -130,7 +131,8 @@ class Session:
         if reason is not None and self.is_passing:
             self._cut_now(reason)
         elif self._destination.epoch is not None and is_switching(view, now_s=now_s):
-            self._client.hold(Why.SWITCHOVER)
+            if self.pauses_for_switchover:
+                self._client.hold(Why.SWITCHOVER)
         else:
             self._client.release(Why.SWITCHOVER)
 

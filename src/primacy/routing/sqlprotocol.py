@@ -6,9 +6,17 @@ It replaces the server's greeting. The driver then tries its next host.
 from typing import assert_never
 
 from primacy.routing.refusals import Refusal
+from primacy.routing.session import Session
 from primacy.sqlwire.protocol import Branch, Failure, frame_of
 
 MESSAGE_CHARACTERS_MAX = 1000
+
+
+class SqliteSession(Session):
+    """In a switchover the server lets the open transaction finish and refuses new ones, which the
+    driver then retries. Pausing the client would abort that transaction instead."""
+
+    pauses_for_switchover = False
 
 
 def failure_frame(refusal: Refusal, message: str) -> bytes:

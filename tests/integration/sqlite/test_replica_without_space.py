@@ -37,7 +37,7 @@ async def limit_pages(replica: Replica, pages: int) -> None:
 
     applier, thread = replica._applier, replica._thread  # noqa: SLF001 - it is used there only.
     assert applier is not None
-    await asyncio.get_running_loop().run_in_executor(thread, work, applier)
+    await thread.run(lambda: work(applier))
 
 
 def test_a_replica_without_space_waits_unacknowledging_and_goes_on_by_itself(
