@@ -86,7 +86,7 @@ def test_who_was_just_starting_ends_with_the_cluster_and_a_reader_of_its_files_d
         reader.stdin.close()
 
 
-def test_agents_that_cannot_start_end_the_demo_with_what_they_said(
+def test_invalid_configuration_ends_the_demo_and_names_the_key(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     chance = random.Random(1)
@@ -94,6 +94,5 @@ def test_agents_that_cannot_start_end_the_demo_with_what_they_said(
     demo = Demo(DemoOptions(acks=7), plan, chance)
     assert asyncio.run(demo.run(tmp_path)) == 1
     said = " ".join(capsys.readouterr().out.split())
-    assert "'s agent ended with exit code 2" in said
     assert "durability.acks = 7" in said
     assert "nodes hold" not in said

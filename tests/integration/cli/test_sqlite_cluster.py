@@ -1,5 +1,5 @@
 """A cluster of the SQLite engine as an operator has it: `init`, `run` on each node, the commands.
-The agents run as after `pip install primacy` alone: no driver for MariaDB, no HTTP packages."""
+The agents run as in a default installation, without any extra."""
 
 import asyncio
 import json
@@ -29,7 +29,7 @@ WITHIN_S = 60.0
 LEASE_S = 5.0
 """An agent that stands still for 3 s does not lose it: an epoch more would be nobody's."""
 
-EXTRAS = ("pymysql", "prometheus_client", "starlette", "uvicorn")
+EXTRAS = ("pymysql", "psycopg", "aiohttp", "grpc", "sqlalchemy", "django")
 ALONE = (
     f"import sys; sys.modules.update(dict.fromkeys({EXTRAS!r}));"
     " from primacy.cli.main import main; main()"
