@@ -60,6 +60,8 @@ COMMANDS = {
     "lock": "lock",
     "elect": "lock",
     "locks": "locks",
+    "cron": "cron",
+    "registry": "registry",
     "sql": "sql",
     "export": "export",
     "demo": "processes",

@@ -30,6 +30,7 @@ TAKEN_OVER = re.compile(
     | durability\.\w+
     | tls\.(mode|extra_hosts) | cluster\.insecure | api\.token_file
     | router\.\w+
+    | etcd\.enabled
     | nodes\.[\w-]+\.(site|priority|never_promote|upstream)"""
     + "".join(rf"|{each.section}\.({each.changeable_keys})" for each in ENGINE_KEYS.values()),
     re.VERBOSE,

@@ -14,6 +14,7 @@ from pydantic import Field, model_validator
 from primacy.cluster.policy import AcksWord, acks_of
 from primacy.config.base import Section
 from primacy.config.engines import door_keys
+from primacy.config.etcd import Etcd
 from primacy.config.mariadb import MariaDb
 from primacy.config.mysql import MySql
 from primacy.config.postgresql import Postgresql
@@ -49,6 +50,7 @@ PORT_OFFSETS = (
     "pull_port",
     "peer_router_port",
     "http_port",
+    "etcd_port",
 )
 """The ports that count up from `base_port`. Deployments depend on the order: only append."""
 PORTS_PER_NODE = 16
@@ -250,6 +252,8 @@ class Node(Section):
     """Port from which replicas receive the log (SQLite only)."""
     http_port: Port = 7106
     """Port for SQL over HTTP (SQLite only). If it is taken, the node runs without it."""
+    etcd_port: Port = 7107
+    """Port of the etcd v3 API, if `etcd.enabled` is set."""
     database_port: Port = 3306
     """Port of the database server itself."""
     rw_port: Port = 3307
@@ -304,6 +308,10 @@ class Node(Section):
         return Address(self.host, self.http_port)
 
     @property
+    def etcd(self) -> Address:
+        return Address(self.host, self.etcd_port)
+
+    @property
     def pull(self) -> Address:
         return Address(self.host, self.pull_port)
 
@@ -319,6 +327,7 @@ class Config(Section):
     postgresql: Postgresql = Postgresql()
     sqlite: Sqlite = Sqlite()
     api: Api = Api()
+    etcd: Etcd = Etcd()
     tls: TlsSection = TlsSection()
     hooks: Hooks = Hooks()
     store: StoreSection = StoreSection()
@@ -444,6 +453,10 @@ class Config(Section):
         """Where this node's HTTP API listens."""
         node = self.node(name)
         return Address(self.api.listen or node.listen or node.host, node.api_port)
+
+    def etcd_url(self, name: str) -> str:
+        node, scheme = self.node(name), "https" if self.tls.mode == "require" else "http"
+        return f"{scheme}://{node.etcd}"
 
     def api_token(self) -> str | None:
         """What must be known to ask for a change over HTTP; None: no token is configured. Raises

@@ -1,7 +1,8 @@
 """Reads all keys under a prefix, in pages of at most 10,000 keys or 4 MiB."""
 
-from primacy.coordination.api import Range, RangeResult, Store, Txn
+from primacy.coordination.api import KeyValue, Range, RangeResult, Store, Txn
 from primacy.errors import InvariantBroken
+from primacy.model import Revision
 
 
 async def read_all(store: Store, prefix: str) -> RangeResult:
@@ -15,6 +16,22 @@ async def read_all(store: Store, prefix: str) -> RangeResult:
         page = _page_in(answer.results)
         items += page.items
     return RangeResult(tuple(items), found.revision)
+
+
+async def read_snapshot(store: Store, prefix: str) -> RangeResult:
+    """Read all keys as of one revision, even if that takes several pages. May raise `Compacted`."""
+    found = await store.range(prefix, is_prefix=True)
+    if not found.is_cut:
+        return found
+    found = await read_all(store, prefix)
+    revision, end = found.revision, (await store.range(prefix + "/")).revision
+    items: dict[str, KeyValue | None] = {item.key: item for item in found.items}
+    async with store.watch(prefix, is_prefix=True, from_revision=Revision(revision + 1)) as batches:
+        while revision < end:
+            batch = await anext(batches)
+            items.update((change.key, change.after) for change in batch.changes)
+            revision = batch.revision
+    return RangeResult(tuple(item for key in sorted(items) if (item := items[key])), revision)
 
 
 def _page_in(results: tuple[object, ...]) -> RangeResult:

@@ -31,6 +31,7 @@ from primacy.daemon.feature_sync import sync_feature_level
 from primacy.daemon.job_resumer import resume_jobs
 from primacy.daemon.lifecycle import ProcessLifecycle, event_sink, pid_file, until_signal
 from primacy.daemon.membership.follower import NodeFollower, removal_file, stop_services
+from primacy.daemon.registry_publisher import publish_services
 from primacy.daemon.router_supervisor import RouterSupervisor
 from primacy.daemon.service_supervisor import supervise_services
 from primacy.daemon.witness import WitnessTasks
@@ -135,6 +136,7 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
             nodes.on_change.append(lambda: agent.set_policy(policy(parts.config)))
             tasks.create_task(hooks.run(), name="hooks")
             tasks.create_task(agent.run(), name="agent")
+            tasks.create_task(publish_services(parts, store), name="registry")
         else:
             tasks.create_task(_witness(parts, life, store), name="witness")
         if parts.config.api.enabled:

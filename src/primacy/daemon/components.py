@@ -6,13 +6,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from primacy.clock import Clock
-from primacy.config import Config
+from primacy.config import ENGINES, Config
 from primacy.config.changes import digest
 from primacy.config.live import NodeMap
 from primacy.coordination.embedded.client import ATTEMPT_S, StoreClient
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.daemon.external_store import external_store
 from primacy.model import NodeId
+from primacy.routing.route import RoutePolicy
 from primacy.telemetry import Sink
 
 ATTEMPTS_PER_LEASE = 4
@@ -63,6 +64,16 @@ def store_client(
         near=near,
         cluster_id=config.cluster.id,
         tls=config.network(near).client_tls,
+    )
+
+
+def route_policy(config: Config) -> RoutePolicy:
+    engine = ENGINES[config.cluster.engine]
+    return RoutePolicy(
+        ttl_s=config.lease_ttl_s,
+        lag_max_transactions=engine.distance(config.router.lag_max_transactions),
+        lag_max_s=config.router.lag_max_s,
+        ro_to_primary=config.router.ro_to_primary,
     )
 
 

@@ -16,6 +16,7 @@ from primacy.coordination.api import Store
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.components import (
     Components,
+    route_policy,
     router_digest,
     router_pid_file,
     router_socket,
@@ -26,7 +27,6 @@ from primacy.daemon.lifecycle import event_sink, is_noted, pid_file, until_signa
 from primacy.model import NodeId
 from primacy.routing.lazy_page import LazyPage
 from primacy.routing.listeners import ListenerLimits
-from primacy.routing.route import RoutePolicy
 from primacy.routing.router import Router, RouterSettings
 from primacy.routing.session import Permits
 from primacy.routing.status_socket import telling
@@ -117,12 +117,7 @@ def router_of(parts: Components, store: Store, *, connections_max: int) -> Route
         rw=own.rw,
         ro=own.ro,
         peer=own.peer_router,
-        policy=RoutePolicy(
-            ttl_s=config.lease_ttl_s,
-            lag_max_transactions=engine.distance(config.router.lag_max_transactions),
-            lag_max_s=config.router.lag_max_s,
-            ro_to_primary=config.router.ro_to_primary,
-        ),
+        policy=route_policy(config),
         words=adapter_for(config).words,
         session_type=resolve_name(ENGINE_KEYS[engine.name].router_session),
         send_proxy_header=engine.accepts_proxy_header,

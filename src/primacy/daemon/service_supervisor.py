@@ -48,6 +48,7 @@ class _Supervisor:
         self._parts, self._name = parts, name
         config, node = parts.config, parts.config.node(parts.node)
         self._is_enabled = service.is_enabled(config, parts.node)
+        self._is_on_demand = service.is_on_demand
         self._address = None
         if self._is_enabled and service.port is not None:
             self._address = Address(node.listen or node.host, service.port(config, parts.node))
@@ -81,7 +82,8 @@ class _Supervisor:
         with await self._listen(self._address) as listener:
             loop.add_reader(listener.fileno(), has_client.set)
             try:
-                await has_client.wait()
+                if self._is_on_demand:
+                    await has_client.wait()
             finally:
                 loop.remove_reader(listener.fileno())
             return self._launch(listener.fileno())

@@ -40,9 +40,17 @@ class Service:
     port: Callable[[Config, NodeId], int] | None = None
     """If set, the agent opens this port and starts the process at the first connection. `serve`
     then gets the listening socket; otherwise it gets None and is started at once."""
+    is_on_demand: bool = True
+    """If false, a service with a port starts without waiting for a connection."""
 
 
 SERVICES: dict[str, Service] = {
+    "etcd": Service(
+        module="primacy.daemon.etcd_api",
+        is_enabled=lambda config, _: config.etcd.enabled,
+        port=lambda config, node: config.node(node).etcd_port,
+        is_on_demand=False,  # It records history for clients that fail over from other nodes.
+    ),
     "gateway": Service(
         module="primacy.daemon.gateway",
         is_enabled=lambda config, _: config.serves_http,

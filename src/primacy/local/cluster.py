@@ -114,16 +114,32 @@ class Cluster:
         scheme = "https" if config.tls.mode == "require" else "http"
         return f"{scheme}://{config.api_door(node)}/dashboard/"
 
+    @property
+    def etcd_endpoints(self) -> list[str]:
+        """The URL of each node's etcd v3 API, if it is enabled."""
+        config = self.config
+        return [config.etcd_url(name) for name in config.members if config.etcd.enabled]
+
+    @property
+    def etcd_url(self) -> str | None:
+        """The URL of the etcd v3 API, if it is enabled. It stays valid when any node fails."""
+        config = self.config
+        scheme = "https" if config.tls.mode == "require" else "http"
+        return f"{scheme}://{stable_address(config, port='etcd')}" if config.etcd.enabled else None
+
     def describe(self) -> dict[str, Any]:
         """Return what `primacy up --json` prints."""
+        url = self.etcd_url
+        etcd = {"etcd_url": url, "etcd_endpoints": self.etcd_endpoints} if url else {}
         if self.config.store.only:
             path = str(self.config_path)
-            return {"store_url": self.store_url, "config": path, "nodes": self.nodes}
+            return {"store_url": self.store_url, **etcd, "config": path, "nodes": self.nodes}
         return {
             "url": self.url,
             "read_url": self.read_url,
             "store_url": self.store_url,
             **({"http_url": self.http_url} if self.config.serves_http else {}),
+            **etcd,
             "config": str(self.config_path),
             "primary": self.primary,
             "dashboard_url": self.dashboard_url,

@@ -26,7 +26,7 @@ PORTS_FILE = "forwarder.json"
 UNREACHABLE_FILE = "unreachable"
 """Lists the nodes that are frozen or partitioned. Their routers accept but never answer."""
 CHUNK_BYTES = 1 << 16
-PORTS = ("rw", "ro", "http")
+PORTS = ("rw", "ro", "http", "etcd")
 
 
 def stable_address(config: Config, *, is_read: bool = False, port: str = "") -> Address:

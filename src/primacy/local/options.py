@@ -29,6 +29,8 @@ class ClusterOptions:
     """The embedded store's algorithm: "raft" (the default) or "paxos"."""
     tls: bool | None = None
     """Require TLS and credentials on every port."""
+    etcd_api: bool | None = None
+    """Serve the etcd v3 API on every node."""
     source: str | Path | None = None
     """A SQLite file or a server's data directory. A new cluster starts from a copy of it."""
     store: str | None = None
@@ -60,6 +62,7 @@ class ClusterOptions:
             "api.token_file": "primacy.token" if self.tls else None,
             "store.url": self.store,
             "store.only": self.store_only,
+            "etcd.enabled": self.etcd_api,
             "cluster.consensus": self.consensus,
         }
         given = [nested(key, value) for key, value in keys.items() if value is not None]

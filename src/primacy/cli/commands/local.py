@@ -72,6 +72,7 @@ def up(
         bool, typer.Option("--store-only", help="Run only the store, for locks and keys.")
     ] = False,
     tls: Annotated[bool, typer.Option("--tls", help="Require TLS and credentials.")] = False,
+    etcd_api: Annotated[bool, typer.Option("--etcd-api", help="Serve the etcd v3 API.")] = False,
     directory: DirectoryOption = None,
     settings: SetOption = None,
     timeout_s: TimeoutOption = TIMEOUT_S,
@@ -90,6 +91,7 @@ def up(
         store_only=store_only or None,
         tls=tls or None,
         settings=merged(*map(parse_setting, settings or [])),
+        etcd_api=etcd_api or None,
     )
     if store is not None:
         run_to_end(check_store(store))

@@ -64,10 +64,10 @@ def lock(  # noqa: PLR0913 - the command line: one for each option
 ) -> None:
     """Acquire the lock NAME, run COMMAND, and release the lock."""
     opening = chosen_locks(store, config, "locks")
-    _check_program(command)
+    check_program(command)
     waits_s = 0.0 if no_wait else within_s or None
     work = _locked(opening, LockOptions(name, ttl_s, waits_s), command, is_json=as_json)
-    raise typer.Exit(_run(work))
+    raise typer.Exit(run_until_terminated(work))
 
 
 def elect(  # noqa: PLR0913 - one for each option
@@ -108,7 +108,7 @@ def elect(  # noqa: PLR0913 - one for each option
     """
     if algorithm is None and node_id is None and not peers:
         name, *command = arguments
-        _check_program(command)
+        check_program(command)
         opening = chosen_locks(store, config, "elections")
         work = _elected(opening, LockOptions(name, ttl_s), command, is_json=as_json)
     elif store is not None:
@@ -116,13 +116,13 @@ def elect(  # noqa: PLR0913 - one for each option
     elif algorithm is None or node_id is None or not peers:
         raise Rejected("--algorithm, --id and --peers must be given together", hint=USAGE)
     else:
-        _check_program(arguments)
+        check_program(arguments)
         addresses = parse_peers(",".join(peers), is_insecure=is_insecure)
         work = Participant(algorithm, node_id, addresses, timeout_s, as_json).run(arguments)
-    raise typer.Exit(_run(work))
+    raise typer.Exit(run_until_terminated(work))
 
 
-def _check_program(command: list[str]) -> None:
+def check_program(command: list[str]) -> None:
     """Before anything is taken: a lock is not held for a command that cannot be run."""
     if not command:
         raise Rejected("no command was given", hint="Write: primacy elect NAME -- COMMAND")
@@ -132,7 +132,9 @@ def _check_program(command: list[str]) -> None:
         )
 
 
-def _run(work: Coroutine[Any, Any, int]) -> int:  # Any: what asyncio says of a coroutine.
+def run_until_terminated(
+    work: Coroutine[Any, Any, int],
+) -> int:  # Any: what asyncio says of a coroutine.
     try:
         return asyncio.run(work)
     except asyncio.CancelledError:

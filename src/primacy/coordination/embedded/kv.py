@@ -88,6 +88,13 @@ class Kv:
 
     # ---- reading --------------------------------------------------------------------------
 
+    @property
+    def size_bytes(self) -> int:
+        return self._keys.size_bytes
+
+    def has_applied(self, write: Write) -> bool:
+        return self._sessions.has_answer(write)
+
     def get(self, key: str) -> KeyValue | None:
         return self._keys.get(key)
 

@@ -15,8 +15,9 @@ from typing import cast
 
 from primacy.clock import Clock
 from primacy.coordination.api import WatchBatch
-from primacy.coordination.embedded.access import NO_CERTIFICATE, UserAccess
-from primacy.coordination.embedded.commands import Failure, Refusal, rejected
+from primacy.coordination.embedded import quota
+from primacy.coordination.embedded.access import CLUSTER_PREFIX, NO_CERTIFICATE, UserAccess
+from primacy.coordination.embedded.commands import Failure, Refusal, Write, rejected
 from primacy.coordination.embedded.keyspace import matches
 from primacy.coordination.embedded.member import BUSY, StoreMember
 from primacy.coordination.embedded.protocol import (
@@ -31,7 +32,13 @@ from primacy.coordination.embedded.protocol import (
     payload_of,
     request_in,
 )
-from primacy.coordination.embedded.requests import ClientRequest, Read, ReadStatus, Reply
+from primacy.coordination.embedded.requests import (
+    ClientRequest,
+    Read,
+    ReadStatus,
+    Reply,
+    RequestBody,
+)
 from primacy.errors import Compacted, Corrupt, Rejected
 from primacy.model import Address, Revision
 from primacy.net.network import PLAIN, Admit, Network
@@ -84,6 +91,7 @@ class Connection(asyncio.Protocol):
         self.watches: dict[int, _Watch] = {}
         self.outstanding_count = 0
         self.is_writable = True
+        self.uses_cluster_keys = False
         self.user: UserAccess | None = None
         """None for a client with all rights."""
 
@@ -180,7 +188,8 @@ class StoreListener:
         self._events = events
         self._connections: dict[Connection, None] = {}
         """Whoever asked last stands last."""
-        self._asked: dict[int, tuple[Connection, int]] = {}
+        self._asked: dict[int, tuple[Connection, int, int]] = {}
+        self._queue: quota.WorkQueue[tuple[Connection, int, RequestBody]] = quota.WorkQueue()
         self._last_id = 0
         self._server: asyncio.Server | None = None
         self.cut_count = 0
@@ -220,7 +229,10 @@ class StoreListener:
         asked = self._asked.pop(reply.request_id, None)
         if asked is None:
             return  # Its connection has gone.
-        connection, number = asked
+        connection, number, cost = asked
+        self._queue.finish(cost)
+        if self._queue.has_ready:  # Not at once: renewals may be waiting in the sockets.
+            asyncio.get_running_loop().call_soon(self._start_queued)
         connection.outstanding_count -= 1
         tickets = connection.user.tickets_for(reply.body) if connection.user else {}
         connection.send(Response(number, reply.body, tickets))
@@ -296,17 +308,49 @@ class StoreListener:
                     failure = Failure(Refusal.UNAVAILABLE, full, "Wait for some answers first.")
                     connection.send(Response(request.number, failure))
                     return
-                self._last_id += 1
-                if not self._post(ClientRequest(self._last_id, body)):
-                    connection.send(Response(request.number, BUSY))
-                    return
                 connection.outstanding_count += 1
-                self._asked[self._last_id] = (connection, request.number)
+                self._schedule(connection, request.number, body)
+
+    def _schedule(self, connection: Connection, number: int, body: RequestBody) -> None:
+        """Start the cluster's own requests at once, and queue those of applications."""
+        cost = quota.cost_of(body)
+        if cost is None:  # It names no key, so go by what the connection has done before.
+            is_exempt = connection.uses_cluster_keys or not isinstance(body, Write)
+            cost = 0 if is_exempt else quota.OPERATION_COST
+        elif cost == 0 and connection.user is not None:
+            cost = quota.PREFIX_COST
+        elif cost == 0:
+            connection.uses_cluster_keys = True
+        if cost == 0:
+            self._start(connection, number, body, 0)
+        elif self._queue.add((connection, number, body), cost):
+            self._start_queued()
+        else:
+            connection.outstanding_count -= 1
+            connection.send(Response(number, quota.QUEUE_FULL))
+
+    def _start_queued(self) -> None:
+        while self._queue.has_ready:
+            (connection, number, body), cost = self._queue.start()
+            if connection in self._connections:
+                self._start(connection, number, body, cost)
+            else:
+                self._queue.finish(cost)
+
+    def _start(self, connection: Connection, number: int, body: RequestBody, cost: int) -> None:
+        self._last_id += 1
+        self._asked[self._last_id] = (connection, number, cost)
+        is_limited = cost and self._member.is_ready_leader
+        refusal = quota.exhausted(body, self._member.kv) if is_limited else None
+        if refusal is not None or not self._post(ClientRequest(self._last_id, body)):
+            self.on_reply(Reply(self._last_id, refusal or BUSY))
 
     # ---- watches ---------------------------------------------------------------------------
 
     def _begin_watch(self, connection: Connection, number: int, asked: WatchKeys) -> None:
-        if sum(len(each.watches) for each in self._connections) >= WATCHES_MAX:
+        is_cluster = connection.user is None and asked.key.startswith(CLUSTER_PREFIX)
+        limit = WATCHES_MAX + (quota.RESERVED_WATCHES if is_cluster else 0)
+        if sum(len(each.watches) for each in self._connections) >= limit:
             full = f"this member serves {WATCHES_MAX} watches"
             failure = Failure(Refusal.UNAVAILABLE, full, "Ask another member.")
             connection.send(Response(number, failure))

@@ -63,6 +63,10 @@ class Sessions:
         self._sessions[session] = _Session(0, {})
         self._evict()
 
+    def has_answer(self, write: Write) -> bool:
+        session = self._sessions.get(write.session)
+        return session is not None and write.sequence in session.answers
+
     def answer_to(self, write: Write) -> Outcome | None:
         """The answer of an earlier attempt, or a refusal. None: execute it now, then `keep`."""
         session = self._sessions.pop(write.session, None)

@@ -1,0 +1,1 @@
+"""Coordination patterns for any key-value store. `primacy.recipes` exports them."""

@@ -1,0 +1,107 @@
+"""Runs an action at most once per key and remembers its result.
+
+Callers with the same key take turns under a lock. A record is written before the action starts, so
+an interrupted action is reported as `OutcomeUnknown` instead of being run again.
+"""
+
+import hashlib
+from collections.abc import Awaitable, Callable
+
+import msgspec
+
+from primacy.clock import Clock
+from primacy.coordination.api import Delete, KeyValue, Put, Store, Txn, unchanged
+from primacy.coordination.contention import line_prefix
+from primacy.coordination.pagination import read_all
+from primacy.coordination.recipes.keys import DEFAULT_TTL_S
+from primacy.coordination.recipes.operations import CLOCK, get
+from primacy.coordination.recipes.shared_locks import in_turn
+from primacy.errors import OutcomeUnknown, Rejected, Unavailable
+
+PURGES_PER_RETENTION = 10
+PURGE_BATCH = 64
+
+
+class _Record(msgspec.Struct, frozen=True):
+    expires_s: float
+    request: bytes = b""
+    result: bytes | None = None
+
+
+class IdempotencyStore:
+    """Keeps results for at least `keep_s` seconds by the callers' wall clocks."""
+
+    def __init__(
+        self,
+        store: Store,
+        name: str,
+        *,
+        keep_s: float = 86_400.0,
+        ttl_s: float = DEFAULT_TTL_S,
+        clock: Clock = CLOCK,
+    ) -> None:
+        if not keep_s > 0:
+            raise Rejected(f"keep_s cannot be {keep_s}", hint="Use a positive number of seconds.")
+        self._store, self._keep_s, self._ttl_s, self._clock = store, keep_s, ttl_s, clock
+        self._prefix = line_prefix("idempotency", name)
+
+    async def run(
+        self, key: str, action: Callable[[], Awaitable[bytes]], *, request: bytes = b""
+    ) -> bytes:
+        """Return the remembered result for `key`, or run `action` and remember its result.
+
+        Raises `Rejected` if the key was used with another `request`, and `OutcomeUnknown` if an
+        earlier action crashed or raised. An action that did nothing can raise `Unavailable` or
+        `Rejected`, which frees the key.
+        """
+        await self._purge_if_due()
+        digest, record_key = hashlib.sha256(request).digest(), self._key("records", key)
+        if (record := await self._read(key, digest)) and record.result is not None:
+            return record.result
+        async with in_turn(self._store, self._key("locks", key), self._ttl_s) as held:
+            if record := await self._read(key, digest):
+                if record.result is None:
+                    hint = "Check whether it took effect. forget() allows another attempt."
+                    raise OutcomeUnknown(f"an earlier attempt of {key!r} did not finish", hint=hint)
+                return record.result
+            await held.write(self._put(record_key, self._keep_s, digest))
+            try:
+                result = await action()
+            except (Unavailable, Rejected):
+                await held.write(Delete(record_key))
+                raise
+            await held.write(self._put(record_key, self._keep_s, digest, bytes(memoryview(result))))
+            return result
+
+    async def forget(self, key: str) -> None:
+        """Delete the record of `key`, so that its action can run again."""
+        await self._store.txn(Txn(then=(Delete(self._key("records", key)),)))
+
+    def _key(self, kind: str, key: str) -> str:
+        return f"{self._prefix}{kind}/{hashlib.sha256(key.encode()).hexdigest()}"
+
+    def _put(self, key: str, keep_s: float, *fields: bytes) -> Put:
+        return Put(key, msgspec.msgpack.encode(_Record(self._clock.wall_s() + keep_s, *fields)))
+
+    async def _read(self, key: str, digest: bytes) -> _Record | None:
+        if (item := await get(self._store, self._key("records", key))) is None:
+            return None
+        if (record := _decoded(item)).request != digest:
+            raise Rejected(f"{key!r} was used for a different request", hint="Use a new key.")
+        return record
+
+    async def _purge_if_due(self) -> None:
+        store, due_key, now_s = self._store, self._prefix + "next-purge", self._clock.wall_s()
+        if (due := await get(store, due_key)) and now_s < _decoded(due).expires_s:
+            return
+        await store.txn(Txn(then=(self._put(due_key, self._keep_s / PURGES_PER_RETENTION),)))
+        records = (await read_all(store, self._prefix + "records/")).items
+        expired = [item for item in records if _decoded(item).expires_s <= now_s]
+        for start in range(0, len(expired), PURGE_BATCH):
+            batch = expired[start : start + PURGE_BATCH]
+            guards = tuple(unchanged(item.key, item.mod) for item in batch)
+            await store.txn(Txn(guards, tuple(Delete(item.key) for item in batch)))
+
+
+def _decoded(item: KeyValue) -> _Record:
+    return msgspec.msgpack.decode(item.value, type=_Record)

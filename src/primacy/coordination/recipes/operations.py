@@ -1,0 +1,50 @@
+"""The store operations and task handling that several recipes share."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from typing import TypeVar
+
+from primacy.clock import SystemClock
+from primacy.coordination.api import KeyValue, Store
+from primacy.errors import Compacted, OutcomeUnknown, Unavailable
+from primacy.model import Revision
+
+T = TypeVar("T")
+
+CLOCK = SystemClock()
+RETRY_S = 0.2
+
+
+async def get(store: Store, key: str) -> KeyValue | None:
+    return next(iter((await store.range(key)).items), None)
+
+
+async def retried(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat an idempotent call until the store answers."""
+    while True:
+        with suppress(Unavailable, OutcomeUnknown, Compacted):
+            return await call()
+        await CLOCK.sleep(RETRY_S)
+
+
+async def next_change(store: Store, prefix: str, after: int) -> None:
+    """Wait until a key under `prefix` may have changed since revision `after`."""
+    with suppress(Compacted):
+        async with store.watch(prefix, is_prefix=True, from_revision=Revision(after + 1)) as watch:
+            async for batch in watch:
+                if batch.changes:
+                    return
+
+
+@asynccontextmanager
+async def background(work: Coroutine[object, object, T]) -> AsyncIterator[asyncio.Task[T]]:
+    """Run `work` during the block. Unlike a TaskGroup, this leaves exceptions unwrapped."""
+    task = asyncio.get_running_loop().create_task(work)
+    try:
+        yield task
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+        if not task.cancelled():
+            task.result()

@@ -1,0 +1,197 @@
+"""Evaluates an etcd transaction against one revision of the mirror. No I/O.
+
+The result is etcd's response, the store operations that have the same effect, and the guards
+under which those operations are still correct.
+"""
+
+import operator
+from collections.abc import Sequence
+from typing import TypeVar
+
+from primacy.coordination.api import (
+    NO_LEASE,
+    TXN_PARTS_MAX,
+    VALUE_BYTES_MAX,
+    Delete,
+    Put,
+    Txn,
+    unchanged,
+)
+from primacy.gateway.etcd.failures import Failure, invalid, unsupported
+from primacy.gateway.etcd.history import Version
+from primacy.gateway.etcd.keys import RESERVED, Span, deletes_for, is_deleted_by, to_text
+from primacy.gateway.etcd.messages import Message, pb
+from primacy.gateway.etcd.mirror import Caller
+from primacy.model import Revision
+
+T = TypeVar("T")
+
+RESPONSE_BYTES_MAX = 64 << 20
+
+# Indexed by the values of etcd's enums.
+_TESTS = (operator.eq, operator.gt, operator.lt, operator.ne)
+_COMPARE_FIELDS = ("version", "create_revision", "mod_revision", "value", "lease")
+_SORT_FIELDS = ("key", "version", "create_revision", "mod_revision", "value")
+_IS_DESCENDING = (False, False, True)
+
+
+class Evaluation:
+    """One pass over one request. With `committed`, it describes what that transaction did."""
+
+    def __init__(self, caller: Caller, revision: int, committed: Txn | None = None) -> None:
+        self._caller, self._history = caller, caller.mirror.history
+        self._base = revision
+        self._committed = committed
+        self._changed: dict[bytes, Version] = {}
+        self._deleted: list[Span] = []
+        self._writes: list[Version | Delete] = []
+        self._guards: dict[str, int] = {}
+        self._compares_range = False
+        self._op_count = self._response_bytes = 0
+
+    @property
+    def revision(self) -> int:
+        return self._base + bool(self._changed)
+
+    def store_txn(self) -> Txn | None:
+        """Return what to commit, or None if the request only reads."""
+        if not self._writes:
+            return None
+        if self._compares_range:
+            raise unsupported("comparing a range of keys in a transaction that writes")
+        if len(self._guards) + len(self._writes) > TXN_PARTS_MAX:
+            raise Failure.TOO_MANY_OPS.error()
+        guards = (unchanged(key, Revision(mod)) for key, mod in self._guards.items())
+        return Txn(tuple(guards), tuple(map(self._store_op, self._writes)))
+
+    def _store_op(self, write: Version | Delete) -> Put | Delete:
+        if isinstance(write, Delete):
+            return write
+        lease = self._caller.store_lease(write.lease) if write.lease else NO_LEASE
+        return Put(to_text(write.key), write.value, lease)
+
+    def txn(self, request: Message) -> Message:
+        self._op_count += max(map(len, (request.compare, request.success, request.failure)))
+        if self._op_count > TXN_PARTS_MAX:
+            raise Failure.TOO_MANY_OPS.error()
+        response = pb.TxnResponse(header={}, succeeded=all(map(self._holds, request.compare)))
+        for op in request.success if response.succeeded else request.failure:
+            match op.WhichOneof("kind"):
+                case "request_range":
+                    response.responses.add(response_range=self.range(op.request_range))
+                case "request_put":
+                    response.responses.add(response_put=self.put(op.request_put))
+                case "request_delete_range":
+                    deleted = self.delete(op.request_delete_range)
+                    response.responses.add(response_delete_range=deleted)
+                case "request_txn":
+                    response.responses.add(response_txn=self.txn(op.request_txn))
+                case _:
+                    raise invalid("an operation of the transaction is empty")
+        return response
+
+    def range(self, request: Message) -> Message:
+        span = self._span(request.key, request.range_end)
+        if request.revision <= 0:
+            items = self._current(span)
+        elif request.revision > self._base:
+            raise Failure.FUTURE.error()
+        elif request.revision < max(self._history.trimmed, self._history.compacted):
+            raise Failure.COMPACTED.error()
+        else:
+            items = list(self._history.read(span, request.revision))
+        response = pb.RangeResponse(header={"revision": self.revision}, count=len(items))
+        items = [] if request.count_only else _filtered_and_sorted(items, request)
+        if 0 < request.limit < len(items):
+            items, response.more = items[: request.limit], True
+        for item in items:
+            response.kvs.append(self._sent(item._replace(value=b"") if request.keys_only else item))
+        return response
+
+    def put(self, request: Message) -> Message:
+        key, value, lease = request.key, request.value, request.lease
+        span = self._span(key, is_write=True)
+        if request.ignore_value and value:
+            raise Failure.VALUE_PROVIDED.error()
+        if request.ignore_lease and lease:
+            raise Failure.LEASE_PROVIDED.error()
+        if len(value) > VALUE_BYTES_MAX:
+            raise Failure.TOO_LARGE.error()
+        if key in self._changed or any(each.has(key) for each in self._deleted):
+            raise Failure.DUPLICATE_KEY.error()
+        revision = self._base + 1
+        before = next(self._history.read(span, self._base), Version(key, 0, revision))
+        if request.ignore_value or request.ignore_lease:
+            if not before.version:
+                raise Failure.KEY_NOT_FOUND.error()
+            self._guards[to_text(key)] = before.mod_revision
+            value = before.value if request.ignore_value else value
+            lease = before.lease if request.ignore_lease else lease
+        after = Version(key, revision, before.create_revision, before.version + 1, value, lease)
+        self._changed[key] = after
+        self._writes.append(after)
+        previous = self._sent(before) if request.prev_kv and before.version else None
+        return pb.PutResponse(header={"revision": revision}, prev_kv=previous)
+
+    def delete(self, request: Message) -> Message:
+        span = self._span(request.key, request.range_end, is_write=True)
+        items = self._current(span)
+        if any(item.key in self._changed for item in items):
+            raise Failure.DUPLICATE_KEY.error()
+        if self._committed is not None:
+            ops = [op for op in self._committed.then if isinstance(op, Delete)]
+            items = [i for i in items if any(is_deleted_by(op, to_text(i.key)) for op in ops)]
+        elif span.has(span.start):
+            self._writes += deletes_for(span, [span.start, *(item.key for item in items)])
+        self._deleted.append(span)
+        self._changed |= {item.key: Version(item.key, self._base + 1) for item in items}
+        previous = [self._sent(item) for item in items] if request.prev_kv else []
+        header = {"revision": self.revision}
+        return pb.DeleteResponse(header=header, deleted=len(items), prev_kvs=previous)
+
+    def _holds(self, compare: Message) -> bool:
+        """As in etcd, even a nested comparison sees the state before the transaction."""
+        test, field = _chosen(_TESTS, compare.result), _chosen(_COMPARE_FIELDS, compare.target)
+        items = list(self._history.read(self._span(compare.key, compare.range_end), self._base))
+        if compare.range_end:
+            self._compares_range = True
+        elif not (key := to_text(compare.key)).startswith(RESERVED):
+            self._guards[key] = items[0].mod_revision if items else 0
+        operand = getattr(compare, field)
+        if not items:
+            return field != "value" and bool(test(0, operand))
+        return all(test(getattr(item, field), operand) for item in items)
+
+    def _span(self, key: bytes, range_end: bytes = b"", *, is_write: bool = False) -> Span:
+        if not key:
+            raise Failure.NO_KEY.error()
+        span = Span.of(key, range_end)
+        self._caller.check(span, is_write=is_write)
+        return span
+
+    def _current(self, span: Span) -> list[Version]:
+        kept = [i for i in self._history.read(span, self._base) if i.key not in self._changed]
+        written = [i for i in self._changed.values() if i.version and span.has(i.key)]
+        return sorted(kept + written) if written else kept
+
+    def _sent(self, item: Version) -> Message:
+        self._response_bytes += 64 + len(item.key) + len(item.value)
+        if self._response_bytes > RESPONSE_BYTES_MAX:
+            raise Failure.RESPONSE_TOO_LARGE.error()
+        return pb.KeyValue(**item._asdict())
+
+
+def _filtered_and_sorted(items: list[Version], request: Message) -> list[Version]:
+    for field in ("mod_revision", "create_revision"):
+        if lowest := getattr(request, f"min_{field}"):
+            items = [item for item in items if getattr(item, field) >= lowest]
+        if highest := getattr(request, f"max_{field}"):
+            items = [item for item in items if getattr(item, field) <= highest]
+    by_field = operator.attrgetter(_chosen(_SORT_FIELDS, request.sort_target))
+    return sorted(items, key=by_field, reverse=_chosen(_IS_DESCENDING, request.sort_order))
+
+
+def _chosen(choices: Sequence[T], number: int) -> T:
+    if not 0 <= number < len(choices):
+        raise invalid(f"{number} is not a valid sort or comparison option")
+    return choices[number]

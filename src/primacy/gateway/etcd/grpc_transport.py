@@ -1,0 +1,78 @@
+"""Serves the etcd API over gRPC on one connection.
+
+grpclib is used because its connections are asyncio protocols. They can share a port with the JSON
+gateway and use primacy's TLS layer, with its identities and certificate reloading.
+"""
+
+import asyncio
+import struct
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from functools import partial
+from typing import Any
+
+from google.protobuf.message import DecodeError
+from grpclib.const import Cardinality, Handler
+from grpclib.encoding.base import CodecBase
+from grpclib.server import Server, Stream
+
+from primacy.gateway.etcd.failures import Failure, invalid, unsupported
+from primacy.gateway.etcd.messages import Message
+from primacy.gateway.etcd.service import REQUEST_BYTES_MAX, Method, Service
+from primacy.net.tls import Identity
+
+_PREFIX = struct.Struct(">?I")
+
+
+class _Codec(CodecBase):
+    __content_subtype__ = "proto"
+
+    def encode(self, message: Message, _message_type: Message) -> bytes:
+        return bytes(message.SerializeToString())
+
+    def decode(self, data: bytes, message_type: Message) -> Message:
+        try:
+            return message_type.FromString(data)
+        except DecodeError as error:
+            raise invalid("the request is not a valid protobuf message") from error
+
+
+class _Routes(dict[str, Handler]):
+    """Answers an unknown method with an error that names it."""
+
+    def get(self, path: str, _default: Any = None) -> Handler:
+        async def refuse(_stream: object) -> None:
+            raise unsupported(path[:200])
+
+        return super().get(path) or Handler(refuse, Cardinality.STREAM_STREAM, None, None)
+
+
+class GrpcConnection(Server):
+    """A grpclib server for a single accepted connection."""
+
+    def __init__(self, service: Service, peer: Identity | None) -> None:
+        super().__init__([], codec=_Codec())
+        self._service, self._peer = service, peer
+        self._mapping = _Routes()
+        for method in service.methods:  # On the wire, a unary call is a stream of one message.
+            handler = Handler(partial(self._call, method), Cardinality.STREAM_STREAM, None, None)
+            self._mapping[f"/etcdserverpb.{method.rpc}"] = handler
+
+    def protocol(self) -> asyncio.Protocol:
+        return self._protocol_factory()
+
+    async def _call(self, method: Method, stream: Stream[Message, Message]) -> None:
+        async with aclosing(self._requests(method, stream)) as requests:
+            await self._service.call(method, self._peer, requests, stream.send_message)
+
+    async def _requests(
+        self, method: Method, stream: Stream[Message, Message]
+    ) -> AsyncGenerator[Message, None]:
+        raw = stream._stream  # noqa: SLF001 - recv_message() has no size limit.
+        while prefix := await raw.recv_data(_PREFIX.size):
+            is_compressed, size = _PREFIX.unpack(prefix)
+            if is_compressed:
+                raise unsupported("compression")
+            if size > REQUEST_BYTES_MAX:
+                raise Failure.TOO_LARGE.error()
+            yield self._codec.decode(await raw.recv_data(size), method.request_type)

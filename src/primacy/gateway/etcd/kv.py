@@ -1,0 +1,88 @@
+"""etcd's KV service.
+
+A write is evaluated on the mirror and committed on the condition that the keys it compared have
+not changed. The response comes from evaluating it again at the revision just before the commit,
+so what a transaction reads is exact even when other keys were written in between.
+"""
+
+from collections.abc import Callable
+
+from grpclib import GRPCError
+
+from primacy.coordination.api import Done, Put, Txn, TxnResult, unchanged
+from primacy.gateway.etcd.evaluation import Evaluation
+from primacy.gateway.etcd.failures import Failure
+from primacy.gateway.etcd.keys import COMPACTED_KEY
+from primacy.gateway.etcd.messages import Message, pb
+from primacy.gateway.etcd.mirror import Caller
+from primacy.model import Revision
+
+
+async def read(caller: Caller, request: Message) -> Message:
+    if not request.serializable:
+        await caller.mirror.sync()
+    return Evaluation(caller, caller.mirror.history.revision).range(request)
+
+
+async def put(caller: Caller, request: Message) -> Message:
+    if request.lease or request.ignore_value or request.ignore_lease or caller.user is not None:
+        await caller.mirror.sync()
+    return await _commit(caller, lambda evaluation: evaluation.put(request))
+
+
+async def delete(caller: Caller, request: Message) -> Message:
+    await caller.mirror.sync()
+    return await _commit(caller, lambda evaluation: evaluation.delete(request))
+
+
+async def txn(caller: Caller, request: Message) -> Message:
+    await caller.mirror.sync()
+    return await _commit(caller, lambda evaluation: evaluation.txn(request))
+
+
+async def compact(caller: Caller, request: Message) -> Message:
+    if caller.user is not None:
+        raise Failure.DENIED.error()
+    mirror = caller.mirror
+    while True:
+        found = await mirror.store.range(COMPACTED_KEY)
+        await mirror.reach(found.revision)
+        if request.revision > mirror.history.revision:
+            raise Failure.FUTURE.error()
+        if request.revision <= mirror.history.compacted:
+            raise Failure.COMPACTED.error()
+        guard = unchanged(COMPACTED_KEY, found.items[0].mod if found.items else Revision(0))
+        record = Put(COMPACTED_KEY, b"%d" % request.revision)
+        result = await mirror.store.txn(Txn((guard,), (record,)))
+        await mirror.reach(result.revision)
+        if result.is_success:
+            return pb.HeaderResponse()
+
+
+async def _commit(caller: Caller, evaluate: Callable[[Evaluation], Message]) -> Message:
+    mirror = caller.mirror
+    while True:
+        evaluation = Evaluation(caller, mirror.history.revision)
+        response = evaluate(evaluation)
+        if (planned := evaluation.store_txn()) is None:
+            response.header.revision = evaluation.revision
+            return response
+        result = await mirror.store.txn(planned)
+        await mirror.reach(result.revision)
+        if result.is_success:
+            return _replay(caller, evaluate, planned, result)
+
+
+def _replay(
+    caller: Caller, evaluate: Callable[[Evaluation], Message], planned: Txn, result: TxnResult
+) -> Message:
+    """The write took effect, so a failure here must not look like a refusal."""
+    base = result.revision - any(each != Done(0) for each in result.results)
+    if base < caller.mirror.history.trimmed:
+        raise Failure.TIMED_OUT.error()
+    try:
+        response = evaluate(Evaluation(caller, base, planned))
+    except GRPCError as error:
+        raise Failure.TIMED_OUT.error() from error
+    response.header.revision = result.revision
+    return response

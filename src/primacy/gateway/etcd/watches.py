@@ -1,0 +1,160 @@
+"""etcd's Watch service.
+
+A watch is a position in the mirror's history, so a slow client needs no queue. One that falls out
+of the history is cancelled as compacted. The changes of a revision are never split.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count, groupby
+
+from grpclib import GRPCError
+
+from primacy.gateway.etcd.failures import Failure
+from primacy.gateway.etcd.history import Update
+from primacy.gateway.etcd.keys import Span
+from primacy.gateway.etcd.messages import Message, pb
+from primacy.gateway.etcd.mirror import Caller
+
+Send = Callable[[Message], Awaitable[None]]
+
+WATCHES_MAX = 1000
+"""Per stream."""
+PROGRESS_S = 5.0
+SYNC_WITHIN_S = 10.0
+BATCH_BYTES = 1 << 20
+NO_WATCH = -1
+
+
+@dataclass(slots=True)
+class _Watch:
+    options: Message
+    span: Span
+    next_revision: int
+
+
+class WatchStream:
+    """The watches of one client stream."""
+
+    def __init__(self, caller: Caller, send: Send) -> None:
+        self._caller, self._mirror, self._send = caller, caller.mirror, send
+        self._watches: dict[int, _Watch] = {}
+        self._ids = count()
+        self._wake = asyncio.Event()
+        self._sending = asyncio.Lock()
+
+    async def run(self, requests: AsyncIterator[Message]) -> None:
+        """Serve until cancelled. Watches continue after the client's last request."""
+        self._mirror.watchers.add(self._wake)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._follow())
+                async for request in requests:
+                    async with self._sending:
+                        await self._handle(request)
+        except ExceptionGroup as group:
+            raise group.exceptions[0] from None
+        finally:
+            self._mirror.watchers.discard(self._wake)
+
+    async def _follow(self) -> None:
+        clock = self._mirror.clock
+        due_s = clock.now_s() + PROGRESS_S
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(due_s - clock.now_s()):
+                    await self._wake.wait()
+            self._wake.clear()
+            async with self._sending:
+                revision = await self._deliver_all()
+                if clock.now_s() >= due_s:
+                    due_s = clock.now_s() + PROGRESS_S
+                    for number, watch in self._watches.items():
+                        if watch.options.progress_notify and watch.next_revision == revision + 1:
+                            await self._reply(number, header={"revision": revision})
+
+    async def _handle(self, request: Message) -> None:
+        match request.WhichOneof("kind"):
+            case "create_request":
+                await self._create(request.create_request)
+            case "cancel_request":
+                await self._cancel(request.cancel_request.watch_id)
+            case "progress_request":
+                await self._reply(NO_WATCH, header={"revision": await self._deliver_all()})
+            case _:
+                pass
+
+    async def _create(self, options: Message) -> None:
+        async with asyncio.timeout(SYNC_WITHIN_S):
+            await self._mirror.sync()
+        span = Span.of(options.key or b"\0", options.range_end)
+        reason = self._denial(span)
+        if not span.has(span.start):
+            reason = "mvcc: watcher range is empty"
+        elif options.watch_id and options.watch_id in self._watches:
+            reason = "mvcc: duplicate watch ID provided on the WatchStream"
+        elif len(self._watches) >= WATCHES_MAX:
+            reason = Failure.BUSY.error().message
+        if reason:
+            await self._reply(NO_WATCH, created=True, canceled=True, cancel_reason=reason)
+            return
+        number = options.watch_id or next(n for n in self._ids if n not in self._watches)
+        revision = self._mirror.history.revision
+        self._watches[number] = _Watch(options, span, options.start_revision or revision + 1)
+        await self._reply(number, created=True, header={"revision": revision})
+        self._wake.set()
+
+    def _denial(self, span: Span) -> str | None:
+        try:
+            self._caller.check(span)
+        except GRPCError as error:
+            return error.message
+        return None
+
+    async def _deliver_all(self) -> int:
+        """Bring all watches to one revision, and return it."""
+        revision = self._mirror.history.revision
+        for number, watch in list(self._watches.items()):
+            while number in self._watches and watch.next_revision <= revision:
+                await self._deliver(number, watch, revision)
+        return revision
+
+    async def _deliver(self, number: int, watch: _Watch, until: int) -> None:
+        history = self._mirror.history
+        is_new = watch.next_revision == watch.options.start_revision
+        oldest = max(history.trimmed + 1, history.compacted)
+        if watch.next_revision < (oldest if is_new else history.trimmed + 1):
+            await self._cancel(number, compact_revision=oldest)
+            return
+        if reason := self._denial(watch.span):
+            await self._cancel(number, cancel_reason=reason)
+            return
+        events, until = _batch(history.updates(watch.span, watch.next_revision), watch, until)
+        watch.next_revision = until + 1
+        if events:
+            await self._reply(number, events=events, header={"revision": until})
+
+    async def _cancel(self, number: int, **fields: object) -> None:
+        if self._watches.pop(number, None) is not None:
+            await self._reply(number, canceled=True, **fields)
+
+    async def _reply(self, number: int, **fields: object) -> None:
+        await self._send(pb.WatchResponse(watch_id=number, **fields))
+
+
+def _batch(updates: list[Update], watch: _Watch, until: int) -> tuple[list[Message], int]:
+    """Return the events of one response and the last revision that it covers."""
+    events: list[Message] = []
+    size = 0
+    for revision, group in groupby(updates, lambda each: each.after.mod_revision):
+        if revision > until or size > BATCH_BYTES:
+            return events, min(until, revision - 1)
+        for before, after in group:
+            kind = pb.Event.PUT if after.version else pb.Event.DELETE
+            if kind not in watch.options.filters:  # A filter has the number of the type it drops.
+                previous = before._asdict() if before and watch.options.prev_kv else None
+                events.append(pb.Event(type=kind, kv=after._asdict(), prev_kv=previous))
+                size += events[-1].ByteSize()
+    return events, until
