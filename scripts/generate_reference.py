@@ -22,7 +22,15 @@ from primacy.config import Config
 
 REFERENCE = Path(__file__).parents[1] / "docs/reference"
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
-PUBLIC_MODULES = ["primacy", "primacy.driver", "primacy.errors"]
+PUBLIC_MODULES = [
+    "primacy",
+    "primacy.driver",
+    "primacy.driver.aio",
+    "primacy.local.cluster",
+    "primacy.coordination.client",
+    "primacy.recipes",
+    "primacy.errors",
+]
 
 
 def row(*cells: str) -> str:
@@ -110,7 +118,7 @@ def object_lines(name: str, value: Any) -> Iterator[str]:
         if attribute.startswith("_"):
             continue
         text = " ".join((inspect.getdoc(member) or "").split())
-        if inspect.isfunction(member):
+        if inspect.isfunction(member) and member.__module__.startswith("primacy"):
             yield f"- `{signature(attribute, member)}` {text}".rstrip()
         elif isinstance(member, property):
             yield f"- `{attribute}` {text}".rstrip()

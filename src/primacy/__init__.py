@@ -1,4 +1,4 @@
-"""One primary at a time, and no acknowledged write lost."""
+"""Replicated SQL databases with automatic failover, and distributed locks and elections."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -14,9 +14,20 @@ if TYPE_CHECKING:  # Imported when asked for: the guard imports this package and
     from primacy.driver.aio import AsyncConnection
     from primacy.local.cluster import Cluster
 
+__all__ = [
+    "FENCE_TABLE",
+    "connect",
+    "connect_async",
+    "election",
+    "fence",
+    "local_cluster",
+    "lock",
+    "open_store",
+]
+
 
 def connect(url: str, *, isolation_level: str | None = "", **options: Any) -> "Connection":
-    """A connection of the Python database API; see `primacy.driver.connect`."""
+    """Open a DB-API connection to a SQLite cluster; see `primacy.driver.connect`."""
     from primacy.driver import connect as connect_
 
     return connect_(url, isolation_level=isolation_level, **options)
@@ -25,7 +36,7 @@ def connect(url: str, *, isolation_level: str | None = "", **options: Any) -> "C
 async def connect_async(
     url: str, *, isolation_level: str | None = "", **options: Any
 ) -> "AsyncConnection":
-    """The same for asyncio; see `primacy.driver.aio`."""
+    """Open an asyncio connection to a SQLite cluster; see `primacy.driver.aio`."""
     from primacy.driver.aio import connect_async as connect_async_
 
     return await connect_async_(url, isolation_level=isolation_level, **options)
@@ -48,7 +59,7 @@ _COORDINATION = {
 
 
 def __getattr__(name: str) -> Any:
-    """The names of the database API, such as `primacy.Error` and `primacy.Row`."""
+    """Import the lock API, and DB-API names such as `primacy.Error`, on first use."""
     if name in _COORDINATION:
         from importlib import import_module
 

@@ -20,7 +20,7 @@ def _without_init(kind: type[Exception], *args: object) -> Exception:
 
 
 class PrimacyError(Exception):
-    """Base of the tree. Every error says what happened and what to do about it."""
+    """The base class. Every error says what happened and what to do about it."""
 
     __reduce__ = _parts
 
@@ -31,11 +31,11 @@ class PrimacyError(Exception):
 
 
 class Unavailable(PrimacyError):
-    """Not now. Nothing was applied; the same call may succeed later."""
+    """A temporary failure. Nothing was applied, so the call can be retried."""
 
 
 class Withdrawn(Unavailable):
-    """Nobody took the request up in time, and it was taken back: it cannot come true later."""
+    """No node took up the request in time. It was withdrawn and cannot take effect later."""
 
 
 class OutcomeUnknown(PrimacyError):
@@ -43,7 +43,7 @@ class OutcomeUnknown(PrimacyError):
 
 
 class Conflict(PrimacyError):
-    """Somebody else moved first, or holds the right that this call needed."""
+    """The state changed, or another client holds what this call needed."""
 
 
 class Rejected(PrimacyError):
@@ -77,15 +77,15 @@ class Compacted(Conflict):
 
 
 class LeaseLost(Conflict):
-    """The lease has ended or may have: whoever held something under it holds it no longer."""
+    """The lease has ended or may have ended. Stop using anything that it protected."""
 
 
 class Corrupt(Rejected):
-    """A file holds something that was not written so. Names the file and the offset."""
+    """Stored or received data is damaged. For a file, the message gives its name and the offset."""
 
 
 class InvariantBroken(Exception):
-    """A promise is broken. This is a bug in primacy, never a fault of network or disk."""
+    """An internal invariant was violated. This is a bug in primacy, not a network or disk fault."""
 
     __reduce__ = _parts
 

@@ -1,7 +1,7 @@
-"""`primacy`: arguments to commands, and every failure to one message and an exit code.
+"""The entry point: dispatches to a command and turns every error into a message and an exit code.
 
-Exit codes: 0 done; 1 not now, or not known whether; 2 wrong input, a person must act;
-70 a bug in primacy, whose traceback is kept in a file; 130 interrupted.
+The exit codes are 0 for success, 1 for a temporary failure or an unknown outcome, 2 for invalid
+input, 70 for a bug in primacy (the traceback is saved to a file) and 130 for an interrupt.
 """
 
 import gc
@@ -25,59 +25,64 @@ EXIT_BUG = 70
 EXIT_INTERRUPTED = 130
 
 GARBAGE_AFTER = 50_000
-"""New objects between two looks for garbage. At Python's 700, a sixth of the time in which an agent
-starts goes into looking at classes and functions that stay."""
+"""Allocations between garbage collections. The default of 700 costs a sixth of the startup time."""
 
-COMMANDS = {
-    "up": "local",
-    "down": "local",
-    "init": "init",
-    "adopt": "adopt",
-    "run": "processes",
-    "stop": "stop",
-    "router": "processes",
-    "service": "service",
-    "status": "status",
-    "switchover": "requests",
-    "failover": "requests",
-    "durability": "durability",
-    "diverged": "diverged",
-    "history": "history",
-    "why": "history",
-    "pause": "requests",
-    "resume": "requests",
-    "reinit": "reinit",
-    "restart": "restart",
-    "report": "report",
-    "config": "config",
-    "certs": "certs",
-    "user": "user",
-    "node": "node",
-    "recover": "recover",
-    "jobs": "jobs",
-    "kv": "kv",
-    "log": "log",
-    "lock": "lock",
-    "elect": "lock",
-    "locks": "locks",
-    "cron": "cron",
-    "registry": "registry",
-    "sql": "sql",
-    "export": "export",
-    "demo": "processes",
-    "sim": "simulate",
-    "lab": "lab",
-    "compare": "lab",
+SECTIONS = {
+    "Get started": {"up": "local", "down": "local", "sql": "sql", "demo": "processes"},
+    "Deploy": {
+        "init": "init",
+        "adopt": "adopt",
+        "run": "processes",
+        "stop": "stop",
+        "router": "processes",
+        "service": "service",
+        "config": "config",
+        "node": "node",
+        "certs": "certs",
+        "user": "user",
+    },
+    "Inspect": {
+        "status": "status",
+        "history": "history",
+        "why": "history",
+        "report": "report",
+        "jobs": "jobs",
+        "log": "log",
+    },
+    "Operate": {
+        "switchover": "requests",
+        "failover": "requests",
+        "pause": "requests",
+        "resume": "requests",
+        "restart": "restart",
+        "reinit": "reinit",
+        "recover": "recover",
+        "export": "export",
+        "durability": "durability",
+        "diverged": "diverged",
+    },
+    "Locks and coordination": {
+        "lock": "lock",
+        "elect": "lock",
+        "cron": "cron",
+        "locks": "locks",
+        "kv": "kv",
+        "registry": "registry",
+    },
+    "Learn and simulate": {"lab": "lab", "compare": "lab", "sim": "simulate"},
 }
-"""Of each command: the module that has it, as its group `app` or as a function of the same name.
-`primacy --help` shows the functions in this order, then the groups."""
+"""The sections of `primacy --help`. Each maps a command to its module in `cli/commands`, which
+defines either a function of that name or a group called `app`."""
+
+COMMANDS = {name: section for section, commands in SECTIONS.items() for name in commands}
 
 
 def application(wanted: str = "") -> typer.Typer:
-    """All commands; or the one that is wanted, and no other is imported: a primary's next agent
-    has to be there before the lease ends, on a busy host too."""
+    """Build the command line. If `wanted` names a command, import only that one, because a
+    restarted agent must be running before its lease ends.
+    """
     app = typer.Typer(
-        help="One primary at a time, and no acknowledged write lost.",
+        help="Replicated SQL databases with automatic failover. Start with `primacy up`.",
         no_args_is_help=True,
         add_completion=False,
         pretty_exceptions_enable=False,
@@ -85,11 +90,12 @@ def application(wanted: str = "") -> typer.Typer:
     )
     app.callback()(_all_commands)
     for name in [wanted] if wanted in COMMANDS else COMMANDS:
-        module = importlib.import_module(f"primacy.cli.commands.{COMMANDS[name]}")
+        section = COMMANDS[name]
+        module = importlib.import_module(f"primacy.cli.commands.{SECTIONS[section][name]}")
         if hasattr(module, "app"):
-            app.add_typer(module.app, name=name)
+            app.add_typer(module.app, name=name, rich_help_panel=section)
         else:
-            app.command(name)(getattr(module, name))
+            app.command(name, rich_help_panel=section)(getattr(module, name))
     return app
 
 
@@ -101,7 +107,7 @@ def _tell_version(is_wanted: bool) -> None:  # noqa: FBT001 - typer calls it so.
 
 VersionOption = Annotated[
     bool,
-    typer.Option("--version", callback=_tell_version, is_eager=True, help="Show it and exit."),
+    typer.Option("--version", callback=_tell_version, is_eager=True, help="Show the version."),
 ]
 
 
@@ -157,7 +163,9 @@ def _cause(error: BaseException) -> BaseException:
 
 def _bug(error: BaseException) -> str:
     text = "".join(traceback.format_exception(error))
-    kind = "a promise is broken" if isinstance(error, InvariantBroken) else type(error).__name__
+    kind = (
+        "an invariant was violated" if isinstance(error, InvariantBroken) else type(error).__name__
+    )
     try:
         with tempfile.NamedTemporaryFile(
             "w", prefix="primacy-bug-", suffix=".txt", delete=False
@@ -165,7 +173,7 @@ def _bug(error: BaseException) -> str:
             file.write(text)
         where = f"in {file.name}"
     except OSError as full:  # Then here is the only place that is left for it.
-        where = f"here, since no file takes it ({full.strerror}):\n{text}"
+        where = f"here, since it could not be saved ({full.strerror}):\n{text}"
     return f"this is a bug in primacy: {kind}: {error}. The traceback is {where}"
 
 

@@ -209,7 +209,7 @@ class StoreClient:
     async def _ask_any(self, body: RequestBody, node: NodeId | None = None) -> Answer:
         """Each member once, the last known leader first."""
         others = [each for each in self._nodes if each != self._leader]
-        last = "nobody was asked"
+        last = "no member was tried"
         for each in [self._leader, *others] if node is None else [node]:
             try:
                 answer = await self._ask(each, body)

@@ -283,5 +283,5 @@ class StoreServer:
     @property
     def _opened_door(self) -> StoreListener:
         if self._door is None:
-            raise TypeError("the member spoke before its door was made")
+            raise TypeError("the member replied before its listener existed")
         return self._door

@@ -25,8 +25,8 @@ SQL_NAME = "readable.sql"
 RECORDS_NAME = "records"
 
 HEAD = """\
--- Transactions that lost their place in the history of the cluster, behind {point}.
--- Rows are named by rowid or key, as they were then; what was there before stands in remarks.
+-- Diverged transactions that the primary does not have, after {point}.
+-- Rows are named by rowid or key, as they were then; their old values are in comments.
 -- docs/guides/diverged.md says how to bring them back.
 """
 

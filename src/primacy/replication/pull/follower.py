@@ -47,7 +47,7 @@ from primacy.telemetry import Event, Sink
 class ReceiverState(Enum):
     """What an operator sees."""
 
-    STOPPED = "it follows nobody"
+    STOPPED = "it has no upstream"
     CONNECTING = "it tries to reach its upstream"
     STREAMING = "it receives"
     REJECTED = "it is turned away: it tries again, slowly"

@@ -43,7 +43,7 @@ from primacy.replication.topology import Hop
 class SourceState(Enum):
     """Where a session stands."""
 
-    GREETING = "nobody has said who it is"
+    GREETING = "the peer has not identified itself"
     PROVING = "it has said who it is, and is to prove it"
     LOOKING = "its point is looked up in the log"
     COMPARING = "its log parts from this one: it looks for the place"

@@ -235,7 +235,7 @@ class UpstreamConnection:
 
     def _group(self) -> asyncio.TaskGroup:
         if self._tasks is None:
-            raise InvariantBroken("tasks-have-an-owner", "a session steps while nobody runs it")
+            raise InvariantBroken("tasks-have-an-owner", "a session was stepped while not running")
         return self._tasks
 
     # ---- the own log -------------------------------------------------------------------------

@@ -75,7 +75,7 @@ OTHERS = {
     "it gets on": [handling("f:1"), handling("f:2"), handling("f:3")],
     "it waits for its primary": [handling("f:1", state="Waiting for master to send event")] * 3,
     "it acknowledges nothing": [handling("f:1", acknowledges=False)] * 3,
-    "it follows nobody": [replace(handling("f:1"), upstream=None)] * 3,
+    "it has no upstream": [replace(handling("f:1"), upstream=None)] * 3,
 }
 
 

@@ -153,7 +153,9 @@ def test_records_and_looks_out_of_turn_end_the_session() -> None:
     [ended] = lab.receiver.step(0.0, at_receiver.Came())
     assert ended == at_receiver.Ended(Lost("records came before the source was known"))
     [closed] = lab.source.step(0.0, at_source.Said(Proof(proof="")))
-    assert closed == at_source.Close("Proof does not belong where nobody has said who it is")
+    assert closed == at_source.Close(
+        "Proof does not belong where the peer has not identified itself"
+    )
     other = streaming()
     log = other.logs[A]
     [closed] = other.source.step(0.0, at_source.Looked(log.first, log.end, ()))
