@@ -215,6 +215,7 @@ def main():
         print("Each cell shows primacy / PostgreSQL.\n")
         ratios = loops.run(compare(cluster.url, replica_dir, pids, peer, options))
         print(f"\nThe primary {'stayed the same' if cluster.primary == primary else 'CHANGED'}.")
+        time.sleep(11)  # Timers slow down once the load has gone.
         before = cpu_s(pids)
         time.sleep(5)
         print(f"Idle: {len(pids)} processes use {(cpu_s(pids) - before) / 5:.1%} of a core.")
