@@ -1,12 +1,15 @@
 """Applications cannot take the space or the turn that the cluster needs."""
 
 import asyncio
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 
+import primacy
 from primacy.coordination.api import Delete, Put, Txn
 from primacy.coordination.embedded import quota
-from primacy.errors import Rejected
+from primacy.errors import OutcomeUnknown, Rejected, Unavailable
+from primacy.replication.records import PRIMARY_KEY
 
 pytestmark = pytest.mark.integration
 
@@ -38,3 +41,31 @@ def test_cluster_keeps_working_when_the_quota_is_used_up(cluster, monkeypatch):
             assert (await queued).revision > ahead.revision
 
     asyncio.run(scenario())
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("size", [1 << 10, 1 << 20])
+def test_primary_keeps_its_lease_under_application_load(size):
+    done = []
+
+    async def client(store, number):
+        while True:
+            with suppress(Unavailable, OutcomeUnknown):
+                done.append(await store.txn(put(f"load/{number % 32}", size)))
+                await store.range("load/", is_prefix=True)
+
+    async def scenario(url):
+        async with AsyncExitStack() as stack:
+            stores = [await stack.enter_async_context(primacy.open_store(url)) for _ in range(8)]
+            before = (await stores[0].range(PRIMARY_KEY)).items
+            clients = [asyncio.create_task(client(stores[n % 8], n)) for n in range(256)]
+            failed, _ = await asyncio.wait(clients, timeout=12)
+            for each in clients:
+                each.cancel()
+            await asyncio.wait(clients)
+            assert not failed
+            assert (await stores[0].range(PRIMARY_KEY)).items == before
+
+    with primacy.local_cluster(partitions=False) as local:
+        asyncio.run(scenario(local.store_url))
+    assert done
