@@ -42,7 +42,10 @@ SUPPORTED = """
     views ctes json_type savepoints autocommit window_functions regexp_match tuple_in update_from
     intersect except_ nullsordering computed_columns computed_columns_stored reflects_pk_names
     check_constraint_reflection table_ddl_if_exists index_ddl_if_exists dbapi_lastrowid
+    reflect_table_options computed_columns_reflect_persisted
 """
+NEED_SCHEMAS = "(test_check_constraint and [True) or (test_metadata and -True])"
+"""These tests use a second schema without declaring it as a requirement."""
 
 
 def run_sqlalchemy(url, *options):
@@ -61,6 +64,8 @@ def run_sqlalchemy(url, *options):
         sys.executable,
         "-m",
         "pytest",
+        "-k",
+        f"not ({NEED_SCHEMAS})",
         "--dburi",
         url,
         *(o for o in options if o != "--asyncio"),

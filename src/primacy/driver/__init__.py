@@ -13,6 +13,7 @@ from primacy.driver.connection import connect as connect
 from primacy.driver.conversion import PARSE_COLNAMES as PARSE_COLNAMES
 from primacy.driver.conversion import PARSE_DECLTYPES as PARSE_DECLTYPES
 from primacy.driver.conversion import adapt as adapt
+from primacy.driver.conversion import adapters as adapters
 from primacy.driver.conversion import converters as converters
 from primacy.driver.conversion import register_adapter as register_adapter
 from primacy.driver.conversion import register_converter as register_converter

@@ -45,17 +45,23 @@ class ConnectionAttributes:
     def set_trace_callback(self, trace_callback: Callable[[str], object] | None) -> None:
         """Call a function with each statement, its parameters filled in. None turns this off."""
         self._session.core.check_open()
-        self._session.core.trace = None if trace_callback is None else tracer(trace_callback)
+        session = self._session
+        session.core.trace = (
+            None
+            if trace_callback is None
+            else tracer(trace_callback, lambda: session.isolation_level)
+        )
 
     def create_function(self, *_: object, **__: object) -> NoReturn:
         """Not supported, because SQL runs on the server."""
         self._session.core.check_open()
         raise NotSupportedError(
-            "functions, collations and extensions cannot be added by a client",
-            hint="Name them in sqlite.functions or sqlite.extensions in the configuration.",
+            "a client cannot add functions, extensions or other callbacks to the server",
+            hint="See sqlite.functions and sqlite.extensions in the configuration.",
         )
 
     create_aggregate = create_collation = load_extension = create_function
+    create_window_function = set_authorizer = set_progress_handler = create_function
 
     @property
     def is_aborted(self) -> bool:

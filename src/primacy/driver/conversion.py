@@ -15,7 +15,7 @@ Converter = Callable[[bytes], Any]
 PARSE_DECLTYPES = 1
 PARSE_COLNAMES = 2
 
-adapters: dict[type, Callable[[Any], Any]] = {}
+adapters: dict[tuple[type, Any], Callable[[Any], Any]] = {}
 converters: dict[str, Converter] = {}
 
 _MISSING: Any = object()
@@ -24,7 +24,9 @@ _TYPE_IN_NAME = re.compile(r"\[([^]]*)\]")
 
 def register_adapter(kind: type, adapter: Callable[[Any], Any], /) -> None:
     """Convert parameters of exactly this type into a value that SQLite can store."""
-    adapters[kind] = adapter
+    import sqlite3
+
+    adapters[kind, sqlite3.PrepareProtocol] = adapter
 
 
 def register_converter(type_name: str, converter: Converter, /) -> None:
@@ -36,10 +38,10 @@ def adapt(value: object, protocol: Any = _MISSING, default: Any = _MISSING, /) -
     """Apply the value's adapter or `__conform__` method. Without one, return `default` or raise."""
     import sqlite3
 
-    if protocol in (_MISSING, sqlite3.PrepareProtocol):
+    if protocol is _MISSING:
         protocol = sqlite3.PrepareProtocol
-        if type(value) in adapters:
-            return adapters[type(value)](value)
+    if adapter := adapters.get((type(value), protocol)):
+        return adapter(value)
     if (adapted := sqlite3.adapt(value, protocol, default)) is _MISSING:
         raise ProgrammingError(f"can't adapt {type(value).__name__}", hint="Register an adapter.")
     return adapted

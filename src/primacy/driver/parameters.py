@@ -57,7 +57,8 @@ def _named(given: Mapping[str, object], sql: str) -> Parameters:
 
 
 def value_of(value: object, place: str) -> Value:
-    if type(value) in adapters or not isinstance(value, _BUILT_IN):
+    has_adapter = adapters and any(kind is type(value) for kind, _ in adapters)
+    if has_adapter or not isinstance(value, _BUILT_IN):
         with suppress(ProgrammingError):  # Reported below, with the parameter's place.
             value = adapt(value)
     match value:

@@ -14,12 +14,17 @@ _TOKENS = re.compile(
 )
 
 
-def tracer(callback: Callable[[str], object]) -> Callable[[Sequence[Statement]], None]:
+def tracer(
+    callback: Callable[[str], object], level: Callable[[], str | None]
+) -> Callable[[Sequence[Statement]], None]:
+    """`level` returns the isolation level, which sqlite3 shows after BEGIN."""
+
     def trace(statements: Sequence[Statement]) -> None:
         for statement in statements:
+            sql = f"BEGIN {level() or ''}" if statement.sql == "BEGIN" else statement.sql
             for parameters in statement.rows:
                 with suppress(Exception):  # As in sqlite3, tracing cannot fail a statement.
-                    callback(_expand(statement.sql, parameters))
+                    callback(_expand(sql, parameters))
 
     return trace
 

@@ -1,5 +1,7 @@
 from contextlib import closing
+from pathlib import Path
 
+import apsw
 import pytest
 
 import primacy
@@ -15,6 +17,7 @@ def cluster(tmp_path_factory):
     directory = tmp_path_factory.mktemp("apps")
     (directory / "functions.py").write_text(FUNCTIONS)
     sqlite = {"functions": [str(directory / "functions.py")], "transaction_idle_s": 30}
+    sqlite["extensions"] = [str(Path(apsw.__file__).parent / "sqlite_extra_binaries/rot13.so")]
     settings = {"cluster": {"lease_ttl_s": 30}, "sqlite": sqlite}
     with primacy.local_cluster(directory=directory / "c", partitions=False, settings=settings) as c:
         yield c

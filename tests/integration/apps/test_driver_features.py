@@ -61,7 +61,7 @@ def test_without_autocommit_nothing_commits_by_itself(cluster, db):
 
 
 def test_configured_functions_work_in_indexes_on_replicas(cluster, db):
-    db.executescript("CREATE INDEX i ON t (half(v), md5(v)); INSERT INTO t VALUES (3)")
+    db.executescript("CREATE INDEX i ON t (half(v), md5(rot13(v))); INSERT INTO t VALUES (3)")
     for sql in ("INSERT INTO t VALUES ('text')", "SELECT half('text')", "SELECT '' REGEXP '('"):
         with pytest.raises(driver.OperationalError, match=r"\(\) failed"):
             db.execute(sql)
@@ -69,6 +69,17 @@ def test_configured_functions_work_in_indexes_on_replicas(cluster, db):
         replica.token = db.token
         assert replica.execute("SELECT v FROM t WHERE half(v) = 1.5").fetchall() == [(3,)]
     db.execute("DROP INDEX i")
+
+
+def test_functions_have_limits(db):
+    for call, reason in (
+        ("load_extension('missing')", "not authorized"),
+        ("repeat('a', 1 << 40)", "more than"),
+        ("'a' REGEXP '((a{999}){999}){999}'", "too many repetitions"),
+        ("repeat('a', 80) || '!' REGEXP '^(a|aa)+$'", "timed out"),
+    ):
+        with pytest.raises(driver.OperationalError, match=reason):
+            db.execute(f"SELECT {call}")
 
 
 @pytest.mark.parametrize("applied", [True, False])

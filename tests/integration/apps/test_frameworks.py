@@ -4,6 +4,8 @@ import asyncio
 import os
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import sqlalchemy as sa
@@ -11,7 +13,7 @@ from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
-from tests.integration.apps.support import EXAMPLES, lost_commit
+from tests.integration.apps.support import EXAMPLES, lost_commit, pipeline
 
 from primacy.integrations.sqlalchemy import transactional
 
@@ -73,6 +75,33 @@ def test_transactional_commits_once(cluster, engine, db, applied):
         with lost_commit(applied=applied):
             transactional(source)(lambda unit: unit.execute(T.insert().values(v=1)))()
     assert asyncio.run(main()) == [1, 1, 2, 2]
+
+
+@pytest.mark.soak  # On a busy machine a transaction can outlast the grace period.
+def test_a_switchover_causes_no_error_for_short_transactions(cluster, engine, db):
+    def pooled():
+        with engine.begin() as connection:
+            connection.execute(T.insert().values(v=1))
+            time.sleep(0.02)
+
+    def repeat(write):
+        count = 0
+        while not switchovers.done():
+            write()
+            count += 1
+        return count
+
+    def over_http():
+        status, body = pipeline(url, "INSERT INTO t VALUES (2)")
+        assert (status, body["results"][0]["type"]) == (200, "ok"), body
+
+    url = cluster.http_url
+    over_http()
+    with ThreadPoolExecutor(4) as pool:
+        switchovers = pool.submit(lambda: [cluster.switchover() for _ in range(2)])
+        written = sum(pool.map(repeat, [pooled, pooled, over_http]))
+    assert len(set(switchovers.result())) == 2
+    assert db.execute("SELECT count(*) FROM t").fetchone() == (written + 1,)
 
 
 @pytest.mark.parametrize("workers", ["1", pytest.param("2", marks=pytest.mark.soak)])
