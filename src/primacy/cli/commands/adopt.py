@@ -116,7 +116,7 @@ class _Command:
         self, url: SourceUrl, options: ClusterOptions, backup: Path | None, *, is_dry_run: bool
     ) -> None:
         root, is_new = self.path.parent, not self.path.exists()
-        if not is_new and not is_local(root) and options != ClusterOptions():
+        if not is_new and not is_local(root) and (options.nodes or options.settings):
             raise Rejected("--nodes and --set are for a local cluster", hint=f"Edit {self.path}.")
         options = replace(options, engine=url.engine)
         config = planned_config(root, options) if is_new else load(self.path)
