@@ -75,7 +75,7 @@ def test_a_replica_that_comes_back_still_holds_for_its_copies(
                 await b.receiver.stop()
                 await b.follow(a, 1)
                 await until(lambda: len(a.acks) > 2)
-            await until(lambda: len(held) > 6)
+            await until(lambda: len(held) >= 3)  # An unchanged hold is not set again.
             assert set(held) == {copied.index}
 
     asyncio.run(story())

@@ -521,7 +521,7 @@ def test_a_new_epoch_ends_the_sessions_of_the_old_one_on_every_hop(tmp_path: Pat
             await b.receiver.stop()
             b.lead(2)
             await until(lambda: c.receiver.status.refusal is Refusal.NEW_EPOCH)
-            with pytest.raises(Conflict, match="never returns"):
+            with pytest.raises(Conflict, match="is over"):
                 b.door.serve(reign_of(b, 1))
             await c.follow(b, 2)
             await until(lambda: b.last_ack(c) == b.log.end.index)

@@ -222,7 +222,10 @@ def test_sql_users_change_while_the_cluster_runs(cluster, tmp_path):
     with closing(primacy.connect(url)) as db:
         db.execute("BEGIN")
         assert db.execute("SELECT count(*) FROM t").fetchone()[0] == 1
-        db.commit()
+        for _ in range(30):  # In the transaction, outside it, and on a direct connection.
+            with pytest.raises(PrimacyError, match="read-only"):
+                db.execute("DELETE FROM t")
+            db.commit()
     (file := tmp_path / "password").write_text("caf\u00e9\n", encoding="utf-16")
     cli(cluster, "user", "set", "ann", "--read-write", "--password-file", file)
     with pytest.raises(PrimacyError, match="wrong user or password"):

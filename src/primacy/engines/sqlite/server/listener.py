@@ -28,7 +28,6 @@ from primacy.sqlwire.protocol import (
     NONCE_BYTES,
     PROTOCOL_VERSION,
     REQUEST_BYTES_MAX,
-    Access,
     Attach,
     Branch,
     Challenge,
@@ -238,9 +237,6 @@ class Connection(asyncio.Protocol):
                 raise Rejected("a second login on one connection", hint="Open another one.")
             case _ if self._session is None:
                 raise Rejected("a request before the login", hint="Log in first.")
-            case Run(begin=Access.WRITE) if self._user and self._user.is_read_only:
-                # Frameworks send BEGIN before queries too. Such a user must not hold the writer.
-                self._session.hear(msgspec.structs.replace(message, begin=Access.READ))
             case _:
                 self._session.hear(message)
 

@@ -200,6 +200,8 @@ class Session:
         check_whole(run)
         if run.state is not None:
             self._state = run.state
+        if self._is_read_only and run.begin is _WRITE and (run.is_read or may_read(run)):
+            run = replace(run, begin=_READ)  # BEGIN gives this user a snapshot.
         check_controls(run, is_in_write=self._is_in is _WRITE)
         if self._is_in is _NONE and run.begin is _NONE:
             self._run_alone(run)
