@@ -21,8 +21,10 @@ from primacy.engines.api import Engine, ServerState
 from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, login, replication_account
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.installation import rejected_options, server_version, version_problem
+from primacy.engines.mariadb.seed import copy_seed
 from primacy.engines.mariadb.settings import PROXY_NETWORKS, MariaDbSettings, Programs, Timing
 from primacy.engines.process import SEARCH_PATH
+from primacy.engines.seed import Report
 from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.routing.mysql import error_packet
@@ -85,6 +87,10 @@ class MariaDbAdapter:
 
     def _version_problem(self, server: str) -> str:
         return version_problem(server_version(server))
+
+    def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
+        copy_seed(config.cluster.engine, source, target, report)
+        return ["the old server's option files and binary logs are not taken over"]
 
     def program_problems(self, config: Config) -> Iterator[Problem]:
         yield from self._missing_programs(config)
@@ -152,6 +158,7 @@ def _settings(
         peers=NodeMap(config, lambda each: each.database_door, data_only=True),
         clone_doors=NodeMap(config, lambda each: each.clone, data_only=True),
         state_dir=config.state_dir(node),
+        seed=config.seed_path,
         bind_host="*" if own.listen == "::" else own.listen or own.host,
         network=network,
         port=own.database_port,

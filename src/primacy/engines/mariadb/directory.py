@@ -20,9 +20,11 @@ from primacy.engines.mariadb.accounts import (
     write_secrets,
 )
 from primacy.engines.mariadb.config_file import server_config
+from primacy.engines.mariadb.seed import remove_history
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.tls import tls_files
 from primacy.engines.node_state import replace_durably
+from primacy.engines.seed import copy_tree, discard_seed, require_seed
 from primacy.errors import Rejected, Unavailable
 from primacy.model import ORIGIN, Epoch, Position
 from primacy.runtime.files import PRIVATE, replace_file
@@ -94,11 +96,21 @@ class Directory(DataDirectory[ServerMark]):
             replace_file(path, [content], mode=mode, owner=owner)
 
     def make_empty(self) -> None:
-        """ABSENT -> STOPPED."""
+        """Create the first data directory of a cluster, empty or from the seed."""
         self.check_is(ServerState.ABSENT)
         self.prepare()
-        self._install(self.clear_incoming())
+        seed, incoming = self._settings.seed, self.clear_incoming()
+        if seed is None:
+            self._install(incoming)
+        else:
+            require_seed(seed)
+            copy_tree(seed, incoming)
+            remove_history(incoming)
+            self.hand_over(incoming)
+            self._convert_seed(incoming)
         self.adopt_incoming()
+        if seed is not None:
+            discard_seed(seed)
 
     def adopt_incoming(self, *, pending_gtid: str = "") -> None:
         """`incoming` becomes `data` with a new incarnation; what was there goes aside."""
@@ -174,7 +186,28 @@ class Directory(DataDirectory[ServerMark]):
         finally:
             script.unlink()
 
-    def _run_installer(self, argv: list[str], incoming: Path) -> None:
+    def _convert_seed(self, incoming: Path) -> None:
+        """Forget the data's replication history, and add primacy's tables and accounts."""
+        user = agent_user()
+        script = (
+            "DROP DATABASE IF EXISTS primacy;\nDELETE FROM mysql.gtid_slave_pos;\n"
+            f"{bootstrap_sql(self._settings)}CREATE USER IF NOT EXISTS '{user}'@'localhost';\n"
+            f"GRANT ALL ON *.* TO '{user}'@'localhost' WITH GRANT OPTION;\n"
+            # IDENTIFIED VIA unix_socket fails with --bootstrap.
+            "UPDATE mysql.global_priv SET Priv = JSON_SET(JSON_REMOVE(Priv, '$.auth_or'),"
+            " '$.plugin', 'unix_socket', '$.authentication_string', '')"
+            f" WHERE User = '{user}' AND Host = 'localhost';\n"
+        )
+        self._run_installer([*self._bare_server(), "--bootstrap"], incoming, script)
+
+    def _bare_server(self) -> list[str]:
+        """The server's command, with only the settings that the files' format depends on."""
+        fixed = ("lower_case_table_names", "innodb_page_size", "innodb_data_file_path")
+        further = self._settings.further
+        options = (f"--{name}={further[name]}" for name in fixed if name in further)
+        return [self._settings.programs.server, "--no-defaults", *options]
+
+    def _run_installer(self, argv: list[str], incoming: Path, script: str = "") -> None:
         user = self.unix_user
         self._give(incoming)
         argv = [*argv, f"--datadir={incoming}", f"--tmpdir={self._files.temporary}"]
@@ -182,7 +215,7 @@ class Directory(DataDirectory[ServerMark]):
             argv.append(f"--user={user}")
         try:
             done = subprocess.run(
-                argv, capture_output=True, text=True, timeout=INSTALL_S, check=False
+                argv, input=script, capture_output=True, text=True, timeout=INSTALL_S, check=False
             )
         except FileNotFoundError as error:
             raise Rejected(

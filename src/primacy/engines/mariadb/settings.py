@@ -118,6 +118,8 @@ class MariaDbSettings:
     unix_user: str | None = "mysql"
     """Whom the server runs as when the agent is root; otherwise it runs as the agent's user."""
     programs: Programs = field(default_factory=Programs)
+    seed: Path | None = None
+    """The data from which the first primary starts; None for an empty database."""
     launcher: Path | None = None
     """The socket of the host's launcher, which then starts the guards; None: the agent does."""
     page_path: Path | None = None

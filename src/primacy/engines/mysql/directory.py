@@ -1,10 +1,12 @@
 """Creates MySQL's data directory and the files that the server needs to start."""
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 from primacy.engines.mariadb.accounts import agent_user, start_sql
 from primacy.engines.mariadb.directory import Directory
+from primacy.engines.mariadb.seed import remove_history
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.tables import DEFINITIONS, FIRST_ROWS
 from primacy.engines.mysql.gtids import GtidNotes, new_uuid
@@ -38,22 +40,33 @@ class MySqlDirectory(Directory):
         self._write_for_server(self._files.config_file, server_config(settings).encode())
 
     def _install(self, incoming: Path) -> None:
-        script = self._files.root / "bootstrap.sql"
-        statements = (*DEFINITIONS, *FIRST_ROWS, "DROP USER root@localhost")
-        self._write_for_server(script, "".join(f"{each};\n" for each in statements).encode())
-        fixed = ("lower_case_table_names", "innodb_page_size", "innodb_data_file_path")
-        further = self._settings.further
-        argv = [
-            self._settings.programs.server,
-            "--no-defaults",
+        options = (
             "--initialize-insecure",
-            f"--init-file={script}",
             "--innodb-redo-log-capacity=16M",
             "--innodb-flush-method=nosync",  # `hand_over` syncs once, at the end.
             "--innodb-doublewrite=OFF",
-            *(f"--{name}={further[name]}" for name in fixed if name in further),
-        ]
+        )
+        self._run_script(incoming, options, (*DEFINITIONS, *FIRST_ROWS, "DROP USER root@localhost"))
+
+    def _convert_seed(self, incoming: Path) -> None:
+        options = (
+            *("--skip-networking", "--socket=seed.sock", "--mysqlx=OFF"),
+            *("--skip-replica-start", "--event-scheduler=DISABLED"),
+        )
+        statements = (
+            *("DROP DATABASE IF EXISTS primacy", *DEFINITIONS, *FIRST_ROWS),
+            f"DROP USER IF EXISTS '{agent_user()}'@'localhost'",  # Each start creates it.
+            *("RESET REPLICA ALL", "RESET BINARY LOGS AND GTIDS", "SHUTDOWN"),
+        )
+        self._run_script(incoming, options, statements)
+        remove_history(incoming)
+
+    def _run_script(
+        self, incoming: Path, options: Sequence[str], statements: Sequence[str]
+    ) -> None:
+        script = self._files.root / "bootstrap.sql"
+        self._write_for_server(script, "".join(f"{each};\n" for each in statements).encode())
         try:
-            self._run_installer(argv, incoming)
+            self._run_installer([*self._bare_server(), *options, f"--init-file={script}"], incoming)
         finally:
             script.unlink()

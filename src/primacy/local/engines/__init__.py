@@ -2,7 +2,7 @@
 
 import importlib
 import secrets
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Protocol, cast
 
 from primacy.config import ENGINES, Config
@@ -44,6 +44,14 @@ def user(config: Config) -> str:
     """Return the application user's name, which `USER_FILE` overrides in an adopted database."""
     path = config.directory / USER_FILE
     return path.read_text().strip() if path.exists() else USER
+
+
+def reset_imported_password(config: Config, reset: Callable[[], object]) -> None:
+    """Call `reset` once in an imported database, whose application user may already exist."""
+    marker = config.directory / f"{USER}.password-set"
+    if config.cluster.seed and not marker.exists():
+        reset()
+        marker.touch()
 
 
 def password(config: Config) -> str:

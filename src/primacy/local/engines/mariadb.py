@@ -5,7 +5,7 @@ from urllib.parse import quote
 
 from primacy.config import Config
 from primacy.errors import Unavailable
-from primacy.local.engines import DATABASE, password, user
+from primacy.local.engines import DATABASE, password, reset_imported_password, user
 from primacy.local.forwarder import stable_address
 
 SETTINGS = {"mariadb": {"innodb_buffer_pool_mb": 32}}
@@ -35,6 +35,10 @@ def prepare(config: Config, primary: str) -> None:
                 create = "CREATE USER IF NOT EXISTS %s@%s IDENTIFIED BY %s"
                 cursor.execute(create, (*account, password(config)))
                 cursor.execute(f"GRANT ALL ON {DATABASE}.* TO %s@%s", account)
+            alter = cursor.mogrify(
+                "ALTER USER %s@%s IDENTIFIED BY %s", (*account, password(config))
+            )
+            reset_imported_password(config, lambda: cursor.execute(alter))
         tls = config.admin_tls()
         pymysql.connect(
             host=address.host,
