@@ -18,6 +18,7 @@ from pathlib import Path
 import primacy
 
 FILL = """
+PRAGMA synchronous = OFF;
 CREATE TABLE t(id INTEGER PRIMARY KEY, body);
 WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {rows})
 INSERT INTO t SELECT i, randomblob(1000) FROM n;
@@ -79,6 +80,8 @@ def measure(path: Path, megabytes: int) -> None:
             f" failover: {db.token.partition(':')[0] != epoch}",
             flush=True,
         )
+        if db.token.partition(":")[0] != epoch:
+            print((nodes[0] / "agent.log").read_text()[-9000:], flush=True)
     with closing(sqlite3.connect(path, isolation_level=None)) as db:
         db.execute("PRAGMA secure_delete = OFF")
         plain_s = rebuild_s(db)

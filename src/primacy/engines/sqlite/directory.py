@@ -18,6 +18,7 @@ from primacy.engines.seed import discard_seed, require_seed
 from primacy.engines.sqlite.storage.applier import Applier
 from primacy.engines.sqlite.storage.connection import StorageSettings, open_copy
 from primacy.engines.sqlite.storage.schema import LOCAL
+from primacy.engines.sqlite.storage.wal_sync import sync_in_steps
 from primacy.model import NodeId
 from primacy.replication.log.log import Log, LogLimits
 from primacy.runtime.files import sync_file
@@ -42,6 +43,7 @@ class Directory(DataDirectory[Mark]):
         if seed is not None:
             require_seed(seed)
             shutil.copyfile(seed, path)
+            sync_in_steps(path)
             with closing(open_copy(path)) as copy:
                 copy.execute(f"DROP TABLE IF EXISTS {LOCAL}")  # A position in another log.
         Applier(path, StorageSettings()).close()

@@ -18,9 +18,10 @@ from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.engines.sqlite.storage.connection import open_copy
 from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.schema import OWN
+from primacy.engines.sqlite.storage.wal_sync import sync_in_steps
 from primacy.errors import Rejected, Unavailable
 from primacy.model import NodeId
-from primacy.runtime.files import sync_directory, sync_file
+from primacy.runtime.files import sync_directory
 from primacy.runtime.threads import to_its_end
 
 
@@ -64,4 +65,4 @@ def make_plain(path: Path) -> None:
                 copy.execute(f"DROP TABLE {quoted(name)}")
     except apsw.Error as error:
         raise Unavailable(f"the copy cannot be written: {error}", hint="Check the disk.") from error
-    sync_file(path)
+    sync_in_steps(path)

@@ -55,6 +55,7 @@ from primacy.engines.sqlite.storage.images import (
 from primacy.engines.sqlite.storage.inverse import inverse_of
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.tables import Binding, TableSql
+from primacy.engines.sqlite.storage.wal_sync import Checkpointer
 from primacy.errors import Rejected, Unavailable
 from primacy.replication.log import record
 from primacy.replication.log.reader import LogReader, Purged
@@ -83,6 +84,8 @@ class Applier:
         """Somebody else has written to the file, or may have."""
         self._connection = open_applier(path, settings, vfs=self._time.name)
         self._chance.register(self._connection)
+        checkpointer = Checkpointer(self._connection, pages_min=settings.checkpoint_pages)
+        self._connection.set_wal_hook(checkpointer.on_commit)
         position.prepare(self._connection)
         self._cursor = self._connection.cursor()
         self.position: Point = position.read(self._connection)

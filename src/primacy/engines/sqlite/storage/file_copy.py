@@ -19,10 +19,11 @@ from primacy.engines.sqlite.storage.connection import (
     open_copy,
     open_own_reader,
 )
+from primacy.engines.sqlite.storage.wal_sync import sync_in_steps
 from primacy.errors import Unavailable
 from primacy.replication.log.log import Log
 from primacy.replication.log.record import Point
-from primacy.runtime.files import DiskFull, free_bytes, is_full, sync_file
+from primacy.runtime.files import DiskFull, free_bytes, is_full
 
 STEP_BYTES = 1 << 20
 """Copied at a time. Between two steps a copy can be given up, and is held back."""
@@ -61,7 +62,7 @@ def copy_database(
             _check_space(into, _size_bytes(source))
             with closing(open_copy(into)) as target:
                 _copy_pages(source, target, bytes_per_s=bytes_per_s, stop=stop)
-        sync_file(into)
+        sync_in_steps(into)
         gtids = str(log.gtids_until(point.index))
     return Copy(point=point, gtids=gtids, size_bytes=into.stat().st_size)
 

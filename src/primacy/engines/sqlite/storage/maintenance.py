@@ -13,6 +13,7 @@ from primacy.engines.sqlite.storage.connection import StorageSettings, open_copy
 from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import SEQUENCE, Schema
+from primacy.engines.sqlite.storage.wal_sync import checkpoint_in_steps
 from primacy.errors import Rejected
 from primacy.runtime.files import free_bytes
 
@@ -32,7 +33,7 @@ def vacuum(
     limit = connection.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)
     recording.capture.stop()
     try:
-        connection.execute("VACUUM INTO ?", (str(scratch_of(path)),), can_cache=False)
+        _write_copy(connection, scratch_of(path))
         with closing(open_copy(scratch_of(path))) as copy:
             if _identity(copy, recording.schema) != _identity(connection, recording.schema):
                 raise Rejected(
@@ -47,7 +48,17 @@ def vacuum(
         scratch_of(path).unlink(missing_ok=True)
     recording.load_schema()
     with suppress(apsw.BusyError):  # A long read defers the shrinking to a later checkpoint.
+        checkpoint_in_steps(connection.filename)
         connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+
+
+def _write_copy(connection: apsw.Connection, path: Path) -> None:
+    """The copy need not be durable, and syncing it at once would stall the disk."""
+    try:
+        connection.pragma("synchronous", "off")
+        connection.execute("VACUUM INTO ?", (str(path),), can_cache=False)
+    finally:
+        connection.pragma("synchronous", "normal")
 
 
 def scratch_of(path: Path) -> Path:

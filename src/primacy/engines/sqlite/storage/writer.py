@@ -9,7 +9,6 @@ back the whole group (`GroupLost`). Other SQLite errors are raised as `apsw.Erro
 
 import random
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -39,6 +38,7 @@ from primacy.engines.sqlite.storage.recorder import Change, ChangeRecorder, Mark
 from primacy.engines.sqlite.storage.runner import ROWS_MAX, Result, Runner
 from primacy.engines.sqlite.storage.spool import SizeLimit
 from primacy.engines.sqlite.storage.statements import Form, Plan
+from primacy.engines.sqlite.storage.wal_sync import Checkpointer
 from primacy.errors import NotFound, Rejected, Unavailable
 from primacy.replication.log.record import Point
 from primacy.sqlwire.protocol import Description
@@ -121,6 +121,7 @@ class Writer:
         self._is_broken = False
         self._settings = settings
         self._wal_pages = 0
+        self._checkpointer = Checkpointer(self._connection, pages_min=settings.checkpoint_pages)
         self._connection.set_wal_hook(self._note_wal_size)
 
     @property
@@ -136,11 +137,10 @@ class Writer:
         """Whether the next `commit` checkpoints or restarts the WAL, and so waits for the disk."""
         return not 0 < self._wal_pages < self._settings.checkpoint_pages
 
-    def _note_wal_size(self, connection: apsw.Connection, _name: str, pages: int) -> int:
+    def _note_wal_size(self, connection: apsw.Connection, name: str, pages: int) -> int:
         """Checkpoint one commit later than SQLite would, so that the caller knows beforehand."""
-        if self.commit_may_sync and pages >= self._settings.checkpoint_pages:
-            with suppress(apsw.Error):  # The next commit tries again.
-                connection.wal_checkpoint()
+        if self.commit_may_sync:
+            self._checkpointer.on_commit(connection, name, pages)
         self._wal_pages = pages
         return apsw.SQLITE_OK
 

@@ -8,7 +8,7 @@ import pytest
 from tests.unit.engines.sqlite.storage.pair import Pair, contents_of
 
 from primacy.engines.sqlite.server.recovery import Replay
-from primacy.engines.sqlite.storage import capture, recorder, spool
+from primacy.engines.sqlite.storage import capture, recorder, spool, wal_sync
 from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
 from primacy.engines.sqlite.storage.failures import GroupLost, NotInvertible, TooLarge
 from primacy.engines.sqlite.storage.sql_text import sql_of_record
@@ -177,6 +177,17 @@ def test_parts_wait_for_feature_level_2(tmp_path):
         FeatureGate(tmp_path).record(2)
         pair.run(FILL.format(100))
         assert pair.catch_up() == 150
+
+
+def test_large_wal_is_checkpointed_in_steps(tmp_path, monkeypatch):
+    monkeypatch.setattr(wal_sync, "STEP_BYTES", 1 << 16)
+    monkeypatch.setattr(wal_sync, "LARGE_BYTES", 1 << 17)
+    with logged(tmp_path, checkpoint_pages=30) as pair:
+        for count in (5000, 1, 1):
+            pair.run(FILL.format(count))
+            pair.catch_up()
+        assert min(path.stat().st_size for path in pair.paths) > 250_000
+        pair.assert_equal()
 
 
 def test_vacuum_shrinks_the_file_and_keeps_every_rowid(pair):
