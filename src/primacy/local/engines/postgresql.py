@@ -10,7 +10,7 @@ from primacy.config import Config
 from primacy.daemon.adapters.postgresql import postgres_settings
 from primacy.engines.postgresql.config_file import conninfo
 from primacy.errors import Unavailable
-from primacy.local.engines import DATABASE, USER, password, reset_imported_password, user
+from primacy.local.engines import DATABASE, password, reset_imported_password, user
 from primacy.local.forwarder import stable_address
 from primacy.model import NodeId
 
@@ -65,7 +65,9 @@ def prepare(config: Config, primary: str) -> None:
         if not admin.execute("SELECT FROM pg_database WHERE datname = %s", [DATABASE]).rowcount:
             admin.execute(f"CREATE DATABASE {DATABASE} OWNER {user(config)}")
 
-        alter = SQL("ALTER ROLE {} LOGIN PASSWORD {}").format(Identifier(USER), password(config))
+        alter = SQL("ALTER ROLE {} LOGIN PASSWORD {}").format(
+            Identifier(user(config)), password(config)
+        )
         reset_imported_password(config, lambda: admin.execute(alter))
         for is_read in (False, True):
             psycopg.connect(url(config, is_read=is_read), connect_timeout=TIMEOUT_S).close()
