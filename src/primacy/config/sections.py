@@ -411,6 +411,10 @@ class Config(Section):
 
     @property
     def serves_http(self) -> bool:
+        """Whether nodes serve SQL over HTTP. An upgrade must not open a port without a login."""
+        is_exposed = self.cluster.insecure and self.tls.mode != "require" and not self.users_path
+        if is_exposed and "http" not in self.sqlite.model_fields_set:
+            return False
         return self.cluster.engine == "sqlite" and self.sqlite.http
 
     @property
