@@ -2,6 +2,8 @@
 
 import itertools
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -65,3 +67,14 @@ def problem_of(command: object, words: list[str]) -> str:
     known = {name for each in getattr(command, "params", []) for name in each.opts}
     given = {word.partition("=")[0] for word in words if word.startswith("-")}
     return f"no option {', '.join(sorted(given - known))}" if given - known else ""
+
+
+def test_generated_references_are_current_and_the_manual_builds(tmp_path):
+    for arguments in (
+        ["scripts/generate_reference.py", "--check"],
+        ["-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path],
+    ):
+        done = subprocess.run(
+            [sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True
+        )
+        assert done.returncode == 0, done.stderr
