@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from primacy.engines.sqlite import control
 from primacy.engines.sqlite.control import (
+    CONTROL_VERSION,
     REQUEST_BYTES_MAX,
     Copied,
     Cut,
@@ -74,6 +75,10 @@ def test_what_an_agent_asks_arrives_as_it_was(number: int, request: Request) -> 
 
 @given(NUMBERS, REPLIES.filter(is_whole))
 def test_what_a_server_answers_arrives_as_it_was(number: int, reply: Reply) -> None:
+    if isinstance(reply, Shown):
+        newer = msgspec.structs.replace(reply, version=CONTROL_VERSION + 1)
+        assert isinstance(reply_in(payload_of(reply_frame(number, newer)))[1], Failed)
+        reply = msgspec.structs.replace(reply, version=CONTROL_VERSION)
     got_number, got = reply_in(payload_of(reply_frame(number, reply)))
     assert got_number == number
     assert same(got, reply)
