@@ -90,6 +90,7 @@ class AsyncConnection(ConnectionAttributes):
         return self._session.isolation_level
 
     async def __aenter__(self) -> Self:
+        self._session.core.report_abort()
         self._session.core.forget_abort()
         return self
 

@@ -219,6 +219,7 @@ class Connection(ConnectionAttributes):
 
     def __enter__(self) -> Self:
         self._session.core.check_open()
+        self._session.core.report_abort()
         self._session.core.forget_abort()
         return self
 

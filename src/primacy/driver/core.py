@@ -174,6 +174,11 @@ class Core:
                 hint="Send it again with the same key.",
             ) from error
 
+    def report_abort(self) -> None:
+        """Raise if the transaction was rolled back and the caller has not been told."""
+        if self._is_cut_short:
+            self.check_not_aborted()
+
     def forget_abort(self) -> None:
         """The caller starts the transaction again, or gives it up."""
         self.is_aborted = self._is_cut_short = False
@@ -368,6 +373,8 @@ class Core:
             self._is_cut_short = self.is_in_transaction and not isinstance(request, End)
             self._forget()  # Interrupted: an answer may be on its way, and nobody takes it.
             self.is_aborted &= not isinstance(request, End)
+            if isinstance(request, End) and request.is_commit:
+                self._unknown_commit = OutcomeUnknown("COMMIT was interrupted", hint=READ_FIRST)
             yield Close()
             raise
         finally:

@@ -137,6 +137,7 @@ class Session:
     def execute_script(self, results: Results, script: str) -> Steps[None]:
         """Commit, then run each statement. An error names the statement's line."""
         _check_sql(script)
+        self.core.report_abort()
         if self.core.is_in_transaction and not self.is_manual:
             yield from self.commit()
         level, self.isolation_level = self.isolation_level, None

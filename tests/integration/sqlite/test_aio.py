@@ -131,3 +131,44 @@ def test_two_tasks_on_one_connection_are_told_apart(server: Served) -> None:
         await connection.close()
 
     asyncio.run(work())
+
+
+async def cancel_while_waiting(call):
+    task = asyncio.ensure_future(call)
+    await asyncio.sleep(0)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+
+
+def test_commit_after_a_cancelled_commit_does_not_report_success(server):
+    async def work():
+        connection = await fresh(server)
+        await connection.begin()
+        await connection.execute("INSERT INTO t (a) VALUES (1)")
+        await cancel_while_waiting(connection.commit())
+        with pytest.raises(db.OutcomeUnknown):
+            await connection.commit()
+        await connection.begin()
+        await connection.execute("INSERT INTO t (a) VALUES (2)")
+        await connection.commit()
+        await connection.close()
+
+    asyncio.run(work())
+
+
+@pytest.mark.parametrize("is_script", [False, True])
+def test_block_or_script_reports_a_rollback_caused_by_cancellation(server, is_script):
+    async def work():
+        connection = await fresh(server)
+        await connection.begin()
+        await connection.execute("INSERT INTO t (a) VALUES (1)")
+        await cancel_while_waiting(connection.execute("SELECT 1"))
+        script = "BEGIN; INSERT INTO t (a) VALUES (2); COMMIT"
+        with pytest.raises(db.Unavailable, match="rolled back"):
+            await (connection.executescript(script) if is_script else connection.__aenter__())
+        await connection.rollback()
+        assert await (await connection.execute("SELECT * FROM t")).fetchall() == []
+        await connection.close()
+
+    asyncio.run(work())

@@ -80,3 +80,16 @@ def test_a_replaced_file_is_opened_again(tmp_path):
         assert read(one)[0] == read_until(one, is_local=True) == [(2,)]
         with pytest.raises(primacy.InterfaceError, match="not the state directory"):
             server.connect(local=tmp_path / "typo")
+
+
+def test_replaced_builtin_function_turns_local_reads_off(tmp_path):
+    module = tmp_path / "functions.py"
+    module.write_text("def register(db):\n    db.create_function('lower', 1, str.lower)\n")
+    with (
+        Served(tmp_path, functions=[str(module)]) as server,
+        closing(server.connect(local=tmp_path)) as one,
+    ):
+        one.execute("CREATE TABLE t AS SELECT 'É' AS x")
+        for _ in range(20):  # Long enough for the server to publish its status.
+            assert read(one, "SELECT lower(x) FROM t") == ([("é",)], False)
+            time.sleep(0.05)

@@ -55,6 +55,8 @@ class QuickReader:
         with closing(apsw.Connection(":memory:")) as plain:  # Added functions have no time bound.
             listing = "SELECT name, builtin FROM pragma_function_list"
             added = set(connection.execute(listing)) - set(plain.execute(listing))
+            standard = {name for name, _ in plain.execute(listing)}
+        self.replaces_builtins = any(name in standard for name, _ in added)
         self._excluded = _EXCLUDED_FUNCTIONS | {name for name, _ in added}
         connection.limit(apsw.SQLITE_LIMIT_LENGTH, value_bytes_max)  # Also bounds each function.
         connection.set_busy_timeout(0)

@@ -126,6 +126,8 @@ class SqliteServer:
         keep.callback(readers.close)
         local = LocalPublisher(Path(spec.directory), spec.cluster, state)
         keep.callback(local.close)
+        if readers.quick.replaces_builtins:  # A local reader would call SQLite's own version.
+            local.close()
         state.after_applying, state.before_rewinding = local.publish_soon, local.withdraw
         for work in (self._watch_statements(readers, local), self._purge(state, log)):
             keep.callback(self._tasks.create_task(work).cancel)
