@@ -57,6 +57,7 @@ SOAK = (
     "integration/sqlite/test_rejoining.py",
     "integration/sqlite/test_roles.py*emptied_while_it_was_open",
     "integration/sqlite/test_shell.py*dump_of_more_than",
+    "integration/web/test_schemathesis.py",
     "sim/test_choices_of_runs.py",
 )
 """Slow tests and further variations of what CI covers."""
