@@ -1,18 +1,21 @@
 """Compare the throughput of two local SQLite clusters, one with TLS and one without.
 
 Rounds alternate between the clusters, and the median is reported. "Two routers" is the most
-expensive path, because traffic between the routers is encrypted twice.
+expensive path, because traffic between the routers is encrypted twice. No router is the default for
+a busy connection.
 """
 
 import argparse
 import asyncio
 import os
+import re
 import statistics
 import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 
 import primacy
+from primacy.driver.direct import REQUESTS_FIRST
 from primacy.local.cluster import Cluster
 from primacy.runtime import loops
 
@@ -37,8 +40,11 @@ async def measure(
     """Return operations per second, and the nodes' CPU microseconds per operation."""
     node = cluster.primary if routers == 1 else cluster.replicas[0]
     url = f"primacy://{cluster.config.node(node).rw}/db?{cluster.url.partition('?')[2]}"
+    url = re.sub(r"hosts=[^&]*", f"direct={str(routers == 0).lower()}", url)
     clients = range(options.clients)
     connections = [await primacy.connect_async(url, isolation_level=None) for _ in clients]
+    for connection in connections * (REQUESTS_FIRST + 2):  # Finish all handshakes before timing.
+        await connection.execute("SELECT 1")
     before = cpu_s(cluster)
     deadline = time.monotonic() + options.seconds
 
@@ -70,7 +76,7 @@ def main() -> None:
                 db.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, v)")
         print("workload    routers  plain/s    TLS/s  ratio  CPU us plain, TLS")
         for name, sql in WORKLOADS.items():
-            for routers in (1, 2):
+            for routers in (0, 1, 2):
                 rounds = [
                     [
                         value
