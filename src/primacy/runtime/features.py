@@ -18,17 +18,18 @@ from primacy.runtime.files import new_file, replace_file
 FIRST_LEVEL = 1
 """The level of release 0.1.0, which does not announce one."""
 
-NEWEST_LEVEL = 2
+NEWEST_LEVEL = 3
 """The highest level that this release supports."""
 
 LEVEL_FILE = "feature-level"
 
 
 class Level(IntEnum):
-    """The formats that one release introduces share a level."""
+    """Formats that are introduced together share a level."""
 
     V1 = 1
     V2 = 2
+    V3 = 3
 
 
 def level_too_low(what: str, needed: int, level: int) -> Rejected:

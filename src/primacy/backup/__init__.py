@@ -1,0 +1,1 @@
+"""Base backups, log archiving and point-in-time recovery."""

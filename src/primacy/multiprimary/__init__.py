@@ -1,0 +1,1 @@
+"""Asynchronous links between clusters that all accept writes."""

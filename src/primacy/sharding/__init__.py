@@ -1,0 +1,1 @@
+"""Several clusters used as one database."""
