@@ -6,6 +6,7 @@ key, value and rule. Checks of the local host (ports, programs, directories) are
 """
 
 from primacy.config.base import Section
+from primacy.config.durability import Durability
 from primacy.config.engines import (
     DEFAULT_ENGINE,
     ENGINE_KEYS,
@@ -24,6 +25,7 @@ from primacy.config.loader import (
     path_of,
 )
 from primacy.config.mariadb import OWNED_SETTINGS, MariaDb
+from primacy.config.node import Node
 from primacy.config.problems import ConfigRejected, Problem
 from primacy.config.rules import (
     is_loopback,
@@ -38,11 +40,9 @@ from primacy.config.sections import (
     Api,
     Cluster,
     Config,
-    Durability,
-    Node,
     Router,
-    Sqlite,
 )
+from primacy.config.sqlite import Sqlite
 
 __all__ = [
     "CONFIG_BYTES_MAX",

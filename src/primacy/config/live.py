@@ -8,7 +8,8 @@ when it needs it, or holds a `NodeMap`.
 from collections.abc import Callable, Iterator, Mapping
 from typing import TypeVar
 
-from primacy.config.sections import Config, Node
+from primacy.config.node import Node
+from primacy.config.sections import Config
 from primacy.model import NodeId
 
 V = TypeVar("V")

@@ -12,12 +12,12 @@ from pydantic import ValidationError
 
 from primacy.config.base import Section
 from primacy.config.hosts import host_problems, normalize_hosts
+from primacy.config.node import Node
 from primacy.config.problems import ConfigRejected, Problem
 from primacy.config.rules import cross_problems
 from primacy.config.secret import secret_problems
 from primacy.config.sections import (
     Config,
-    Node,
 )
 from primacy.errors import NotFound, Rejected
 from primacy.textfile import read_text

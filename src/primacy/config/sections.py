@@ -9,22 +9,26 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field
 
-from primacy.cluster.policy import AcksWord, acks_of
-from primacy.config.base import Section
+from primacy.cluster.policy import acks_of
+from primacy.config.base import Seconds, Section
+from primacy.config.durability import Durability
 from primacy.config.engines import door_keys
 from primacy.config.etcd import Etcd
 from primacy.config.mariadb import MariaDb
 from primacy.config.mysql import MySql
+from primacy.config.node import PORT_OFFSETS as PORT_OFFSETS
+from primacy.config.node import PORTS_PER_NODE as PORTS_PER_NODE
+from primacy.config.node import SITE, Node
 from primacy.config.postgresql import Postgresql
 from primacy.config.problems import ConfigRejected, Problem
 from primacy.config.secret import secret_problems, token_in, token_problems
+from primacy.config.sqlite import Sqlite
 from primacy.config.store import StoreSection
 from primacy.model import Address, NodeId
 from primacy.net.network import Mode, Network
 from primacy.net.tls import Tls
-from primacy.replication.pull.acks import AckOn
 
 LEASE_TTL_FLOOR_S = 1.0
 """Below it the store's own election no longer fits into the lease (heartbeat ttl/20)."""
@@ -35,28 +39,6 @@ MEMBERS_MAX = 32
 
 PROFILES: Mapping[str, float] = {"default": 3.0, "fast": 1.0}
 """Profile -> lease_ttl_s."""
-
-SITE = r"^([a-z0-9][a-z0-9-]{0,31})?$"
-"""A site's name; empty: none."""
-
-PORT_OFFSETS = (
-    "rw_port",
-    "ro_port",
-    "api_port",
-    "database_port",
-    "peer_port",
-    "store_port",
-    "clone_port",
-    "pull_port",
-    "peer_router_port",
-    "http_port",
-    "etcd_port",
-)
-"""The ports that count up from `base_port`. Deployments depend on the order: only append."""
-PORTS_PER_NODE = 16
-
-Port = Annotated[int, Field(ge=1, le=65535)]
-Seconds = Annotated[float, Field(gt=0, le=3600)]
 
 
 class Cluster(Section):
@@ -96,25 +78,6 @@ class Cluster(Section):
     """File with the secret that the nodes share: 32 bytes in hex, readable only by its owner."""
 
 
-class Durability(Section):
-    """When a write is acknowledged to the client."""
-
-    acks: Annotated[int, Field(ge=0)] | AcksWord = 1
-    """Replicas that must have a write before it is acknowledged: a number, `quorum` (half of the
-    data nodes, rounded down) or `all`."""
-    ack_on: AckOn = "received"
-    """Whether a replica acknowledges once a write is on its disk, or once readers can see it."""
-    on_timeout: Literal["block", "degrade"] = "block"
-    """Without enough replicas, `block` waits and `degrade` switches to asynchronous replication."""
-    timeout_s: Seconds = 10.0
-    """Seconds to wait for replicas before degrading."""
-    degrade_failover: Literal["refuse", "lossy"] = "refuse"
-    """After degrading, `refuse` lets only the same primary return; `lossy` allows a failover and
-    reports the lost transactions."""
-    wait_s: Annotated[float, Field(ge=0, le=3600)] = 3.0
-    """With `acks = 0`, seconds to wait for a failed primary before promoting a replica."""
-
-
 class Router(Section):
     """The router that serves each node's read-write and read-only ports."""
 
@@ -129,52 +92,6 @@ class Router(Section):
     """The same limit in seconds, measured by the primary's heartbeat."""
     ro_to_primary: bool = True
     """Send read-only connections to the primary when no replica is within the lag limits."""
-
-
-class Sqlite(Section):
-    """Settings of the SQLite engine."""
-
-    database: Annotated[str, Field(pattern=r"^[a-z][a-z0-9_-]{0,62}$")] = "db"
-    """The database name in client URLs."""
-    logging: Literal["row", "statement", "mixed"] = "row"
-    """Log changed rows, statements, or (`mixed`) the shorter of the two when both are safe."""
-    http: bool = True
-    """Serve libSQL's HTTP protocol on each node's `http_port`."""
-    functions: Annotated[list[str], Field(max_length=32)] = []
-    """Python modules or `.py` files whose `register(connection)` adds SQL functions."""
-    extensions: Annotated[list[str], Field(max_length=32)] = []
-    """Paths of SQLite extensions to load. Only their functions and collations can be used."""
-    users_file: str = ""
-    """File of SQL users, readable only by its owner. Without it, clients need no password."""
-    user: str = ""
-    """The Unix user of the server when the agent runs as root. `auto`, which `primacy init`
-    writes, means `primacy` if that user exists and `nobody` otherwise."""
-    connections_max: Annotated[int, Field(ge=1, le=100_000)] = 1000
-    """Client connections per node."""
-    readers: Annotated[int, Field(ge=1, le=64)] = 8
-    """Queries that run at the same time on one node; further ones wait."""
-    transaction_idle_s: Seconds = 5.0
-    """A write transaction that is idle for this long is rolled back."""
-    transaction_total_s: Seconds = 30.0
-    """A write transaction that is open for this long is rolled back."""
-    statement_s: Seconds = 30.0
-    """Time limit of one write request. Other writers wait while it runs."""
-    transaction_max_mb: Annotated[int, Field(ge=16, le=1_048_576)] = 8192
-    """Limit on the changes of one transaction. Updated and deleted rows count with their old
-    values."""
-    read_idle_s: Seconds = 30.0
-    """A cursor or read-only transaction that is idle for this long is closed."""
-    read_total_s: Seconds = 300.0
-    """A cursor or read-only transaction that is open for this long is closed."""
-    idempotency_keep_s: Annotated[float, Field(ge=60, le=31_536_000)] = 86_400.0
-    """How long the result of a request with an idempotency key is remembered."""
-    log_keep_mb: Annotated[int, Field(ge=64)] = 1024
-    """Replication log to retain. More is kept while a replica needs it, unless free space falls
-    below this amount."""
-    reserve_mb: Annotated[int, Field(ge=16)] = 64
-    """Writes are refused when less disk space than this is free."""
-    clone_mb_s: Annotated[int, Field(ge=0, le=100_000)] = 200
-    """Rate limit in MB/s when a replica is cloned from the primary; 0 means no limit."""
 
 
 class Api(Section):
@@ -214,106 +131,6 @@ class Hooks(Section):
     """Program and arguments to run, without a shell, when this node's role changes."""
     timeout_s: Annotated[float, Field(ge=0.1, le=600)] = 10.0
     """Seconds after which the command and its process group are killed."""
-
-
-class Node(Section):
-    """One node. Its name consists of lower-case letters, digits and hyphens."""
-
-    host: Annotated[str, Field(min_length=1, max_length=253, pattern=r"^[^\s/]+$")]
-    """Address or host name at which the other nodes reach this one."""
-    listen: Annotated[str, Field(max_length=253, pattern=r"^[^\s/]*$")] = ""
-    """The address to bind, such as 0.0.0.0 or ::, if it differs from the advertised `host`."""
-    database: bool = True
-    """Set to false for a witness, which votes but stores no data."""
-    site: Annotated[str, Field(pattern=SITE)] = ""
-    """The node's location, such as a building or an availability zone."""
-    priority: Annotated[int, Field(ge=-1000, le=1000)] = 0
-    """Among equally advanced replicas, the one with the highest priority is promoted."""
-    never_promote: bool = False
-    """Never make this node primary. It acknowledges writes only when too few others can."""
-    voter: bool = True
-    """Set to false for a read replica that never votes, acknowledges or becomes primary."""
-    passive: bool = False
-    """Set by `primacy node` while the node joins or leaves. It does not acknowledge writes."""
-    upstream: Annotated[str, Field(max_length=32)] = ""
-    """For a cascading replica, the node to replicate from instead of the primary."""
-    base_port: Annotated[int, Field(ge=1, le=65536 - PORTS_PER_NODE)] | None = None
-    """The first of 16 ports reserved for this node. Ports that are not set individually count up
-    from it: rw, ro, api, database, peer, store, clone, pull, peer_router, http."""
-    peer_port: Port = 7101
-    """Port for consensus traffic between nodes."""
-    store_port: Port = 7102
-    """Port for clients of the embedded store."""
-    clone_port: Port = 7103
-    """Port from which new replicas copy the database."""
-    api_port: Port = 7104
-    """Port of the HTTP API."""
-    pull_port: Port = 7105
-    """Port from which replicas receive the log (SQLite only)."""
-    http_port: Port = 7106
-    """Port for SQL over HTTP (SQLite only). If it is taken, the node runs without it."""
-    etcd_port: Port = 7107
-    """Port of the etcd v3 API, if `etcd.enabled` is set."""
-    database_port: Port = 3306
-    """Port of the database server itself."""
-    rw_port: Port = 3307
-    """Read-write port: the router forwards its connections to the primary."""
-    ro_port: Port = 3308
-    """Read-only port: the router forwards its connections to a replica."""
-    peer_router_port: Port = 3309
-    """Port for connections forwarded by the routers of other nodes."""
-    state_dir: str = ""
-    """This node's data directory. The default is its name under `cluster.state_dir`."""
-
-    @model_validator(mode="after")
-    def _derive_ports(self) -> "Node":
-        if not self.voter:
-            self.__dict__["never_promote"] = True
-        if self.base_port is not None:
-            for offset, key in enumerate(PORT_OFFSETS):
-                if key not in self.model_fields_set:
-                    self.__dict__[key] = self.base_port + offset  # The model is frozen.
-        return self
-
-    @property
-    def peer(self) -> Address:
-        return Address(self.host, self.peer_port)
-
-    @property
-    def store(self) -> Address:
-        return Address(self.host, self.store_port)
-
-    @property
-    def clone(self) -> Address:
-        return Address(self.host, self.clone_port)
-
-    @property
-    def database_door(self) -> Address:
-        return Address(self.host, self.database_port)
-
-    @property
-    def rw(self) -> Address:
-        return Address(self.host, self.rw_port)
-
-    @property
-    def ro(self) -> Address:
-        return Address(self.host, self.ro_port)
-
-    @property
-    def peer_router(self) -> Address:
-        return Address(self.host, self.peer_router_port)
-
-    @property
-    def http(self) -> Address:
-        return Address(self.host, self.http_port)
-
-    @property
-    def etcd(self) -> Address:
-        return Address(self.host, self.etcd_port)
-
-    @property
-    def pull(self) -> Address:
-        return Address(self.host, self.pull_port)
 
 
 class Config(Section):
@@ -356,7 +173,7 @@ class Config(Section):
     @property
     def active_nodes(self) -> tuple[NodeId, ...]:
         """The data nodes that count for durability."""
-        return tuple(n for n in self.voters if self.nodes[n].database and not self.nodes[n].passive)
+        return tuple(n for n in self.voters if self.nodes[n].acknowledges)
 
     @property
     def acks(self) -> int:

@@ -1,0 +1,28 @@
+"""The `[durability]` section."""
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from primacy.cluster.policy import AcksWord
+from primacy.config.base import Seconds, Section
+from primacy.replication.pull.acks import AckOn
+
+
+class Durability(Section):
+    """When a write is acknowledged to the client."""
+
+    acks: Annotated[int, Field(ge=0)] | AcksWord = 1
+    """Replicas that must have a write before it is acknowledged: a number, `quorum` (half of the
+    data nodes, rounded down) or `all`."""
+    ack_on: AckOn = "received"
+    """Whether a replica acknowledges once a write is on its disk, or once readers can see it."""
+    on_timeout: Literal["block", "degrade"] = "block"
+    """Without enough replicas, `block` waits and `degrade` switches to asynchronous replication."""
+    timeout_s: Seconds = 10.0
+    """Seconds to wait for replicas before degrading."""
+    degrade_failover: Literal["refuse", "lossy"] = "refuse"
+    """After degrading, `refuse` lets only the same primary return; `lossy` allows a failover and
+    reports the lost transactions."""
+    wait_s: Annotated[float, Field(ge=0, le=3600)] = 3.0
+    """With `acks = 0`, seconds to wait for a failed primary before promoting a replica."""
