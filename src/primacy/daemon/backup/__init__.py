@@ -1,0 +1,1 @@
+"""Runs backups on a node."""

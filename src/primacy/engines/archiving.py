@@ -1,0 +1,130 @@
+"""The interface between backups and a database engine.
+
+The archive stores base backups and chunks of log as opaque byte streams. It compresses, encrypts
+and checks them, and decides which belong to the cluster's history. An engine only produces and
+replays them. All methods block, stream their data, and raise `PrimacyError` or `OSError`.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO, Protocol
+
+from primacy.engines.seed import Report
+from primacy.errors import Conflict
+from primacy.model import Position
+
+CHUNK_BYTES = 16 << 20
+"""A chunk ends at the first convenient place after this many bytes."""
+
+
+class LogPurged(Conflict):
+    """The server no longer has the requested log. The archive restarts with a new base backup."""
+
+
+@dataclass(frozen=True, slots=True)
+class LogPoint:
+    """A position in the log and, if known, the Unix time of the last commit up to it."""
+
+    position: Position
+    time_s: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class BaseInfo:
+    """Describes a base backup, which must be restorable without any archived log."""
+
+    position: Position
+    """The backup contains exactly the transactions up to here."""
+    details: dict[str, str] = field(default_factory=dict)
+    """What the engine needs for a restore, such as the server's version. No credentials."""
+
+
+@dataclass(frozen=True, slots=True)
+class Chunk:
+    """The bytes of one `read_log` call. `data` is valid until the next chunk is requested."""
+
+    after: Position
+    last: Position
+    data: IO[bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """Where a restore stops. If neither field is set, it replays every chunk."""
+
+    sequence: int | None = None
+    """Include the transactions that end at or before this sequence."""
+    time_s: float | None = None
+    """Stop before the first transaction that committed after this Unix time."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoggedTransaction:
+    """An application's transaction, as `primacy backup find` searches and shows it."""
+
+    before: Position
+    """A restore to this position has all earlier transactions, but not this one."""
+    time_s: float
+    statements: tuple[str, ...]
+    """SQL text where the log has it; otherwise summaries such as `DELETE FROM t (3 rows)`."""
+
+
+class BackupSource(Protocol):
+    """The server on this host. `write_base` may run in one thread while another calls the rest."""
+
+    def write_base(self, out: IO[bytes], scratch: Path) -> BaseInfo:
+        """Write a base backup of this replica or primary. `out` has no file descriptor.
+
+        `scratch` is an empty directory beside the data directory, and is removed afterwards.
+        """
+        ...
+
+    def acknowledged(self) -> Position | None:
+        """The primary's last acknowledged position. None derives it from the nodes' statuses."""
+        ...
+
+    def read_log(self, after: Position, until: Position, out: IO[bytes]) -> LogPoint:
+        """Write the primary's log that follows `after`, and return where the chunk ends.
+
+        It ends at `until` at the latest, and may end earlier, for example at a change of epoch.
+        Returning `after` means that nothing was written. `after` is the end of an earlier chunk,
+        possibly read on another node, or an acknowledged position. Called about once a second.
+        Raises `LogPurged` if the log starts later.
+        """
+        ...
+
+    def hold_log(self, after: Position | None) -> None:
+        """Retain the log that follows `after`, across restarts; None releases the hold.
+
+        Called every few seconds on every data node. `after` may lie outside this node's log.
+        """
+        ...
+
+
+class Restorer(Protocol):
+    """Reads what a `BackupSource` wrote. It needs the engine's programs, but no cluster."""
+
+    def restore(
+        self,
+        info: BaseInfo,
+        base: IO[bytes],
+        chunks: Iterator[Chunk],
+        target: Target,
+        output: Path,
+        report: Report,
+    ) -> LogPoint:
+        """Create `output`, durable and fit for `--from`, and return the point that it reached.
+
+        The chunks have no gaps; the first may start before `info.position`. The caller has checked
+        that they cover the target. The parent of `output` is a scratch directory.
+        """
+        ...
+
+    def check(self, output: Path, report: Report) -> str:
+        """Check a scratch restore, and return a summary such as `3 tables`. Raises `Corrupt`."""
+        ...
+
+    def transactions(self, info: BaseInfo, chunks: Iterator[Chunk]) -> Iterator[LoggedTransaction]:
+        """List the transactions in consecutive chunks. `info` describes an earlier base backup."""
+        ...
