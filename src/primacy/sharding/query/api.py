@@ -1,0 +1,58 @@
+"""What the query layer needs from a sharded connection, and what it returns."""
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from primacy.coordination.api import Store
+
+T = TypeVar("T")
+Row = tuple[Any, ...]
+Parameters = Sequence[Any] | Mapping[str, Any] | None
+Description = Sequence[Sequence[Any]]
+
+
+class Request(NamedTuple):
+    """A statement for one shard, in the parameter style of the engine's driver."""
+
+    shard: str
+    sql: str
+    parameters: Parameters = None
+
+
+@dataclass(slots=True)
+class Result:
+    description: Description | None = None
+    rows: Iterable[Row] = ()
+    """A list, or a generator that must be exhausted or closed."""
+    rowcount: int = -1
+    lastrowid: int | None = None
+
+
+class Shards(Protocol):
+    """The sessions of one connection. Every request is checked against the shard's fence."""
+
+    def read(self, requests: Sequence[Request], *, stream: bool = False) -> list[Result]:
+        """Run queries in parallel, one per shard, inside the transaction if there is one.
+
+        Returns only once every shard has answered. With `stream`, rows are fetched in batches.
+        """
+
+    def write(self, requests: Sequence[Request]) -> list[Result]:
+        """Run statements that change or lock rows, one per shard."""
+
+    def atomic(self) -> AbstractContextManager[object]:
+        """Make the enclosed requests take effect together or not at all."""
+
+    def join_ddl(self) -> bool:
+        """Whether DDL can be part of an open transaction. If not, commit that transaction."""
+
+    def autocommit(self, request: Request) -> Result:
+        """Run a statement outside any transaction and without the fence check."""
+
+    def schema_changed(self) -> None:
+        """Raise the map version, after the commit if a transaction is open."""
+
+    def with_store(self, action: Callable[[Store], Awaitable[T]]) -> T:
+        """Run `action` on the store that holds the map, under the database's key prefix."""
