@@ -1,0 +1,1 @@
+"""The shard map: its types, the routing of keys, and its storage."""

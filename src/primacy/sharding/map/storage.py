@@ -1,0 +1,95 @@
+"""Reads, swaps and watches the shard map, which is one key of a `Store`."""
+
+from collections.abc import AsyncIterator, Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from primacy.coordination.api import Compare, Put, Store, Txn, unchanged
+from primacy.errors import Compacted, Corrupt, NotFound, Rejected
+from primacy.model import Revision
+from primacy.sharding.map.model import FORMAT, ShardMap
+
+PREFIX = "sharding/"
+MAP_KEY = f"{PREFIX}map"
+MAP_BYTES_MAX = 500_000
+
+
+async def read_map(store: Store) -> ShardMap:
+    """Return the current map, or raise `NotFound`."""
+    return (await read_for_swap(store))[0]
+
+
+async def read_for_swap(store: Store) -> tuple[ShardMap, Revision]:
+    for item in (await store.range(MAP_KEY)).items:
+        return _decode(item.value), item.mod
+    raise NotFound(
+        "this database is not sharded",
+        hint="Register a first shard with `primacy shard add`, or run `primacy up --shards 2`.",
+    )
+
+
+async def swap_map(
+    store: Store, changed: ShardMap, revision: Revision, *conditions: Compare
+) -> ShardMap | None:
+    """Store `changed` with the next version. Return None if the map is no longer at `revision`."""
+    changed = replace(changed, version=changed.version + 1)
+    if len(value := msgspec.json.encode(changed)) > MAP_BYTES_MAX:
+        raise Rejected(
+            f"the shard map would exceed {MAP_BYTES_MAX} bytes", hint="Merge ranges or drop tables."
+        )
+    txn = Txn((unchanged(MAP_KEY, revision), *conditions), (Put(MAP_KEY, value),))
+    return changed if (await store.txn(txn)).is_success else None
+
+
+async def update_map(store: Store, change: Callable[[ShardMap], ShardMap]) -> ShardMap:
+    """Apply `change`, again if another writer came first. An equal result is not written."""
+    while True:
+        current, revision = await read_for_swap(store)
+        if (changed := change(current)) == current:
+            return current
+        if stored := await swap_map(store, changed, revision):
+            return stored
+
+
+async def reopen(store: Store, version: int) -> ShardMap:
+    """Raise the map to `version`, which reopens a shard that was closed for a cutover.
+
+    This is always safe: the mover's swap then fails, and it tries again.
+    """
+    while True:
+        current, revision = await read_for_swap(store)
+        if current.version >= version:
+            return current
+        if current.version + 1 < version:
+            raise Corrupt(
+                f"a shard needs map version {version}, but the store has {current.version}",
+                hint="The store has lost changes. Restore the latest shard map.",
+            )
+        await swap_map(store, current, revision)
+
+
+async def watch_map(store: Store) -> AsyncIterator[ShardMap]:
+    """Yield the current map, if there is one, and then each new version."""
+    while True:
+        found = await store.range(MAP_KEY)
+        for item in found.items:
+            yield _decode(item.value)
+        try:
+            async with store.watch(MAP_KEY, from_revision=Revision(found.revision + 1)) as batches:
+                async for batch in batches:
+                    if batch.changes and (latest := batch.changes[-1].after):
+                        yield _decode(latest.value)
+        except Compacted:
+            continue
+
+
+def _decode(value: bytes) -> ShardMap:
+    try:
+        found = msgspec.json.decode(value, type=ShardMap)
+    except msgspec.DecodeError as error:
+        hint = f"Check the store's key {MAP_KEY}, or upgrade primacy."
+        raise Corrupt(f"the shard map cannot be read: {error}", hint=hint) from error
+    if found.format > FORMAT:
+        raise Rejected(f"the shard map has format {found.format}", hint="Upgrade primacy.")
+    return found

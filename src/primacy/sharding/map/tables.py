@@ -1,0 +1,59 @@
+"""Changes to the tables of a shard map."""
+
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from primacy.errors import Rejected
+from primacy.sharding.map.keys import key_type
+from primacy.sharding.map.model import ORDERED_SCHEMES, Keyspace, ShardMap, Table
+from primacy.sharding.map.ranges import Span, assign, single_key
+
+
+def with_schema(current: ShardMap, found: Iterable[Table]) -> ShardMap:
+    """Record the columns of all existing tables. A dropped table keeps its declaration."""
+    declared = {
+        name: replace(table, columns=(), primary_key=(), key_type=None)
+        for name, table in current.tables.items()
+        if table.scheme != "unsharded"
+    }
+    changed = replace(current, tables=declared)
+    for table in found:
+        old = current.table(table.name) or table
+        new = replace(table, scheme=old.scheme, key=old.key, keyspace=old.keyspace)
+        changed = with_table(changed, new)
+    return changed
+
+
+def with_table(current: ShardMap, table: Table) -> ShardMap:
+    """Add or replace a table. Raises `Rejected` if its key column is missing or unsuitable."""
+    keyspaces = current.keyspaces
+    if table.is_sharded and table.columns:
+        table = _with_key_type(current.engine, table)
+        if (keyspace := keyspaces[table.keyspace]).pending:
+            keyspaces = keyspaces | {table.keyspace: _placed(keyspace, table, keyspace.pending)}
+    old = current.table(table.name)
+    others = {name: each for name, each in current.tables.items() if each is not old}
+    return replace(current, tables=others | {table.name: table}, keyspaces=keyspaces)
+
+
+def _with_key_type(engine: str, table: Table) -> Table:
+    matches = [each for each in table.columns if each.name.lower() == table.key.lower()]
+    if not matches:
+        raise Rejected(
+            f"the table {table.name} has no column {table.key!r} to use as its shard key",
+            hint=f"Its columns are {', '.join(each.name for each in table.columns)}.",
+        )
+    column = next((each for each in matches if each.name == table.key), matches[0])
+    if column.is_generated:
+        raise Rejected(f"{column.name} is a generated column", hint="Choose another shard key.")
+    return replace(table, key=column.name, key_type=key_type(engine, column.type, column.collation))
+
+
+def _placed(keyspace: Keyspace, table: Table, keys: Sequence[tuple[str, str]]) -> Keyspace:
+    for position, shard, key in sorted((table.position(key), shard, key) for key, shard in keys):
+        if table.scheme in ORDERED_SCHEMES:
+            keyspace = assign(keyspace, Span(position, None, shard, key))
+        else:
+            keyspace = assign(keyspace, single_key(position, shard, key))
+    return keyspace

@@ -1,0 +1,120 @@
+"""The URL of a sharded database: `primacy+shards://[USER]:SECRET@/ENGINE?store=STORE_URL`.
+
+With a user, SECRET is that user's password on every shard. Without one, it is the key that decrypts
+the passwords with which the shards were registered. Further options are passed on to each shard.
+"""
+
+import hashlib
+import hmac
+import re
+import secrets
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+from urllib.parse import parse_qsl, quote, unquote, urlencode
+
+from primacy.coordination.url import URL_CHARACTERS_MAX, parse_url
+from primacy.errors import Rejected
+from primacy.sharding.map.model import Shard
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+SCHEME = "primacy+shards"
+SHARD_SCHEMES = {
+    "sqlite": ("primacy",),
+    "postgresql": ("postgresql", "postgres"),
+    "mariadb": ("mysql", "mariadb"),
+    "mysql": ("mysql",),
+}
+_NONCE_BYTES = 12
+_URL = re.compile(r"([\w+]+)://(?:([^:/?]*)(?::([^/?]*))?@)?([^?@\s]*)(?:\?(\S*))?")
+
+
+@dataclass(frozen=True, slots=True)
+class ShardedUrl:
+    engine: str
+    store: str = field(repr=False)
+    user: str = ""
+    secret: str = field(default="", repr=False)
+    options: Mapping[str, str] = field(default_factory=dict, repr=False)
+
+    @classmethod
+    def parse(cls, text: str) -> "ShardedUrl":
+        """Raises `Rejected`, without repeating the URL."""
+        scheme, user, secret, place, options = _split(text)
+        engine = place.removeprefix("/")
+        if not scheme.startswith(SCHEME) or engine not in SHARD_SCHEMES or "store" not in options:
+            raise Rejected(
+                "this is not the URL of a sharded database",
+                hint=f"`primacy shard url` prints it: {SCHEME}://:KEY@/ENGINE?store=STORE_URL.",
+            )
+        store = options.pop("store")
+        parse_url(store).require_store()
+        return cls(engine, store, user, secret, options)
+
+    def render(self) -> str:
+        """The URL with its credentials."""
+        options = {"store": self.store, **self.options}
+        return _join(SCHEME, self.user, self.secret, f"/{self.engine}", options)
+
+    def shard_url(self, shard: Shard) -> str:
+        """The URL, with credentials, that the engine's driver connects to."""
+        scheme, user, password, place, options = _split(shard.url)
+        if self.user:
+            user, password = self.user, self.secret
+            options = {k: v for k, v in options.items() if k not in ("tls_cert", "tls_key")}
+        elif shard.sealed_password:
+            password = self._unseal(shard)
+        return _join(scheme, user, password, place, options | dict(self.options))
+
+    def new_shard(self, name: str, url: str) -> Shard:
+        """Describe the cluster at `url` for the map, with its password encrypted."""
+        scheme, user, password, place, options = _split(url)
+        if scheme not in (allowed := SHARD_SCHEMES[self.engine]):
+            raise Rejected(
+                f"a {scheme}:// URL cannot be a shard of this {self.engine} database",
+                hint=f"All shards run the same engine. Give a {allowed[0]}:// URL.",
+            )
+        password = options.pop("password", password)
+        public, sealed = _join(allowed[0], user, "", place, options), b""
+        if password:
+            nonce = secrets.token_bytes(_NONCE_BYTES)
+            sealed = nonce + self._cipher().encrypt(nonce, password.encode(), public.encode())
+        return Shard(name=name, url=public, sealed_password=sealed)
+
+    def _unseal(self, shard: Shard) -> str:
+        from cryptography.exceptions import InvalidTag
+
+        nonce, sealed = shard.sealed_password[:_NONCE_BYTES], shard.sealed_password[_NONCE_BYTES:]
+        try:
+            return self._cipher().decrypt(nonce, sealed, shard.url.encode()).decode()
+        except InvalidTag:
+            raise Rejected(
+                f"the key in the URL does not decrypt the password of shard {shard.name}",
+                hint="Use the URL that `primacy shard url` prints, or give USER:PASSWORD.",
+            ) from None
+
+    def _cipher(self) -> "AESGCM":
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        return AESGCM(hashlib.sha256(self.secret.encode()).digest())
+
+
+def map_key(cluster_secret: bytes) -> str:
+    """Derive the URL's key from the secret of the cluster whose store holds the map."""
+    return hmac.new(cluster_secret, b"shard-map", "sha256").hexdigest()[:32]
+
+
+def _split(url: str) -> tuple[str, str, str, str, dict[str, str]]:
+    found = _URL.fullmatch(url.strip()) if len(url) <= URL_CHARACTERS_MAX else None
+    if found is None:
+        raise Rejected("the URL is malformed", hint="Percent-encode special characters.")
+    scheme, user, password, place, query = found.groups("")
+    return scheme, unquote(user), unquote(password), place, dict(parse_qsl(query))
+
+
+def _join(scheme: str, user: str, password: str, place: str, options: Mapping[str, str]) -> str:
+    login = quote(user, safe="") + (f":{quote(password, safe='')}" if password else "")
+    query = urlencode(options, safe=":/,=" if scheme == SCHEME else ":/,", quote_via=quote)
+    return f"{scheme}://{login}{'@' * bool(login)}{place}{'?' * bool(query)}{query}"
