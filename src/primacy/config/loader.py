@@ -23,6 +23,8 @@ from primacy.errors import NotFound, Rejected
 from primacy.textfile import read_text
 
 CONFIG_NAME = "primacy.toml"
+FIRST_MEMBER = "default"
+"""In a directory with several local clusters, a link to the one that commands use."""
 LOCAL_DIRECTORY = ".primacy"
 CONFIG_VARIABLE = "PRIMACY_CONFIG"
 CONFIG_BYTES_MAX = 1 << 20
@@ -32,6 +34,8 @@ CONFIG_BYTES_MAX = 1 << 20
 def path_of(given: Path | None) -> Path:
     """Return the given path, else $PRIMACY_CONFIG, else ./primacy.toml, else `primacy up`'s."""
     here, local = Path(CONFIG_NAME), Path(LOCAL_DIRECTORY, CONFIG_NAME)
+    if not local.exists():
+        local = Path(LOCAL_DIRECTORY, FIRST_MEMBER, CONFIG_NAME).resolve()
     default = local if local.exists() and not here.exists() else here
     return given or Path(os.environ.get(CONFIG_VARIABLE, default))
 

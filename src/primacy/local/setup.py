@@ -21,6 +21,8 @@ from primacy.runtime.processes import ProcessName
 
 MARKER = "local-cluster"
 """The file that distinguishes a local cluster's directory from a real deployment's."""
+GROUP_MARKER = "local-group.json"
+"""The file that marks a directory with several local clusters."""
 
 
 def is_local(directory: Path) -> bool:
@@ -91,7 +93,7 @@ def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Re
             f"processes of a deleted cluster are still running in {directory}",
             hint="Stop them with `primacy down` first.",
         )
-    for name in (CONFIG_NAME, *options.names):
+    for name in (CONFIG_NAME, GROUP_MARKER, *options.names):
         if (directory / name).exists():
             raise Rejected(
                 f"{directory / name} exists and does not belong to a local cluster",

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
+from primacy.cli.commands.local_group import down_group, member_and_node, up_group
 from primacy.cli.format import complain, say, say_json
 from primacy.cli.options import (
     ConsensusOption,
@@ -25,6 +26,7 @@ from primacy.errors import Rejected
 from primacy.local.cluster import TIMEOUT_S, Cluster
 from primacy.local.engines import local_engine
 from primacy.local.external_store import check_store
+from primacy.local.group import read_group
 from primacy.local.options import ClusterOptions, merged, nested
 from primacy.local.processes import kill_all
 from primacy.local.setup import existing, is_local, orphans, prepared
@@ -95,8 +97,16 @@ def up(
     )
     if store is not None:
         run_to_end(check_store(store))
+    root = _directory(directory)
+    if record := read_group(root):
+        up_group(root, record, None, options, timeout_s=timeout_s, as_json=as_json)
+    else:
+        _up_cluster(root, options, timeout_s=timeout_s, as_json=as_json)
+
+
+def _up_cluster(root: Path, options: ClusterOptions, *, timeout_s: float, as_json: bool) -> None:
     processes = prepared(
-        _directory(directory), options, partitions=False, progress=progress_printer(), warn=complain
+        root, options, partitions=False, progress=progress_printer(), warn=complain
     )
     cluster = Cluster(processes, timeout_s=timeout_s, progress=progress_printer("waiting: "))
     lock = lock_directory(cluster.directory)  # A second `up` would start each agent twice.
@@ -129,6 +139,15 @@ def down(
 ) -> None:
     """Stop the cluster that `primacy up` started, or one of its nodes. Data is kept."""
     root = _directory(directory)
+    if record := read_group(root):
+        if node is None:
+            down_group(root, record, kill=kill, as_json=as_json)
+            return
+        root, node = member_and_node(root, record, node)
+    _down_cluster(root, node, kill=kill, as_json=as_json)
+
+
+def _down_cluster(root: Path, node: str | None, *, kill: bool, as_json: bool) -> None:
     try:
         processes = existing(root)
     except Rejected:
@@ -164,6 +183,8 @@ def down(
 def _directory(given: Path | None) -> Path:
     """Default to the local cluster that the other commands would use."""
     current = path_of(None).parent
+    if given is None and is_local(current) and read_group(current.resolve().parent):
+        return current.resolve().parent
     return (given or (current if is_local(current) else Path(LOCAL_DIRECTORY))).resolve()
 
 

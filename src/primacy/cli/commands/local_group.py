@@ -1,0 +1,90 @@
+"""`primacy up` and `primacy down` for a directory that holds several clusters."""
+
+import shlex
+from pathlib import Path
+
+from primacy.cli.format import complain, say, say_json
+from primacy.cli.options import run_to_end
+from primacy.cli.progress import progress_printer
+from primacy.config import CONFIG_VARIABLE, path_of
+from primacy.errors import NotFound
+from primacy.local.group import Group, GroupRecord
+from primacy.local.options import ClusterOptions
+
+
+def up_group(
+    root: Path,
+    record: GroupRecord,
+    count: int | None,
+    options: ClusterOptions,
+    *,
+    timeout_s: float,
+    as_json: bool,
+) -> None:
+    group = Group(root, record, timeout_s=timeout_s, progress=progress_printer("waiting: "))
+    group.prepare(count, options, warn=complain)
+    was_running = bool(_running(group))
+    if not as_json:
+        say(f"Starting the {record.kind} {', '.join(group.members)} in {root} ...")
+    try:
+        group.start(options.nodes)
+    except BaseException:
+        if not was_running:
+            group.close()
+        raise
+    if as_json:
+        say_json(group.describe())
+    else:
+        _introduce(group)
+
+
+def down_group(root: Path, record: GroupRecord, *, kill: bool, as_json: bool) -> None:
+    group = Group(root, record)
+    group.open()
+    running = _running(group)
+    if not kill:
+        for member in reversed(group.members.values()):
+            run_to_end(member.processes.shut_down(member.processes.nodes))
+    group.close()
+    if as_json:
+        say_json({"stopped": list(running), "config": str(group.first.config_path)})
+    elif running:
+        say(f"{'Killed' if kill else 'Stopped'} {', '.join(running)}. The data is kept.")
+    else:
+        say(f"The {record.kind} are not running.")
+
+
+def member_and_node(root: Path, record: GroupRecord, text: str) -> tuple[Path, str | None]:
+    """Parse MEMBER or MEMBER/NODE into the member's directory and the node."""
+    member, _, node = text.partition("/")
+    if member not in record.members:
+        raise NotFound(
+            f"{member!r} is not one of the {record.kind} {', '.join(record.members)}",
+            hint=f"Name one of them, or a node as in --node {record.members[0]}/a.",
+        )
+    return root / member, node or None
+
+
+def _running(group: Group) -> list[str]:
+    return [
+        f"{name}/{node}"
+        for name, member in group.members.items()
+        for node in member.processes.nodes
+        if member.processes.all_of(node)
+    ]
+
+
+def _introduce(group: Group) -> None:
+    facts = group.describe()
+    members = facts.pop(group.record.kind)
+    say(f"The {group.record.kind} are ready.\n")
+    for key, value in facts.items():
+        say(f"  {key:<13}  {value}")
+    for name, member in members.items():
+        say(f"\n  {name}: {member['url']}\n  {'':<{len(name)}}  {member['config']}")
+    say("\nTry next:")
+    if path_of(None).resolve() != group.first.config_path:
+        say(f"  export {CONFIG_VARIABLE}={shlex.quote(str(group.first.config_path))}")
+    steps = {**group.kind.NEXT_STEPS, "primacy down": "stop everything and keep the data"}
+    for command, purpose in steps.items():
+        say(f"  {command:<{max(map(len, steps))}}  # {purpose}")

@@ -1,0 +1,217 @@
+"""Several local clusters under one directory, such as the shards of one database.
+
+Each member is an ordinary local cluster in a subdirectory. The module `primacy.local.KIND` says how
+the members of that kind of group work together; see `GroupKind`.
+"""
+
+import importlib
+import os
+import tempfile
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Literal, Protocol, cast
+
+import msgspec
+
+from primacy.config import CONFIG_NAME
+from primacy.config.loader import FIRST_MEMBER
+from primacy.errors import Corrupt, Rejected
+from primacy.local.cluster import TIMEOUT_S, Cluster
+from primacy.local.options import ClusterOptions, merged
+from primacy.local.setup import GROUP_MARKER, existing, is_local, planned_config, prepared
+from primacy.runtime.files import lock_directory, replace_file
+
+MEMBERS_MAX = 16
+
+Kind = Literal["shards", "sites"]
+
+
+class GroupKind(Protocol):
+    """The contents of the module that implements a kind of group."""
+
+    NEXT_STEPS: Mapping[str, str]
+    """Commands that `primacy up` suggests, each with its purpose."""
+
+    def member_name(self, index: int) -> str: ...
+
+    def member_options(self, name: str, options: ClusterOptions) -> ClusterOptions:
+        """Adjust or refuse the options of a member that is about to be created."""
+
+    def join(self, group: "Group", new: list[str]) -> None:
+        """Connect the running members `new` to the others. Repeated if it was interrupted."""
+
+    def describe(self, group: "Group") -> dict[str, Any]:
+        """Return further fields for `primacy up --json`."""
+
+
+class GroupRecord(msgspec.Struct, kw_only=True):
+    """The contents of the marker file."""
+
+    kind: Kind
+    members: list[str] = []
+    joined: list[str] = []
+    parameters: dict[str, str] = {}
+    """Options of the kind, such as a topology."""
+    nodes: int | None = None
+    settings: dict[str, Any] = {}
+    """What the group was created with. Members that are added later get the same."""
+
+
+class Group:
+    """The clusters of one group. Not thread-safe."""
+
+    def __init__(
+        self,
+        directory: Path,
+        record: GroupRecord,
+        *,
+        timeout_s: float = TIMEOUT_S,
+        progress: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self.directory, self.record = directory, record
+        self.timeout_s, self.progress = timeout_s, progress
+        self.kind = cast("GroupKind", importlib.import_module(f"primacy.local.{record.kind}"))
+        self.members: dict[str, Cluster] = {}
+
+    @property
+    def first(self) -> Cluster:
+        """The member that commands use when they are given no configuration file."""
+        return next(iter(self.members.values()))
+
+    @property
+    def url(self) -> str:
+        """The URL of the whole group if it has one, and otherwise of its first member."""
+        return str(self.kind.describe(self).get("url") or self.first.url)
+
+    def describe(self) -> dict[str, Any]:
+        """Return what `primacy up --json` prints."""
+        members = {name: member.describe() for name, member in self.members.items()}
+        return {**self.kind.describe(self), self.record.kind: members}
+
+    def open(self) -> None:
+        """Find the existing members without starting them."""
+        for name in self.record.members:
+            self.members[name] = Cluster(existing(self.directory / name))
+
+    def prepare(
+        self,
+        count: int | None,
+        options: ClusterOptions,
+        *,
+        partitions: bool = False,
+        warn: Callable[[str], None] = warnings.warn,
+    ) -> None:
+        """Open the members, and create more until there are `count`."""
+        record = self.record
+        count = len(record.members) if count is None else count
+        if not (least := max(1, len(record.members))) <= count <= MEMBERS_MAX:
+            raise Rejected(
+                f"{self.directory} cannot have {count} {record.kind}",
+                hint=f"Choose {least} to {MEMBERS_MAX}.",
+            )
+        if not record.members:
+            record.settings = replace(options, source=None).requested()
+        record.nodes = options.nodes or record.nodes
+        for name in map(self.kind.member_name, range(count)):
+            path = self.directory / name
+            wanted = options if is_local(path) else self._new_options(name, options)
+            processes = prepared(
+                path, wanted, partitions=partitions, progress=self.progress, warn=warn
+            )
+            self.members[name] = Cluster(
+                processes, timeout_s=self.timeout_s, progress=self.progress
+            )
+            if name not in record.members:
+                record.members.append(name)
+                self._save()
+
+    def start(self, nodes: int | None = None) -> None:
+        """Start all nodes that are down, resize the members to `nodes`, and connect new ones."""
+        lock = lock_directory(self.directory)
+        try:
+            for member in self.members.values():
+                member.start(wait=False)
+            for member in self.members.values():
+                member.wait_until_ready()
+                member.resize(nodes)
+            if new := [name for name in self.members if name not in self.record.joined]:
+                self.kind.join(self, new)
+                self.record.joined += new
+            self._save()
+        finally:
+            os.close(lock)
+
+    def close(self) -> None:
+        """Kill every process of every member. The files are kept."""
+        with ExitStack() as stack:
+            for member in self.members.values():
+                stack.callback(member.close)
+
+    def _new_options(self, name: str, options: ClusterOptions) -> ClusterOptions:
+        settings = merged(self.record.settings, options.settings)
+        store = settings.get("store", {}).get("url")
+        prefix = settings.get("cluster", {}).get("name") or (store and options.unique_name)
+        settings = merged(settings, {"cluster": {"name": f"{prefix}-{name}" if prefix else name}})
+        source = None if self.members else options.source
+        wanted = replace(options, nodes=self.record.nodes, source=source, settings=settings)
+        engine = planned_config(self.directory / name, wanted).cluster.engine
+        return self.kind.member_options(name, replace(wanted, engine=engine))
+
+    def _save(self) -> None:
+        replace_file(self.directory / GROUP_MARKER, [msgspec.json.encode(self.record)])
+        if not (link := self.directory / FIRST_MEMBER).is_symlink():
+            link.symlink_to(self.record.members[0])
+
+
+def read_group(directory: Path) -> GroupRecord | None:
+    """Return the record of the group in `directory`, if there is one."""
+    path = directory / GROUP_MARKER
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=GroupRecord)
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError as error:
+        hint = "Each subdirectory is a cluster that can be started and stopped with --dir."
+        raise Corrupt(f"{path} is damaged: {error}", hint=hint) from error
+
+
+def group_record(directory: Path, kind: Kind, parameters: Mapping[str, str]) -> GroupRecord:
+    """Return the existing record, which must match the arguments, or a new one."""
+    hint = "Leave the option out, or choose another directory with --dir."
+    if (directory / CONFIG_NAME).exists():
+        raise Rejected(f"{directory} already holds a single cluster, without {kind}", hint=hint)
+    record = read_group(directory) or GroupRecord(kind=kind, parameters=dict(parameters))
+    if record.kind != kind:
+        raise Rejected(f"{directory} already holds {record.kind}", hint=hint)
+    for key, value in parameters.items():
+        if record.parameters.get(key) != value:
+            raise Rejected(f"the {kind} in {directory} have a different {key}", hint=hint)
+    return record
+
+
+@contextmanager
+def local_group(
+    kind: Kind,
+    count: int,
+    *,
+    directory: str | Path | None = None,
+    partitions: bool = False,
+    parameters: Mapping[str, str] | None = None,
+    **options: Any,
+) -> Iterator[Group]:
+    """Run `count` clusters for a `with` block. The other arguments are as for `local_cluster`."""
+    timeout_s = options.pop("timeout_s", TIMEOUT_S)
+    wanted = ClusterOptions(**options)
+    with ExitStack() as stack:
+        if directory is None:
+            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="primacy-"))
+            Path(directory).chmod(0o755)
+        root = Path(directory).resolve()
+        group = Group(root, group_record(root, kind, parameters or {}), timeout_s=timeout_s)
+        stack.callback(group.close)
+        group.prepare(count, wanted, partitions=partitions)
+        group.start(wanted.nodes)
+        yield group
