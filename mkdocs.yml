@@ -17,6 +17,7 @@ nav:
   - Applications:
       - guides/driver.md
       - guides/existing-data.md
+      - guides/changes.md
       - guides/frameworks.md
       - guides/libsql.md
       - guides/local-reads.md

@@ -12,10 +12,16 @@ if TYPE_CHECKING:  # Imported when asked for: the guard imports this package and
     from primacy.coordination.fencing import fence as fence
     from primacy.driver import Connection
     from primacy.driver.aio import AsyncConnection
+    from primacy.driver.feed import PositionLost as PositionLost
+    from primacy.driver.feed import PositionPurged as PositionPurged
+    from primacy.driver.feed import changes as changes
     from primacy.local.cluster import Cluster
 
 __all__ = [
     "FENCE_TABLE",
+    "PositionLost",
+    "PositionPurged",
+    "changes",
     "connect",
     "connect_async",
     "election",
@@ -64,6 +70,10 @@ def __getattr__(name: str) -> Any:
         from importlib import import_module
 
         return getattr(import_module(f"primacy.coordination.{_COORDINATION[name]}"), name)
+    if name in ("changes", "PositionLost", "PositionPurged"):
+        from primacy.driver import feed
+
+        return getattr(feed, name)
     if (
         name[:1].isupper()
         or name.startswith(("register_", "sqlite_"))

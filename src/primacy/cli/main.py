@@ -48,6 +48,7 @@ SECTIONS = {
         "report": "report",
         "jobs": "jobs",
         "log": "log",
+        "changes": "changes",
     },
     "Operate": {
         "switchover": "requests",

@@ -10,6 +10,7 @@ from pathlib import Path
 from primacy.clock import Clock
 from primacy.engines.sqlite.server.control_handler import ControlHandler
 from primacy.engines.sqlite.server.control_listener import ControlListener
+from primacy.engines.sqlite.server.feed import FeedServer
 from primacy.engines.sqlite.server.listener import SqlListener
 from primacy.engines.sqlite.server.local_publisher import LocalPublisher
 from primacy.engines.sqlite.server.readers import Readers
@@ -137,6 +138,7 @@ class SqliteServer:
             limits=spec.limits,
             clock=self._clock,
             spawn=self._tasks.create_task,
+            feed=FeedServer(log, state, self._clock),
         )
         self._door = SqlListener(
             spec, self._users(), around, nonce=secrets.token_bytes, events=self._events

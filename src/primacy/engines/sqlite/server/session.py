@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from primacy.clock import Clock
 from primacy.engines.sqlite.server.cursors import Cursor
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
+from primacy.engines.sqlite.server.feed import FeedServer, is_feed_request
 from primacy.engines.sqlite.server.jobs import Answer, Job, Left
 from primacy.engines.sqlite.server.pipeline import Pipeline
 from primacy.engines.sqlite.server.readers import Page, Readers
@@ -68,6 +69,7 @@ class SessionContext:
     clock: Clock
     spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
     """A task that the server owns. Any: what asyncio itself says of a coroutine."""
+    feed: FeedServer | None = None
 
 
 _NONE, _WRITE, _READ = Access.NONE, Access.WRITE, Access.READ
@@ -219,7 +221,9 @@ class Session:
             self._submit(run)
 
     def _run_alone(self, run: Run) -> None:
-        if run.is_read or run.describe or (not run.key and may_read(run)):
+        if self._around.feed is not None and is_feed_request(run):
+            self._start(self._read_feed(self._around.feed, run))
+        elif run.is_read or run.describe or (not run.key and may_read(run)):
             self._start(self._read(run))
         else:
             self._submit(run)
@@ -357,6 +361,13 @@ class Session:
         if reader.client.state != self._state:
             self._state = reader.client.state
         self._give_page(number, page, token)
+
+    async def _read_feed(self, feed: FeedServer, run: Run) -> None:
+        if self._around.state.pipeline is None:
+            self._answer(self._not_primary(run.number))
+            return
+        page = await feed.answer(run, is_read_only=self._is_read_only)
+        self._give_page(run.number, Page([(page,)], columns=["page"]), "")
 
     def _end_read(self, number: int) -> None:
         self._cursor.close()

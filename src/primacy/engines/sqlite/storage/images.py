@@ -37,7 +37,7 @@ class Images(Enum):
     """Its key alone."""
 
 
-class TableMap(msgspec.Struct, frozen=True, array_like=True):
+class TableMap(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The table that `number` means in this step."""
 
     number: int
@@ -49,6 +49,8 @@ class TableMap(msgspec.Struct, frozen=True, array_like=True):
     """Generated columns: in the image, never written."""
     alias: int | None
     """The column that is the rowid (INTEGER PRIMARY KEY)."""
+    primary: tuple[int, ...] = ()
+    """The columns of any other primary key, for the change feed. Older releases ignore it."""
 
 
 class Insert(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=INSERT):

@@ -142,6 +142,7 @@ def _table(
         key=tuple(cid for _, cid in keys) if is_without_rowid else (),
         stored=tuple(cid for _, _, _, cid, _, _, _, hidden in columns if hidden == 3),
         alias=alias,
+        primary=() if is_without_rowid or alias is not None else tuple(cid for _, cid in keys),
     )
     return Table(
         name=name,

@@ -1,0 +1,230 @@
+"""Reads the change feed of a SQLite cluster. See `docs/guides/changes.md`."""
+
+import re
+import time
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from typing import Any, Literal, Self, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from primacy.driver.connection import Connection, connect
+from primacy.driver.exceptions import (
+    Conflict,
+    NotSupportedError,
+    StatementRefused,
+    Unavailable,
+    misused,
+)
+from primacy.engines.sqlite.storage import images
+from primacy.engines.sqlite.storage.images import TableMap, Value
+from primacy.errors import Rejected
+from primacy.sqlwire.feed import NOW, OLDEST, READ, Gap, Page, Piece, Request, parse_position
+
+WAIT_S = 1.0
+RETRY_PAUSE_S = 0.2
+
+_INTERNAL_SQL = re.compile(r'(?:[A-Z]+ )+"?_primacy_')
+_ANSWERS: "msgspec.msgpack.Decoder[Page | Gap]" = msgspec.msgpack.Decoder(Page | Gap)
+
+
+class PositionPurged(Conflict):
+    """The log no longer holds the changes after the position."""
+
+
+class PositionLost(Conflict):
+    """The position belongs to another cluster, or to writes that a failover or restore gave up."""
+
+
+class Change(msgspec.Struct, frozen=True, gc=False):
+    """One changed row, or a statement whose rows are not in the log."""
+
+    op: Literal["insert", "update", "delete", "schema", "statement"]
+    table: str | None = None
+    key: dict[str, Value] | None = None
+    """The primary key, or else the rowid. For an update, it is the key before the change."""
+    old: dict[str, Value] | None = None
+    new: dict[str, Value] | None = None
+    sql: str | None = None
+    parameters: list[Value] | dict[str, Value] | None = None
+    position: str = ""
+    """Pass it as `after` to continue with the next change."""
+    transaction: str = ""
+    commit_time_us: int = 0
+    is_last: bool = False
+    """Whether this is the last change of its transaction that the feed delivers."""
+
+
+class ChangeFeed:
+    """An iterator of changes, with a connection of its own. `changes` opens one.
+
+    After it has stopped or raised an error, iterating again continues from `position`.
+    """
+
+    def __init__(
+        self, connection: Connection, after: str, *, follow: bool, tables: Iterable[str]
+    ) -> None:
+        self.position = read_page(connection, Request(NOW)).position if after == NOW else after
+        """Everything up to here has been delivered."""
+        self._connection = connection
+        self._follow = follow
+        self._tables = {name.lower() for name in ([tables] if isinstance(tables, str) else tables)}
+        self._changes = self._read()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change:
+        try:
+            change = next(self._changes)
+        except BaseException:
+            self._changes = self._read()
+            raise
+        self.position = change.position
+        return change
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _read(self) -> Iterator[Change]:
+        """Hold one change back, until it is known whether its transaction has another."""
+        held: Change | None = None
+        skip = 0 if self.position == OLDEST else parse_position(self.position).delivered
+        for page in self._pages():
+            for piece in page.pieces:
+                for change in self._wanted(piece, skip):
+                    if held is not None:
+                        yield held
+                    held = change
+                skip = 0
+                if piece.is_last and held is not None:
+                    yield replace(held, position=piece.position, is_last=True)
+                    held = None
+            if held is None:
+                self.position = page.position
+
+    def _wanted(self, piece: Piece, skip: int) -> Iterator[Change]:
+        for count, change in enumerate(changes_in(piece.payload), 1):
+            name = change.table
+            if count > skip and (not self._tables or name is None or name.lower() in self._tables):
+                yield replace(
+                    change,
+                    position=f"{piece.position}+{count}",
+                    transaction=piece.transaction,
+                    commit_time_us=piece.commit_time_us,
+                )
+
+    def _pages(self) -> Iterator[Page]:
+        after, end = self.position, 0
+        while True:
+            try:
+                page = read_page(self._connection, Request(after, WAIT_S if self._follow else 0.0))
+            except Unavailable:
+                if not self._follow:
+                    raise
+                time.sleep(RETRY_PAUSE_S)  # noqa: TID251 - in the application's thread.
+                continue
+            yield page
+            after, end = page.position, end or parse_position(page.newest).record
+            is_whole = not page.pieces or page.pieces[-1].is_last
+            if not self._follow and is_whole and parse_position(after).record >= end:
+                return
+
+
+def changes(
+    url: str,
+    after: str | None = None,
+    *,
+    follow: bool = False,
+    tables: Iterable[str] = (),
+    **options: Any,
+) -> ChangeFeed:
+    """Iterate over the acknowledged changes of a SQLite cluster, in commit order.
+
+    `after` is the position of a change, a connection's token, or "now"; by default the feed starts
+    at the oldest change in the log. It stops at the present, unless `follow` is set: then it waits
+    for more, also while the cluster has no primary. `tables` limits the row changes to those
+    tables. Other options are those of `connect`.
+
+    Iterating raises `PositionPurged` or `PositionLost` if the feed cannot continue from `after`.
+    """
+    after = (after or "").strip() or OLDEST
+    if after not in (OLDEST, NOW):
+        try:
+            parse_position(after)
+        except Rejected as error:
+            raise misused(error) from None
+    connection = connect(url, **options | {"target": "primary", "local": ""})
+    try:
+        return ChangeFeed(connection, after, follow=follow, tables=tables)
+    except BaseException:
+        connection.close()
+        raise
+
+
+def read_page(connection: Connection, request: Request) -> Page:
+    """Fetch one page of undecoded changes. The connection must not be in a transaction."""
+    connection.token = ""  # The request's position is checked instead.
+    try:
+        (answer,) = connection.execute(READ, (images.encode(request),)).fetchone()
+    except StatementRefused as error:
+        if "no such function" not in error.what:
+            raise
+        what = "the server's release has no change feed"
+        raise NotSupportedError(what, hint="Upgrade the cluster.") from None
+    page = _ANSWERS.decode(answer)
+    if isinstance(page, Page):
+        return page
+    again = "Copy the data again and continue from the position of the copy."
+    if page.is_purged:
+        raise PositionPurged(page.what, hint=f"{again} To keep more, raise sqlite.log_keep_mb.")
+    raise PositionLost(
+        page.what, hint=f"It is from another cluster, or was lost in a failover or restore. {again}"
+    )
+
+
+def changes_in(payload: bytes) -> Iterator[Change]:
+    """Decode the payload of a piece. The changes have no position."""
+    for step in images.decode(payload):
+        match step:
+            case images.Rows():
+                tables = {each.number: each for each in map(_table, map(bytes, step.tables))}
+                yield from (_row_change(tables[row.table], row) for row in step.rows)
+            case images.Ddl() if not _INTERNAL_SQL.match(step.sql):
+                yield Change("schema", sql=step.sql)
+            case images.Statement() if not _INTERNAL_SQL.match(step.sql):
+                yield Change("statement", sql=step.sql, parameters=step.params)
+            case _:
+                pass
+
+
+@lru_cache(maxsize=256)
+def _table(encoded: bytes) -> TableMap:
+    return images.decode_table(msgspec.Raw(encoded))
+
+
+def _row_change(table: TableMap, row: images.Row) -> Change:
+    names = table.columns
+    values = row.values if isinstance(row, images.Insert) else row.old or ()
+    image = dict(zip(names, values, strict=True))
+    columns = table.primary or table.key or (() if table.alias is None else (table.alias,))
+    key = {names[at]: values[at] for at in columns} or {"rowid": row.rowid}
+    match row:
+        case images.Insert():
+            return Change("insert", table.name, key, None, image)
+        case images.Delete():
+            return Change("delete", table.name, key, image, None)
+        case images.Update():
+            changed = {names[at]: value for at, value in zip(row.columns, row.values, strict=True)}
+            if not columns and row.rowid_new != row.rowid:
+                changed["rowid"] = row.rowid_new
+            return Change("update", table.name, key, image, image | changed)
+        case _:
+            assert_never(row)

@@ -1,0 +1,151 @@
+"""Serves the change feed from the primary's log.
+
+The primary applies a transaction only after it is acknowledged, so the feed ends at the applied
+position. The server keeps no state for a reader.
+"""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+
+import msgspec
+
+from primacy.clock import Clock
+from primacy.engines.sqlite.server.state import ServerState
+from primacy.engines.sqlite.storage import images
+from primacy.engines.sqlite.storage.schema import OWN
+from primacy.errors import Rejected, Unavailable
+from primacy.replication.log.reader import LogReader, Purged
+from primacy.replication.log.record import PART_PREFIX, Header, Kind
+from primacy.replication.log.transactions import record_at, records, transactions
+from primacy.sqlwire.feed import NOW, OLDEST, READ, Gap, Page, Piece, Request, parse_position
+from primacy.sqlwire.protocol import Run
+from primacy.sqlwire.tokens import token_prefix
+
+PAGE_BYTES = 256 << 10
+"""A page ends with the record that takes it past this size."""
+
+_OWN_BYTES = OWN.encode()
+
+
+def is_feed_request(run: Run) -> bool:
+    return len(run.statements) == 1 and run.statements[0].sql == READ and not run.describe
+
+
+class FeedServer:
+    """Answers requests for pages. Call it from the event loop, on a primary that accepts writes."""
+
+    def __init__(self, log: LogReader, state: ServerState, clock: Clock) -> None:
+        self._log, self._state, self._clock = log, state, clock
+
+    async def answer(self, run: Run, *, is_read_only: bool) -> bytes:
+        request, state = _request_in(run), self._state
+        if request.internal and is_read_only:
+            raise Rejected("this user is read-only", hint="Connect as a user that may write.")
+        epoch, until = state.epoch, state.applied.index
+        page = await asyncio.to_thread(read_page, self._log, request, until)
+        if request.wait_s and isinstance(page, Page) and request.after == page.newest:
+            with suppress(Unavailable):
+                following = f"{token_prefix(state.node, epoch)}{until + 1}"
+                await state.wait_for(following, deadline_s=self._clock.now_s() + request.wait_s)
+            if state.epoch == epoch:
+                page = await asyncio.to_thread(read_page, self._log, request, state.applied.index)
+        return images.encode(page)
+
+
+def read_page(log: LogReader, request: Request, until: int) -> Page | Gap:
+    """The changes after the request's position, up to the record with index `until`."""
+    try:
+        after = _start(log, request.after, until)
+        if after is None:
+            what = f"position {request.after} is not in the history of this cluster"
+            return Gap(is_purged=False, what=what)
+        end = _before_markers(log, until)
+        return _page(log, request, min(after, end), end)
+    except Purged:
+        what = f"the changes after position {request.after} have been purged from the log"
+        return Gap(is_purged=True, what=what)
+
+
+def _request_in(run: Run) -> Request:
+    match run.statements[0].rows:
+        case [[bytes(encoded)]]:
+            with suppress(msgspec.DecodeError, UnicodeDecodeError):
+                return msgspec.msgpack.decode(encoded, type=Request)
+        case _:
+            pass
+    raise Rejected("invalid request for the change feed", hint="Use primacy.changes().")
+
+
+def _start(log: LogReader, text: str, until: int) -> int | None:
+    """The index after which to read, or None for a position from another history."""
+    if text == NOW:
+        return until
+    if text == OLDEST:
+        first = log.first.index
+        oldest = next(transactions(log, after=first, until=until), None)
+        return oldest.header.index if oldest and oldest.first_index <= first else first
+    position = parse_position(text)
+    if position.record > until or str(log.gtid_of(position.record)) != position.gtid:
+        return None
+    if position.checksum and not _position_at(log, position.record).endswith(position.checksum):
+        return None
+    return position.record - bool(position.delivered)
+
+
+def _before_markers(log: LogReader, index: int) -> int:
+    """A marker is applied before it is acknowledged, so a failover may remove it."""
+    while index > log.first.index and record_at(log, index)[0].kind is Kind.MARKER:
+        index -= 1
+    return index
+
+
+def _position_at(log: LogReader, index: int) -> str:
+    point = log.point(index)
+    if point is None:
+        raise Purged(after=index, first=log.first)
+    return f"{log.gtid_of(index)}-{point.chain >> 32:08x}"
+
+
+def _page(log: LogReader, request: Request, after: int, until: int) -> Page:
+    pieces: list[Piece] = []
+    size_bytes, epoch, prefix = 0, 0, ""
+    for header, last, payload in _records(log, after, until):
+        if payload:
+            if header.epoch != epoch:
+                epoch, prefix = header.epoch, str(log.gtid_of(header.index)).rpartition(":")[0]
+            pieces.append(
+                Piece(
+                    f"{prefix}:{header.index}-{header.chain >> 32:08x}",
+                    f"{prefix}:{last.index}",
+                    last.commit_time_us,
+                    header.index == last.index,
+                    payload if request.internal else _without_internal(payload),
+                )
+            )
+        after, size_bytes = header.index, size_bytes + header.length
+        if size_bytes > PAGE_BYTES:
+            break
+    return Page(pieces, _position_at(log, after), _position_at(log, until))
+
+
+def _records(log: LogReader, after: int, until: int) -> Iterator[tuple[Header, Header, bytes]]:
+    """Each record, the last record of its transaction, and its changes if it has any."""
+    for transaction in transactions(log, after=after, until=until):
+        last = transaction.header
+        if last.kind is Kind.PART and transaction.has_changes:
+            for header, data in records(log, max(after, transaction.first_index - 1), last.index):
+                yield header, last, data[PART_PREFIX.size :]
+        else:
+            yield last, last, b"".join(transaction.payloads())
+
+
+def _without_internal(payload: bytes) -> bytes:
+    if _OWN_BYTES not in payload:
+        return payload
+    steps = images.decode(payload)
+    for step in steps:
+        if isinstance(step, images.Rows):
+            hidden = {number for number, table in step.maps.items() if table.name.startswith(OWN)}
+            step.rows[:] = [row for row in step.rows if row.table not in hidden]
+    return images.encode(steps)

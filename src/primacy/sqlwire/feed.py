@@ -1,0 +1,74 @@
+"""The positions and messages of the change feed. See `docs/protocols/sql.md`.
+
+A client asks for a page with the query `READ`, whose parameter is an encoded `Request`. The result
+is one value, an encoded `Page`.
+"""
+
+import re
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from primacy.errors import Rejected
+
+READ = "SELECT primacy_changes(?)"
+
+OLDEST, NOW = "oldest", "now"
+WAIT_MAX_S = 10.0
+
+_POSITION = re.compile(r"([^@:\s]{1,100}@\d{1,18}:(\d{1,18}))(?:-([0-9a-f]{8}))?(?:\+(\d{1,9}))?")
+
+
+class Position(NamedTuple):
+    """A place in the feed, written `GTID[-CHECKSUM][+COUNT]`."""
+
+    gtid: str
+    record: int
+    checksum: str
+    """Part of the log's hash chain, which tells apart clusters that use the same GTIDs."""
+    delivered: int
+    """How many changes of the record lie before this place; 0 means all of them."""
+
+
+def parse_position(text: str) -> Position:
+    found = _POSITION.fullmatch(text)
+    if found is None or not int(found[2]):
+        raise Rejected(
+            f"{text[:100]!r} is not a position in the change feed",
+            hint=f"Use the position of a change, a connection's token, {OLDEST!r} or {NOW!r}.",
+        )
+    return Position(found[1], int(found[2]), found[3] or "", int(found[4] or 0))
+
+
+class Request(msgspec.Struct, frozen=True, array_like=True):
+    after: str
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=WAIT_MAX_S)] = 0.0
+    """How long the server may wait if nothing follows `after` yet."""
+    internal: bool = False
+    """Include the rows of primacy's own tables. Read-only users may not ask for them."""
+
+
+class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The changes of one log record: a whole transaction, or a part of a large one."""
+
+    position: str
+    transaction: str
+    commit_time_us: int
+    is_last: bool
+    payload: bytes
+    """As described in `docs/formats/changes.md`."""
+
+
+class Page(msgspec.Struct, frozen=True, array_like=True, tag="page"):
+    pieces: list[Piece]
+    position: str
+    """Where the next page begins. It also advances over records without changes."""
+    newest: str
+    """The end of the feed when the page was read."""
+
+
+class Gap(msgspec.Struct, frozen=True, array_like=True, tag="gap"):
+    """Sent instead of a page if the feed cannot continue from the position."""
+
+    is_purged: bool
+    what: str
