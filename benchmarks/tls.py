@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import primacy
+from primacy.driver.aio import AsyncConnection
 from primacy.driver.direct import REQUESTS_FIRST
 from primacy.local.cluster import Cluster
 from primacy.runtime import loops
@@ -34,37 +35,52 @@ def cpu_s(cluster: Cluster) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-async def measure(
-    cluster: Cluster, sql: str, routers: int, options: argparse.Namespace
-) -> tuple[float, float]:
-    """Return operations per second, and the nodes' CPU microseconds per operation."""
+async def connect(cluster: Cluster, routers: int, clients: int) -> list[AsyncConnection]:
     node = cluster.primary if routers == 1 else cluster.replicas[0]
     url = f"primacy://{cluster.config.node(node).rw}/db?{cluster.url.partition('?')[2]}"
     url = re.sub(r"hosts=[^&]*", f"direct={str(routers == 0).lower()}", url)
-    clients = range(options.clients)
-    connections = [await primacy.connect_async(url, isolation_level=None) for _ in clients]
+    connections = [await primacy.connect_async(url, isolation_level=None) for _ in range(clients)]
     for connection in connections * (REQUESTS_FIRST + 2):  # Finish all handshakes before timing.
         await connection.execute("SELECT 1")
-    before = cpu_s(cluster)
-    deadline = time.monotonic() + options.seconds
+    return connections
 
-    async def client(number: int) -> int:
+
+async def measure(
+    cluster: Cluster, connections: list[AsyncConnection], sql: str, seconds: float
+) -> tuple[float, float]:
+    """Return operations per second, and the nodes' CPU microseconds per operation."""
+    before = cpu_s(cluster)
+    began = time.monotonic()
+
+    async def client(connection: AsyncConnection) -> int:
         count = 0
-        while time.monotonic() < deadline:
-            await connections[number].execute(sql)
+        while time.monotonic() < began + seconds:
+            await connection.execute(sql)
             count += 1
-        await connections[number].close()
         return count
 
-    count = sum(await asyncio.gather(*map(client, clients)))
-    return count / options.seconds, (cpu_s(cluster) - before) / count * 1e6
+    count = sum(await asyncio.gather(*map(client, connections)))
+    return count / (time.monotonic() - began), (cpu_s(cluster) - before) / count * 1e6
+
+
+async def compare(
+    clusters: list[Cluster], sql: str, routers: int, options: argparse.Namespace
+) -> str:
+    sides = [(each, await connect(each, routers, options.clients)) for each in clusters]
+    rounds = [
+        [value for side in sides for value in await measure(*side, sql, options.seconds)]
+        for _ in range(options.rounds)
+    ]
+    await asyncio.gather(*(each.close() for _, connections in sides for each in connections))
+    plain, plain_us, tls, tls_us = map(statistics.median, zip(*rounds, strict=True))
+    return f"{plain:8.0f} {tls:8.0f} {tls / plain:6.2f}  {plain_us:.0f}, {tls_us:.0f}"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--clients", type=int, default=16)
-    parser.add_argument("--seconds", type=float, default=1.5)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=0.3)
+    parser.add_argument("--rounds", type=int, default=15)
     options = parser.parse_args()
     with ExitStack() as stack:
         clusters = [
@@ -77,17 +93,8 @@ def main() -> None:
         print("workload    routers  plain/s    TLS/s  ratio  CPU us plain, TLS")
         for name, sql in WORKLOADS.items():
             for routers in (0, 1, 2):
-                rounds = [
-                    [
-                        value
-                        for each in clusters
-                        for value in loops.run(measure(each, sql, routers, options))
-                    ]
-                    for _ in range(options.rounds)
-                ]
-                plain, plain_us, tls, tls_us = map(statistics.median, zip(*rounds, strict=True))
-                rates = f"{plain:8.0f} {tls:8.0f} {tls / plain:6.2f}"
-                print(f"{name:11} {routers:7} {rates}  {plain_us:.0f}, {tls_us:.0f}", flush=True)
+                result = loops.run(compare(clusters, sql, routers, options))
+                print(f"{name:11} {routers:7} {result}", flush=True)
 
 
 if __name__ == "__main__":

@@ -111,6 +111,8 @@ class TlsSession:
         self._ssl = tls.context(is_server=is_server).wrap_bio(
             self._incoming, self._outgoing, is_server, tls.server_name or None
         )
+        self._undecrypted_bytes = 0
+        """An upper bound for the received bytes whose plaintext has not been returned yet."""
         self.is_established = False
         self.is_closed = False
         """The peer has announced that it will send nothing more."""
@@ -119,14 +121,18 @@ class TlsSession:
     def decrypt(self, data: bytes) -> bytes:
         """Take received bytes, advance the handshake, and return any complete plaintext."""
         incoming, pieces = self._incoming, []
-        incoming.write(data)
+        self._undecrypted_bytes += incoming.write(data)
+        # Plaintext is shorter than its record, and a small buffer is much cheaper to allocate.
+        size = min(self._undecrypted_bytes, RECORD_BYTES)
         try:
             if not self.is_established:
                 self._handshake()
             while incoming.pending and not self.is_closed:
-                piece = self._ssl.read(RECORD_BYTES)
+                piece = self._ssl.read(size)
                 self.is_closed = not piece
                 pieces.append(piece)
+            if pieces:  # The input ended with a whole record.
+                self._undecrypted_bytes = 0
         except ssl.SSLWantReadError:
             pass  # The rest of the record has not arrived yet.
         return b"".join(pieces)

@@ -62,7 +62,7 @@ def test_records_survive_any_segmentation(tmp_path):
     for _ in range(100):
         parts = [chance.randbytes(chance.choice((1, 100, 16384, 40000))) for _ in range(3)]
         data = b"".join(map(client.encrypt, parts))
-        cut = chance.randrange(len(data))
+        cut = chance.choice((chance.randrange(len(data)), -1))
         assert server.decrypt(data[:cut]) + server.decrypt(data[cut:]) == b"".join(parts)
 
 
