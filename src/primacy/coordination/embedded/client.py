@@ -82,19 +82,20 @@ class _Session:
     def __init__(self, name: SessionId) -> None:
         self.name = name
         self._last_sequence = 0
-        self._open: set[int] = set()
+        self._open: dict[int, None] = {}
+        """In ascending order."""
 
     def begin(self) -> int:
         self._last_sequence += 1
-        self._open.add(self._last_sequence)
+        self._open[self._last_sequence] = None
         return self._last_sequence
 
     def end(self, sequence: int) -> None:
-        self._open.discard(sequence)
+        self._open.pop(sequence, None)
 
     @property
     def done_below(self) -> int:
-        return min(self._open, default=self._last_sequence + 1)
+        return next(iter(self._open), self._last_sequence + 1)
 
 
 class _Attempts:
@@ -280,7 +281,7 @@ class StoreClient:
     async def _write(self, body: Body) -> Answer:
         async with self._writes:
             for _ in range(2):
-                session = await self._opened()
+                session = self._session or await self._opened()
                 sequence = session.begin()
                 try:
                     answer = await self._write_once(session, sequence, body)
@@ -382,7 +383,9 @@ class StoreClient:
 
     async def _ask(self, node: NodeId, body: RequestBody) -> Answer:
         try:
-            connection = await self._connection(node)
+            connection = self._connections.get(node)
+            if connection is None or connection.is_lost:
+                connection = await self._connection(node)
             return await connection.ask(body, within_s=self._attempt_s)
         except asyncio.CancelledError:
             self._try_next(node)  # The caller's patience ended first: it may be for this member.

@@ -196,8 +196,8 @@ def rejected(what: str, hint: str) -> Failure:
 def problem_with(body: Body, *, ttl_min_s: float = LEASE_TTL_MIN_S) -> Failure | None:
     """Why this can never succeed as written; None where nothing speaks against it."""
     match body:
-        case Commit(txn):
-            return _problem_with_txn(txn)
+        case Commit():
+            return _problem_with_txn(body.txn)
         case Grant(ttl_s):
             if ttl_min_s <= ttl_s <= LEASE_TTL_MAX_S:
                 return None
@@ -252,7 +252,8 @@ def _problem_with_compare(compare: Compare) -> Failure | None:
 
 def _problem_with_op(op: Op) -> Failure | None:
     match op:
-        case Put(key, value):
+        case Put():
+            key, value = op.key, op.value
             if len(value) > VALUE_BYTES_MAX:
                 return rejected(
                     f"the value of {key!r} has {len(value)} bytes", f"At most {VALUE_BYTES_MAX}."

@@ -22,6 +22,7 @@ from primacy.coordination.embedded.protocol import (
 from primacy.coordination.embedded.requests import RequestBody
 from primacy.errors import Corrupt, OutcomeUnknown, Unavailable
 from primacy.model import Address
+from primacy.net.batching import BatchWriter
 from primacy.net.network import connect
 from primacy.net.tcp import set_options
 from primacy.net.tls import Tls
@@ -79,6 +80,7 @@ class Connection(asyncio.Protocol):
         self._credentials = credentials or Credentials()
         self.version = VERSIONS.oldest
         self._transport: asyncio.Transport | None = None
+        self._writer: BatchWriter
         self._reader = FrameDecoder()
         self._waiting: dict[int, asyncio.Future[Answer]] = {}
         self._watches: dict[int, _Watch] = {}
@@ -91,6 +93,7 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast(asyncio.Transport, transport)  # uvloop's is one only in kind.
         self._transport = transport
+        self._writer = BatchWriter(transport)
         set_options(transport)
         if VERSIONS.newest > 1:
             offer = Request(0, Negotiate(VERSIONS.oldest, VERSIONS.newest))
@@ -149,12 +152,13 @@ class Connection(asyncio.Protocol):
         """`Unavailable`: not sent. `OutcomeUnknown`: sent, and no answer in time. A connection on
         which nothing at all arrived meanwhile is closed."""
         number = self._send(body)
-        future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[Answer] = loop.create_future()
         self._waiting[number] = future
         heard_count = self._heard_count
+        timer = loop.call_later(within_s, _time_out, future)  # Cheaper than `asyncio.timeout`.
         try:
-            async with asyncio.timeout(within_s):
-                return await future
+            return await future
         except TimeoutError as error:
             if heard_count == self._heard_count:
                 self.close()
@@ -163,6 +167,7 @@ class Connection(asyncio.Protocol):
                 hint="Read what the request would have changed, then decide anew.",
             ) from error
         finally:
+            timer.cancel()
             self._waiting.pop(number, None)
 
     async def watch(self, asked: WatchKeys) -> AsyncGenerator[Watched | Failure, None]:
@@ -200,8 +205,13 @@ class Connection(asyncio.Protocol):
             raise Unavailable("the connection to the member is lost", hint="Retry.")
         self._last_number += 1
         request = Request(self._last_number, body, self._credentials.tickets_for(body))
-        self._transport.write(encode_frame(payload_of(request)))
+        self._writer.write(encode_frame(payload_of(request)))
         return self._last_number
+
+
+def _time_out(future: asyncio.Future[Answer]) -> None:
+    if not future.done():
+        future.set_exception(TimeoutError())
 
 
 async def connected(

@@ -146,10 +146,9 @@ class History:
         self.floor = floor
 
     def add(self, batch: WatchBatch) -> None:
-        weight = sum(
-            KEY_OVERHEAD_BYTES + len(change.key) + len(change.after.value if change.after else b"")
-            for change in batch.changes
-        )
+        weight = KEY_OVERHEAD_BYTES * len(batch.changes)
+        for change in batch.changes:
+            weight += len(change.key) + len(change.after.value if change.after else b"")
         self._batches.append(batch)
         self._weights.append(weight)
         self._bytes += weight
@@ -170,6 +169,9 @@ class History:
 
 def matches(batch: WatchBatch, key: str, *, is_prefix: bool) -> WatchBatch | None:
     """The part of the batch that a watch of `key` sees; None where it sees nothing."""
+    if len(batch.changes) == 1:  # The common case, which every watch pays for on every write.
+        changed = batch.changes[0].key
+        return batch if (changed.startswith(key) if is_prefix else changed == key) else None
     changes = tuple(
         change
         for change in batch.changes
@@ -181,15 +183,15 @@ def matches(batch: WatchBatch, key: str, *, is_prefix: bool) -> WatchBatch | Non
 
 
 def batch_of(revision: Revision, changes: dict[str, KeyValue | None]) -> WatchBatch:
-    return WatchBatch(revision, tuple(Change(key, after) for key, after in changes.items()))
+    return WatchBatch(revision, tuple(map(Change, changes, changes.values())))
 
 
 def put_bytes(ops: Sequence[Put]) -> int:
     """At most what these puts add to the store."""
-    return sum(KEY_OVERHEAD_BYTES + len(op.key.encode()) + len(op.value) for op in ops)
+    return sum(map(weight_of, ops))
 
 
-def weight_of(item: KeyValue) -> int:
+def weight_of(item: KeyValue | Put) -> int:
     """About what it takes in memory, and at least what it takes in an answer."""
     return KEY_OVERHEAD_BYTES + len(item.key.encode()) + len(item.value)
 

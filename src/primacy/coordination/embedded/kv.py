@@ -136,11 +136,9 @@ class Kv:
         if known is not None:
             return Applied(known)
         applied = self._execute(index, write.body)
-        match applied.reply:
-            case Committed() | Granted() | Revoked() | Failure() as outcome:
-                self._sessions.keep(write, outcome)
-            case _:
-                raise InvariantBroken("a-write-has-an-outcome", f"entry {index}: {applied.reply}")
+        if not isinstance(applied.reply, Outcome):
+            raise InvariantBroken("a-write-has-an-outcome", f"entry {index}: {applied.reply}")
+        self._sessions.keep(write, applied.reply)
         return applied
 
     def _execute(self, index: LogIndex, body: Body) -> Applied:
@@ -148,8 +146,8 @@ class Kv:
         if problem is not None:
             return Applied(problem)
         match body:
-            case Commit(txn):
-                return self._commit(txn)
+            case Commit():
+                return self._commit(body.txn)
             case Grant(ttl_s):
                 return self._grant(index, ttl_s)
             case Revoke(lease):
@@ -197,13 +195,13 @@ class Kv:
     # ---- transactions ---------------------------------------------------------------------
 
     def _commit(self, txn: Txn) -> Applied:
-        is_success = all(self._keys.holds(compare) for compare in txn.compares)
+        is_success = all(map(self._keys.holds, txn.compares))
         ops = txn.then if is_success else txn.otherwise
-        refusal = self._refusal_of([op for op in ops if isinstance(op, Put)])
-        if refusal is None:
-            refusal = self._refusal_of_deletes([op for op in ops if isinstance(op, Delete)])
-        if refusal is None:
-            refusal = self._refusal_of_reads(ops)
+        puts = [op for op in ops if isinstance(op, Put)]
+        refusal = self._refusal_of(puts)
+        if refusal is None and len(puts) < len(ops):
+            deletes = [op for op in ops if isinstance(op, Delete)]
+            refusal = self._refusal_of_deletes(deletes) or self._refusal_of_reads(ops)
         if refusal is not None:
             return Applied(refusal)
         changes: dict[str, KeyValue | None] = {}

@@ -41,6 +41,7 @@ from primacy.coordination.embedded.requests import (
 )
 from primacy.errors import Compacted, Corrupt, Rejected
 from primacy.model import Address, Revision
+from primacy.net.batching import BatchWriter
 from primacy.net.network import PLAIN, Admit, Network
 from primacy.net.tcp import set_options
 from primacy.net.tls import Kind
@@ -87,6 +88,7 @@ class Connection(asyncio.Protocol):
     def __init__(self, door: "StoreListener") -> None:
         self._door = door
         self._transport: asyncio.Transport | None = None
+        self._writer: BatchWriter
         self._reader = FrameDecoder()
         self.watches: dict[int, _Watch] = {}
         self.outstanding_count = 0
@@ -103,6 +105,7 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast(asyncio.Transport, transport)  # uvloop's is one only in kind.
         self._transport = transport
+        self._writer = BatchWriter(transport)
         set_options(transport)
         holder = identity_of(transport)
         if holder is not None and holder.kind is Kind.USER:
@@ -139,7 +142,7 @@ class Connection(asyncio.Protocol):
     def send(self, response: Response) -> None:
         if self._transport is None or self._transport.is_closing():
             return
-        self._transport.write(encode_frame(payload_of(response)))
+        self._writer.write(encode_frame(payload_of(response)))
         unread_bytes = self._transport.get_write_buffer_size()
         if unread_bytes > UNREAD_BYTES_MAX:
             self._door.tell("store-client-lost", f"{unread_bytes} bytes were not read")

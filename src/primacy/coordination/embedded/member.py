@@ -9,7 +9,7 @@ The host writes a snapshot on `SnapshotDue`. After `Install`, nothing is applied
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import msgspec
 
@@ -87,8 +87,7 @@ class MemberLimits:
     snapshot_bytes: int = 16 << 20
 
 
-@dataclass(frozen=True, slots=True)
-class _Slot:
+class _Slot(msgspec.Struct, frozen=True):
     """Who waits for one entry: one request, or for `Renew` one for each of its leases."""
 
     request_ids: tuple[int, ...]
@@ -368,7 +367,7 @@ class StoreMember:
             case Accepted(proposal_id, term, first_index):
                 self._expiring.discard(proposal_id)
                 for place, slot in enumerate(self._proposed.pop(proposal_id)):
-                    self._waiting[LogIndex(first_index + place)] = replace(slot, term=term)
+                    self._waiting[LogIndex(first_index + place)] = _Slot(slot.request_ids, term)
             case Refused(request_id, _, reason):
                 self._refused(request_id, reason)
             case ReadReady(read_id, index):

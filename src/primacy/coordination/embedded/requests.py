@@ -40,8 +40,7 @@ class ReadStatus(msgspec.Struct, frozen=True, tag=True):
 RequestBody = Read | RenewLease | ReadStatus | OpenSession | Write
 
 
-@dataclass(frozen=True, slots=True)
-class ClientRequest:
+class ClientRequest(msgspec.Struct, frozen=True):
     """A client asks. The number is the host's own, new for each request; `Reply` brings it back."""
 
     request_id: int
@@ -51,14 +50,12 @@ class ClientRequest:
 # ---- effects --------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Reply:
+class Reply(msgspec.Struct, frozen=True):
     request_id: int
     body: Answer
 
 
-@dataclass(frozen=True, slots=True)
-class Changes:
+class Changes(msgspec.Struct, frozen=True):
     """A revision was applied here: tell the watches."""
 
     batch: WatchBatch

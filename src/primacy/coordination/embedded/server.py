@@ -244,8 +244,8 @@ class StoreServer:
         match effect:
             case Reply():
                 self._opened_door.on_reply(effect)
-            case Changes(batch):
-                self._opened_door.on_changes(batch)
+            case Changes():
+                self._opened_door.on_changes(effect.batch)
             case Replaced():
                 self._opened_door.on_replaced()
             case LeaderChanged(leader, term):

@@ -134,14 +134,13 @@ class Sessions:
 
 
 def _weight(outcome: Outcome) -> int:
-    if not isinstance(outcome, Committed):
-        return ANSWER_OVERHEAD_BYTES
-    return ANSWER_OVERHEAD_BYTES + sum(
-        ANSWER_OVERHEAD_BYTES + len(item.key) + len(item.value)
-        for result in outcome.result.results
-        if isinstance(result, RangeResult)
-        for item in result.items
-    )
+    weight = ANSWER_OVERHEAD_BYTES
+    if isinstance(outcome, Committed):
+        for result in outcome.result.results:
+            if isinstance(result, RangeResult):
+                for item in result.items:
+                    weight += ANSWER_OVERHEAD_BYTES + len(item.key) + len(item.value)
+    return weight
 
 
 def _parts(answers: dict[int, Outcome]) -> Iterator[tuple[tuple[int, Outcome], ...]]:
