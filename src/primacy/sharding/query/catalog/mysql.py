@@ -1,0 +1,132 @@
+"""Reads a MariaDB or MySQL schema from information_schema."""
+
+import re
+from itertools import groupby
+
+from primacy.sharding.map.model import Column
+from primacy.sharding.query.catalog.model import (
+    Catalog,
+    Fetch,
+    ForeignKey,
+    Relation,
+    UniqueKey,
+    is_internal,
+)
+
+_AGGREGATES = (
+    "avg bit_and bit_or bit_xor count group_concat json_arrayagg json_objectagg max min std "
+    "stddev stddev_pop stddev_samp st_collect sum var_pop var_samp variance"
+)
+_VOLATILE = (
+    "rand random_bytes uuid uuid_short uuid_v4 uuid_v7 sys_guid sysdate connection_id nextval"
+)
+
+_COLUMNS = """
+SELECT table_schema, table_name, column_name, column_type, coalesce(collation_name, ''),
+  is_nullable = 'YES', column_default, lower(extra)
+FROM information_schema.columns WHERE table_schema = database() ORDER BY ordinal_position"""
+
+_INDEXES = """
+SELECT table_name, index_name, non_unique, column_name, sub_part FROM information_schema.statistics
+WHERE table_schema = database() ORDER BY table_name, index_name, seq_in_index"""
+
+_FOREIGN_KEYS = """
+SELECT k.table_name, k.constraint_name, k.referenced_table_name, update_rule, delete_rule,
+  column_name, referenced_column_name
+FROM information_schema.key_column_usage k JOIN information_schema.referential_constraints r
+  ON (r.constraint_name, r.table_name) = (k.constraint_name, k.table_name)
+WHERE k.table_schema = database() AND r.constraint_schema = database()
+  AND k.referenced_table_name IS NOT NULL ORDER BY 1, 2, ordinal_position"""
+
+_VIEWS = """
+SELECT table_name, replace(view_definition, concat('`', table_schema, '`.'), '')
+FROM information_schema.views WHERE table_schema = database()"""
+
+_TRIGGERS = """
+SELECT event_object_table, trigger_name, action_statement FROM information_schema.triggers
+WHERE event_object_schema = database()"""
+
+_ROUTINES = """
+SELECT lower(routine_name), coalesce(routine_definition, ''), is_deterministic = 'YES'
+FROM information_schema.routines WHERE routine_schema = database()"""
+
+_CHECKS = """
+SELECT constraint_name, check_clause FROM information_schema.check_constraints
+WHERE constraint_schema = database() ORDER BY 1, 2"""
+
+
+def load(catalog: Catalog, fetch: Fetch) -> None:
+    catalog.aggregates, catalog.volatile = set(_AGGREGATES.split()), set(_VOLATILE.split())
+    _add_columns(catalog, fetch)
+    _add_keys(catalog, fetch)
+    for name, query in fetch(_VIEWS):
+        if relation := catalog.relations.get(name):
+            # Without the SHOW VIEW privilege the query is empty, and the view cannot be expanded.
+            catalog.definitions[f"view {name}"] = relation.view = query or " "
+    for table, name, code in fetch(_TRIGGERS):
+        if (relation := catalog.relations.get(table)) and not is_internal(name):
+            catalog.definitions[f"trigger {name}"] = relation.triggers[name] = code
+    for name, code, is_deterministic in fetch(_ROUTINES):
+        if not is_internal(name):
+            catalog.definitions[f"routine {name}"] = catalog.routines[name] = code
+        if not is_deterministic:
+            catalog.volatile.add(name)
+    catalog.definitions |= {f"check {name}": clause for name, clause in fetch(_CHECKS)}
+
+
+def _add_columns(catalog: Catalog, fetch: Fetch) -> None:
+    for schema, table, name, declared, collation, is_nullable, default, extra in fetch(_COLUMNS):
+        if is_internal(table):
+            continue
+        if table not in catalog.relations:
+            catalog.add(Relation(table), table, "", schema)
+        relation = catalog.relations[table]
+        if catalog.engine == "mysql" and default is not None:
+            default = _mysql_default(default, extra)
+        is_generated = " generated" in extra
+        relation.columns.append(
+            Column(
+                name,
+                declared,
+                collation,
+                bool(is_nullable),
+                default,
+                is_generated,
+                "auto_increment" in extra,
+            )
+        )
+        if "invisible" in extra:
+            relation.invisible.add(name)
+        if found := re.search(r"on update ([\w()]+)", extra):
+            relation.on_update[name] = found[1]
+    for each in catalog.relations.values():
+        catalog.definitions[f"table {each.name}"] = repr(each.columns)
+
+
+def _mysql_default(default: str, extra: str) -> str:
+    """MySQL reports a constant without quotes, and an expression with its quotes escaped."""
+    if "default_generated" in extra:
+        return default.replace("\\'", "'")
+    return "'" + default.replace("\\", "\\\\").replace("'", "''") + "'"
+
+
+def _add_keys(catalog: Catalog, fetch: Fetch) -> None:
+    for (table, name, allows_duplicates), group in groupby(
+        fetch(_INDEXES), key=lambda row: row[:3]
+    ):
+        if relation := catalog.relations.get(table):
+            parts = [row[3:] for row in group]
+            catalog.definitions[f"index {table}.{name}"] = repr((allows_duplicates, parts))
+            if name == "PRIMARY":
+                relation.primary_key = tuple(column for column, _ in parts)
+            if not allows_duplicates:
+                whole = tuple(column for column, prefix in parts if column and not prefix)
+                relation.unique_keys.append(UniqueKey(name, whole))
+    for (table, name, parent, on_update, on_delete), group in groupby(
+        fetch(_FOREIGN_KEYS), key=lambda row: row[:5]
+    ):
+        if relation := catalog.relations.get(table):
+            ours, theirs = zip(*(row[5:] for row in group), strict=True)
+            changes = on_update.startswith(("SET", "CASCADE")) or on_delete.startswith("SET")
+            relation.foreign_keys.append(key := ForeignKey(ours, parent, theirs, changes))
+            catalog.definitions[f"constraint {table}.{name}"] = repr((key, on_update, on_delete))

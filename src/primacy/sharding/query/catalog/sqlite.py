@@ -1,0 +1,132 @@
+"""Reads a SQLite schema by recreating it in an empty database in memory."""
+
+from contextlib import closing, suppress
+from itertools import groupby
+from typing import Any
+
+import apsw
+
+from primacy.engines.sqlite.functions import register_functions
+from primacy.sharding.map.model import Column
+from primacy.sharding.query.catalog.model import (
+    Catalog,
+    Fetch,
+    ForeignKey,
+    Relation,
+    UniqueKey,
+    is_internal,
+)
+from primacy.sharding.query.refusal import refused
+from primacy.sharding.query.sql.lexer import find, top_level
+
+_OBJECTS = (
+    "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
+)
+
+
+def load(catalog: Catalog, fetch: Fetch) -> None:
+    objects = [
+        row
+        for row in fetch(_OBJECTS)
+        if not (is_internal(row[1]) or is_internal(row[2]) or row[1].startswith("sqlite_"))
+    ]
+    catalog.definitions = {f"{kind} {name}": sql for kind, name, _, sql in objects}
+    catalog.volatile = {"random", "randomblob", "rand"}
+    for name, is_built_in, kind, _, _, flags in fetch("PRAGMA function_list"):
+        if kind != "s":
+            catalog.aggregates.add(name)
+        if not is_built_in:
+            catalog.routines[name] = ""
+            if kind == "s" and not flags & apsw.SQLITE_DETERMINISTIC:
+                catalog.volatile.add(name)
+    with closing(empty_copy(catalog)) as database:
+        for kind, name, _, sql in objects:
+            if kind == "table":
+                catalog.add(_table(database, name), name, "", "main")
+            elif kind == "view":
+                catalog.add(Relation(name, view=_view_query(sql)), name, "", "main")
+    for kind, name, table, sql in objects:
+        if kind == "trigger" and (relation := catalog.find("", table)):
+            found = top_level(sql, "sqlite")
+            relation.triggers[name] = sql[found[find(found, "WHEN", "BEGIN")].start :]
+
+
+def open_embedded(catalog: Catalog) -> apsw.Connection:
+    """Open an empty database. Functions that only the servers have can be named but not called."""
+    database = apsw.Connection(":memory:")
+    register_functions(database)
+
+    def missing(name: str) -> Any:
+        def fail(*_: object) -> None:
+            raise refused(
+                f"{name} exists only on the servers and cannot combine rows of several shards"
+            )
+
+        return fail
+
+    known = {row[0] for row in database.execute("PRAGMA function_list")}
+    for name in catalog.routines.keys() - known:
+        database.create_scalar_function(name, missing(name), deterministic=True)
+    database.collation_needed(lambda opened, name: opened.create_collation(name, missing(name)))
+    return database
+
+
+def empty_copy(catalog: Catalog) -> apsw.Connection:
+    database = open_embedded(catalog)
+    for label, sql in catalog.definitions.items():
+        if label.startswith(("table ", "index ")):
+            with suppress(apsw.SQLError):  # A virtual table has created its own shadow tables.
+                database.execute(sql)
+    return database
+
+
+def _view_query(sql: str) -> str:
+    found = top_level(sql, "sqlite")
+    index = find(found, "AS")
+    query = sql[found[index].end : found[-1].end]
+    if (names := found[index - 1]).kind == "group":
+        return f"WITH _view{names.text} AS ({query}) SELECT * FROM _view"
+    return query
+
+
+def _table(database: apsw.Connection, name: str) -> Relation:
+    def pragma(which: str, argument: str) -> list[Any]:
+        return list(database.execute(f"SELECT * FROM pragma_{which}(?)", (argument,)))
+
+    columns, indexes = pragma("table_xinfo", name), pragma("index_list", name)
+    primary_key = tuple(row[1] for row in sorted(columns, key=lambda row: row[5]) if row[5])
+    relation = Relation(name, primary_key=primary_key)
+    is_rowid = bool(primary_key) and all(row[3] != "pk" for row in indexes)
+    for _, column, declared, is_required, default, key_position, hidden in columns:
+        collation = database.column_metadata("main", name, column)[1].upper()
+        is_auto = is_rowid and bool(key_position)
+        relation.columns.append(
+            Column(
+                column,
+                declared,
+                collation,
+                not (is_required or is_auto),
+                default,
+                hidden > 1,
+                is_auto,
+            )
+        )
+        if hidden == 1:
+            relation.invisible.add(column)
+    if is_rowid:
+        relation.unique_keys.append(UniqueKey("PRIMARY KEY", primary_key))
+    comparable = {(c.name, each) for c in relation.columns for each in (c.collation, "BINARY")}
+    for _, index, is_unique, origin, _ in indexes:
+        if is_unique:
+            parts = [(row[2], row[4].upper()) for row in pragma("index_xinfo", index) if row[5]]
+            label = {"pk": "PRIMARY KEY", "u": "UNIQUE"}.get(origin, index)
+            relation.unique_keys.append(
+                UniqueKey(label, tuple(p[0] for p in parts if p in comparable))
+            )
+    for _, group in groupby(pragma("foreign_key_list", name), key=lambda row: row[0]):
+        _, _, parent, ours, theirs, on_update, on_delete, _ = zip(*group, strict=True)
+        changes = on_update[0].startswith(("SET", "CASCADE")) or on_delete[0].startswith("SET")
+        relation.foreign_keys.append(
+            ForeignKey(ours, parent[0], tuple(filter(None, theirs)), changes)
+        )
+    return relation

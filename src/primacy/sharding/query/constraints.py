@@ -1,0 +1,57 @@
+"""Refuses constraints that the shards cannot enforce, since each sees only its own rows."""
+
+from primacy.sharding.map.model import ShardMap, Table
+from primacy.sharding.query.catalog.model import Catalog, ForeignKey, Relation
+from primacy.sharding.query.refusal import refused
+
+
+def check_table(catalog: Catalog, shard_map: ShardMap, name: str) -> None:
+    """Check a table against its declaration in `shard_map`. Raises `NotSupportedError`.
+
+    Foreign keys of undeclared tables are accepted, so that parents can be declared first.
+    """
+    table = shard_map.table(name)
+    if table is None or table.name not in catalog.relations:
+        return
+    check_relation(catalog, shard_map, catalog.relations[table.name])
+    for child in catalog.relations.values():
+        if any(shard_map.table(key.parent) is table for key in child.foreign_keys):
+            check_relation(catalog, shard_map, child)
+
+
+def check_relation(catalog: Catalog, shard_map: ShardMap, relation: Relation) -> None:
+    table = shard_map.table(relation.parent or relation.name)
+    if table is None or table.scheme == "unsharded":
+        return
+    for unique in relation.unique_keys:
+        if table.is_sharded and table.key.lower() not in map(str.lower, unique.columns):
+            raise refused(
+                f"the unique key {unique.name} ({', '.join(unique.columns)}) of {table.name} "
+                f"cannot be enforced across shards, because it lacks the shard key {table.key}",
+                f"Add {table.key} to the constraint, or choose another shard key.",
+            )
+    for key in relation.foreign_keys:
+        if not _is_local(catalog, shard_map, table, key):
+            raise refused(
+                f"the foreign key ({', '.join(key.columns)}) from {table.name} to {key.parent} "
+                "cannot be enforced across shards",
+                f"First declare {key.parent} as a reference table, or shard it in the same way "
+                "by the referenced column. No referential action may change a shard key.",
+            )
+
+
+def _is_local(catalog: Catalog, shard_map: ShardMap, table: Table, key: ForeignKey) -> bool:
+    if (parent := shard_map.table(key.parent)) is None:
+        return False
+    ours = [each.lower() for each in key.columns]
+    if parent.scheme == "reference":
+        return not (key.changes_child and table.key.lower() in ours)
+    if not table.is_sharded or parent.keyspace != table.keyspace:
+        return False
+    if table.key_type and parent.key_type and not table.is_colocated_with(parent):
+        return False
+    relation = catalog.relations.get(parent.name)
+    theirs = key.parent_columns or (relation.primary_key if relation else (parent.key,))
+    return (table.key.lower(), parent.key.lower()) in zip(
+        ours, map(str.lower, theirs), strict=False
+    )

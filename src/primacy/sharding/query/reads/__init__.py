@@ -1,0 +1,1 @@
+"""Plans and runs queries that need more than one shard."""

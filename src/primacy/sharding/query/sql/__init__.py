@@ -1,0 +1,1 @@
+"""Reads SQL text: tokens, parameters, syntax trees and names."""

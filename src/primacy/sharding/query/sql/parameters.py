@@ -1,0 +1,151 @@
+"""Replaces placeholders of any style with markers, and markers with the driver's placeholders.
+
+A marker is a string literal that contains a name between NUL characters. It parses wherever a value
+does, survives when text is cut and reordered, and cannot occur in the application's SQL.
+"""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from primacy.driver.exceptions import ProgrammingError
+from primacy.sharding.query.api import Parameters
+from primacy.sharding.query.sql.lexer import tokens
+
+MARKER = re.compile(r"'\0(\w+)\0'")
+Values = dict[str, Any]
+"""The values of markers, by name."""
+
+_PERCENT = re.compile(r"%(?:%|(?:\(([^)]+)\))?[sbt])")
+_PLACEHOLDER = re.compile(r"\?\d*|[:@$]\w+")
+
+
+class Sql(str):
+    """A marker's value that is SQL written by the planner. It may contain further markers."""
+
+
+def marker(name: str) -> str:
+    return f"'\0{name}\0'"
+
+
+@dataclass(frozen=True, slots=True)
+class Template:
+    """A statement with markers, and without comments or a final semicolon."""
+
+    text: str
+    slots: dict[str, int | str]
+    """For each marker, its index or name in the application's parameters."""
+    is_native: bool
+    """Whether the engine's driver understands the original placeholders."""
+
+    def values(self, parameters: Any) -> Values:
+        try:
+            if isinstance(parameters, str | bytes):
+                raise TypeError
+            found = {name: parameters[slot] for name, slot in self.slots.items()}
+            if parameters and not isinstance(parameters, Mapping):
+                last = max((int(slot) for slot in self.slots.values()), default=-1)
+                if len(parameters) != last + 1:
+                    raise IndexError
+        except (LookupError, TypeError):
+            raise ProgrammingError(
+                f"the parameters do not match the statement's {len(self.slots)} placeholders",
+                hint="Pass a tuple or list for positional placeholders and a dict for named ones.",
+            ) from None
+        return found
+
+
+def template_of(sql: str, parameters: Parameters, engine: str) -> Template:
+    """Look for the driver's placeholders first, and for other styles if there are none."""
+    if "\0" in sql:
+        raise ProgrammingError("the statement contains NUL", hint="Pass the value as a parameter.")
+    is_named = isinstance(parameters, Mapping)
+    if engine == "sqlite":
+        text, slots = _mark_symbols(sql, engine, is_named=is_named)
+    else:
+        text, slots = (sql, {}) if parameters is None else _mark_percents(sql)
+    is_native = bool(slots or not parameters)
+    if not is_native:
+        other = (
+            _mark_percents(sql)
+            if engine == "sqlite"
+            else _mark_symbols(sql, engine, is_named=is_named)
+        )
+        is_native = not other[1]
+        text, slots = (text, slots) if is_native else other
+    return Template(
+        _without_comments(text, engine), {name: slot for slot, name in slots.items()}, is_native
+    )
+
+
+def _mark_percents(sql: str) -> tuple[str, dict[int | str, str]]:
+    slots: dict[int | str, str] = {}
+
+    def replace(found: re.Match[str]) -> str:
+        if found[0] == "%%":
+            return "%"
+        return marker(slots.setdefault(found[1] or len(slots), f"p{len(slots)}"))
+
+    return _PERCENT.sub(replace, sql), slots
+
+
+def _mark_symbols(sql: str, engine: str, *, is_named: bool) -> tuple[str, dict[int | str, str]]:
+    slots: dict[int | str, str] = {}
+    numbers: dict[str, int] = {}
+    parts, end, count = [], 0, 0
+    prefixes = "?:@$" if engine == "sqlite" else ":" if is_named else "?:$"
+    for token in tokens(sql, engine):
+        if token.text not in prefixes or not (found := _PLACEHOLDER.match(sql, token.start)):
+            continue
+        name = found[0][1:]
+        if name.isdecimal() and (token.text == "?" or engine != "sqlite"):
+            index = int(name) - 1
+        else:
+            index = numbers.setdefault(found[0], count) if name else count
+        count = max(count, index + 1)
+        slot = slots.setdefault(name if is_named else index, f"p{len(slots)}")
+        parts += [sql[end : token.start], marker(slot)]
+        end = found.end()
+    return "".join(parts) + sql[end:], slots
+
+
+def _without_comments(sql: str, engine: str) -> str:
+    parts, end = [], 0
+    if any(mark in sql for mark in ("--", "/*", "#")):
+        for token in tokens(sql, engine):
+            if token.kind == "comment":
+                code = engine in ("mariadb", "mysql") and re.match(r"/\*M?!\d*", token.text)
+                parts += [sql[end : token.start], token.text[code.end() : -2] if code else ""]
+                end = token.end
+    return " ".join([*parts, sql[end:]]).strip("; \t\r\n\ufeff")
+
+
+def render(text: str, values: Values, engine: str) -> tuple[str, Parameters]:
+    """Produce the SQL and parameters for the driver. Values never become part of the text."""
+    if "\0" not in text:
+        return text, None
+    numbers: dict[str, int] = {}
+
+    def expand(part: str) -> str:
+        return MARKER.sub(replace, part if engine == "sqlite" else part.replace("%", "%%"))
+
+    def replace(found: re.Match[str]) -> str:
+        if isinstance(value := values[name := found[1]], Sql):
+            return expand(value)
+        is_new = name not in numbers
+        number = numbers.setdefault(name, len(numbers) + 1)
+        if engine == "sqlite":
+            return "?" if is_new else f"?{number}"
+        return f"%(p{number})s"
+
+    sql = expand(text)
+    if engine == "sqlite":
+        return sql, tuple(values[name] for name in numbers)
+    if not numbers:
+        return sql.replace("%%", "%"), None
+    return sql, {f"p{number}": values[name] for name, number in numbers.items()}
+
+
+def displayed(text: str) -> str:
+    return MARKER.sub("?", text)

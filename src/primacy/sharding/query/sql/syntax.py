@@ -1,0 +1,195 @@
+"""Parses SQL with sqlglot and records where each node is in the text.
+
+SQL for the shards is cut from the application's text and never generated from the tree, because
+sqlglot's generator changes some casts, literals and functions even within one dialect.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import cache
+from typing import Any
+
+from sqlglot import Dialect, TokenType, exp
+from sqlglot.errors import ParseError, SqlglotError
+
+from primacy.sharding.query.refusal import refused
+
+Node = exp.Expr
+Span = tuple[int, int]
+QUERIES = (exp.Select, exp.SetOperation)
+
+_DIALECTS = {"sqlite": "sqlite", "postgresql": "postgres", "mariadb": "mysql", "mysql": "mysql"}
+_RECORDED_RULES = (
+    "expression assignment disjunction conjunction equality comparison bitwise term unary "
+    "column function primary table from join where group having named_window order ordered "
+    "limit offset with returning update_assignment"
+)
+_CLAUSES = (
+    "expressions",
+    "from_",
+    "joins",
+    "where",
+    "group",
+    "having",
+    "windows",
+    "order",
+    "limit",
+    "offset",
+)
+_ORDINARY_CALLS = ("CEIL", "FLOOR", "DECODE", "INITCAP", "DATE_PART", "JSON_AGG", "IF", "IIF")
+
+
+class Unparsable(Exception):
+    """sqlglot does not understand the statement."""
+
+
+def _recording(rule: Callable[..., Any], name: str) -> Callable[..., Any]:
+    def parse_rule(self: Any, *arguments: Any, **options: Any) -> Any:
+        first = self._curr
+        node = rule(self, *arguments, **options)
+        if isinstance(node, Node) and self._curr is not first:
+            where = (first.start, self._prev.end + 1)
+            node.meta.setdefault("span", where)
+            if name == "function":
+                node.meta.setdefault("function", first.text.lower())
+            elif name == "table":
+                node.meta["span"] = where
+        return node
+
+    return parse_rule
+
+
+@cache
+def _parser(engine: str) -> tuple[Dialect, Any]:
+    dialect = Dialect.get_or_raise(_DIALECTS[engine])
+    base: Any = dialect.parser_class
+
+    def parse_plus(self: Any) -> Node:
+        """sqlglot drops a unary plus, which changes comparisons in SQLite."""
+        return exp.Unary(this=self._parse_unary())
+
+    members = {
+        "FUNCTIONS": {},  # Calls keep their names and arguments as written.
+        "FUNCTION_PARSERS": {
+            k: v for k, v in base.FUNCTION_PARSERS.items() if k not in _ORDINARY_CALLS
+        },
+        "UNARY_PARSERS": base.UNARY_PARSERS | {TokenType.PLUS: parse_plus},
+        "ADD_JOIN_ON_TRUE": False,
+        "_warn_unsupported": lambda _: None,
+    }
+    for name in _RECORDED_RULES.split():
+        members[f"_parse_{name}"] = _recording(getattr(base, f"_parse_{name}"), name)
+    return dialect, type("RecordingParser", (base,), members)
+
+
+def parse(text: str, engine: str) -> Node:
+    dialect, parser = _parser(engine)
+    try:
+        found = dialect.tokenize(text)
+        tree: Node = parser(dialect=dialect).parse(found, text)[0]
+    except ParseError as error:
+        near = error.errors[0].get("highlight") if error.errors else ""
+        raise Unparsable(f"unexpected text near {near!r}") from None
+    except SqlglotError:
+        raise Unparsable("a string or name is not terminated") from None
+    if not isinstance(tree, exp.Query | exp.Values | exp.DML):
+        raise Unparsable("its form is unknown")
+    keywords = [token.start for token in found if token.token_type == TokenType.SELECT]
+    for select in tree.find_all(exp.Select):
+        _locate(select, keywords)
+    return tree
+
+
+def _locate(select: exp.Select, keywords: list[int]) -> None:
+    """A SELECT extends from its keyword to its LIMIT, without WITH and FOR UPDATE."""
+    select.meta.pop("span", None)
+    if not select.expressions or not has_span(select.expressions[0]):
+        return
+    first = span(select.expressions[0])[0]
+    if distinct := select.args.get("distinct"):
+        first = min([first, *(span(each)[0] for each in distinct.walk() if has_span(each))])
+    end = max(span(each)[1] for each in clauses(select, *_CLAUSES) if has_span(each))
+    select.meta["span"] = (max(each for each in keywords if each < first), end)
+
+
+def clauses(node: Node, *names: str) -> list[Node]:
+    """The children under the given argument names, as one list."""
+    found: list[Node] = []
+    for name in names:
+        if child := node.args.get(name):
+            found += child if isinstance(child, list) else [child]
+    return found
+
+
+def has_span(node: Node) -> bool:
+    return "span" in node.meta
+
+
+def span(node: Node) -> Span:
+    if not has_span(node):
+        raise refused(f"this form of {node.key.upper()} is not supported across shards")
+    start, end = node.meta["span"]
+    return start, end
+
+
+def function_name(node: Node) -> str:
+    """The name of a call, on the node that includes its FILTER and OVER clauses."""
+    if isinstance(node, exp.Anonymous) and isinstance(node.parent, exp.Dot):
+        return node.name.lower()
+    return str(node.meta.get("function", ""))
+
+
+def unwrapped(node: Node) -> Node:
+    """The expression without its alias and enclosing parentheses."""
+    while isinstance(node, exp.Paren | exp.Alias):
+        node = node.this
+    return node
+
+
+def conjuncts(node: Node | None) -> list[Node]:
+    """The conditions that AND combines."""
+    if node is None:
+        return []
+    joining = (exp.And, exp.Paren, exp.Where)
+    found = node.dfs(prune=lambda each: not isinstance(each, joining))
+    return [each for each in found if not isinstance(each, joining)]
+
+
+def own_nodes(*roots: Node) -> Iterator[Node]:
+    """Walk expressions. Subqueries are yielded but not entered."""
+    for root in roots:
+        yield from root.dfs(prune=lambda each: isinstance(each, QUERIES))
+
+
+def subqueries(*roots: Node) -> list[Node]:
+    return [each for each in own_nodes(*roots) if isinstance(each, QUERIES)]
+
+
+def is_within(node: Node | None, ancestor: Node) -> bool:
+    while node is not None and node is not ancestor:
+        node = node.parent
+    return node is not None
+
+
+class Editor:
+    """A text with replacements. A replacement hides those that lie inside it."""
+
+    def __init__(self, text: str) -> None:
+        self.source = text
+        self.edits: dict[Span, str] = {}
+
+    def replace(self, node: Node, text: str) -> None:
+        self.edits[span(node)] = text
+
+    def of(self, *nodes: Node) -> str:
+        return " ".join(self.between(*span(node)) for node in nodes)
+
+    def between(self, start: int, end: int) -> str:
+        parts = []
+        for first, last in sorted(self.edits, key=lambda each: (each[0], -each[1])):
+            if start <= first and last <= end:
+                parts += [self.source[start:first], self.edits[first, last]]
+                start = last
+        return "".join(parts) + self.source[start:end]
+
+    def __str__(self) -> str:
+        return self.between(0, len(self.source))

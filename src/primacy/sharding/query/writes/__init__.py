@@ -1,0 +1,1 @@
+"""Routes INSERT, UPDATE, DELETE and DDL."""
