@@ -20,6 +20,25 @@ _MYSQL: dict[str, Folding] = {
     r"utf8(mb[34])?_(unicode(_520)?(_nopad)?_ci|(0900|uca1400)(_nopad)?_a[is]_c[is])": "unicode",
 }
 
+FOLDABLE = re.compile(
+    "[ -~\u00a0\u00c0-\u013e\u0141-\u0148\u014a-\u017f\u01a0\u01a1\u01af\u01b0\u0218-\u021b"
+    "\u0300-\u0333\u1ea0-\u1ef9\u2013\u2014\u2018\u2019"  # Latin, with accents and punctuation
+    "\u0386\u0388-\u03ce\u0400-\u045f\u0490\u0491"  # Greek and Cyrillic
+    "\u05d0-\u05ea\u0621-\u063a\u0641-\u064a"  # Hebrew and Arabic
+    "\u3041-\u3096\u30a1-\u30f6\u30fc\u4e00-\u9fa5\uac00-\ud7a3]"  # Japanese, Chinese and Korean
+)
+"""The characters whose folding is tested against the case-insensitive collations of the servers."""
+
+_KANA = dict(zip("ぁぃぅぇぉっゃゅょゎゕゖ", "あいうえおつやゆよわかけ", strict=True))
+_VARIANTS = {
+    ord("æ"): "ae",
+    ord("œ"): "oe",
+    **dict(zip(map(ord, "ðđħıłøґ"), "ddhilo\u0433", strict=True)),
+    **{final: chr(final + 1) for final in (0x5DA, 0x5DD, 0x5DF, 0x5E3, 0x5E5)},
+    **{n + shift: _KANA.get(chr(n), chr(n)) for n in range(0x3041, 0x3097) for shift in (0, 0x60)},
+}
+"""Letters that some collation equates with others, although Unicode does not decompose them."""
+
 
 def folding_of(engine: str, type_name: str, collation: str) -> Folding:
     """Choose the folding of a text column, or raise `Rejected` for an unknown collation."""
@@ -52,7 +71,9 @@ def fold(text: str, folding: Folding) -> str:
 
 @lru_cache(maxsize=8192)
 def _base(character: str, folding: Folding) -> str:
+    if not FOLDABLE.match(character):
+        raise ValueError(f"the character U+{ord(character):04X} needs a binary collation")
     if character == "ß" and folding == "general":
         return "s"
-    parts = ucd_3_2_0.normalize("NFKD", character).casefold()
+    parts = ucd_3_2_0.normalize("NFKD", character).casefold().translate(_VARIANTS)
     return "".join(each for each in parts if not ucd_3_2_0.combining(each))

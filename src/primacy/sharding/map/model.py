@@ -112,6 +112,8 @@ class ShardMap(msgspec.Struct, frozen=True, kw_only=True):
     """Random and permanent. It tells sharded databases apart."""
     engine: str
     version: int = 0
+    schema_version: int = 0
+    """Raised when a table or its declaration changes."""
     shards: dict[str, Shard] = {}
     tables: dict[str, Table] = {}
     keyspaces: dict[str, Keyspace] = {}
@@ -159,7 +161,9 @@ class ShardMap(msgspec.Struct, frozen=True, kw_only=True):
         except InvalidKey:
             return self.shards_of(table)
 
-    def shards_between(self, table: Table, low: object, high: object) -> tuple[str, ...]:
+    def shards_between(
+        self, table: Table, low: object, high: object, *, excludes_high: bool = False
+    ) -> tuple[str, ...]:
         """The shards on which `key BETWEEN low AND high` can be true. None means no bound."""
         keyspace = self.keyspaces[table.keyspace]
         if not self._is_in_key_order(table):
@@ -167,6 +171,8 @@ class ShardMap(msgspec.Struct, frozen=True, kw_only=True):
         try:
             first = 0 if low is None else keyspace.index(table.position(low))
             last = len(keyspace.ranges) if high is None else keyspace.index(table.position(high))
+            if high is not None and excludes_high and keyspace.starts[last] == table.position(high):
+                last -= 1
         except InvalidKey:
             return keyspace.shards
         return tuple(sorted({each.shard for each in keyspace.ranges[first : max(first, last) + 1]}))
