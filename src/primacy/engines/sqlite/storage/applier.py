@@ -44,6 +44,7 @@ from primacy.engines.sqlite.storage.images import (
     Ddl,
     DdlWithPragmas,
     Insert,
+    Published,
     Row,
     Rows,
     Statement,
@@ -267,6 +268,8 @@ class Applier:
                 case Counters():
                     self._flush()
                     counters.apply(self._connection, step)
+                case Published():
+                    pass
 
     def _check_schema(self) -> None:
         at, schema = self._at, self._recording.schema

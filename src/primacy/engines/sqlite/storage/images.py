@@ -137,10 +137,17 @@ class Counters(msgspec.Struct, frozen=True, array_like=True, tag=3):
     counters: list[Counter]
 
 
-Step = Rows | Statement | Ddl | Counters | StatementWithPragmas | DdlWithPragmas
-_NoRows = Statement | Ddl | Counters | StatementWithPragmas | DdlWithPragmas
+class Published(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=8):
+    """Messages for linked sites, each with its stamp. Replicas skip it. Needs feature level 3."""
 
-Event = RowTuple | Statement | Ddl | Counters
+    stamps: list[int]
+    messages: list[bytes]
+
+
+Step = Rows | Statement | Ddl | Counters | StatementWithPragmas | DdlWithPragmas | Published
+_NoRows = Statement | Ddl | Counters | StatementWithPragmas | DdlWithPragmas | Published
+
+Event = RowTuple | Statement | Ddl | Counters | Published
 """A change as the writer records it."""
 
 _ENCODER = msgspec.msgpack.Encoder()

@@ -13,6 +13,7 @@ from primacy.engines.sqlite.storage.images import (
     Ddl,
     Delete,
     Insert,
+    Published,
     Row,
     Rows,
     Statement,
@@ -35,6 +36,8 @@ def _reversed_step(step: Step) -> Step:
         case Counters():
             turned = (Counter(each.rowid, each.new, each.old) for each in step.counters)
             return Counters(list(turned))
+        case Published():
+            return Published([], [])
         case Statement():
             raise NotInvertible(
                 f"a statement was logged without its rows: {step.sql[:80]!r}", hint=_CLONE

@@ -14,6 +14,7 @@ from primacy.engines.sqlite.storage.images import (
     DdlWithPragmas,
     Delete,
     Insert,
+    Published,
     Row,
     Rows,
     Statement,
@@ -64,6 +65,8 @@ def lines_of(steps: Iterable[Step]) -> Iterator[str]:
                 yield _ended(step.sql)
             case Counters():
                 yield from _counters(step)
+            case Published():
+                yield f"-- messages for linked sites: {len(step.messages)}"
             case _:
                 assert_never(step)
 

@@ -1,0 +1,1 @@
+"""Stamps the writes of a linked site and merges those of other sites."""
