@@ -7,7 +7,7 @@ import shutil
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
-from dataclasses import astuple, replace
+from dataclasses import asdict, astuple, replace
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import ClassVar
@@ -18,6 +18,7 @@ from primacy.config.mariadb import BinlogServer
 from primacy.daemon.adapter import HEALTH_SHARE, EngineContext
 from primacy.daemon.programs import said_by
 from primacy.engines.api import Engine, ServerState
+from primacy.engines.archiving import BackupSource, Restorer
 from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, login, replication_account
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.installation import rejected_options, server_version, version_problem
@@ -128,6 +129,19 @@ class MariaDbAdapter:
 
     def unix_user(self, config: Config) -> str:
         return self.section(config).user
+
+    def backup_source(self, config: Config, node: NodeId) -> BackupSource:
+        from primacy.engines.mariadb.backup.source import MariaDbBackupSource
+
+        return MariaDbBackupSource(self.settings(config, node))
+
+    def restorer(self, config: Config | None) -> Restorer:
+        from primacy.engines.mariadb.backup.restorer import MariaDbRestorer
+
+        if config is not None:
+            return MariaDbRestorer(self.programs(config))
+        found = {key: shutil.which(name) or name for key, name in asdict(Programs()).items()}
+        return MariaDbRestorer(Programs(**found))
 
     def versions(self, config: Config) -> list[str]:
         return [

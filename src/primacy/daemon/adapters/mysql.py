@@ -9,10 +9,12 @@ from primacy.config import Config, Problem
 from primacy.config.mariadb import BinlogServer
 from primacy.daemon.adapters.mariadb import MariaDbAdapter, is_installed
 from primacy.daemon.programs import said_by
+from primacy.engines.archiving import BackupSource, Restorer
 from primacy.engines.mariadb.installation import server_version
 from primacy.engines.mariadb.settings import Programs
 from primacy.engines.mysql.settings import MySqlSettings
 from primacy.engines.process import SEARCH_PATH
+from primacy.model import NodeId
 
 VERSION_MIN = (8, 4, 0)
 INSTALL = (
@@ -37,6 +39,18 @@ class MySqlAdapter(MariaDbAdapter):
         server = shutil.which(config.mysql.server, path=path) or config.mysql.server
         binlog = shutil.which(config.mysql.binlog, path=f"{Path(server).parent}:{path}")
         return Programs(server=server, binlog=binlog or config.mysql.binlog)
+
+    def backup_source(self, config: Config, node: NodeId) -> BackupSource:
+        from primacy.engines.mysql.backup import MySqlBackupSource
+
+        return MySqlBackupSource(self.settings(config, node))
+
+    def restorer(self, config: Config | None) -> Restorer:
+        from primacy.engines.mysql.backup import MySqlRestorer
+
+        if config is not None:
+            return MySqlRestorer(self.programs(config))
+        return MySqlRestorer(Programs(server=shutil.which("mysqld") or "mysqld"))
 
     def versions(self, config: Config) -> list[str]:
         return [f"server {said_by(self.programs(config).server, '--version')}"]

@@ -13,6 +13,7 @@ from primacy.config.live import NodeMap
 from primacy.daemon.adapter import HEALTH_SHARE, EngineContext
 from primacy.daemon.programs import PROGRAM_WITHIN_S, said_by
 from primacy.engines.api import Engine, ServerState
+from primacy.engines.archiving import BackupSource, Restorer
 from primacy.engines.postgresql.config_file import render_parameters
 from primacy.engines.postgresql.parameters import DEFAULTS
 from primacy.engines.postgresql.programs import find_bin_dir
@@ -100,6 +101,19 @@ class PostgresAdapter:
 
     def unix_user(self, config: Config) -> str:
         return config.postgresql.user
+
+    def backup_source(self, config: Config, node: NodeId) -> BackupSource:
+        from primacy.engines.postgresql.backup.source import PostgresBackupSource
+
+        return PostgresBackupSource(_without_credentials(config, node))
+
+    def restorer(self, config: Config | None) -> Restorer:
+        from primacy.engines.postgresql.backup.restorer import PostgresRestorer
+
+        if config is None:
+            return PostgresRestorer()
+        settings = _without_credentials(config, config.data_nodes[0])
+        return PostgresRestorer(settings.bin_dir, settings.unix_user)
 
     def versions(self, config: Config) -> list[str]:
         try:

@@ -37,10 +37,18 @@ def operator_options(variables: Mapping[str, str]) -> list[Option]:
     ]
 
 
+def final_options(settings: MariaDbSettings) -> list[Option]:
+    """Return the configured variables, and the option that overrides them while backups are on."""
+    options = operator_options(settings.further)
+    if settings.layout.log_hold.exists():
+        options.append(("binlog_expire_logs_seconds", "0", "logs are purged once archived"))
+    return options
+
+
 def server_config(settings: MariaDbSettings) -> str:
     """Return the text of the option file."""
     sections = [common_options(settings), _mariadb_only(settings), tls_options(settings)]
-    return option_file("mariadbd", [*sections, operator_options(settings.further)])
+    return option_file("mariadbd", [*sections, final_options(settings)])
 
 
 def option_file(group: str, sections: list[list[Option]]) -> str:

@@ -32,6 +32,7 @@ from primacy.runtime.files import PRIVATE, replace_file
 INSTALL_S = 300.0
 """A slow disk and a busy machine; it takes one second on an idle one."""
 WORDS_MAX = 2000
+FORMAT_VARIABLES = ("lower_case_table_names", "innodb_page_size", "innodb_data_file_path")
 
 
 class ServerMark(Mark, frozen=True, kw_only=True):
@@ -202,9 +203,8 @@ class Directory(DataDirectory[ServerMark]):
 
     def _bare_server(self) -> list[str]:
         """The server's command, with only the settings that the files' format depends on."""
-        fixed = ("lower_case_table_names", "innodb_page_size", "innodb_data_file_path")
         further = self._settings.further
-        options = (f"--{name}={further[name]}" for name in fixed if name in further)
+        options = (f"--{name}={further[name]}" for name in FORMAT_VARIABLES if name in further)
         return [self._settings.programs.server, "--no-defaults", *options]
 
     def _run_installer(self, argv: list[str], incoming: Path, script: str = "") -> None:

@@ -95,6 +95,11 @@ class Layout(engine_layout.Layout):
         return self.root / "start.sql"
 
     @property
+    def log_hold(self) -> Path:
+        """While this file exists, binary logs are purged by the archiver instead of the server."""
+        return self.root / "binlog.hold"
+
+    @property
     def server_log(self) -> Path:
         return self.root / "server.log"
 

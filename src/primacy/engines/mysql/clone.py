@@ -16,6 +16,7 @@ from primacy.engines.mariadb.clone import CloneServer, data_size, ends_of
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.programs import running
 from primacy.engines.mariadb.server import BLOCKED_COMMIT_S, maintenance_session, run_as_maintenance
+from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import PrimacyError, Unavailable
 from primacy.runtime.files import free_bytes
 from primacy.runtime.threads import to_its_end
@@ -53,12 +54,7 @@ class MySqlCloneServer(CloneServer):
         await end_stream(writer, words="")
 
     async def _copy(self, folder: Path, writer: asyncio.StreamWriter) -> None:
-        needed = await asyncio.to_thread(data_size, self._settings.layout.data) + RESERVE_BYTES
-        if free_bytes(folder.parent) < needed:
-            raise Unavailable(
-                f"a copy needs {needed >> 20} MB of free space in {folder.parent}",
-                hint="Free some space, or mount another disk there.",
-            )
+        await asyncio.to_thread(require_space, self._settings)
         limit_mb_s = self._settings.clone_from_primary_mb_s if await self._throttle() else 0
 
         def clone(connection: Connection) -> None:
@@ -82,6 +78,16 @@ class MySqlCloneServer(CloneServer):
                 while await run_as_maintenance(self._settings, _stop_cloning):
                     await self._server.clock.sleep(0.1)
         await to_its_end(shutil.rmtree, folder, ignore_errors=True)
+
+
+def require_space(settings: MariaDbSettings) -> None:
+    """Raise `Unavailable` unless the temporary directory has room for a copy of the data."""
+    needed, folder = data_size(settings.layout.data) + RESERVE_BYTES, settings.layout.temporary
+    if free_bytes(folder) < needed:
+        raise Unavailable(
+            f"a copy needs {needed >> 20} MB of free space in {folder}",
+            hint="Free some space, or mount another disk there.",
+        )
 
 
 def _stop_cloning(connection: Connection) -> bool:

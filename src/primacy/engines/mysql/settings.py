@@ -64,4 +64,4 @@ def server_config(settings: MariaDbSettings) -> str:
         ("max_connect_errors", "4294967295", "all clients have the router's address"),
     ]
     sections = [shared.common_options(settings), own, tls_options(settings)]
-    return shared.option_file("mysqld", [*sections, shared.operator_options(settings.further)])
+    return shared.option_file("mysqld", [*sections, shared.final_options(settings)])

@@ -17,7 +17,7 @@ from primacy.model import NodeId
 APPLICATION = "primacy-agent"
 IDLE_MAX = 3
 QUERY_S = 10.0
-_SESSION = {
+SESSION = {
     "application_name": APPLICATION,
     "client_encoding": "UTF8",
     "target_session_attrs": "any",
@@ -83,7 +83,7 @@ class Pool:
     async def _connect(self) -> Connection:
         with self._login() as login:
             return await psycopg.AsyncConnection.connect(
-                conninfo({**login, **_SESSION}), autocommit=True, prepare_threshold=2
+                conninfo({**login, **SESSION}), autocommit=True, prepare_threshold=2
             )
 
 

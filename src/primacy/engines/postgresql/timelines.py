@@ -87,6 +87,12 @@ class History:
         """Return the timeline of the last record in a log that ends at `end`."""
         return max((each for each, start in self.starts if start < end), default=self.starts[0][0])
 
+    def segment(self, lsn: int, segment_bytes: int) -> str:
+        """Return the name of the file that holds `lsn`. A timeline that begins within a segment
+        gets a copy of its earlier part."""
+        end = lsn - lsn % segment_bytes + segment_bytes
+        return segment_name(self.timeline_at(end), lsn, segment_bytes)
+
     def file_text(self, timeline: int) -> str:
         """Return the history file of an ancestor, or an empty one for any other timeline."""
         if timeline not in dict(self.starts):

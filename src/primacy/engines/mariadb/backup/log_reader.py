@@ -1,0 +1,136 @@
+"""Copies a range of transactions from a server's binary log files."""
+
+import io
+import struct
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import IO, NamedTuple
+
+from primacy.engines.archiving import LogPurged
+from primacy.engines.mariadb.backup.binlog import MAGIC, BinlogFile, Span
+from primacy.engines.mariadb.backup.commit_times import CommitTimes
+from primacy.engines.mariadb.backup.frames import Frame
+from primacy.engines.mariadb.directory import Directory
+from primacy.engines.mariadb.gtid import DOMAIN
+from primacy.engines.mariadb.logs import binary_logs
+from primacy.engines.mariadb.settings import MariaDbSettings
+
+
+class _Cursor(NamedTuple):
+    """The place in the files at which the transaction `sequence` has ended."""
+
+    sequence: int
+    path: Path
+    offset: int
+
+
+class _Entry(NamedTuple):
+    path: Path
+    description: bytes
+    span: Span
+
+
+class LogReader:
+    """Reads MariaDB's log. Use a new reader in each epoch, since a rejoin can rewrite the files."""
+
+    def __init__(self, settings: MariaDbSettings) -> None:
+        self._settings = settings
+        self._cursor: _Cursor | None = None
+        self._committed = _Cursor(0, Path(), 0)
+        self._times = CommitTimes()
+
+    def copy(
+        self, after: int, until: int, out: IO[bytes], bytes_max: float
+    ) -> tuple[int, float | None]:
+        """Write frames, and return the sequence and time of the last. Raises `LogPurged`."""
+        files = binary_logs(self._settings.layout.data)
+        cursor = self._cursor
+        if cursor is None or cursor.sequence != after or cursor.path not in files:
+            cursor = self.locate(after)
+        last, time_s, size, file, opened = after, None, 0, None, None
+        with ExitStack() as stack:
+            for sequence, entries in self._transactions(cursor, files):
+                if sequence <= after:
+                    continue
+                if sequence > until or size >= bytes_max:
+                    break
+                last, time_s = sequence, self._time_s(entries[-1].path, entries[-1].span)
+                for path, description, span in entries:
+                    if file is None or path != opened:
+                        stack.close()
+                        file, opened = stack.enter_context(path.open("rb")), path
+                        number = int(path.suffix[1:])
+                        Frame(0, number, len(description), io.BytesIO(description)).write(out)
+                    file.seek(span.start)
+                    Frame(sequence, time_s, span.end - span.start, file).write(out)
+                    size += span.end - span.start
+                    cursor = _Cursor(sequence, path, span.end)
+        self._cursor = cursor
+        return last, time_s
+
+    def sequence_at(self, path: Path, offset: int) -> int:
+        """Return the last transaction that ends by `offset`, and measure commit times from now on.
+
+        If the file has none, the previous answer or 0 is returned: the server starts a new file
+        before the last commit in the old one has been acknowledged.
+        """
+        self._times.watch(path)
+        cursor = self._committed
+        with path.open("rb") as file, suppress(EOFError):
+            for span in BinlogFile(file).spans(
+                cursor.offset if path == cursor.path else len(MAGIC)
+            ):
+                if span.end > offset:
+                    break
+                sequence = self._sequence(span, cursor.sequence) or cursor.sequence
+                cursor = _Cursor(sequence, path, span.end)
+        self._committed = cursor
+        return cursor.sequence
+
+    def locate(self, after: int) -> _Cursor:
+        """Return the start of the newest file that is needed to read what follows `after`."""
+        for path in reversed(binary_logs(self._settings.layout.data)):
+            with path.open("rb") as file, suppress(EOFError):
+                if (start := self._start(BinlogFile(file).previous)) <= after:
+                    return _Cursor(start, path, len(MAGIC))
+        raise _purged(after)
+
+    def _transactions(
+        self, cursor: _Cursor, files: list[Path]
+    ) -> Iterator[tuple[int, list[_Entry]]]:
+        """Transactions with a foreign GTID have no sequence, and go with the next that has one."""
+        sequence, entries = cursor.sequence, []
+        for path in (each for each in files if each >= cursor.path):
+            with path.open("rb") as file, suppress(EOFError):
+                log = BinlogFile(file)
+                if path != cursor.path and self._start(log.previous) != sequence:
+                    raise _purged(sequence)
+                for span in log.spans(cursor.offset if path == cursor.path else len(MAGIC)):
+                    entries.append(_Entry(path, log.description, span))
+                    if (own := self._sequence(span, sequence)) is not None:
+                        yield own, entries
+                        sequence, entries = own, []
+
+    def _start(self, previous: bytes) -> int:
+        """Return the sequence that precedes a file."""
+        count = int.from_bytes(previous[:4], "little") & 0x0FFFFFFF
+        gtids = struct.iter_unpack("<I4xQ", previous[4 : 4 + 16 * count])
+        own = [sequence for domain, sequence in gtids if domain == DOMAIN]
+        return max(own) if own else Directory(self._settings).base.sequence
+
+    def _sequence(self, span: Span, previous: int) -> int | None:
+        del previous
+        sequence, domain = struct.unpack_from("<QI", span.gtid)
+        return sequence if domain == DOMAIN else None
+
+    def _time_s(self, path: Path, span: Span) -> float:
+        """Without a measurement, assume the end of the second that the log states."""
+        return self._times.time_s(path, span.end) or min(span.time_s + 0.999, path.stat().st_mtime)
+
+
+def _purged(after: int) -> LogPurged:
+    return LogPurged(
+        f"the server's binary log does not have the transaction after sequence {after}",
+        hint="Do not purge binary logs manually while backups are on.",
+    )

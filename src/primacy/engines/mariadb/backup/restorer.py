@@ -1,0 +1,238 @@
+"""Restores a MariaDB data directory from a base backup and the archived binary log.
+
+The transactions up to the target become the relay log of a temporary server without networking,
+which applies them exactly as a replica would.
+"""
+
+import os
+import re
+import secrets
+import subprocess
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import IO
+
+from primacy.engines.archiving import BaseInfo, Chunk, LoggedTransaction, LogPoint, Target
+from primacy.engines.mariadb.accounts import Login
+from primacy.engines.mariadb.backup import summary
+from primacy.engines.mariadb.backup.binlog import MAGIC
+from primacy.engines.mariadb.backup.frames import read_frames
+from primacy.engines.mariadb.backup.source import LONG_STATEMENT_S, connected
+from primacy.engines.mariadb.connection import Connection, rows, value
+from primacy.engines.mariadb.directory import FORMAT_VARIABLES
+from primacy.engines.mariadb.event_scheduler import set_states
+from primacy.engines.mariadb.event_states import read_events
+from primacy.engines.mariadb.gtid import sequence_of
+from primacy.engines.mariadb.observe import Upstream, read_upstream
+from primacy.engines.mariadb.seed import remove_history
+from primacy.engines.mariadb.settings import Programs
+from primacy.engines.seed import Report
+from primacy.engines.tools import Tool, run_tool, start_tool, sync_tree
+from primacy.errors import Corrupt, Rejected
+from primacy.model import Position
+
+POLL_S = 0.1
+IDLE_POLLS_MAX = 300
+_ACCOUNT = "primacy_restore"
+_OPTIONS = (
+    "--skip-networking",
+    "--skip-log-bin",
+    "--server-id=4294967295",
+    "--relay-log=relay",
+    "--event-scheduler=OFF",
+    "--max-allowed-packet=1G",
+    "--innodb-flush-log-at-trx-commit=0",
+    "--innodb-buffer-pool-load-at-startup=OFF",
+)
+_TABLES = (
+    "SELECT TABLE_SCHEMA AS db, TABLE_NAME AS name FROM information_schema.TABLES"
+    " WHERE TABLE_TYPE IN ('BASE TABLE', 'SYSTEM VERSIONED')"
+    " AND TABLE_SCHEMA NOT IN ('mysql', 'sys', 'performance_schema', 'primacy')"
+)
+_EARLIER_POINT = "Restore to an earlier point, and take a new base backup."
+
+
+class RelayLog:
+    """Writes frames as relay log files, one for each binary log file that they came from."""
+
+    def __init__(self, directory: Path, file_header: Callable[[bytes], bytes]) -> None:
+        self._file_header = file_header
+        self._directory = directory
+        self._origin: tuple[float, bytes] | None = None
+        self.files: list[Path] = []
+        self.point: LogPoint | None = None
+
+    def add(self, chunk: Chunk, after: int, target: Target) -> bool:
+        """Append the transactions that follow `after`. Return whether the target was passed."""
+        origin, file = (0.0, b""), None
+        with ExitStack() as stack:
+            for frame in read_frames(chunk.data, chunk.last.sequence):
+                if not frame.sequence:
+                    stack.close()
+                    origin, file = (frame.time_s, frame.read(frame.remaining)), None
+                elif frame.sequence > after:
+                    if target.sequence is not None and frame.sequence > target.sequence:
+                        return True
+                    if target.time_s is not None and frame.time_s > target.time_s:
+                        return True
+                    file = file or stack.enter_context(self._file_for(origin).open("ab"))
+                    frame.copy(file, frame.remaining)
+                    self.point = LogPoint(Position(chunk.last.epoch, frame.sequence), frame.time_s)
+        return False
+
+    def _file_for(self, origin: tuple[float, bytes]) -> Path:
+        if origin != self._origin:
+            self._origin = origin
+            self.files.append(self._directory / f"relay.{len(self.files) + 1:06}")
+            self.files[-1].write_bytes(self._file_header(origin[1]))
+            with (self._directory / "relay.index").open("a") as index:
+                index.write(f"./{self.files[-1].name}\n")
+        return self.files[-1]
+
+
+class MariaDbRestorer:
+    """Implements `Restorer`."""
+
+    product = "MariaDB"
+    server_options: tuple[str, ...] = ("--skip-slave-start",)
+    attach_statements: tuple[str, ...] = (
+        "SET GLOBAL gtid_slave_pos = ''",
+        "CHANGE MASTER TO MASTER_HOST = 'unused.invalid', MASTER_USE_GTID = no,"
+        " RELAY_LOG_FILE = 'relay.000001', RELAY_LOG_POS = 4",
+    )
+
+    def __init__(self, programs: Programs) -> None:
+        self._programs = programs
+        self._format: list[str] = []
+        """The server options that the files of the last restore depend on."""
+
+    def restore(
+        self,
+        info: BaseInfo,
+        base: IO[bytes],
+        chunks: Iterator[Chunk],
+        target: Target,
+        output: Path,
+        report: Report,
+    ) -> LogPoint:
+        output = output.absolute()
+        output.mkdir(mode=0o700)
+        self._require_version(info.details["version"], output)
+        self._format = [f"--{name}={info.details[name]}" for name in FORMAT_VARIABLES]
+        relay = RelayLog(output, self._file_header)
+        self._unpack(info, base, output, relay)
+        for chunk in chunks:
+            if relay.add(chunk, info.position.sequence, target):
+                break
+        report("starting a temporary server")
+        with self._server(output) as (server, sql):
+            if relay.point is not None:
+                self._replay(server, sql, relay.point.position.sequence, report)
+            _restore_event_states(sql)
+        remove_history(output)
+        sync_tree(output)
+        return relay.point or LogPoint(info.position)
+
+    def check(self, output: Path, report: Report) -> str:
+        with self._server(output.absolute()) as (_, sql):
+            tables = rows(sql, _TABLES)
+            for table in tables:
+                name = ".".join(f"`{str(each).replace('`', '``')}`" for each in table.values())
+                report(f"checking {name}")
+                for row in rows(sql, f"CHECK TABLE {name}"):
+                    if str(row["Msg_type"]).lower() == "error":
+                        raise Corrupt(f"{name} is damaged: {row['Msg_text']}", hint=_EARLIER_POINT)
+        return f"{len(tables)} table{'s' * (len(tables) != 1)}"
+
+    def transactions(self, info: BaseInfo, chunks: Iterator[Chunk]) -> Iterator[LoggedTransaction]:
+        del info
+        return summary.transactions(chunks)
+
+    def _require_version(self, version: str, output: Path) -> None:
+        series = ".".join(version.split(".")[:2])
+        installed = run_tool([self._programs.server, "--no-defaults", "--version"], output)
+        if f"Ver {series}." not in installed:
+            raise Rejected(
+                f"the backup needs {self.product} {series}, not {' '.join(installed.split())}",
+                hint=f"Install {self.product} {series} and put its programs on PATH.",
+            )
+
+    def _unpack(self, info: BaseInfo, base: IO[bytes], output: Path, relay: RelayLog) -> None:
+        del info, relay
+        run_tool([self._programs.unpack, "-x"], output, source=base)
+        run_tool([self._programs.backup, "--no-defaults", "--prepare", "--target-dir=."], output)
+        remove_history(output)
+
+    def _file_header(self, description: bytes) -> bytes:
+        return MAGIC + description
+
+    def _progress(self, sql: Connection) -> tuple[Upstream | None, int]:
+        """Return the applier's state and the last sequence that it applied."""
+        return read_upstream(sql), sequence_of(str(value(sql, "SELECT @@gtid_slave_pos")))
+
+    def _replay(self, server: Tool, sql: Connection, last: int, report: Report) -> None:
+        for statement in (*self.attach_statements, "START REPLICA SQL_THREAD"):
+            rows(sql, statement)
+        idle_polls = 0
+        while True:
+            applier, applied = self._progress(sql)
+            if applied == last:
+                break
+            idle_polls = idle_polls + 1 if _is_idle(sql) else 0
+            if applier is None or applier.sql_running != "Yes" or idle_polls > IDLE_POLLS_MAX:
+                reason = (applier and applier.sql_error) or "the log ended"
+                raise Corrupt(
+                    f"replay stopped at sequence {applied} instead of {last}: {reason}",
+                    hint=_EARLIER_POINT,
+                )
+            report(f"replaying the binary log: sequence {applied} of {last}")
+            _pause(server)
+        rows(sql, "STOP REPLICA")
+        rows(sql, "RESET REPLICA ALL")
+
+    @contextmanager
+    def _server(self, data: Path) -> Iterator[tuple[Tool, Connection]]:
+        """Run a server that only this user can reach, and shut it down cleanly."""
+        account, name = Login(_ACCOUNT, f"Aa-{secrets.token_hex(14)}"), f"{_ACCOUNT}@localhost"
+        with ExitStack() as stack:
+            private = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="primacy-")))
+            (private / "start.sql").write_text(
+                f"CREATE USER {name} IDENTIFIED BY '{account.password}';\n"
+                f"GRANT ALL ON *.* TO {name};\n"
+            )
+            argv = [self._programs.server, "--no-defaults", *_OPTIONS, *self.server_options]
+            argv += [*self._format, f"--datadir={data}", f"--socket={private}/db.sock"]
+            argv += [f"--init-file={private}/start.sql", f"--tmpdir={private}"]
+            argv += [f"--secure-file-priv={private}", *["--user=root"] * (os.geteuid() == 0)]
+            server = stack.enter_context(start_tool(argv, data))
+            while "ready for connections" not in server.output():
+                _pause(server)
+            with connected(private / "db.sock", account, LONG_STATEMENT_S) as sql:
+                yield server, sql
+                rows(sql, f"DROP USER IF EXISTS {name}")
+            server.process.terminate()
+            server.wait()
+
+
+def _pause(server: Tool) -> None:
+    with suppress(subprocess.TimeoutExpired):
+        server.process.wait(POLL_S)
+        raise server.failure()
+
+
+def _is_idle(sql: Connection) -> bool:
+    """Return whether all replication threads are waiting for more log."""
+    states = [
+        str(row["State"]) for row in rows(sql, "SHOW PROCESSLIST") if row["User"] == "system user"
+    ]
+    return all(re.search("read all relay log|event from Coordinator", each) for each in states)
+
+
+def _restore_event_states(sql: Connection) -> None:
+    """A replica disables all events. Enable those that the primary last recorded as enabled."""
+    current, record = read_events(sql)
+    enabled = {each.key for each in (record.events if record else ()) if each.status == "ENABLED"}
+    replicated = [each for each in current.events if each.status.endswith("SIDE_DISABLED")]
+    set_states(sql, {each: each.key in enabled for each in replicated})

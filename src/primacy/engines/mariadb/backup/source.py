@@ -1,0 +1,169 @@
+"""Takes base backups of the local MariaDB server, and reads and retains its binary log."""
+
+import re
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from itertools import pairwise
+from pathlib import Path
+from typing import IO
+
+import pymysql
+
+from primacy.engines.archiving import CHUNK_BYTES, BaseInfo, LogPoint, LogPurged
+from primacy.engines.mariadb.accounts import MAINTENANCE, Login, client_file, login
+from primacy.engines.mariadb.backup.log_reader import LogReader
+from primacy.engines.mariadb.config_file import DAY_S
+from primacy.engines.mariadb.connection import (
+    Connection,
+    Target,
+    connect,
+    integer,
+    open_socket,
+    rows,
+)
+from primacy.engines.mariadb.directory import FORMAT_VARIABLES
+from primacy.engines.mariadb.errors import translated
+from primacy.engines.mariadb.gtid import sequence_of
+from primacy.engines.mariadb.logs import binary_logs
+from primacy.engines.mariadb.observe import EpochRow, Status, read_status
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.tools import run_tool
+from primacy.errors import Conflict, Unavailable
+from primacy.model import Epoch, Position
+from primacy.runtime.files import replace_file
+
+LONG_STATEMENT_S = 7 * DAY_S
+
+
+@contextmanager
+def connected(socket: Path, account: Login, read_s: float) -> Iterator[Connection]:
+    """Open a blocking connection. The driver's errors are raised as `PrimacyError`."""
+    target = Target(login=account, where=socket, connect_s=10.0, read_s=read_s)
+    try:
+        with open_socket(target) as opened, connect(target, opened) as connection:
+            yield connection
+    except pymysql.MySQLError as error:
+        raise translated(error) from error
+
+
+class MariaDbBackupSource:
+    """Implements `BackupSource`."""
+
+    reader_class = LogReader
+
+    def __init__(self, settings: MariaDbSettings) -> None:
+        self._settings = settings
+        self._login = login(settings.cluster_secret, MAINTENANCE)
+        self._reader = self.reader_class(settings)
+        self._epoch_row: EpochRow | None = None
+
+    def write_base(self, out: IO[bytes], scratch: Path) -> BaseInfo:
+        # One connection throughout proves that the server was not replaced meanwhile.
+        with self._connect(LONG_STATEMENT_S) as sql:
+            rows(sql, "SET SESSION wait_timeout = %s", LONG_STATEMENT_S)
+            self._clean_status(sql)
+            sequence = self._copy(sql, out, scratch)
+            status = self._clean_status(sql)
+            columns = ", ".join(f"@@{name} AS {name}" for name in ("version", *FORMAT_VARIABLES))
+            details = {name: str(each) for name, each in rows(sql, f"SELECT {columns}")[0].items()}
+        return BaseInfo(status.position_of(sequence), details)
+
+    def acknowledged(self) -> Position:
+        with self._connect() as sql:
+            status = self._log_status(sql)
+            if status.is_read_only or not (sequence := self._committed(sql)):
+                raise Unavailable("the server is not acknowledging writes", hint="Try again.")
+        return status.position_of(sequence)
+
+    def epoch_ends(self) -> dict[Epoch, int]:
+        with self._connect() as sql:
+            return _epoch_ends(self._status(sql))
+
+    def read_log(self, after: Position, until: Position, out: IO[bytes]) -> LogPoint:
+        with self._connect() as sql:
+            status = self._log_status(sql)
+        if status.position_of(until.sequence) != until:
+            raise Unavailable(f"this server's log does not include {until}", hint="Try again.")
+        if status.position_of(after.sequence) != after:
+            raise LogPurged(f"{after} is not in this server's history", hint="Take a base backup.")
+        epoch_ends = _epoch_ends(status).values()
+        limit = min([until.sequence, *(end for end in epoch_ends if end > after.sequence)])
+        last, time_s = self._reader.copy(after.sequence, limit, out, CHUNK_BYTES)
+        return LogPoint(status.position_of(last), time_s)
+
+    def hold_log(self, after: Position | None) -> None:
+        """Turn the server's expiry off, and purge the files that are both expired and archived."""
+        marker = self._settings.layout.log_hold
+        if after is not None and not marker.exists():
+            replace_file(marker, [])
+        with self._connect() as sql:
+            expiry_s = self._expiry_s()
+            rows(
+                sql, "SET GLOBAL binlog_expire_logs_seconds = %s", expiry_s if after is None else 0
+            )
+            if after is None:
+                marker.unlink(missing_ok=True)
+            elif expiry_s:
+                self._purge(sql, after, integer(sql, "SELECT UNIX_TIMESTAMP()") - expiry_s)
+
+    def _purge(self, sql: Connection, archived: Position, expired_s: int) -> None:
+        files = binary_logs(self._settings.layout.data)
+        recent = next((each for each in files if each.stat().st_mtime > expired_s), files[-1])
+        if recent != files[0]:
+            with suppress(LogPurged):
+                needed = self._reader.locate(archived.sequence).path
+                rows(sql, "PURGE BINARY LOGS TO %s", min(recent, needed).name)
+
+    def _expiry_s(self) -> int:
+        variables = self._settings.further
+        days = float(variables.get("expire_logs_days", self._settings.log_days))
+        return int(variables.get("binlog_expire_logs_seconds", days * DAY_S))
+
+    def _copy(self, sql: Connection, out: IO[bytes], scratch: Path) -> int:
+        """Write the backup, and return the sequence of its last transaction."""
+        del sql
+        layout, options = self._settings.layout, scratch.absolute() / "client.cnf"
+        replace_file(options, [client_file(self._login, socket=layout.socket, data=layout.data)])
+        argv = [self._settings.programs.backup, f"--defaults-file={options}", "--backup"]
+        argv += [
+            "--stream=mbstream",
+            f"--target-dir={options.parent}",
+            f"--tmpdir={options.parent}",
+        ]
+        output = run_tool(argv, scratch, sink=out)
+        if not (found := re.search(r"GTID of the last change '([\d,-]+)'", output)):
+            raise Unavailable(
+                "mariadb-backup did not report its position",
+                hint="Check that it has the same version as the server.",
+            )
+        return sequence_of(found[1])
+
+    def _committed(self, sql: Connection) -> int:
+        """The position of snapshots moves on only after a commit has been acknowledged."""
+        found = rows(sql, "SHOW STATUS LIKE 'Binlog_snapshot_%'")
+        snapshot = {row["Variable_name"]: str(row["Value"]) for row in found}
+        path = self._settings.layout.data / Path(snapshot["Binlog_snapshot_file"]).name
+        return self._reader.sequence_at(path, int(snapshot["Binlog_snapshot_position"]))
+
+    def _log_status(self, sql: Connection) -> Status:
+        status = self._clean_status(sql)
+        if status.newest_row != self._epoch_row:
+            self._reader, self._epoch_row = self.reader_class(self._settings), status.newest_row
+        return status
+
+    def _status(self, sql: Connection) -> Status:
+        return read_status(sql, self._settings.node)
+
+    def _clean_status(self, sql: Connection) -> Status:
+        status = self._status(sql)
+        if status.errant:
+            raise Conflict(status.errant_words, hint="Wait until this node has been repaired.")
+        return status
+
+    def _connect(self, read_s: float = 30.0) -> AbstractContextManager[Connection]:
+        return connected(self._settings.layout.socket, self._login, read_s)
+
+
+def _epoch_ends(status: Status) -> dict[Epoch, int]:
+    epochs = sorted(status.epochs, key=lambda row: row.epoch)
+    return {row.epoch: following.sequence - 1 for row, following in pairwise(epochs)}

@@ -1,0 +1,140 @@
+"""Backups of MySQL: what differs from `engines/mariadb/backup`.
+
+A base backup is a tar file of a local clone. The clone plugin does not report the position of a
+local copy, so the transactions that were logged while it ran are added to the backup.
+"""
+
+import math
+import shutil
+import struct
+import uuid
+import zlib
+from pathlib import Path
+from typing import IO
+
+from primacy.engines.archiving import BaseInfo, Chunk, Target
+from primacy.engines.mariadb.backup.binlog import HEADER, MYSQL_GTID, Span, checksum_bytes
+from primacy.engines.mariadb.backup.log_reader import LogReader
+from primacy.engines.mariadb.backup.restorer import MariaDbRestorer, RelayLog
+from primacy.engines.mariadb.backup.source import MariaDbBackupSource
+from primacy.engines.mariadb.connection import Connection, rows, value
+from primacy.engines.mariadb.observe import Status, Upstream
+from primacy.engines.mariadb.seed import remove_history
+from primacy.engines.mysql.clone import require_space
+from primacy.engines.mysql.gtids import UUID_PREFIX, GtidNotes, parse_set, sequence_of
+from primacy.engines.mysql.server import read_status, read_upstream
+from primacy.engines.tools import UNTAR, run_tool
+from primacy.errors import Unavailable
+from primacy.model import ORIGIN
+from primacy.replication.gtid import GtidSet
+
+_TAIL_NAME = "primacy-log-tail"
+_PREFIX = bytes.fromhex(UUID_PREFIX)
+_TAGGED_PREFIX = bytes(each << 1 for each in _PREFIX)
+"""A tagged GTID event stores each byte of the UUID as a variable-length integer."""
+_PREVIOUS_GTIDS = 35
+_HAS_ORIGINAL_TIME = 1 << 55
+
+
+def decode_gtid_set(body: bytes) -> GtidSet:
+    """Decode the body of a Previous_gtids event."""
+    has_tags, at, found = body[7] == 1, 8, {}
+    for _ in range(int.from_bytes(body[1:7] if has_tags else body[:7], "little")):
+        source, at = str(uuid.UUID(bytes=body[at : at + 16])), at + 16
+        if has_tags:
+            tag = body[at + 1 : at + 1 + body[at] // 2].decode()
+            source, at = f"{source}:{tag}".rstrip(":"), at + 1 + len(tag)
+        size = 16 * int.from_bytes(body[at : at + 8], "little")
+        intervals = struct.iter_unpack("<QQ", body[at + 8 : at + 8 + size])
+        found[source], at = [(first, end - 1) for first, end in intervals], at + 8 + size
+    return GtidSet.of(found)
+
+
+class MySqlLogReader(LogReader):
+    """Numbers transactions by counting them."""
+
+    def _start(self, previous: bytes) -> int:
+        base = parse_set(GtidNotes.load(self._settings.layout).base)
+        return sequence_of(base | decode_gtid_set(previous))
+
+    def _sequence(self, span: Span, previous: int) -> int | None:
+        if span.kind == MYSQL_GTID:
+            return previous + 1 if span.gtid.startswith(_PREFIX, 1) else None
+        return previous + 1 if _TAGGED_PREFIX in span.gtid[:12] else None
+
+    def _time_s(self, path: Path, span: Span) -> float:
+        if span.kind != MYSQL_GTID:
+            return super()._time_s(path, span)
+        time_us = int.from_bytes(span.gtid[42:49], "little")
+        if time_us & _HAS_ORIGINAL_TIME:
+            time_us = int.from_bytes(span.gtid[49:56], "little")
+        return time_us / 1e6
+
+
+class MySqlBackupSource(MariaDbBackupSource):
+    reader_class = MySqlLogReader
+
+    def _status(self, sql: Connection) -> Status:
+        return read_status(sql, self._settings)
+
+    def _committed(self, sql: Connection) -> int:
+        return _executed(sql)
+
+    def _copy(self, sql: Connection, out: IO[bytes], scratch: Path) -> int:
+        folder = self._settings.layout.temporary / "backup-copy"  # The server must write to it.
+        shutil.rmtree(folder, ignore_errors=True)
+        require_space(self._settings)
+        try:
+            first = _executed(sql)
+            rows(sql, "CLONE LOCAL DATA DIRECTORY = %s", str(folder))
+            last = _executed(sql)
+            with (scratch / _TAIL_NAME).open("wb") as tail:
+                if MySqlLogReader(self._settings).copy(first, last, tail, math.inf)[0] != last:
+                    raise Unavailable("the binary log was reset meanwhile", hint="Try again.")
+            argv = ["tar", "--create", "--sparse", "--file=-", _TAIL_NAME, "-C", str(folder), "."]
+            run_tool(argv, scratch, sink=out)
+        finally:
+            shutil.rmtree(folder, ignore_errors=True)
+        return last
+
+
+class MySqlRestorer(MariaDbRestorer):
+    product = "MySQL"
+    server_options = (
+        "--skip-replica-start",
+        "--mysqlx=OFF",
+        "--gtid-mode=ON",
+        "--enforce-gtid-consistency=ON",
+        "--plugin-load-add=auth_socket.so",
+        "--disabled-storage-engines=MyISAM,MEMORY,ARCHIVE,CSV",
+        "--replica-parallel-workers=1",
+        "--performance-schema=OFF",
+        "--auto-generate-certs=OFF",
+    )
+    attach_statements = (
+        "CHANGE REPLICATION SOURCE TO SOURCE_HOST = 'unused.invalid',"
+        " RELAY_LOG_FILE = './relay.000001', RELAY_LOG_POS = 4",
+    )
+
+    def _unpack(self, info: BaseInfo, base: IO[bytes], output: Path, relay: RelayLog) -> None:
+        run_tool(UNTAR, output, source=base)
+        with self._server(output) as (_, sql):
+            rows(sql, "RESET REPLICA ALL")
+        remove_history(output)
+        with (output / _TAIL_NAME).open("rb") as tail:  # The server skips what it already has.
+            relay.add(Chunk(ORIGIN, info.position, tail), 0, Target())
+        (output / _TAIL_NAME).unlink()
+
+    def _file_header(self, description: bytes) -> bytes:
+        """The server insists on a list of previous GTIDs, which may be empty."""
+        checksum_size = checksum_bytes(description)
+        event = HEADER.pack(0, _PREVIOUS_GTIDS, HEADER.size + 8 + checksum_size) + bytes(8)
+        checksum = zlib.crc32(event).to_bytes(4, "little")[:checksum_size]
+        return super()._file_header(description) + event + checksum
+
+    def _progress(self, sql: Connection) -> tuple[Upstream | None, int]:
+        return read_upstream(sql), _executed(sql)
+
+
+def _executed(sql: Connection) -> int:
+    return sequence_of(parse_set(value(sql, "SELECT @@global.gtid_executed")))

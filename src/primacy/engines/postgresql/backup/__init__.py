@@ -1,0 +1,1 @@
+"""Base backups, WAL archiving and point-in-time recovery for PostgreSQL."""

@@ -1,0 +1,98 @@
+"""Finds table names for WAL records, which identify a table only by its file number.
+
+A base backup lists the rows of `pg_class`. Their later changes are followed in the WAL.
+"""
+
+import struct
+from typing import NamedTuple
+
+import msgspec
+
+from primacy.engines.postgresql.backup.records import Block
+
+FIRST_USER_OID = 16384
+CATALOG_QUERY = f"""
+SELECT oid::int8, datname, pg_relation_filenode('pg_class')::int8, (
+  SELECT coalesce(json_agg(json_build_array((ctid::text::point)[0], (ctid::text::point)[1],
+           json_build_array(oid::int8, relname, relfilenode::int8, relkind))), '[]')
+  FROM (SELECT ctid, * FROM pg_class
+        WHERE oid >= {FIRST_USER_OID} OR relname = 'heartbeat' LIMIT 50000) AS relations)
+FROM pg_database WHERE datname = current_database()
+"""
+_PG_CLASS, _PG_DATABASE = 1259, 1262
+_PAGE_HEADER_BYTES, _ROW_HEADER_BYTES = 24, 23
+_SHARES_PREFIX, _SHARES_SUFFIX = 0x20, 0x40
+
+
+class Relation(NamedTuple):
+    oid: int
+    name: str
+    file: int
+    kind: str
+
+
+class Names:
+    """The relations of all databases at one point in the WAL."""
+
+    def __init__(self, catalog: str, version: int) -> None:
+        self._columns = struct.Struct(f"=I64s20xI{27 if version >= 18 else 23}xc")
+        self._rows: dict[tuple[int, int, int], Relation] = {}
+        self._class_files: dict[int, int] = {}
+        self.databases: dict[int, str] = {}
+        self.by_file: dict[tuple[int, int], Relation] = {}
+        self.by_oid: dict[tuple[int, int], Relation] = {}
+        shape = list[tuple[int, str, int, list[tuple[int, int, Relation]]]]
+        for database, name, file, rows in msgspec.json.decode(catalog, type=shape):
+            self.databases[database], self._class_files[database] = name, file
+            for page, item, relation in rows:
+                self._put(database, page, item, relation)
+
+    def is_pg_class(self, block: Block) -> bool:
+        return block.file == self._class_files.get(block.database, _PG_CLASS)
+
+    def is_pg_database(self, block: Block) -> bool:
+        return (block.database, block.file) == (0, _PG_DATABASE)
+
+    def is_heartbeat(self, database: int, file: int) -> bool:
+        table = self.by_file.get((database, file))
+        return self.databases.get(database) == "postgres" and bool(
+            table and table.name == "heartbeat"
+        )
+
+    def row(self, block: Block, item: int) -> Relation | None:
+        return self._rows.get((block.database, block.number, item))
+
+    def read_image(self, block: Block, item: int) -> None:
+        """Learn one row from the block's page image, if it has one."""
+        if page := block.image:
+            (pointer,) = struct.unpack_from("=I", page, _PAGE_HEADER_BYTES + 4 * (item - 1))
+            start = pointer & 0x7FFF
+            self._parse(block, item, page[start + page[start + _ROW_HEADER_BYTES - 1] :])
+
+    def write(self, block: Block, item: int, old: Relation | None = None, flags: int = 0) -> None:
+        """Follow an insert, or an update, which omits the bytes that it shares with `old`."""
+        self._rows.pop((block.database, block.number, item), None)
+        self.read_image(block, item)
+        shared = flags & (_SHARES_PREFIX | _SHARES_SUFFIX)
+        if not block.data or (shared and old is None):
+            return
+        prefix = struct.unpack_from("=H", block.data)[0] if flags & _SHARES_PREFIX else 0
+        data = block.data[2 * shared.bit_count() :]
+        changed = data[5 + data[4] - _ROW_HEADER_BYTES :]
+        previous = b""
+        if old is not None:
+            previous = self._columns.pack(old.oid, old.name.encode(), old.file, old.kind.encode())
+        self._parse(block, item, previous[:prefix] + changed + previous[prefix + len(changed) :])
+
+    def _parse(self, block: Block, item: int, row: bytes) -> None:
+        oid, name, file, kind = self._columns.unpack_from(row.ljust(self._columns.size))
+        name = name.partition(b"\0")[0].decode(errors="replace")
+        if self.is_pg_database(block):  # Its first two columns are like those of pg_class.
+            self.databases[oid] = name
+        else:
+            self._put(block.database, block.number, item, Relation(oid, name, file, kind.decode()))
+
+    def _put(self, database: int, page: int, item: int, relation: Relation) -> None:
+        self._rows[database, page, item] = relation
+        if not relation.name.startswith("pg_temp_"):  # A rewrite swaps files with such a table.
+            self.by_file[database, relation.file] = self.by_oid[database, relation.oid] = relation

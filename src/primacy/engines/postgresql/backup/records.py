@@ -1,0 +1,159 @@
+"""Splits WAL into records, and reads the few fields that backups need.
+
+pg_waldump needs whole segment files and does not print row data, which is where table names are.
+Record checksums are left to the server, which verifies them during a restore.
+"""
+
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from primacy.engines.postgresql.timelines import format_lsn
+from primacy.errors import Corrupt
+
+PAGE_BYTES = 8192
+XLOG, TRANSACTION, DATABASE, STANDBY, HEAP2, HEAP = 0, 1, 4, 8, 9, 10
+"""Resource manager IDs."""
+COMMITS, ABORTS = (0x00, 0x30), (0x20, 0x40)
+"""The operations that end an ordinary and a prepared transaction."""
+
+_SWITCH = 0x40
+_YEAR_2000_S = 946_684_800
+_PAGE = struct.Struct("=HHIQI")
+_RECORD = struct.Struct("=II8xBB6x")
+_SHORT_HEADER_BYTES, _LONG_HEADER_BYTES = 24, 40
+_HAS_IMAGE, _SAME_RELATION = 0x10, 0x80
+_HAS_HOLE, _COMPRESSED = 0x01, 0x1C
+_MAIN_LENGTH_BYTES = {255: 1, 254: 4}
+_SKIPPED_BYTES = {253: 2, 252: 4}
+"""The sizes of the replication origin and of the top-level transaction ID."""
+
+
+class Block(NamedTuple):
+    """A page that a record changes."""
+
+    database: int
+    file: int
+    number: int
+    image: bytes
+    """The page after the change, if the record has an uncompressed copy."""
+    data: bytes
+
+
+class Record(NamedTuple):
+    start: int
+    end: int
+    xid: int
+    info: int
+    manager: int
+    body: bytes
+
+    @property
+    def operation(self) -> int:
+        return self.info & 0x70
+
+    @property
+    def commit_time_s(self) -> float | None:
+        """The Unix time of a commit record; None for any other record."""
+        if self.manager != TRANSACTION or self.operation not in COMMITS:
+            return None
+        return _YEAR_2000_S + int(struct.unpack_from("=q", self.decode()[1])[0]) / 1e6
+
+    def decode(self) -> tuple[list[Block], bytes]:
+        """Return the record's blocks and its main data."""
+        body, at, payload, database, file = self.body, 0, 0, 0, 0
+        headers = []
+        while len(body) - at > payload:
+            kind, at = body[at], at + 1
+            if kind in _MAIN_LENGTH_BYTES:
+                at += _MAIN_LENGTH_BYTES[kind]
+                break
+            if kind in _SKIPPED_BYTES:
+                at += _SKIPPED_BYTES[kind]
+                continue
+            flags, size = struct.unpack_from("=BH", body, at)
+            at, image_size, hole, form = at + 3, 0, 0, 0
+            if flags & _HAS_IMAGE:
+                image_size, hole, form = struct.unpack_from("=HHB", body, at)
+                at += 7 if form & _HAS_HOLE and form & _COMPRESSED else 5
+            if not flags & _SAME_RELATION:
+                database, file = struct.unpack_from("=4xII", body, at)
+                at += 12
+            (number,) = struct.unpack_from("=I", body, at)
+            at, payload = at + 4, payload + image_size + size
+            headers.append(((database, file, number), image_size, hole, form, size))
+        blocks = []
+        for page, image_size, hole, form, size in headers:
+            image = b"" if form & _COMPRESSED else body[at : at + image_size]
+            if image:
+                image = image[:hole] + bytes(PAGE_BYTES - image_size) + image[hole:]
+            at += image_size + size
+            blocks.append(Block(*page, image, body[at - size : at]))
+        return blocks, body[at:]
+
+
+@dataclass(frozen=True, slots=True)
+class WalRange:
+    """Consecutive bytes of WAL, including the page headers."""
+
+    start: int
+    data: bytes
+    segment_bytes: int
+
+    @property
+    def end(self) -> int:
+        return self.start + len(self.data)
+
+    def records(self, lsn: int) -> Iterator[Record]:
+        """Yield the complete records from `lsn`, where one must begin or end."""
+        end = self.end
+        while (start := lsn + self._header_bytes(lsn)) + _RECORD.size <= end:
+            (size,) = struct.unpack_from("=I", self.data, start - self.start)
+            if size < _RECORD.size:
+                raise Corrupt(
+                    f"there is no WAL record at {format_lsn(start)}", hint="Check the disk."
+                )
+            content, lsn = self._read(start, size)
+            if lsn > end:
+                return
+            _, xid, info, manager = _RECORD.unpack_from(content)
+            is_switch = manager == XLOG and info & 0xF0 == _SWITCH
+            lsn += -lsn % (self.segment_bytes if is_switch else 8)
+            if lsn <= end:
+                yield Record(start, lsn, xid, info, manager, content[_RECORD.size :])
+
+    def records_from_page(self, lsn: int) -> Iterator[Record]:
+        """Yield the complete records that begin on the page of `lsn` or later."""
+        for page in self._pages(lsn):
+            magic, _, _, _, continued = _PAGE.unpack_from(self.data, page - self.start)
+            first = page + self._header_bytes(page) + continued + -continued % 8
+            # The rest of a segment is blank after a switch record.
+            if magic and first < page + PAGE_BYTES and any(self._read(first, 4)[0]):
+                return self.records(first)
+        return iter(())
+
+    def has_foreign_pages(self) -> bool:
+        """Return whether a page belongs to another LSN, as in a recycled segment."""
+        return any(
+            _PAGE.unpack_from(self.data, page - self.start)[3] not in (0, page)
+            for page in self._pages(self.start)
+        )
+
+    def _pages(self, lsn: int) -> range:
+        return range(lsn - lsn % PAGE_BYTES, self.end - _PAGE.size, PAGE_BYTES)
+
+    def _header_bytes(self, lsn: int) -> int:
+        if lsn % PAGE_BYTES:
+            return 0
+        return _SHORT_HEADER_BYTES if lsn % self.segment_bytes else _LONG_HEADER_BYTES
+
+    def _read(self, lsn: int, size: int) -> tuple[bytes, int]:
+        """Return bytes without the page headers between them, and the LSN after them."""
+        parts = []
+        while size:
+            lsn += self._header_bytes(lsn)
+            count = min(size, PAGE_BYTES - lsn % PAGE_BYTES)
+            parts.append(self.data[lsn - self.start : lsn - self.start + count])
+            lsn, size = lsn + count, size - count
+        return b"".join(parts), lsn

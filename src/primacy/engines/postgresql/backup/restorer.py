@@ -1,0 +1,225 @@
+"""Restores a PostgreSQL data directory from a base backup and archived WAL.
+
+The WAL is cut at the target, and a server in single-user mode replays all of it. That server opens
+no socket and starts no subscriptions. It takes a damaged record for the end of the WAL, so the LSN
+at which it ended recovery is compared with the target afterwards.
+"""
+
+import io
+import os
+import pwd
+import re
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+from primacy.engines.archiving import BaseInfo, Chunk, LoggedTransaction, LogPoint, Target
+from primacy.engines.postgresql.backup.chunks import WalChunk
+from primacy.engines.postgresql.backup.summary import Summariser
+from primacy.engines.postgresql.programs import find_bin_dir
+from primacy.engines.postgresql.timelines import History, format_lsn, history_name
+from primacy.engines.seed import Report
+from primacy.engines.tools import DIRECTORY, UNTAR, run_tool, sync_tree
+from primacy.errors import Corrupt, Rejected, Unavailable
+
+_OPTIONS = (
+    "--config-file=/dev/null",
+    "--archive-mode=off",
+    "--default-transaction-read-only=off",
+    "--dynamic-shared-memory-type=mmap",
+    "--exit-on-error=on",
+    "--fsync=off",  # The directory is synced once, at the end.
+    "--hot-standby=off",
+    "--log-min-messages=warning",
+    "--max-locks-per-transaction=1024",
+    "--shared-buffers=32MB",
+    "--statement-timeout=0",
+)
+_DATABASES = (
+    "SELECT encode(textsend(datname), 'hex') AS result FROM pg_database"
+    " WHERE datallowconn AND datconnlimit <> -2"
+)
+_READ_TABLES = (
+    "SET enable_indexscan = off; SET enable_bitmapscan = off;"
+    " SELECT count(query_to_xml(format('SELECT count(*) FROM ONLY %s', oid::regclass),"
+    " true, true, '')) AS result FROM pg_class WHERE relkind = 'r' AND relpersistence <> 't'"
+    " AND oid >= 16384 AND relnamespace::regnamespace::text <> 'primacy'"
+)
+_OLDER_BACKUP = "Restore to an earlier point, and take a new base backup."
+
+
+class PostgresRestorer:
+    """Implements `Restorer`."""
+
+    def __init__(self, bin_dir: str = "", unix_user: str = "postgres") -> None:
+        self._bin_dir = bin_dir
+        self._unix_user = unix_user
+
+    def restore(
+        self,
+        info: BaseInfo,
+        base: IO[bytes],
+        chunks: Iterator[Chunk],
+        target: Target,
+        output: Path,
+        report: Report,
+    ) -> LogPoint:
+        output.mkdir(mode=0o700)
+        self._require_version(info.details["version"], output)
+        run_tool(UNTAR, output, source=base)
+        segments = _Segments(output / "pg_wal", info)
+        end, time_s = info.position.sequence, None
+        for chunk in map(WalChunk.read, chunks):
+            if chunk.wal.end <= info.position.sequence:
+                continue
+            segments.add(chunk)
+            reached, commit_s, is_last = _advance(chunk, target)
+            end, time_s = max(end, reached), commit_s or time_s
+            if is_last:
+                break
+        segments.finish(end)
+        report(f"replaying WAL up to {format_lsn(end)}")
+        self._recover(output, segments.history.timeline_at(end), end)
+        sync_tree(output)
+        return LogPoint(segments.history.position(end), time_s)
+
+    def check(self, output: Path, report: Report) -> str:
+        tables = 0
+        try:
+            has_checksums = self._control(output, "Data page checksum version") != 0
+            if has_checksums:
+                report("verifying page checksums")
+                self._run(output, "pg_checksums", "--check", DIRECTORY)
+            for encoded in self._query(output, "postgres", _DATABASES):
+                database = os.fsdecode(bytes.fromhex(encoded))
+                report(f"reading the tables of {database}")
+                tables += int(self._query(output, database, _READ_TABLES)[0])
+        except Unavailable as error:
+            raise Corrupt(error.what, hint=_OLDER_BACKUP) from error
+        return f"{tables} table{'s' * (tables != 1)}{', valid page checksums' * has_checksums}"
+
+    def transactions(self, info: BaseInfo, chunks: Iterator[Chunk]) -> Iterator[LoggedTransaction]:
+        summariser = Summariser(info)
+        for chunk in chunks:
+            yield from summariser.transactions(WalChunk.read(chunk))
+
+    def _require_version(self, version: str, output: Path) -> None:
+        (output / "PG_VERSION").write_text(version)
+        installed = re.findall(r"\d+", self._run(output, "postgres", "--version"))[0]
+        if installed != version:
+            raise Rejected(
+                f"the backup needs PostgreSQL {version}, but version {installed} was found",
+                hint=f"Install version {version} and put its programs on PATH.",
+            )
+
+    def _recover(self, output: Path, timeline: int, end: int) -> None:
+        for name in ("standby.signal", "promote"):
+            (output / name).unlink(missing_ok=True)
+        (output / "recovery.signal").touch(mode=0o600)
+        if owner := self._owner():
+            for path in (output, *output.rglob("*")):
+                os.lchown(path, *owner)
+        options = ("--restore-command=exit 1", f"--recovery-target-timeline={timeline}")
+        self._query(output, "postgres", "", *options)
+        text = (output / "pg_wal" / history_name(timeline + 1)).read_text()
+        reached = History.parse(timeline + 1, text).starts[-1][1]
+        if reached != end:
+            raise Corrupt(
+                f"the WAL record at {format_lsn(reached)} is damaged, so recovery did not reach"
+                f" {format_lsn(end)}",
+                hint=_OLDER_BACKUP,
+            )
+
+    def _query(self, pgdata: Path, database: str, sql: str, *options: str) -> list[str]:
+        """Run one line of SQL, and return the values of its column `result`."""
+        prepared = max(1000, self._control(pgdata, "max_prepared_xacts setting"))
+        arguments = (*_OPTIONS, *options, f"--max-prepared-transactions={prepared}", "--", database)
+        output = self._run(pgdata, "postgres", "--single", "-D", DIRECTORY, *arguments, script=sql)
+        return re.findall(r'result = "(\w+)"', output)
+
+    def _control(self, pgdata: Path, label: str) -> int:
+        return int(
+            re.findall(rf"{label}: +(\d+)", self._run(pgdata, "pg_controldata", DIRECTORY))[0]
+        )
+
+    def _run(self, pgdata: Path, name: str, *arguments: str, script: str = "") -> str:
+        argv = [str(find_bin_dir(self._bin_dir, pgdata=pgdata) / name), *arguments]
+        return run_tool(
+            argv, pgdata, source=io.BytesIO(f"{script}\n".encode()), owner=self._owner()
+        )
+
+    def _owner(self) -> tuple[int, int] | None:
+        """The server refuses to run as root."""
+        for name in (self._unix_user, "nobody") if os.geteuid() == 0 else ():
+            with suppress(KeyError):
+                account = pwd.getpwnam(name)
+                return account.pw_uid, account.pw_gid
+        return None
+
+
+def _advance(chunk: WalChunk, target: Target) -> tuple[int, float | None, bool]:
+    """Return how far to replay a chunk (0 for not at all), the time of the last commit up to
+    there, and whether the target lies within the chunk.
+
+    A restore to a time ends with a commit, because other records have no timestamps.
+    """
+    last_lsn = chunk.wal.end if target.sequence is None else min(target.sequence, chunk.wal.end)
+    if last_lsn == chunk.wal.end and (commit := chunk.header.last_commit) and commit[0] <= last_lsn:
+        if target.time_s is None:
+            return last_lsn, commit[1], False
+        if commit[1] <= target.time_s:
+            return *commit, False
+    end, time_s = 0, None
+    for record in chunk.records():
+        commit_s = record.commit_time_s
+        if record.end > last_lsn or (target.time_s is not None and (commit_s or 0) > target.time_s):
+            return end, time_s, True
+        if target.time_s is None or commit_s is not None:
+            end, time_s = record.end, commit_s or time_s
+    return end, time_s, False
+
+
+class _Segments:
+    """Assembles `pg_wal`. Files are named by number until their last timeline is known."""
+
+    def __init__(self, directory: Path, info: BaseInfo) -> None:
+        self._directory = directory
+        self._size = int(info.details["segment_bytes"])
+        self.history = History.parse(int(info.details["timeline"]), info.details["history"])
+        for path in sorted(directory.glob("[0-9A-F]" * 24)):
+            lsn = (int(path.name[8:16], 16) << 32) + int(path.name[16:], 16) * self._size
+            if int(path.name[:8], 16) in dict(self.history.starts):
+                path.replace(self._path(lsn))  # A later timeline includes the earlier one's part.
+        for path in list(directory.glob("[0-9A-F]*")):
+            path.unlink()
+        shutil.rmtree(directory / "archive_status", ignore_errors=True)
+
+    def add(self, chunk: WalChunk) -> None:
+        self.history, wal, lsn = chunk.history, chunk.wal, chunk.wal.start
+        while lsn < wal.end:
+            count = min(wal.end - lsn, self._size - lsn % self._size)
+            self._path(lsn).touch(mode=0o600)
+            with self._path(lsn).open("r+b") as file:
+                file.seek(lsn % self._size)
+                file.write(memoryview(wal.data)[lsn - wal.start :][:count])
+            lsn += count
+
+    def finish(self, end: int) -> None:
+        """Erase all WAL after `end`, including any that came with the base backup."""
+        timeline = self.history.timeline_at(end)
+        history = History.parse(timeline, self.history.file_text(timeline))
+        for path in list(self._directory.glob("segment.*")):
+            lsn = int(path.suffix[1:]) * self._size
+            if lsn >= end:
+                path.unlink()
+                continue
+            os.truncate(path, min(self._size, end - lsn))
+            os.truncate(path, self._size)
+            path.rename(self._directory / history.segment(lsn, self._size))
+        for each, _ in history.starts[1:]:
+            (self._directory / history_name(each)).write_text(history.file_text(each))
+
+    def _path(self, lsn: int) -> Path:
+        return self._directory / f"segment.{lsn // self._size}"

@@ -1,0 +1,194 @@
+"""Takes base backups of the local server, reads its WAL, and retains WAL with a slot."""
+
+import re
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any
+
+import msgspec
+import psycopg
+
+from primacy.engines.archiving import CHUNK_BYTES, BaseInfo, LogPoint, LogPurged
+from primacy.engines.postgresql.backup.chunks import Header, WalChunk
+from primacy.engines.postgresql.backup.names import CATALOG_QUERY
+from primacy.engines.postgresql.backup.records import PAGE_BYTES, WalRange
+from primacy.engines.postgresql.config_file import Role, conninfo
+from primacy.engines.postgresql.connection import SESSION, socket_login
+from primacy.engines.postgresql.programs import Programs, data_version
+from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.postgresql.timelines import History, format_lsn, parse_lsn
+from primacy.engines.postgresql.wal import Wal
+from primacy.engines.tools import DIRECTORY, run_tool
+from primacy.errors import Unavailable
+from primacy.model import Epoch, Position
+
+SLOT = "primacy_archive"
+_BASE_OPTIONS = ("--pgdata=-", "--format=tar", "--wal-method=fetch", "--checkpoint=fast")
+_FLUSHED = """
+SELECT current_setting('primacy.role'), pg_current_wal_flush_lsn() - '0/0', ARRAY(
+  SELECT max(flush_lsn) - '0/0' FROM pg_stat_replication
+  WHERE sync_priority > 0 AND flush_lsn IS NOT NULL GROUP BY application_name ORDER BY 1 DESC)
+"""
+_DROP_SLOT = (
+    "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots"
+    f" WHERE slot_name = '{SLOT}' AND (wal_status = 'lost' OR %s)"
+)
+_CREATE_SLOT = (
+    f"SELECT pg_create_physical_replication_slot('{SLOT}', true)"
+    f" WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{SLOT}')"
+)
+_ADVANCE_SLOT = (
+    "SELECT pg_replication_slot_advance(slot_name, lsn) FROM pg_replication_slots,"
+    " least(%s::pg_lsn, CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() END) lsn"
+    f" WHERE slot_name = '{SLOT}' AND restart_lsn < lsn"
+)
+
+
+class PostgresBackupSource:
+    """Implements `BackupSource`."""
+
+    def __init__(self, settings: PostgresSettings) -> None:
+        self._settings = settings
+        self._programs = Programs(settings)
+        self._wal = Wal(settings, self._programs)
+
+    def write_base(self, out: IO[bytes], scratch: Path) -> BaseInfo:
+        del scratch
+        settings = self._settings
+        argv = [self._programs.path("pg_basebackup"), *_BASE_OPTIONS, "--no-manifest", "-v", "-w"]
+        argv += ["-h", DIRECTORY, "-p", str(settings.peer(settings.node).port)]
+        with self._connect() as sql:
+            # This temporary slot retains the WAL that pg_basebackup fetches at the end.
+            slot = f"primacy_backup_{secrets.token_hex(4)}"
+            sql.execute("SELECT pg_create_physical_replication_slot(%s, true, true)", [slot])
+            sql.execute("CHECKPOINT")  # Otherwise a standby's backup can end in the past.
+            output = run_tool([*argv, "-U", settings.superuser], settings.layout.sockets, sink=out)
+            history = self._wal.history()
+            databases = sql.execute("SELECT datname FROM pg_database WHERE datallowconn").fetchall()
+        if not (found := re.search(r"write-ahead log end point: (\S+)", output)):
+            raise Unavailable("pg_basebackup did not report its position", hint="Try again.")
+        details = {
+            "version": str(data_version(settings.layout.pgdata)),
+            "superuser": settings.superuser,
+            "timeline": str(history.timeline),
+            "history": history.file_text(history.timeline),
+            "segment_bytes": str(self._segment_bytes()),
+            "catalog": self._catalog([name for (name,) in databases]),
+        }
+        return BaseInfo(history.position(parse_lsn(found[1])), details)
+
+    def acknowledged(self) -> Position:
+        with self._connect() as sql:
+            history = self._wal.history()
+            [(encoded, own, standbys)] = sql.execute(_FLUSHED).fetchall()
+        role = msgspec.json.decode(encoded, type=Role)
+        if not role.is_open or role.epoch != history.epoch or len(standbys) < role.acks:
+            raise Unavailable("the server is not acknowledging writes", hint="Check the replicas.")
+        return history.position(int([own, *standbys][role.acks]))
+
+    def epoch_ends(self) -> dict[Epoch, int]:
+        history = self._wal.history()
+        ends = (history.position(start) for _, start in history.starts[1:])
+        return {each.epoch: each.sequence for each in ends if each.epoch}
+
+    def read_log(self, after: Position, until: Position, out: IO[bytes]) -> LogPoint:
+        history, start = self._wal.history(), after.sequence
+        if history.position(until.sequence) != until:
+            raise Unavailable(f"this server's WAL does not include {until}", hint="Try again.")
+        if history.position(start) != after:
+            raise _purged(start)
+        limit = min([until.sequence, *(lsn for _, lsn in history.starts if lsn > start)])
+        end, size = start, CHUNK_BYTES
+        while end < limit:  # One record can be larger than a chunk.
+            end, size = min(limit, start + size), 2 * size
+            if chunk := whole_records(self._read(history, start, end), start, history):
+                chunk.write(out)
+                commit = chunk.header.last_commit
+                return LogPoint(history.position(chunk.wal.end), commit[1] if commit else None)
+        return LogPoint(after)
+
+    def hold_log(self, after: Position | None) -> None:
+        with self._connect() as sql:
+            sql.execute(_DROP_SLOT, [after is None])
+            if after is not None:
+                sql.execute(_CREATE_SLOT)
+                sql.execute(_ADVANCE_SLOT, [format_lsn(after.sequence)])
+
+    def _read(self, history: History, start: int, end: int) -> WalRange:
+        """Read from the beginning of the page that holds `start`."""
+        size, parts = self._segment_bytes(), []
+        first = lsn = start - start % PAGE_BYTES
+        while lsn < end:
+            count = min(end - lsn, size - lsn % size)
+            try:
+                with (self._wal.directory / history.segment(lsn, size)).open("rb") as file:
+                    file.seek(lsn % size)
+                    parts.append(file.read(count))
+            except FileNotFoundError:
+                raise _purged(lsn) from None
+            lsn += count
+        wal = WalRange(first, b"".join(parts), size)
+        if wal.end != end or wal.has_foreign_pages() or history != self._wal.history():
+            raise Unavailable("the WAL files changed while they were read", hint="Try again.")
+        return wal
+
+    def _segment_bytes(self) -> int:
+        for path in self._wal.directory.glob("[0-9A-F]" * 24):
+            with suppress(FileNotFoundError):
+                return path.stat().st_size
+        raise Unavailable("the server has no WAL yet", hint="Wait until it has started.")
+
+    def _catalog(self, databases: list[str]) -> str:
+        found = []
+        for name in databases:
+            with suppress(Unavailable), self._connect(name) as sql:  # It may have been dropped.
+                found += sql.execute(CATALOG_QUERY).fetchall()
+        return msgspec.json.encode(found).decode()
+
+    @contextmanager
+    def _connect(self, database: str = "postgres") -> Iterator[psycopg.Connection[tuple[Any, ...]]]:
+        try:
+            with socket_login(self._settings) as login:
+                options = login | SESSION | {"dbname": database, "connect_timeout": "10"}
+                with psycopg.connect(conninfo(options), autocommit=True) as connection:
+                    yield connection
+        except psycopg.Error as error:
+            reason = " ".join(str(error).split())
+            raise Unavailable(f"PostgreSQL: {reason}", hint="Check the server log.") from error
+
+
+def whole_records(wal: WalRange, start: int, history: History) -> WalChunk | None:
+    """Cut `wal` down to the part from `start` to its last complete record, if it has one.
+
+    Only its first and last pages are parsed, which keeps the cost on a busy primary low.
+    """
+    first = next((each for each in wal.records_from_page(start) if each.start >= start), None)
+    if first is None:
+        return None
+    end, commit, lsn, distance = first.end, None, wal.end, PAGE_BYTES
+    while commit is None and lsn > start:
+        lsn, distance = max(start, wal.end - distance), 16 * distance
+        for record in wal.records_from_page(lsn):
+            end = record.end
+            if end > start and (time_s := record.commit_time_s) is not None:
+                commit = end, time_s
+    timeline = history.timeline_at(end)
+    header = Header(
+        timeline=timeline,
+        history=history.file_text(timeline),
+        segment_bytes=wal.segment_bytes,
+        start=start,
+        first_record=first.start,
+        last_commit=commit,
+    )
+    data = wal.data[start - wal.start : end - wal.start]
+    return WalChunk(header, WalRange(start, data, wal.segment_bytes))
+
+
+def _purged(lsn: int) -> LogPurged:
+    return LogPurged(
+        f"the server no longer has the WAL at {format_lsn(lsn)}",
+        hint="Raise max_slot_wal_keep_size to bridge longer outages of the archive.",
+    )
