@@ -5,19 +5,28 @@ This module is cheap to import, so that the agent, `doctor` and the dashboard ca
 
 import msgspec
 
-from primacy.coordination.api import Store
+from primacy.coordination.api import Put, Store, Txn
 from primacy.model import Position
 from primacy.replication.records import decoded
 
-PREFIX = "backup-state/"
-STATE_KEY = PREFIX + "archive"
+PREFIX = "cluster/backup/"
+STATE_KEY = PREFIX + "state"
+OWNER_KEY = PREFIX + "owner"
+CREATED_KEY = PREFIX + "created"
+"""The URL at which this cluster has created its archive."""
+CHANGED_KEY = PREFIX + "changed"
+
+HOLD_MARKER = "backup-enabled"
+"""A file in a node's state directory, for as long as the node retains log for an archive."""
 
 
 class BackupState(msgspec.Struct, frozen=True, kw_only=True):
     """Times are Unix times, and None if the event has not happened yet."""
 
+    url: str = ""
     archived: Position | None = None
     """The end of the archived log. Every node retains the log that follows it."""
+    archived_s: float = 0.0
     current_at_s: float
     """When the archive last had everything acknowledged, or else when archiving was turned on."""
     recoverable_from_s: float | None = None
@@ -27,15 +36,27 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True):
     stored_bytes: int = 0
     last_backup_s: float | None = None
     last_verified_s: float | None = None
+    last_gap_s: float | None = None
+    """When log was last found to have been purged before it was archived."""
+    every_s: float | None = None
+    """The configured time between base backups."""
     error: str = ""
-    """Why archiving, the last base backup or the last verification failed."""
+    """Why archiving, the last base backup or pruning failed."""
+
+    def has_archived(self, position: Position) -> bool:
+        return self.archived is not None and self.archived >= position
 
     def lag_s(self, wall_s: float) -> float:
         """An upper bound on the archive's lag. It keeps growing if no archiver is running."""
         return max(0.0, wall_s - self.current_at_s)
 
 
-async def read_state(store: Store) -> BackupState | None:
+async def read_state(store: Store, *, is_serializable: bool = False) -> BackupState | None:
     """Return None if no archiver has run yet."""
-    found = await store.range(STATE_KEY)
+    found = await store.range(STATE_KEY, is_serializable=is_serializable)
     return decoded(BackupState, found.items[0].value) if found.items else None
+
+
+async def announce_change(store: Store) -> None:
+    """Make the primary list the archive again."""
+    await store.txn(Txn(then=(Put(CHANGED_KEY, b""),)))

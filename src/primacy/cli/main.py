@@ -58,6 +58,8 @@ SECTIONS = {
         "restart": "restart",
         "reinit": "reinit",
         "recover": "recover",
+        "backup": "backup",
+        "restore": "restore",
         "export": "export",
         "durability": "durability",
         "diverged": "diverged",

@@ -30,6 +30,10 @@ SourceOption = Annotated[
         "--from", help="Start from a copy of this SQLite file or stopped server's data directory."
     ),
 ]
+BackupOption = Annotated[
+    str | None,
+    typer.Option(metavar="URL", help="Back up to this directory, or s3://, gs:// or az:// URL."),
+]
 ExternalStoreOption = Annotated[
     str | None,
     typer.Option(

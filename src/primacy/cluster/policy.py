@@ -40,6 +40,8 @@ class Policy:
     return_calm_s: float = 60.0
     """How long neither the sync set changed nor a switchover ended before that is done."""
 
+    epoch_floor: int = 0
+    """A restored cluster counts its epochs from here."""
     failovers_before_back_off: int = 3
     """Automatic failovers within five minutes that wait for nothing."""
     member_out_after_s: float = 0.4

@@ -31,6 +31,7 @@ TAKEN_OVER = re.compile(
     | tls\.(mode|extra_hosts) | cluster\.insecure | api\.token_file
     | router\.\w+
     | etcd\.enabled
+    | backup\.\w+
     | nodes\.[\w-]+\.(site|priority|never_promote|upstream)"""
     + "".join(rf"|{each.section}\.({each.changeable_keys})" for each in ENGINE_KEYS.values()),
     re.VERBOSE,

@@ -12,6 +12,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from primacy.cluster.policy import acks_of
+from primacy.config.backup import Backup
 from primacy.config.base import Seconds, Section
 from primacy.config.durability import Durability
 from primacy.config.engines import door_keys
@@ -68,7 +69,11 @@ class Cluster(Section):
     insecure: bool = False
     """Allow listening on non-loopback addresses without TLS."""
     id: Annotated[str, Field(pattern=r"^[0-9a-f]{0,32}$")] = ""
-    """Set by `primacy recover`. Nodes with another id are kept out."""
+    """Set by `primacy recover` and for a restored cluster. Nodes with another id are kept out."""
+    epoch_floor: Annotated[int, Field(ge=0, lt=1 << 62)] = 0
+    """Set for a restored cluster, whose epochs start above this number."""
+    revision_floor: Annotated[int, Field(ge=0, lt=1 << 62)] = 0
+    """Set for a restored cluster, whose embedded store issues tokens above this number."""
     nodes_version: Annotated[int, Field(ge=0)] = 0
     """Raised by `primacy node`, so that a node that was down can tell that its file is outdated."""
     seed: bool = False
@@ -139,6 +144,7 @@ class Config(Section):
     cluster: Cluster
     durability: Durability = Durability()
     router: Router = Router()
+    backup: Backup = Backup()
     mariadb: MariaDb = MariaDb()
     mysql: MySql = MySql()
     postgresql: Postgresql = Postgresql()

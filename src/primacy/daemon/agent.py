@@ -24,6 +24,7 @@ from primacy.coordination.embedded.server import StoreServer
 from primacy.daemon import adoption
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.agent_wiring import agent_of, hooks_of, policy, store_server
+from primacy.daemon.backup import restored
 from primacy.daemon.components import Components, store_client
 from primacy.daemon.config_sync import ConfigSync
 from primacy.daemon.external_store import announce, join
@@ -128,6 +129,7 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
         tasks.create_task(supervise_services(parts), name="services")
         if parts.node in parts.config.data_nodes:
             await _finish_adoption(parts, store)
+            await restored.load_keys(parts, store)
             hooks = hooks_of(parts)
             agent = await stack.enter_async_context(
                 agent_of(parts, store, window, hooks, life=life.name, restart=life.begin_again)
@@ -152,6 +154,7 @@ async def _start_store(
         await join(parts.config, parts.node, store, parts.clock, parts.events)
         tasks.create_task(announce(parts.config, parts.node, store, parts.clock), name="store")
         return None
+    await restored.create_store(parts)
     server = store_server(parts, on_leader=cast(StoreClient, store).led_by)
     tasks.create_task(_keep_store(server, parts), name="store")
     return server

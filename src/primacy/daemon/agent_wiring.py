@@ -25,6 +25,7 @@ def policy(config: Config) -> Policy:
     engine, defaults = ENGINES[config.cluster.engine], Policy(data_nodes=data_nodes)
     return Policy(
         data_nodes=data_nodes,
+        epoch_floor=config.cluster.epoch_floor,
         acks=config.acks,
         ack_on=config.durability.ack_on,
         on_timeout=config.durability.on_timeout,

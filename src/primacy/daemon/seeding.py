@@ -4,11 +4,12 @@ import tempfile
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
+from primacy.backup.keys import companion
 from primacy.config import Config
 from primacy.daemon.adapter import adapter_for
 from primacy.engines.seed import Report
 from primacy.errors import NotFound, Rejected
-from primacy.runtime.files import sync_directory
+from primacy.runtime.files import replace_file, sync_directory
 
 
 @runtime_checkable
@@ -46,6 +47,8 @@ def stage(config: Config, source: Path, report: Report) -> list[str]:
     with tempfile.TemporaryDirectory(prefix=".seed-", dir=seed.parent) as scratch:
         copy = Path(scratch) / seed.name
         warnings = adapter.copy_seed(config, source, copy, report)
+        if config.cluster.epoch_floor and companion(source).exists():
+            replace_file(companion(seed), [companion(source).read_bytes()])
         copy.rename(seed)
     sync_directory(seed.parent)
     return warnings

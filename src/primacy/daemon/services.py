@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from primacy.backup.state import HOLD_MARKER
 from primacy.clock import SystemClock
 from primacy.config import Config, load
 from primacy.daemon.components import Components
@@ -45,6 +46,14 @@ class Service:
 
 
 SERVICES: dict[str, Service] = {
+    "backup": Service(
+        module="primacy.daemon.backup.service",
+        is_enabled=lambda config, node: (
+            node in config.data_nodes
+            and bool(config.backup.url or (config.state_dir(node) / HOLD_MARKER).exists())
+        ),
+        sections=("backup", "nodes"),
+    ),
     "etcd": Service(
         module="primacy.daemon.etcd_api",
         is_enabled=lambda config, _: config.etcd.enabled,

@@ -12,7 +12,7 @@ from typing import IO, Protocol
 
 from primacy.engines.seed import Report
 from primacy.errors import Conflict
-from primacy.model import Position
+from primacy.model import Epoch, Position
 
 CHUNK_BYTES = 16 << 20
 """A chunk ends at the first convenient place after this many bytes."""
@@ -71,7 +71,7 @@ class LoggedTransaction:
 
 
 class BackupSource(Protocol):
-    """The server on this host. `write_base` may run in one thread while another calls the rest."""
+    """The server on this host. Each instance is used by one thread at a time."""
 
     def write_base(self, out: IO[bytes], scratch: Path) -> BaseInfo:
         """Write a base backup of this replica or primary. `out` has no file descriptor.
@@ -80,8 +80,12 @@ class BackupSource(Protocol):
         """
         ...
 
-    def acknowledged(self) -> Position | None:
-        """The primary's last acknowledged position. None derives it from the nodes' statuses."""
+    def acknowledged(self) -> Position:
+        """The primary's last acknowledged position. Raises `Unavailable` on any other node."""
+        ...
+
+    def epoch_ends(self) -> dict[Epoch, int]:
+        """The last sequence of each finished epoch in this primary's own history."""
         ...
 
     def read_log(self, after: Position, until: Position, out: IO[bytes]) -> LogPoint:

@@ -20,6 +20,7 @@ from primacy.config import Config, load
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.store_access import roster, store_of, store_url
 from primacy.errors import Conflict, NotFound, OutcomeUnknown, Rejected, Unavailable
+from primacy.local.backups import wait_for_archive
 from primacy.local.engines import local_engine
 from primacy.local.forwarder import UNREACHABLE_FILE, stable_address
 from primacy.local.nodes import LocalCluster
@@ -140,6 +141,7 @@ class Cluster:
             "store_url": self.store_url,
             **({"http_url": self.http_url} if self.config.serves_http else {}),
             **etcd,
+            **({"backup_url": url} if (url := self.config.backup.url) else {}),
             "config": str(self.config_path),
             "primary": self.primary,
             "dashboard_url": self.dashboard_url,
@@ -244,6 +246,11 @@ class Cluster:
 
         return self._wait(problems)
 
+    def wait_until_archived(self) -> None:
+        """If backups are on, wait until every write acknowledged so far can be restored."""
+        if reason := run_blocking(wait_for_archive(self.config, self.timeout_s, self._progress)):
+            raise Unavailable(reason.rstrip("."), hint="The newest writes are not backed up.")
+
     def close(self) -> None:
         """Kill every process of the cluster. Its files are kept."""
         try:
@@ -326,6 +333,7 @@ def local_cluster(
         stack.callback(cluster.close)
         cluster.start()
         cluster.resize(wanted.nodes)
+        cluster.wait_until_archived()
         yield cluster
 
 

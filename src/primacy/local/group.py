@@ -16,6 +16,7 @@ from typing import Any, Literal, Protocol, cast
 
 import msgspec
 
+from primacy.backup.location import below
 from primacy.config import CONFIG_NAME
 from primacy.config.loader import FIRST_MEMBER
 from primacy.errors import Corrupt, Rejected
@@ -118,6 +119,8 @@ class Group:
         for name in map(self.kind.member_name, range(count)):
             path = self.directory / name
             wanted = options if is_local(path) else self._new_options(name, options)
+            if options.backup is not None:
+                wanted = replace(wanted, backup=below(str(options.backup), name))
             processes = prepared(
                 path, wanted, partitions=partitions, progress=self.progress, warn=warn
             )
@@ -155,6 +158,8 @@ class Group:
         store = settings.get("store", {}).get("url")
         prefix = settings.get("cluster", {}).get("name") or (store and options.unique_name)
         settings = merged(settings, {"cluster": {"name": f"{prefix}-{name}" if prefix else name}})
+        if url := settings.get("backup", {}).get("url"):
+            options = replace(options, backup=below(url, name))
         source = None if self.members else options.source
         wanted = replace(options, nodes=self.record.nodes, source=source, settings=settings)
         engine = planned_config(self.directory / name, wanted).cluster.engine

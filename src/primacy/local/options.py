@@ -6,7 +6,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from primacy.backup.location import parse_location
 from primacy.config import DEFAULT_ENGINE, NODES_MAX
+from primacy.daemon.backup.restored import restored_settings
 from primacy.errors import Rejected
 from primacy.local.engines import local_engine
 
@@ -33,6 +35,8 @@ class ClusterOptions:
     """Serve the etcd v3 API on every node."""
     source: str | Path | None = None
     """A SQLite file or a server's data directory. A new cluster starts from a copy of it."""
+    backup: str | Path | None = None
+    """A directory or storage URL for base backups and the archived log."""
     store: str | None = None
     """The URL of an external store to use instead of the embedded one."""
     store_only: bool | None = None
@@ -60,6 +64,7 @@ class ClusterOptions:
             "cluster.seed": None if self.source is None else True,
             "tls.mode": "require" if self.tls else None,
             "api.token_file": "primacy.token" if self.tls else None,
+            "backup.url": None if self.backup is None else parse_location(str(self.backup)).url,
             "store.url": self.store,
             "store.only": self.store_only,
             "etcd.enabled": self.etcd_api,
@@ -70,9 +75,11 @@ class ClusterOptions:
 
     def initial(self) -> dict[str, Any]:
         """Return the settings of a new cluster: local defaults, then the requested ones."""
-        engine = self.requested().get("cluster", {}).get("engine", DEFAULT_ENGINE)
+        restored = restored_settings(self.source)
+        engine = (restored | self.requested().get("cluster", {})).get("engine", DEFAULT_ENGINE)
         defaults = {
             "cluster": {
+                **restored,
                 "name": self.unique_name if self.store else "local",
                 "engine": engine,
                 "state_dir": ".",

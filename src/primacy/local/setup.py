@@ -100,6 +100,10 @@ def _create(directory: Path, options: ClusterOptions, progress: Report, warn: Re
                 hint="Choose another directory.",
             )
     config = planned_config(directory, options)
+    if config.backup.url:
+        from primacy.daemon.backup.access import check_unused
+
+        check_unused(config)
     if not directory.exists():
         make_open_folder(directory)
         (directory / ".gitignore").write_text("*\n")

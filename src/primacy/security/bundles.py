@@ -83,6 +83,7 @@ def write_bundle(
     """
     token_file = config.api.token_file or TOKEN_FILE
     files = [config.cluster.secret_file, token_file, config.sqlite.users_file]
+    files += [config.backup.key_file, config.backup.credentials_file]
     has_ca_key = (config.directory / CA_KEY_FILE).exists()
     for other in config.members:
         if config.node(other).host == config.node(node).host:

@@ -8,7 +8,7 @@ import os
 import secrets
 import shlex
 import tomllib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Literal
@@ -16,9 +16,10 @@ from typing import Annotated, Literal
 import tomlkit
 import typer
 
+from primacy.backup.location import parse_location
 from primacy.cli.commands.users import FILE_NAME, FILE_NAME_RULE, user_line
 from primacy.cli.format import complain, say, say_json
-from primacy.cli.options import ConfigOption, JsonOption, SourceOption
+from primacy.cli.options import BackupOption, ConfigOption, JsonOption, SourceOption
 from primacy.cli.progress import progress_printer
 from primacy.cluster.policy import Policy
 from primacy.config import (
@@ -36,6 +37,7 @@ from primacy.config import (
     warnings,
 )
 from primacy.config.sections import PORTS_PER_NODE
+from primacy.daemon.backup.restored import restored_settings
 from primacy.daemon.seeding import stage
 from primacy.security import bundles
 from primacy.security.bundles import TOKEN_FILE, create_secret
@@ -65,6 +67,9 @@ class InitOptions:
     is_insecure: bool = False
     has_tls: bool = False
     has_seed: bool = False
+    restored: Mapping[str, object] | None = None
+    """The keys of `[cluster]` that restored data requires."""
+    backup: str | None = None
     base_port: int | None = None
     listen: str = ""
     has_token: bool = False
@@ -83,6 +88,7 @@ def rendered(wish: InitOptions) -> str:
             "state_dir": wish.state_dir or None,
             "seed": wish.has_seed or None,
             "insecure": wish.is_insecure or None,
+            **(wish.restored or {}),
         },
         "tls": {"mode": "require" if wish.has_tls else None},
         "api": {"token_file": TOKEN_FILE if wish.has_token else None},
@@ -91,6 +97,7 @@ def rendered(wish: InitOptions) -> str:
             "users_file": USERS_FILE if wish.has_users else None,
         },
         "durability": {"acks": wish.acks, "on_timeout": wish.on_timeout},
+        "backup": {"url": None if wish.backup is None else parse_location(wish.backup).url},
         "nodes": dict(_node_tables(wish)),
     }
     given = {
@@ -164,7 +171,8 @@ def next_steps(config: Config, path: Path, *, user: str = "") -> list[str]:
         )
     if config.seed_path is not None and not all(map(is_loopback, hosts)):
         host = config.node(Policy(data_nodes=config.data_nodes).first_primary).host
-        steps.append(f"Move {config.seed_path.name} into the directory of {path.name} on {host}.")
+        seed = config.seed_path.name + "*" * bool(config.cluster.epoch_floor)
+        steps.append(f"Move {seed} into the directory of {path.name} on {host}.")
     steps += [
         f"On {config.nodes[name].host}: `primacy run --node {name}`." for name in config.members
     ]
@@ -236,11 +244,15 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
         typer.Option(help="Create a SQL user and write its password to NAME.password."),
     ] = "",
     source: SourceOption = None,
+    backup: BackupOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Create the configuration file, secrets and certificates of a new cluster."""
     problems: list[Problem] = []
+    restored = restored_settings(source)
+    restored_engine = restored.pop("engine", engine)
+    engine = restored_engine if engine == DEFAULT_ENGINE else engine
     nodes = _pairs("--node", node, problems)
     witnesses = _pairs("--witness", witness or [], problems)
     path = path_of(config).absolute()
@@ -267,6 +279,8 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
         base_port=base_port,
         listen=listen,
         has_seed=source is not None,
+        restored=restored,
+        backup=backup,
         has_users=bool(user) and engine == "sqlite",
     )
     tables = checked(rendered(wish), path.parent).nodes.values()  # With normalised hosts.

@@ -18,6 +18,7 @@ from primacy.daemon.store_access import store_of
 from primacy.errors import Rejected
 
 JOB_KINDS: dict[str, str] = {
+    "backup": "primacy.daemon.backup.base_job",
     "node": "primacy.daemon.membership.steps",
 }
 """For each kind of job, the module whose `job_steps(config, store, job)` returns its steps."""

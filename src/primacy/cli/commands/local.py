@@ -11,6 +11,7 @@ import typer
 from primacy.cli.commands.local_group import down_group, member_and_node, up_group
 from primacy.cli.format import complain, say, say_json
 from primacy.cli.options import (
+    BackupOption,
     ConsensusOption,
     ExternalStoreOption,
     JsonOption,
@@ -23,6 +24,7 @@ from primacy.cluster.control.requests import SWITCHOVER_WITHIN_S
 from primacy.config import CONFIG_VARIABLE, DEFAULT_ENGINE, ENGINES, path_of
 from primacy.config.loader import LOCAL_DIRECTORY
 from primacy.errors import Rejected
+from primacy.local.backups import wait_for_archive
 from primacy.local.cluster import TIMEOUT_S, Cluster
 from primacy.local.engines import local_engine
 from primacy.local.external_store import check_store
@@ -32,6 +34,8 @@ from primacy.local.processes import kill_all
 from primacy.local.setup import existing, is_local, orphans, prepared
 from primacy.local.shutdown import hand_over
 from primacy.runtime.files import lock_directory
+
+ARCHIVE_WITHIN_S = 8.0
 
 DirectoryOption = Annotated[
     Path | None,
@@ -68,6 +72,7 @@ def up(
     engine: EngineOption = None,
     nodes: NodesOption = None,
     source: SourceOption = None,
+    backup: BackupOption = None,
     consensus: ConsensusOption = None,
     store: ExternalStoreOption = None,
     store_only: Annotated[
@@ -88,6 +93,7 @@ def up(
         engine=engine,
         nodes=nodes,
         source=source,
+        backup=backup,
         consensus=consensus,
         store=store,
         store_only=store_only or None,
@@ -122,6 +128,7 @@ def _up_cluster(root: Path, options: ClusterOptions, *, timeout_s: float, as_jso
     finally:
         os.close(lock)
     cluster.resize(options.nodes)
+    _wait_for_archive(cluster, timeout_s)
     if as_json:
         say_json(cluster.describe())
     else:
@@ -168,7 +175,8 @@ def _down_cluster(root: Path, node: str | None, *, kill: bool, as_json: bool) ->
                 )
             )
         (cluster.kill if kill else cluster.stop)(node)
-    elif not kill:
+    elif running and not kill:
+        _wait_for_archive(cluster, cluster.config.backup.log_every_s + ARCHIVE_WITHIN_S)
         run_to_end(processes.shut_down(running))
     if node is None or not any(map(processes.all_of, processes.nodes)):
         cluster.close()
@@ -178,6 +186,12 @@ def _down_cluster(root: Path, node: str | None, *, kill: bool, as_json: bool) ->
         say(f"{'Killed' if kill else 'Stopped'} {', '.join(running)}. The data is kept.")
     else:
         say(f"{'The cluster' if node is None else f'Node {node}'} is not running.")
+
+
+def _wait_for_archive(cluster: Cluster, timeout_s: float) -> None:
+    waiting = wait_for_archive(cluster.config, timeout_s, progress_printer("waiting: "))
+    if reason := run_to_end(waiting):
+        complain(f"warning: the newest writes are not backed up: {reason}")
 
 
 def _directory(given: Path | None) -> Path:

@@ -68,7 +68,7 @@ def _first_claim(view: View, policy: Policy) -> Plan:
         return wait(f"bootstrap: {first} goes first")
     if view.engine.state is ServerState.ABSENT:
         return act(Initialise(reason="bootstrap: all data nodes are empty and this one goes first"))
-    epoch = _epoch_above_all(view, view.store.nodes)
+    epoch = max(_epoch_above_all(view, view.store.nodes), Epoch(policy.epoch_floor + 1))
     reason = f"bootstrap: the first primary is {view.node}"
     return _claim(view, policy, Claim(epoch=epoch, kind="bootstrap", reason=reason))
 
@@ -282,7 +282,7 @@ def _nodes_to_be_sealed(view: View, policy: Policy) -> tuple[NodeId, ...]:
     Where the counter of epochs began in this very store, every epoch it counted was claimed without
     a record, so no door was ever open: a node that has no data has none that anybody could miss.
     """
-    if view.store.epoch == 0 or view.store.epoch_version != view.store.epoch:
+    if view.store.epoch == 0 or view.store.epoch_version + policy.epoch_floor != view.store.epoch:
         return policy.data_nodes
     return tuple(
         node

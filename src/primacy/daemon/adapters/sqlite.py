@@ -16,13 +16,14 @@ from primacy.config.live import NodeMap
 from primacy.daemon.adapter import HEALTH_SHARE, EngineContext
 from primacy.driver.target import SCHEME
 from primacy.engines.api import Engine, ServerState
+from primacy.engines.archiving import BackupSource, Restorer
 from primacy.engines.seed import Report
 from primacy.engines.sqlite.directory import Directory
 from primacy.engines.sqlite.functions import register_functions
 from primacy.engines.sqlite.privileges import account_for
 from primacy.engines.sqlite.server.spec import Limits
 from primacy.engines.sqlite.settings import SqliteSettings, Timing
-from primacy.engines.sqlite.storage.connection import Logging
+from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
 from primacy.engines.sqlite.users import users_in
 from primacy.errors import Rejected
 from primacy.model import NodeId
@@ -83,6 +84,18 @@ class SqliteAdapter:
 
         settings = _settings(config, config.data_nodes[0], secret=b"")
         return import_file(source, target, settings.storage, report)
+
+    def backup_source(self, config: Config, node: NodeId) -> BackupSource:
+        from primacy.engines.sqlite.backup.source import SqliteSource
+
+        return SqliteSource(sqlite_settings(config, node))
+
+    def restorer(self, config: Config | None) -> Restorer:
+        from primacy.engines.sqlite.backup.restorer import SqliteRestorer
+
+        if config is None:
+            return SqliteRestorer(StorageSettings())
+        return SqliteRestorer(_settings(config, config.data_nodes[0], secret=b"").storage)
 
     def program_problems(self, config: Config) -> Iterator[Problem]:
         yield from library_problems(apsw.sqlitelibversion(), apsw.compile_options)

@@ -15,6 +15,9 @@ from primacy.runtime.files import replace_file
 
 VERSION = 1
 
+ARCHIVE_HOLD = "archive.hold"
+"""Written by the backup process, which does not own the log, and read before each purge."""
+
 HOLDS_MAX = 256
 """Names: replicas and backups of one node, many times over."""
 
@@ -82,3 +85,21 @@ def _read(path: Path) -> dict[str, int]:
             hint="Nothing was changed. Run the release that wrote it, or a newer one.",
         )
     return stored.holds
+
+
+def hold_for_archive(directory: Path, index: int | None) -> None:
+    """Keep the records after `index` from being purged. None releases them."""
+    if index is None:
+        (directory / ARCHIVE_HOLD).unlink(missing_ok=True)
+    elif archive_holds(directory) != [index]:
+        replace_file(directory / ARCHIVE_HOLD, [b"%d\n" % index], mode=0o644)
+
+
+def archive_holds(directory: Path) -> list[int]:
+    """The archive's hold, if there is one. An unreadable hold retains everything."""
+    try:
+        return [int((directory / ARCHIVE_HOLD).read_bytes())]
+    except FileNotFoundError:
+        return []
+    except (OSError, ValueError):
+        return [0]

@@ -20,7 +20,7 @@ from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, NodeId
 from primacy.replication.gtid import GtidSet
 from primacy.replication.log.cache import Chunk
-from primacy.replication.log.holds import Holds
+from primacy.replication.log.holds import Holds, archive_holds
 from primacy.replication.log.loader import (
     Opened,
     needing_space,
@@ -337,7 +337,8 @@ class Log(LogReader):
         holds them, and `keep_bytes` are left. Returns the bytes that this made free."""
         with self._writing:
             self._check_usable()
-            needed = min([before_index - 1, *self._holds.indexes.values()])
+            held = [*self._holds.indexes.values(), *archive_holds(self.directory)]
+            needed = min([before_index - 1, *held])
             left_bytes = self.size_bytes
             gone: list[Segment] = []
             for segment, behind in zip(self._segments, self._segments[1:], strict=False):

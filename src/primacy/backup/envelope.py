@@ -1,0 +1,98 @@
+"""Compresses, checksums and optionally encrypts an object. See docs/formats/archive.md.
+
+Each frame is checked before its data is returned. The check covers the object's name and the
+frame's number, so frames and objects cannot be swapped, and an empty last frame marks the end.
+"""
+
+import hashlib
+import hmac
+import itertools
+import secrets
+from collections.abc import Iterable, Iterator
+from typing import IO
+
+import zstandard
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from primacy.errors import Corrupt
+
+MAGIC = b"PRMYARC1"
+SALT_BYTES = 16
+TAG_BYTES = 16
+FRAME_BYTES = 1 << 20
+
+
+class _Checksum:
+    """Takes the cipher's place in an archive without encryption."""
+
+    def encrypt(self, nonce: bytes, data: bytes, context: bytes) -> bytes:
+        return data + self._tag(nonce, data, context)
+
+    def decrypt(self, nonce: bytes, data: bytes, context: bytes) -> bytes:
+        body = data[:-TAG_BYTES]
+        if data[-TAG_BYTES:] != self._tag(nonce, body, context):
+            raise InvalidTag
+        return body
+
+    def _tag(self, nonce: bytes, data: bytes, context: bytes) -> bytes:
+        digest = hashlib.sha256(context + nonce)
+        digest.update(data)
+        return digest.digest()[:TAG_BYTES]
+
+
+class Envelope:
+    """The encoding of one archive's objects."""
+
+    def __init__(self, archive_id: str, passphrase: str) -> None:
+        self._id = archive_id.encode()
+        self._key = b""
+        if passphrase:
+            self._key = hashlib.scrypt(passphrase.encode(), salt=self._id, n=1 << 14, r=8, p=5)
+
+    @property
+    def key_check(self) -> str:
+        """Distinguishes a wrong key from damage. Empty without encryption."""
+        return hmac.digest(self._key, b"check", "sha256").hex() if self._key else ""
+
+    def encode(self, name: str, pieces: Iterable[bytes]) -> Iterator[bytes]:
+        head = MAGIC + secrets.token_bytes(SALT_BYTES)
+        cipher, context = self._cipher(head), head + self._id + name.encode()
+        compressor = zstandard.ZstdCompressor(level=1)
+        frames = (
+            compressor.compress(piece[start : start + FRAME_BYTES])
+            for piece in pieces
+            for start in range(0, len(piece), FRAME_BYTES)
+        )
+        yield head
+        for number, frame in enumerate(itertools.chain(frames, [b""])):
+            body = cipher.encrypt(number.to_bytes(12), frame, context)
+            yield len(body).to_bytes(4)
+            yield body
+
+    def decode(self, name: str, file: IO[bytes]) -> Iterator[bytes]:
+        head = file.read(len(MAGIC) + SALT_BYTES)
+        cipher, context = self._cipher(head), head + self._id + name.encode()
+        for number in itertools.count():
+            offset, length = file.tell(), int.from_bytes(file.read(4))
+            body = file.read(min(length, 2 * FRAME_BYTES))
+            try:
+                frame = cipher.decrypt(number.to_bytes(12), body, context)
+                data = zstandard.ZstdDecompressor().stream_reader(frame).read(FRAME_BYTES)
+            except (InvalidTag, zstandard.ZstdError) as error:
+                raise damaged(name, f"the frame at byte {offset} is altered or cut off") from error
+            if len(body) != length or (not frame and file.read(1)):
+                raise damaged(name, "its length is wrong")
+            if not frame:
+                return
+            yield data
+
+    def _cipher(self, head: bytes) -> AESGCM | _Checksum:
+        return AESGCM(hmac.digest(self._key, head, "sha256")) if self._key else _Checksum()
+
+
+def damaged(name: str, reason: str) -> Corrupt:
+    return Corrupt(
+        f"{name} in the archive is damaged: {reason}",
+        hint="Replace it from a copy, or restore another point or another --backup.",
+    )

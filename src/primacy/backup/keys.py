@@ -1,0 +1,52 @@
+"""The copy of the store's keys that accompanies a restored database."""
+
+from pathlib import Path
+
+import msgspec
+
+from primacy.coordination.api import NO_LEASE, KeyValue
+from primacy.coordination.embedded.access import CLUSTER_PREFIX, GRANTS_PREFIX
+from primacy.errors import Corrupt
+from primacy.runtime.features import check_version
+
+FORMAT = 1
+INTERNAL_PREFIXES = (CLUSTER_PREFIX, "etcd-api/", "primacy/owner")
+
+
+class StoreCopy(msgspec.Struct, frozen=True, kw_only=True):
+    format: int = FORMAT
+    engine: str
+    epoch: int
+    revision: int
+    """The highest revision or log index that the cluster is known to have reached."""
+    keys: list[tuple[str, bytes]]
+    """In order of creation, on which queues depend."""
+
+
+def is_application_key(key: str) -> bool:
+    return key.startswith(GRANTS_PREFIX) or not key.startswith(INTERNAL_PREFIXES)
+
+
+def is_backed_up(item: KeyValue) -> bool:
+    return item.lease == NO_LEASE and is_application_key(item.key)
+
+
+def companion(data: Path) -> Path:
+    """Where the keys of a restored file or data directory are."""
+    return Path(f"{data.resolve()}.store")
+
+
+def read_companion(data: Path) -> StoreCopy | None:
+    """Return None for data that does not come from `primacy restore`."""
+    path = companion(data)
+    if not path.is_file():
+        return None
+    try:
+        copy = msgspec.json.decode(path.read_bytes(), type=StoreCopy)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise Corrupt(
+            f"{path} is damaged: {error}",
+            hint="Restore again, or remove it to start without the store's keys.",
+        ) from error
+    check_version(path, copy.format, FORMAT)
+    return copy

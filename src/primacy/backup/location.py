@@ -1,0 +1,74 @@
+"""Parses the URL of an archive. It is cheap to import, for the configuration's checks."""
+
+import os
+from dataclasses import dataclass, field
+from pathlib import Path
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from primacy.errors import Rejected
+
+URL_LENGTH_MAX = 1024
+OPTIONS = {
+    "s3": ("endpoint", "region", "virtual_hosted_style_request"),
+    "gs": (),
+    "az": ("endpoint", "account_name"),
+}
+"""The query parameters of each scheme. None of them is a secret."""
+ALIASES = {"gcs": "gs", "azure": "az"}
+
+
+@dataclass(frozen=True, slots=True)
+class Location:
+    """A directory, or a prefix in a bucket."""
+
+    url: str
+    """The URL as given, or a directory's absolute path."""
+    scheme: str = "file"
+    bucket: str = ""
+    prefix: str = ""
+    options: dict[str, str] = field(default_factory=dict)
+
+
+def parse_location(url: str, directory: Path = Path()) -> Location:
+    """A relative path starts at `directory`. Errors never repeat the URL, which may be secret."""
+    if not url.strip() or len(url) > URL_LENGTH_MAX or not url.isprintable():
+        raise _invalid(f"must have 1 to {URL_LENGTH_MAX} printable characters")
+    if "://" not in url and url.partition(":/")[0] not in {*OPTIONS, *ALIASES, "file"} - {url}:
+        path = str(Path(url).expanduser()) if url.startswith("~/") else url
+        return Location(os.path.normpath(directory.absolute() / path))
+    try:
+        parts = urlsplit(url)
+    except ValueError as error:
+        raise _invalid("is malformed") from error
+    scheme, path = ALIASES.get(parts.scheme, parts.scheme), unquote(parts.path)
+    if not path.isprintable() or parts.fragment:
+        raise _invalid("is malformed")
+    if scheme == "file" and parts.netloc in ("", "localhost") and path and not parts.query:
+        return Location(os.path.normpath(path))
+    if scheme not in OPTIONS or not parts.netloc:
+        raise _invalid("names neither an absolute path nor a bucket")
+    options = dict(parse_qsl(parts.query, keep_blank_values=True))
+    if "@" in url or options.keys() - OPTIONS[scheme]:
+        raise Rejected(
+            "the archive's URL contains credentials or an unknown parameter (known for"
+            f" {scheme}://: {', '.join(OPTIONS[scheme]) or 'none'})",
+            hint="Put credentials in the environment or in backup.credentials_file.",
+        )
+    if not options.get("endpoint", "https://").startswith(("http://", "https://")):
+        raise _invalid("has an endpoint that does not start with https:// or http://")
+    if not parts.netloc.translate(dict.fromkeys(b"-._")).isalnum() or " " in parts.query:
+        raise _invalid("has an invalid bucket name or parameter; a server goes in ?endpoint=")
+    return Location(url, scheme, parts.netloc, path.strip("/"), options)
+
+
+def below(url: str, name: str) -> str:
+    """The URL of a subdirectory."""
+    path, mark, query = url.partition("?") if "://" in url else (url, "", "")
+    return f"{path.rstrip('/')}/{name}{mark}{query}"
+
+
+def _invalid(reason: str) -> Rejected:
+    return Rejected(
+        f"the archive's URL {reason}",
+        hint="Use a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH.",
+    )

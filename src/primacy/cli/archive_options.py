@@ -1,0 +1,94 @@
+"""The options by which `primacy backup` and `primacy restore` find an archive."""
+
+import signal
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from primacy.backup.archive import Archive
+from primacy.backup.catalog import Catalog
+from primacy.backup.location import parse_location
+from primacy.cli.options import loaded, run_to_end
+from primacy.clock import SystemClock
+from primacy.config import Config
+from primacy.config.backup import Backup
+from primacy.daemon.backup.access import open_archive
+from primacy.daemon.backup.engines import backup_adapter
+from primacy.engines.archiving import Restorer
+from primacy.errors import Rejected
+
+CATCH_UP_S = 4.0
+
+UrlArgument = Annotated[
+    str | None,
+    typer.Argument(help="The archive: a directory or a storage URL.", show_default="backup.url"),
+]
+KeyFileOption = Annotated[Path | None, typer.Option(help="File with the archive's encryption key.")]
+CredentialsOption = Annotated[
+    Path | None, typer.Option(help="File of NAME=VALUE lines with the storage's credentials.")
+]
+BaseOption = Annotated[
+    str | None,
+    typer.Option(
+        "--backup", metavar="ID", help="The base backup to start from.", show_default="the newest"
+    ),
+]
+
+
+@dataclass(frozen=True, slots=True)
+class Opened:
+    archive: Archive
+    config: Config | None
+    """The configuration, if it was given explicitly or names this archive."""
+    is_configured: bool
+    """Whether `config` names this archive."""
+
+    def restorer(self) -> Restorer:
+        signal.signal(
+            signal.SIGTERM, signal.default_int_handler
+        )  # So that scratch data is removed.
+        engine, config = self.archive.label.engine, self.config
+        is_same = config is not None and config.cluster.engine == engine
+        return backup_adapter(engine).restorer(config if is_same else None)
+
+
+def configured(path: Path | None) -> Config:
+    config = loaded(path)
+    if not config.backup.url:
+        raise Rejected(
+            "backups are not configured for this cluster",
+            hint="Set backup.url; see docs/guides/backups.md.",
+        )
+    return config
+
+
+def opened(
+    url: str | None, path: Path | None, key: Path | None, credentials: Path | None
+) -> Opened:
+    """Open `url`, or the configured archive. The latter uses the configured key and credentials."""
+    config = configured(path) if url is None else loaded(path) if path else None
+    with suppress(Rejected, OSError):
+        config = config or loaded(None)
+    settings, directory, is_configured = Backup(url=url or ""), Path(), False
+    if config is not None and config.backup.url:
+        own = parse_location(config.backup.url, config.directory)
+        if url is None or parse_location(url) == own:
+            settings, directory, is_configured = config.backup, config.directory, True
+    files = {"key_file": key, "credentials_file": credentials}
+    given = {name: str(file.absolute()) for name, file in files.items() if file}
+    archive = open_archive(settings.model_copy(update=given), directory)
+    return Opened(archive, config if is_configured or path else None, is_configured)
+
+
+def recent_catalog(archive: Archive, time_s: float | None = None) -> Catalog:
+    """List the archive. If it is being written, wait briefly for it to reach `time_s` or now."""
+    clock, catalog = SystemClock(), archive.catalog()
+    now_s = clock.wall_s()
+    wanted_s = min(time_s or now_s, now_s)
+    while catalog.end_s < wanted_s and clock.wall_s() < catalog.end_s + CATCH_UP_S:
+        run_to_end(clock.sleep(0.25))
+        catalog = archive.catalog()
+    return catalog

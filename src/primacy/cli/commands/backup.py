@@ -1,0 +1,289 @@
+"""`primacy backup`: create, list, verify, search and prune backups."""
+
+import asyncio
+import shlex
+from collections import deque
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from rich.filesize import decimal
+
+from primacy.backup import inspection, retention
+from primacy.backup.catalog import VERIFIED, Catalog
+from primacy.backup.restoring import plan_restore
+from primacy.backup.state import CREATED_KEY, announce_change
+from primacy.backup.targets import format_time, parse_time
+from primacy.cli.archive_options import (
+    BaseOption,
+    CredentialsOption,
+    KeyFileOption,
+    Opened,
+    UrlArgument,
+    configured,
+    opened,
+    recent_catalog,
+)
+from primacy.cli.format import complain, console, printable, say, say_json, table
+from primacy.cli.options import ConfigOption, JsonOption, run_to_end
+from primacy.cli.progress import progress_printer
+from primacy.clock import SystemClock
+from primacy.config import Config
+from primacy.coordination.api import Delete, Txn
+from primacy.coordination.jobs import Job, Jobs
+from primacy.daemon.backup.base_job import POLL_S, active_job, request_backup
+from primacy.daemon.store_access import store_of
+from primacy.engines.archiving import Target
+from primacy.errors import PrimacyError, Rejected, Unavailable
+
+START_WITHIN_S = 90.0
+ANNOUNCE_WITHIN_S = 2.0
+STATEMENT_WIDTH = 200
+
+app = typer.Typer(help="Create, list, verify, search and prune backups.", no_args_is_help=True)
+
+
+@app.command()
+def create(
+    *,
+    new_archive: Annotated[
+        bool, typer.Option("--new-archive", help="Start the archive again if it has been lost.")
+    ] = False,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Take a base backup now, and wait until it can be restored."""
+    data = run_to_end(_create(configured(config), new_archive=new_archive)).data
+    if as_json:
+        say_json({key: data[key] for key in ("id", "node", "position", "size_bytes")})
+    else:
+        size = decimal(data["size_bytes"])
+        say(f"Took backup {data['id']} ({size}) from {data['node']} at {data['position']}.")
+
+
+async def _create(config: Config, *, new_archive: bool) -> Job:
+    async with store_of(config) as store:
+        jobs = Jobs(store, SystemClock())
+        if new_archive:
+            await store.txn(Txn(then=(Delete(CREATED_KEY),)))
+        earlier = await active_job(jobs)
+        if earlier is not None and (await _ended(jobs, earlier)).state == "failed":
+            await jobs.cancel(earlier.id, ())
+        job = await _ended(jobs, await request_backup(jobs))
+    if job.state == "cancelled":
+        raise Unavailable("the backup was cancelled", hint="See `primacy jobs`.")
+    if job.state == "failed":
+        what = f"the backup failed: {job.error.rstrip('.')}"
+        raise Unavailable(what, hint="The nodes keep trying; see `primacy jobs`.")
+    return job
+
+
+async def _ended(jobs: Jobs, job: Job) -> Job:
+    show, running_s = progress_printer(), jobs.clock.now_s()
+    while job.state == "running":
+        if not await jobs.is_interrupted(job):
+            running_s = jobs.clock.now_s()
+        elif jobs.clock.now_s() - running_s > START_WITHIN_S:
+            raise Unavailable(
+                "no node has started the backup",
+                hint="See `primacy status`. Agents read [backup] when they start.",
+            )
+        show(job.progress or "waiting for a node to start the backup")
+        await jobs.clock.sleep(POLL_S)
+        job = await jobs.get(job.id)
+    return job
+
+
+@app.command("list")
+def list_backups(
+    url: UrlArgument = None,
+    *,
+    key_file: KeyFileOption = None,
+    credentials_file: CredentialsOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Show the base backups and the range of times that can be restored."""
+    archive = opened(url, config, key_file, credentials_file).archive
+    label, facts = archive.label, _contents(archive.catalog())
+    if as_json:
+        about = {"url": archive.storage.url, "cluster": label.cluster, "engine": label.engine}
+        say_json({**about, "is_encrypted": bool(label.key_check), **facts})
+        return
+    size = decimal(facts["stored_bytes"]) + ", encrypted" * bool(label.key_check)
+    say(printable(f"{archive.storage.url}: cluster {label.cluster}, {label.engine}, {size}"))
+    for each in facts["ranges"]:
+        say("Recoverable from {from} ({from_position}) to {to} ({to_position})".format(**each))
+    rows = [
+        [b["id"], b["position"], b["node"], decimal(b["size_bytes"]), b["verified"] or "never"]
+        for b in facts["backups"]
+    ]
+    say("" if rows else "There is no base backup yet, so nothing can be restored.")
+    if rows:
+        console().print(table(("backup", "position", "node", "size", "verified"), rows))
+    for problem in dict.fromkeys(facts["gaps"] + facts["problems"]):
+        complain(f"warning: {problem}")
+
+
+def _contents(catalog: Catalog) -> dict[str, Any]:
+    ranges = [
+        {
+            "from": format_time(each.base.time_s),
+            "to": format_time(each.last_s),
+            "from_position": str(each.base.info.position),
+            "to_position": str(each.last),
+        }
+        for each in catalog.ranges
+    ]
+    backups = [
+        {
+            "id": each.id,
+            "time": format_time(each.time_s),
+            "position": str(each.info.position),
+            "node": each.node,
+            "size_bytes": each.size_bytes,
+            "verified": format_time(int(at_s)) if (at_s := catalog.verified_s(each)) else None,
+        }
+        for each in catalog.bases
+    ]
+    ends = [each.last for each in catalog.ranges if each.last.sequence < catalog.end.sequence]
+    return {
+        "stored_bytes": sum(each.size_bytes for each in catalog.objects.values()),
+        "ranges": ranges,
+        "backups": backups,
+        "gaps": [catalog.gap_after(each)[0] for each in ends],
+        "problems": catalog.problems,
+    }
+
+
+@app.command()
+def verify(  # noqa: PLR0913 - one parameter per option.
+    url: UrlArgument = None,
+    *,
+    base: BaseOption = None,
+    scratch: Annotated[
+        Path | None,
+        typer.Option(
+            help="A directory with room for the database.",
+            show_default="the temporary directory",
+            exists=True,
+            file_okay=False,
+        ),
+    ] = None,
+    key_file: KeyFileOption = None,
+    credentials_file: CredentialsOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Check every checksum, restore into a scratch directory and check the result."""
+    found = opened(url, config, key_file, credentials_file)
+    archive, catalog = found.archive, found.archive.catalog()
+    ends = [catalog.range_from(each).last.sequence for each in catalog.bases if each.id == base]
+    plan = plan_restore(catalog, Target(ends[0] if ends else None), base)
+    point, summary = inspection.verify(archive, plan, found.restorer(), scratch, progress_printer())
+    try:
+        archive.write(VERIFIED + plan.base.id, [summary.encode()])
+        run_to_end(_announce(found))
+    except Unavailable as error:
+        complain(f"warning: the verification was not recorded: {error.what}")
+    position, time = str(point.position), format_time(point.time_s or 0)
+    if as_json:
+        say_json({"backup": plan.base.id, "position": position, "time": time, "check": summary})
+    else:
+        say(f"Verified backup {plan.base.id} and the log up to {position} ({time}): {summary}.")
+
+
+@app.command()
+def find(  # noqa: PLR0913 - one parameter per option.
+    text: Annotated[str, typer.Argument(help='Part of a statement, such as "DROP TABLE orders".')],
+    url: UrlArgument = None,
+    *,
+    since: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Search only from this time on.")
+    ] = None,
+    limit: Annotated[
+        int, typer.Option(min=1, max=100_000, help="Show this many of the newest matches.")
+    ] = 20,
+    key_file: KeyFileOption = None,
+    credentials_file: CredentialsOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Find a statement in the archived log, and show the position just before it."""
+    since_s = 0.0 if since is None else parse_time(since, SystemClock().wall_s()).timestamp()
+    found = opened(url, config, key_file, credentials_file)
+    archive, catalog = found.archive, recent_catalog(found.archive)
+    for problem in catalog.problems:
+        complain(f"warning: {problem}")
+    every = inspection.find(archive, catalog, found.restorer(), text, since_s, progress_printer())
+    newest = deque(enumerate(every, 1), maxlen=limit)
+    total = newest[-1][0] if newest else 0
+    matches: list[Any] = [
+        {
+            "before": str(each.before),
+            "time": format_time(each.time_s),
+            "statements": each.statements,
+        }
+        for _, each in newest
+    ]
+    if as_json:
+        say_json({"matches": matches, "total": total})
+    elif matches:
+        rows = [
+            [m["before"], m["time"], "; ".join(m["statements"])[:STATEMENT_WIDTH]] for m in matches
+        ]
+        console().print(table(("position before", "committed", "statement"), rows))
+        say(f"\nShowing {len(rows)} of {total}. To restore to just before the last one:")
+        source = shlex.quote(archive.storage.url)
+        say(f"  primacy restore {source} --to-position {rows[-1][0]} --output PATH")
+    else:
+        say('Nothing matches. Row changes have no WHERE clause in the log: try "DELETE FROM".')
+    raise typer.Exit(0 if matches else 1)
+
+
+@app.command()
+def prune(  # noqa: PLR0913 - one parameter per option.
+    url: UrlArgument = None,
+    *,
+    retention_days: Annotated[
+        float | None,
+        typer.Option(help="Days that stay recoverable.", show_default="backup.retention_days"),
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Delete nothing.")] = False,
+    key_file: KeyFileOption = None,
+    credentials_file: CredentialsOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete what no restore within the retention period needs. The primary does this too."""
+    found = opened(url, config, key_file, credentials_file)
+    if retention_days is None and found.config is not None and found.is_configured:
+        retention_days = found.config.backup.retention_days
+    if retention_days is None or not retention_days >= 0:
+        raise Rejected("the retention period is not known", hint="Give --retention-days 0 or more.")
+    catalog, now_s = found.archive.catalog(), SystemClock().wall_s()
+    cutoff_s = now_s - retention_days * retention.DAY_S
+    names = retention.expired(catalog, cutoff_s, now_s)
+    if names and not dry_run:
+        retention.prune(found.archive, catalog, cutoff_s, now_s, progress_printer())
+        run_to_end(_announce(found))
+    backups: list[Any] = [each.id for each in catalog.manifests if each.name in names]
+    size = sum(catalog.objects[name].size_bytes for name in names)
+    if as_json:
+        say_json(
+            {"backups": backups, "objects": len(names), "size_bytes": size, "dry_run": dry_run}
+        )
+        return
+    verb = "Would delete" if dry_run else "Deleted"
+    say(f"{verb} {len(names)} objects ({decimal(size)}); backups: {', '.join(backups) or 'none'}.")
+    if oldest := retention.oldest_needed(catalog, cutoff_s):
+        say(f"The oldest point that is kept is {format_time(oldest.time_s)}.")
+
+
+async def _announce(found: Opened) -> None:
+    """Tell the cluster, if it is running. Otherwise it notices the change by itself later."""
+    if found.config is not None and found.is_configured:
+        with suppress(PrimacyError, OSError):
+            async with asyncio.timeout(ANNOUNCE_WITHIN_S), store_of(found.config) as store:
+                await announce_change(store)

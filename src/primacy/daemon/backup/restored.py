@@ -1,0 +1,75 @@
+"""Starts a cluster from restored data: a new id, gaps in its counters, and the store's keys."""
+
+import asyncio
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from primacy.backup.keys import companion, read_companion
+from primacy.cluster import lineage
+from primacy.consensus.machine import SnapshotMeta
+from primacy.coordination.api import Put, Store, Txn, absent
+from primacy.coordination.embedded.snapshot_chunks import pieces_of
+from primacy.daemon.components import Components
+from primacy.engines.seed import discard_seed
+from primacy.errors import OutcomeUnknown, Rejected, Unavailable
+from primacy.model import LogIndex, Revision, Term
+from primacy.replication.records import EPOCH_KEY
+from primacy.runtime.files import sync_directory
+from primacy.runtime.member.storage import MemberStorage
+
+RETRY_S = 0.5
+
+
+def restored_settings(source: str | Path | None) -> dict[str, Any]:
+    """The `[cluster]` keys for a start from `source`. Empty unless `primacy restore` wrote it."""
+    copy = None if source is None else read_companion(Path(source))
+    if copy is None:
+        return {}
+    return {
+        "engine": copy.engine,
+        "id": lineage.new_cluster_id(),
+        "epoch_floor": copy.epoch + lineage.EPOCH_GAP,
+        "revision_floor": copy.revision + lineage.REVISION_GAP,
+    }
+
+
+async def create_store(parts: Components) -> None:
+    """Give a new member the empty snapshot with which the cluster's log begins."""
+    cluster, directory = parts.config.cluster, parts.config.state_dir(parts.node) / "store"
+    if not cluster.revision_floor or directory.exists():
+        return
+    new, index = directory.with_suffix(".new"), LogIndex(cluster.revision_floor)
+    shutil.rmtree(new, ignore_errors=True)
+    pieces = pieces_of(
+        index=index, revision=Revision(index), keys=iter(()), leases=(), sessions=iter(())
+    )
+    with MemberStorage.open(
+        new, cluster=cluster.name, node=parts.node, algorithm=cluster.consensus
+    ) as storage:
+        await storage.snapshots.save(SnapshotMeta(index=index, term=Term(0)), pieces, parts.clock)
+    new.rename(directory)
+    sync_directory(directory.parent)
+
+
+async def load_keys(parts: Components, store: Store) -> None:
+    """Write the restored keys. The first primary does this before it claims the first epoch."""
+    seed = parts.config.seed_path
+    if seed is None or not parts.config.cluster.epoch_floor:
+        return
+    if (parts.config.state_dir(parts.node) / "data").exists():
+        discard_seed(companion(seed))
+        return
+    if (copy := await asyncio.to_thread(read_companion, seed)) is None:
+        if not seed.exists():
+            return
+        raise Rejected(
+            f"{companion(seed)} is missing", hint=f"Copy it to this host along with {seed.name}."
+        )
+    for key, value in copy.keys:  # One at a time, which keeps their order of creation.
+        while True:
+            with suppress(Unavailable, OutcomeUnknown):
+                await store.txn(Txn((absent(key), absent(EPOCH_KEY)), (Put(key, value),)))
+                break
+            await parts.clock.sleep(RETRY_S)

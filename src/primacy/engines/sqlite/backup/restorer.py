@@ -1,0 +1,162 @@
+"""Rebuilds a plain SQLite file from a base backup and archived log.
+
+The records pass through a short scratch log, so they get the same checks as on a replica.
+"""
+
+import math
+import shutil
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import IO
+
+import apsw
+
+from primacy.engines.archiving import BaseInfo, Chunk, LoggedTransaction, LogPoint, Target
+from primacy.engines.seed import Report
+from primacy.engines.sqlite.export import make_plain
+from primacy.engines.sqlite.functions import register_functions
+from primacy.engines.sqlite.storage import images
+from primacy.engines.sqlite.storage.applier import Applier
+from primacy.engines.sqlite.storage.connection import StorageSettings
+from primacy.engines.sqlite.storage.failures import ApplyFailed
+from primacy.engines.sqlite.storage.schema import OWN
+from primacy.errors import Corrupt
+from primacy.model import Position
+from primacy.replication.gtid import GtidSet
+from primacy.replication.log.log import Log, LogLimits
+from primacy.replication.log.record import Point, decode
+from primacy.replication.log.transactions import Transaction, transactions
+from primacy.telemetry import ignore
+
+BATCH_BYTES = 1 << 20
+STATEMENTS_MAX = 10_000
+"""Distinct statements listed for one transaction."""
+
+_LIMITS = LogLimits(file_bytes=16 << 20, cache_bytes=4 << 20)
+_VERBS = {images.Insert: "INSERT INTO", images.Update: "UPDATE", images.Delete: "DELETE FROM"}
+_HINT = "If the schema uses sqlite.functions or sqlite.extensions, add the cluster's --config."
+
+
+class SqliteRestorer:
+    """Implements `Restorer`."""
+
+    def __init__(self, settings: StorageSettings) -> None:
+        self._settings = settings
+
+    def restore(
+        self,
+        info: BaseInfo,
+        base: IO[bytes],
+        chunks: Iterator[Chunk],
+        target: Target,
+        output: Path,
+        report: Report,
+    ) -> LogPoint:
+        output.touch(mode=0o600)
+        with output.open("wb") as file:
+            shutil.copyfileobj(base, file, BATCH_BYTES)
+        reached = LogPoint(info.position)
+        try:
+            with (
+                _scratch_log(info, output.parent) as log,
+                closing(Applier(output, self._settings)) as applier,
+            ):
+                for batch in _batches(chunks, info.position.sequence, target):
+                    log.append_received(batch)
+                    while applied := applier.advance(log, until=log.end.index):
+                        last = applied[-1][0]
+                        reached = LogPoint(last.point.position, last.commit_time_us / 1e6)
+                    log.purge(keep_bytes=0, before_index=applier.position.index + 1)
+        except (ApplyFailed, apsw.Error) as error:
+            reason = error.what if isinstance(error, ApplyFailed) else error
+            what = f"the log after {reached.position} cannot be replayed: {reason}"
+            raise Corrupt(what, hint=_HINT) from error
+        report("syncing the file")
+        make_plain(output)
+        return reached
+
+    def check(self, output: Path, report: Report) -> str:
+        report("running PRAGMA integrity_check")
+        tables = (
+            "SELECT count(*) FROM sqlite_schema WHERE type='table' AND name NOT GLOB 'sqlite_*'"
+        )
+        try:
+            with closing(apsw.Connection(str(output))) as database:
+                register_functions(database, self._settings.functions, self._settings.extensions)
+                verdict = database.execute("PRAGMA integrity_check(5)").get
+                count = database.execute(tables).get
+        except apsw.Error as error:
+            raise Corrupt(f"the restored file cannot be checked: {error}", hint=_HINT) from error
+        if verdict != "ok":
+            raise Corrupt(
+                f"the restored file fails PRAGMA integrity_check: {verdict}",
+                hint="Check the node from which the backup was taken.",
+            )
+        return f"{count} table{'s' * (count != 1)} passed the integrity check"
+
+    def transactions(self, info: BaseInfo, chunks: Iterator[Chunk]) -> Iterator[LoggedTransaction]:
+        after = info.position.sequence
+        with _scratch_log(info, None) as log:
+            for batch in _batches(chunks, after, Target()):
+                log.append_received(batch)
+                for each in transactions(log, after=after, until=log.end.index):
+                    after = each.header.index
+                    if statements := _statements(each):
+                        before = Position(each.header.epoch, each.first_index - 1)
+                        time_s = each.header.commit_time_us / 1e6
+                        yield LoggedTransaction(before, time_s, statements)
+                log.purge(keep_bytes=0, before_index=after + 1)
+
+
+@contextmanager
+def _scratch_log(info: BaseInfo, parent: Path | None) -> Iterator[Log]:
+    start = Point(info.position.epoch, info.position.sequence, int(info.details["chain"]))
+    gtids = GtidSet.parse(info.details["gtids"])
+    with (
+        tempfile.TemporaryDirectory(dir=parent) as name,
+        Log.begin(Path(name) / "log", at=start, gtids=gtids, limits=_LIMITS, events=ignore) as log,
+    ):
+        yield log
+
+
+def _records(chunks: Iterator[Chunk], after: int, target: Target) -> Iterator[bytes]:
+    last = math.inf if target.sequence is None else target.sequence
+    last_us = math.inf if target.time_s is None else round(target.time_s * 1e6)
+    for chunk in chunks:
+        data, offset = chunk.data.read(), 0
+        for header, _ in decode(data):
+            if header.index > after:
+                if header.index > last or header.commit_time_us > last_us:
+                    return
+                yield data[offset : offset + header.length]
+            offset += header.length
+
+
+def _batches(chunks: Iterator[Chunk], after: int, target: Target) -> Iterator[bytes]:
+    batch = bytearray()
+    for record in _records(chunks, after, target):
+        batch += record
+        if len(batch) >= BATCH_BYTES:
+            yield bytes(batch)
+            batch.clear()
+    if batch:
+        yield bytes(batch)
+
+
+def _statements(transaction: Transaction) -> tuple[str, ...]:
+    rows: Counter[str] = Counter()
+    for payload in transaction.payloads():
+        for step in images.decode(payload):
+            if isinstance(step, images.Rows):
+                tables = step.maps
+                rows.update(f"{_VERBS[type(row)]} {tables[row.table].name}" for row in step.rows)
+            elif isinstance(step, images.Ddl | images.Statement) and len(rows) < STATEMENTS_MAX:
+                rows[step.sql] += 0
+    return tuple(
+        f"{text} ({count} row{'s' * (count != 1)})" if count else text
+        for text, count in rows.items()
+        if f" {OWN}" not in text
+    )

@@ -1,0 +1,106 @@
+"""Reads base backups and log from the files of a running SQLite server.
+
+A base backup is the database file, and a chunk is a run of unchanged log records.
+"""
+
+import asyncio
+import shutil
+from contextlib import closing
+from itertools import pairwise
+from pathlib import Path
+from typing import IO
+
+import apsw
+
+from primacy.engines.archiving import BaseInfo, LogPoint, LogPurged
+from primacy.engines.sqlite.client import ControlClient
+from primacy.engines.sqlite.control import RoleNow, Shown
+from primacy.engines.sqlite.directory import LOG_NAME, database_in
+from primacy.engines.sqlite.settings import SqliteSettings
+from primacy.engines.sqlite.storage import position
+from primacy.engines.sqlite.storage.connection import open_copy
+from primacy.engines.sqlite.storage.file_copy import RESERVE_BYTES
+from primacy.errors import Unavailable
+from primacy.model import Epoch, Position
+from primacy.replication.gtid import GtidSet
+from primacy.replication.log.copying import LogCopier
+from primacy.replication.log.holds import hold_for_archive
+from primacy.replication.log.reader import Purged
+from primacy.replication.log.record import Point
+from primacy.replication.log.spans import Span, gtids_of, spans_of
+from primacy.runtime.files import DiskFull, free_bytes
+
+CHUNK_BYTES = 8 << 20
+
+
+class SqliteSource:
+    """Implements `BackupSource`."""
+
+    def __init__(self, settings: SqliteSettings) -> None:
+        self._settings = settings
+        self._log = settings.layout.data / LOG_NAME
+        self._copier = LogCopier(self._log)
+
+    def write_base(self, out: IO[bytes], scratch: Path) -> BaseInfo:
+        """Copy locally first, because the WAL cannot be reset while the database is being read."""
+        copy = scratch / "copy"
+        try:
+            point = self._copy(copy)
+        except apsw.Error as error:
+            what = f"the database cannot be copied: {error}"
+            raise Unavailable(what, hint="Check the node's disk.") from error
+        gtids = gtids_of(self._spans(), last=point.index)
+        with copy.open("rb") as file:
+            shutil.copyfileobj(file, out, 1 << 20)
+        return BaseInfo(point.position, {"gtids": str(gtids), "chain": str(point.chain)})
+
+    def _copy(self, into: Path) -> Point:
+        path = database_in(self._settings.layout.data, self._settings.database)
+        into.touch(mode=0o600)
+        with closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)) as source:
+            source.set_busy_timeout(self._settings.storage.busy_timeout_ms)
+            source.execute("BEGIN")
+            point = position.read(source)
+            needed = source.pragma("page_count") * source.pragma("page_size") + RESERVE_BYTES
+            if free_bytes(into.parent) < needed:
+                raise DiskFull(
+                    f"a base backup needs {needed >> 20} MiB free in {self._settings.state_dir}",
+                    hint="Free some space.",
+                )
+            with closing(open_copy(into)) as target, target.backup("main", source, "main") as copy:
+                copy.step()
+        return point
+
+    def acknowledged(self) -> Position:
+        """A primary commits a transaction to its file only once it is acknowledged."""
+        status = self._status()
+        if status.role is not RoleNow.REIGNING or not status.row:
+            raise Unavailable(f"{status.node} is not the primary", hint="Archiving resumes.")
+        return max(status.applied.position, Position(status.epoch, status.row))
+
+    def epoch_ends(self) -> dict[Epoch, int]:
+        return {span.epoch: following.first - 1 for span, following in pairwise(self._spans())}
+
+    def read_log(self, after: Position, until: Position, out: IO[bytes]) -> LogPoint:
+        try:
+            last = self._copier.copy(after.sequence, until.sequence, out, CHUNK_BYTES)
+        except Purged as error:
+            raise LogPurged(error.what, hint="A new base backup is needed.") from error
+        return LogPoint(last.point.position, last.commit_time_us / 1e6)
+
+    def hold_log(self, after: Position | None) -> None:
+        hold_for_archive(self._log, None if after is None else after.sequence)
+
+    def _spans(self) -> list[Span]:
+        status = self._status()
+        return spans_of(GtidSet.parse(status.position_text), last=status.durable.index)
+
+    def _status(self) -> Shown:
+        async def observe() -> Shown:
+            client = ControlClient(self._settings.layout.control)
+            try:
+                return await client.observe(within_s=self._settings.timing.command_s)
+            finally:
+                client.forget()
+
+        return asyncio.run(observe())

@@ -1,0 +1,37 @@
+"""Waits for the archive of a local cluster, when the cluster starts and before it stops."""
+
+import asyncio
+from contextlib import suppress
+
+from primacy.backup.state import read_state
+from primacy.clock import SystemClock
+from primacy.config import Config
+from primacy.daemon.store_access import store_of
+from primacy.engines.seed import Report
+from primacy.errors import PrimacyError
+
+POLL_S = 0.1
+ERROR_PATIENCE_S = 15.0
+
+
+async def wait_for_archive(config: Config, timeout_s: float, progress: Report) -> str:
+    """Wait until everything acknowledged so far can be restored, or return why it cannot."""
+    if not config.backup.url:
+        return ""
+    clock, reason = SystemClock(), "the archive has not caught up"
+    began_s = healthy_s = clock.wall_s()
+    with suppress(TimeoutError):
+        async with store_of(config) as store, asyncio.timeout(timeout_s):
+            while clock.wall_s() - healthy_s < ERROR_PATIENCE_S:
+                state = None
+                with suppress(PrimacyError):
+                    state = await read_state(store)
+                if state and min(state.current_at_s, state.recoverable_to_s or 0) >= began_s:
+                    return ""
+                if state and state.error:
+                    reason = state.error
+                else:
+                    healthy_s = clock.wall_s()
+                progress(reason)
+                await clock.sleep(POLL_S)
+    return reason

@@ -1,0 +1,66 @@
+"""Copies records from the log of a running server, without locking it or involving the server."""
+
+import struct
+import zlib
+from pathlib import Path
+from typing import IO
+
+from primacy.replication.log.reader import Purged
+from primacy.replication.log.record import HEADER_BYTES, RECORD_BYTES_MAX, Header, header_at
+from primacy.replication.log.segments import (
+    MARK_BYTES,
+    Head,
+    corrupt,
+    file_numbers,
+    file_path,
+    read_head,
+)
+
+_PREFIX = struct.Struct("<II")
+
+
+class LogCopier:
+    """Remembers where it stopped, so it must be replaced if the log is truncated."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._stopped = (0, 0, 0)
+        """The segment's salt, the index of the last record copied, and the offset after it."""
+
+    def copy(self, after: int, until: int, out: IO[bytes], bytes_max: int) -> Header:
+        """Copy at least one record, all from one segment, and return the last one's header.
+
+        The records up to `until` must have been written in full.
+        """
+        head = self._segment(after)
+        path = file_path(self._directory, head.number)
+        salt, index, offset = self._stopped
+        if salt != head.salt or index > after:
+            index, offset = head.before.index, head.first_offset
+        copied, last = bytearray(), b""
+        with path.open("rb", buffering=1 << 18) as file:
+            file.seek(offset)
+            while index < until and len(copied) < bytes_max and (prefix := file.read(8)):
+                length, checksum = _PREFIX.unpack(prefix.ljust(8))
+                is_valid = length == MARK_BYTES or HEADER_BYTES <= length <= RECORD_BYTES_MAX
+                if not is_valid or zlib.crc32(rest := file.read(length - 8), length) != checksum:
+                    raise corrupt(path, offset, f"record {index + 1} is damaged")
+                offset += length
+                if length != MARK_BYTES and (index := index + 1) > after:
+                    last = prefix + rest
+                    copied += last
+        if not last or header_at(last).index != index:
+            raise corrupt(path, offset, f"the records after {after} are incomplete")
+        out.write(copied)
+        self._stopped = (head.salt, index, offset)
+        return header_at(last)
+
+    def _segment(self, after: int) -> Head:
+        head = None
+        for number in reversed(file_numbers(self._directory)):
+            head = read_head(file_path(self._directory, number), number)
+            if head.before.index <= after:
+                return head
+        if head is None:
+            raise FileNotFoundError(f"there is no log in {self._directory}")
+        raise Purged(after=after, first=head.before)
