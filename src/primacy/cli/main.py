@@ -63,6 +63,7 @@ SECTIONS = {
         "export": "export",
         "durability": "durability",
         "diverged": "diverged",
+        "conflicts": "conflicts",
     },
     "Locks and coordination": {
         "lock": "lock",

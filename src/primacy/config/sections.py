@@ -14,6 +14,7 @@ from pydantic import Field
 from primacy.cluster.policy import acks_of
 from primacy.config.backup import Backup
 from primacy.config.base import Seconds, Section
+from primacy.config.conflicts import Conflicts
 from primacy.config.durability import Durability
 from primacy.config.engines import door_keys
 from primacy.config.etcd import Etcd
@@ -150,6 +151,7 @@ class Config(Section):
     postgresql: Postgresql = Postgresql()
     sqlite: Sqlite = Sqlite()
     api: Api = Api()
+    conflicts: Conflicts = Conflicts()
     etcd: Etcd = Etcd()
     tls: TlsSection = TlsSection()
     hooks: Hooks = Hooks()

@@ -11,7 +11,7 @@ from enum import Enum
 import apsw
 
 from primacy.engines.sqlite.storage.pragmas import FLAGS, PER_CLIENT
-from primacy.engines.sqlite.storage.schema import OWN
+from primacy.engines.sqlite.storage.schema import OWN, SITE
 from primacy.errors import Rejected
 from primacy.sqlwire import receipts
 
@@ -169,6 +169,8 @@ def refused(action: Action, *, has_argument: bool) -> Refusal | None:
         return Refusal("statistics belong to ANALYZE", "Run ANALYZE to renew them.")
     if code in (apsw.SQLITE_ANALYZE, apsw.SQLITE_REINDEX) or (code, action.first) in _RECEIPTS:
         return None  # Without a name, ANALYZE and REINDEX go over all tables.
+    if code == apsw.SQLITE_READ and action.first.startswith(SITE):
+        return None
     named = action.second if code == apsw.SQLITE_ALTER_TABLE else action.first
     if named.lower().startswith(OWN) or (
         code in (apsw.SQLITE_CREATE_TRIGGER, apsw.SQLITE_CREATE_INDEX)

@@ -8,7 +8,7 @@ The hook sees neither AUTOINCREMENT counters nor rollbacks; call `cut` after a r
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 
 import apsw
@@ -54,6 +54,7 @@ class Capture:
         """The encoded size of `events`."""
         self.is_provisional = False
         """The current statement is expected to replace its rows in the log."""
+        self.on_cut: Callable[[int], None] | None = None
         self._directory = Path(connection.filename).parent
         self._is_lost = False
         self._tables: dict[str, Table] = {}
@@ -79,13 +80,21 @@ class Capture:
         """The number of changes so far, which serves as a mark."""
         return len(self.events) + (0 if self.spool is None else self.spool.event_count)
 
+    def events_since(self, mark: int) -> Iterable[Event]:
+        """Events that are added during the iteration are not included."""
+        if self.spool is None:
+            return self.events[mark:]
+        newer = self.events[max(0, mark - self.spool.event_count) :]
+        older = islice(self.spool.events_since(mark), max(0, self.spool.event_count - mark))
+        return chain(older, newer)
+
     def rows_since(self, mark: int) -> Iterator[RowTuple]:
-        start = mark - (self.count - len(self.events))
-        older = self.spool.events_since(mark) if self.spool is not None and start < 0 else ()
-        return (each for each in chain(older, self.events[max(0, start) :]) if type(each) is tuple)
+        return (each for each in self.events_since(mark) if type(each) is tuple)
 
     def cut(self, mark: int) -> None:
         """Forget the changes after `mark`, which SQLite has undone."""
+        if self.on_cut is not None:
+            self.on_cut(mark)
         if not mark:
             self.events.clear()
             self.spool, self.size_bytes, self._is_lost = None, 0, False

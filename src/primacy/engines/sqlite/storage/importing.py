@@ -54,6 +54,8 @@ def import_file(source: Path, target: Path, settings: StorageSettings, report: R
                     f"a cluster cannot start from {source}:{listed}",
                     hint="Correct this in the file and try again.",
                 )
+            if copy.table_exists("main", schema.SITE):  # A copy must not reuse the site's origin.
+                copy.execute(f"UPDATE {schema.SITE} SET origin = 0")
             warnings = list(_warnings(copy))
     except (apsw.Error, UnicodeDecodeError) as error:
         raise Rejected(

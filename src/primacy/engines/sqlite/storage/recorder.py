@@ -1,5 +1,7 @@
 """Collects the changes of the open transaction, with marks for rolling back to savepoints."""
 
+from typing import Protocol
+
 import apsw
 import msgspec
 
@@ -35,6 +37,25 @@ class Mark(msgspec.Struct, frozen=True):
     counters: counters.State | None
 
 
+class Observer(Protocol):
+    """Adds changes of its own to each transaction, and keeps state that rollbacks invalidate."""
+
+    def flush(self) -> None:
+        """The transaction is about to end."""
+
+    def on_taken(self) -> None:
+        """The transaction has ended, and the count of events starts at 0 again."""
+
+    def on_cut(self, mark: int) -> None:
+        """The events after `mark` are gone."""
+
+    def on_rollback(self) -> None:
+        """The whole group has been undone."""
+
+    def on_schema(self) -> None:
+        """The schema has been loaded again."""
+
+
 class ChangeRecorder:
     """Tracks the schema, captured rows and AUTOINCREMENT counters of one connection."""
 
@@ -46,15 +67,19 @@ class ChangeRecorder:
         self._schema_loads = 0
         self._numbers_used = 0
         self._raws = self.capture.maps
-        self._names: dict[int, str] = {}
+        self.names: dict[int, str] = {}
         self._counters: counters.State | None = None
         self._data_version: object = None
         """As the pragma says it: it counts what others commit, and costs a statement."""
         self._schema_version: object = None
         self._own_version: int | None = None
         """As the pager says it, after the last own commit: it counts those as well."""
+        self._observer: Observer | None = None
         self.schema: Schema
         self.load_schema()
+
+    def observe(self, observer: Observer) -> None:
+        self._observer, self.capture.on_cut = observer, observer.on_cut
 
     def load_schema(self) -> None:
         """After every change of it. Tables get new numbers: rows taken down before keep theirs."""
@@ -67,8 +92,10 @@ class ChangeRecorder:
         self._numbers_used += len(self.schema.tables)
         for table in self.schema.tables.values():
             self._raws[table.number] = table.raw
-            self._names[table.number] = table.name
+            self.names[table.number] = table.name
         self.capture.start(self.schema.tables)
+        if self._observer is not None:
+            self._observer.on_schema()
 
     def merges_unseen(self, since: int) -> bool:
         """Whether a virtual table does by itself what no log could carry: FTS4 with `automerge`
@@ -81,7 +108,7 @@ class ChangeRecorder:
     def _sets_automerge(self, row: images.RowTuple) -> bool:
         if row[2] != AUTOMERGE_ROWID or row[3] in ((AUTOMERGE_ROWID, 0), [AUTOMERGE_ROWID, 0]):
             return False
-        name = self._names[row[1]].lower()  # type: ignore[index]  # A number.
+        name = self.names[row[1]].lower()  # type: ignore[index]  # A number.
         return name.endswith("_stat") and name.removesuffix("_stat") in self.schema.virtual
 
     def begin_group(self) -> None:
@@ -93,8 +120,8 @@ class ChangeRecorder:
 
     def _forget_old_tables(self) -> None:
         kept = {table.number for table in self.schema.tables.values()}
-        for number in self._names.keys() - kept:
-            del self._raws[number], self._names[number]
+        for number in self.names.keys() - kept:
+            del self._raws[number], self.names[number]
         self._schema_loads = 1
 
     def mark(self) -> Mark:
@@ -118,12 +145,13 @@ class ChangeRecorder:
         """A group that did not change the schema has been rolled back."""
         self.capture.cut(0)
         self._counters = None
+        if self._observer is not None:
+            self._observer.on_rollback()
 
     def forget_all(self) -> None:
         """SQLite has undone the whole group."""
-        self.capture.cut(0)
+        self.forget_rows()
         self.load_schema()
-        self._counters = None
 
     def note_counters(self) -> None:
         """Takes down which counters the last statement has moved."""
@@ -149,7 +177,7 @@ class ChangeRecorder:
             if row[2] == ROWID_MAX:
                 at_end.add(row[1])
             elif _adds(row):
-                names.add(self._names[row[1]])  # type: ignore[index]  # A number.
+                names.add(self.names[row[1]])  # type: ignore[index]  # A number.
         for table in map(self.schema.tables.__getitem__, names):
             if table.is_keyed or table.has_counter:
                 continue
@@ -166,10 +194,10 @@ class ChangeRecorder:
         rows = self.capture.rows_since(since)
         if self.capture.opaque_count:
             rows = (self._shown(row) if row[0] == images.OPAQUE else row for row in rows)
-        return images.digest(rows, self._names)
+        return images.digest(rows, self.names)
 
     def _shown(self, row: images.RowTuple) -> images.RowTuple:
-        table = self.schema.tables[self._names[row[1]]]  # type: ignore[index]  # A number.
+        table = self.schema.tables[self.names[row[1]]]  # type: ignore[index]  # A number.
         if table.is_keyed:
             return row  # It has no rowid to be asked by.
         name, rowid = images.quoted(table.name), images.quoted(table.rowid_name)
@@ -189,6 +217,8 @@ class ChangeRecorder:
 
     def take(self) -> Change | None:
         """End the transaction and return its changes. Raises `TooLarge`."""
+        if self._observer is not None:
+            self._observer.flush()
         if self.capture.spool is not None:
             return self._take_spooled()
         events = self.capture.events
@@ -205,6 +235,8 @@ class ChangeRecorder:
             return self._take_spooled()
         events.clear()
         self.capture.size_bytes = 0
+        if self._observer is not None:
+            self._observer.on_taken()
         return Change(kind, payload, self.schema.hash)
 
     def _take_spooled(self) -> Change:

@@ -27,7 +27,7 @@ from primacy.engines.sqlite.storage.prepare import check_program, is_bounded, pr
 from primacy.engines.sqlite.storage.rebuilds import RebuildGuard
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import OWN
-from primacy.engines.sqlite.storage.statements import Form, Plan, plan_of, zone_in
+from primacy.engines.sqlite.storage.statements import Facts, Form, Plan, plan_of, zone_in
 from primacy.errors import Rejected
 from primacy.runtime.features import FeatureGate, Level
 from primacy.sqlwire.commands import pragma_of
@@ -123,10 +123,13 @@ class Runner:
         if "writable_schema" in self.client.overrides and loads_schema(sql):
             return Plan(form=Form.LOAD_SCHEMA)
         self.client.prepare_for(sql)
-        plan = plan_of(prepare(self._connection, self._rules, sql, params), self._recording.schema)
+        plan = self._plan_of(prepare(self._connection, self._rules, sql, params))
         if plan.may_end_group:
             check_program(self._connection, self._rules, sql, params)
         return plan
+
+    def _plan_of(self, facts: Facts) -> Plan:
+        return plan_of(facts, self._recording.schema)
 
     def is_quick(self, sql: str, params: Params) -> bool:
         """Whether a statement has run before, does bounded work and is deterministic."""
@@ -170,7 +173,7 @@ class Runner:
         connection.set_last_insert_rowid(client.last_rowid)
         client.total_at_start = before = connection.total_changes()
         try:
-            self._cursor.execute(sql, params)
+            self._cursor.execute(self._plans[sql].rewritten or sql, params)
         except apsw.Error as error:
             if not isinstance(error, apsw.BindingsError):
                 client.changes = 0

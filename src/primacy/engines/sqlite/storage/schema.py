@@ -22,6 +22,9 @@ OWN = "_primacy_"
 LOCAL = f"{OWN}position"
 """Each node has its own: no log carries it."""
 
+SITE = f"{OWN}site"
+"""Exists at a linked site, and is the prefix of its other tables. Clients may read them."""
+
 SEQUENCE = "sqlite_sequence"
 
 _ENTRIES = """

@@ -76,6 +76,12 @@ class Plan:
     """Such a one that inserts one row of plain values: nothing can be wrong with it afterwards."""
     savepoint: tuple[str, str] = ("", "")
     """The deed (BEGIN, RELEASE, ROLLBACK) and the name."""
+    rewritten: str = ""
+    """At a linked site: the text that runs instead, which generates keys in the site's range."""
+    keyed_by_triggers: frozenset[str] = frozenset()
+    """At a linked site: the tables with generated keys into which its triggers insert."""
+    has_rules: bool = False
+    """At a linked site: it writes a table whose conflict rules may refuse or adjust a value."""
 
 
 _DEFINING = frozenset(

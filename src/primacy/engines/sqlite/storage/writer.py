@@ -35,7 +35,8 @@ from primacy.engines.sqlite.storage.failures import (
 from primacy.engines.sqlite.storage.images import Params
 from primacy.engines.sqlite.storage.prepare import describe
 from primacy.engines.sqlite.storage.recorder import Change, ChangeRecorder, Mark
-from primacy.engines.sqlite.storage.runner import ROWS_MAX, Result, Runner
+from primacy.engines.sqlite.storage.runner import ROWS_MAX, Result
+from primacy.engines.sqlite.storage.site_runner import SiteRunner
 from primacy.engines.sqlite.storage.spool import SizeLimit
 from primacy.engines.sqlite.storage.statements import Form, Plan
 from primacy.engines.sqlite.storage.wal_sync import Checkpointer
@@ -103,13 +104,14 @@ class Writer:
                 self._connection, images=settings.images, limit=SizeLimit(settings)
             )
             self.position: Point = position.read(self._connection)
-        self._runner = Runner(
+        self._runner = SiteRunner(
             self._connection,
             self._recording,
             self._rules,
             settings=settings,
             stillness=self._stillness,
         )
+        self._runner.start(clock.wall_s)
         self._execute = self._connection.cursor().execute
         self.client = self._runner.client
         self.is_quick = self._runner.is_quick

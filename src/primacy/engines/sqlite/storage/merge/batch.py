@@ -1,0 +1,142 @@
+"""Applies a batch of messages in causal order, each once, together with their positions."""
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+import apsw
+import msgspec
+
+from primacy.engines.sqlite.storage.images import Published
+from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
+from primacy.engines.sqlite.storage.merge.messages import (
+    Apply,
+    DeleteRow,
+    InsertRow,
+    Join,
+    MergeStopped,
+    Message,
+    Reply,
+    RowOperation,
+    UpdateRow,
+)
+from primacy.engines.sqlite.storage.merge.metadata import ORIGINS, Metadata
+from primacy.engines.sqlite.storage.merge.remote_rows import RemoteRows
+from primacy.engines.sqlite.storage.merge.schema_changes import COPY_AGAIN, SchemaChanges
+from primacy.engines.sqlite.storage.merge.stamps import has_seen, origin_of, seconds_of
+
+T = TypeVar("T")
+
+_ROW_OPERATIONS = (InsertRow, UpdateRow, DeleteRow)
+_decode = msgspec.msgpack.Decoder(Message).decode
+
+
+class Batch:
+    """One `Apply` request. The caller rolls it back after an error or a reply with questions."""
+
+    def __init__(self, metadata: Metadata, schema: SchemaChanges, request: Apply) -> None:
+        self._metadata, self._schema, self._request = metadata, schema, request
+        self._rows = RemoteRows(metadata, request.answers)
+        self._now_s = metadata.wall_s()
+        self._concurrent: list[RowOperation] = []
+
+    def apply(self) -> Reply:
+        metadata, request, applied = self._metadata, self._request, Published([], [])
+        messages = list(map(_decode, request.messages))
+        kinds = {type(operation) for each in messages for operation in each.operations}
+        with metadata.unchecked(may_change_schema=not kinds.issubset(_ROW_OPERATIONS)):
+            for message, data in zip(messages, request.messages, strict=True):
+                if not has_seen(metadata.positions, message.stamp):
+                    self._merge(message)
+                    applied.stamps.append(message.stamp)
+                    applied.messages.append(data)
+        if self._concurrent:
+            self._rows.keep_orphans(self._concurrent)
+        if applied.stamps:
+            advance = f"UPDATE {ORIGINS} SET stamp = ?2 WHERE origin = ?1 AND stamp < ?2"
+            metadata.connection.executemany(advance, metadata.positions.items())
+            metadata.recording.capture.add(applied)
+            if metadata.recording.schema.has_counters:
+                metadata.recording.note_counters()
+        if request.cursor is not None:
+            metadata.put_setting("cursor", request.cursor[0], "", request.cursor[1], 0)
+        return Reply(len(applied.stamps), self._rows.questions)
+
+    def _merge(self, message: Message) -> None:
+        metadata, origin = self._metadata, origin_of(message.stamp)
+        is_concurrent = message.seen != metadata.positions
+        if is_concurrent:
+            self._check_order(message)
+        if (ahead_s := seconds_of(message.stamp) - self._now_s) > self._request.max_skew_s:
+            raise MergeStopped(
+                "skew",
+                f"a change from {self._named(origin)} is {ahead_s:.0f} s ahead of this site's "
+                f"clock, and the limit for clock skew is {self._request.max_skew_s:g} s",
+                hint="Correct the clocks, or raise conflicts.max_clock_skew_s.",
+            )
+        metadata.positions[origin] = message.seen[origin] = message.stamp
+        try:
+            for operation in message.operations:
+                if isinstance(operation, _ROW_OPERATIONS):
+                    if self._merge_row(operation, message) and is_concurrent:
+                        self._concurrent.append(operation)
+                elif isinstance(operation, Join):
+                    metadata.add_origin(origin, operation.site)
+                else:
+                    self._schema.merge(operation, message)
+        except (apsw.SQLError, apsw.ConstraintError, apsw.TooBigError) as error:
+            raise MergeStopped(
+                "callback" if self._request.answers else "schema",
+                f"a change from {self._named(origin)} cannot be stored: {error}",
+                hint="Correct the callback, or change the row or object that is in the way here.",
+            ) from error
+
+    def _check_order(self, message: Message) -> None:
+        positions, origin = self._metadata.positions, origin_of(message.stamp)
+        if message.seen.get(origin, 0) < positions.get(origin, 0):
+            raise MergeStopped(
+                "fork",
+                f"{self._named(origin)} has lost changes that it had sent, "
+                f"or two sites use origin {origin}",
+                hint=COPY_AGAIN,
+            )
+        for needed, stamp in message.seen.items():
+            if stamp > positions.get(needed, 0):
+                raise MergeStopped(
+                    "gap",
+                    f"earlier changes from {self._named(needed)} are missing",
+                    hint="If no site's log has them any more, start this site from a new copy.",
+                )
+
+    def _named(self, origin: int) -> str:
+        site = self._metadata.sites.get(origin)
+        return f"origin {origin}" if site is None else f"site {site}"
+
+    def _merge_row(self, operation: RowOperation, message: Message) -> bool:
+        """Returns False if the row's table has been dropped."""
+        table = self._schema.table_of(operation.table, message)
+        if table is None:
+            if not isinstance(operation, DeleteRow):
+                key = {str(at): value for at, value in enumerate(operation.key, 1)}
+                self._schema.keep_loss(operation.table, key, operation.values, message.stamp)
+            return False
+        operation.table = table.name
+        if self._metadata.renames and not isinstance(operation, DeleteRow):
+            self._rename_columns(table, operation, message)
+        self._rows.merge(table, operation, message)
+        return True
+
+    def _rename_columns(
+        self, table: LinkedTable, row: InsertRow | UpdateRow, message: Message
+    ) -> None:
+        names = {each: self._schema.current_name(table.name, each, message) for each in row.values}
+        if lost := {old: row.values[old] for old, new in names.items() if new is None}:
+            self._rows.keep("schema", table, row.key, (message.stamp, lost))
+        row.values = _renamed(row.values, names)
+        if isinstance(row, InsertRow):
+            row.rules = _renamed(row.rules, names)
+        else:
+            row.edits = _renamed(row.edits, names)
+
+
+def _renamed(items: dict[str, T], names: Mapping[str, str | None]) -> dict[str, T]:
+    return {new: item for old, item in items.items() if (new := names[old]) is not None}

@@ -1,0 +1,194 @@
+"""Describes the application's tables for merging, and refuses schemas that cannot converge."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
+from itertools import groupby
+from typing import NamedTuple
+
+import apsw
+
+from primacy.engines.sqlite.storage.images import Cell, quoted
+from primacy.engines.sqlite.storage.merge import rules
+from primacy.engines.sqlite.storage.merge.definitions import default_of, fold, parse_table
+from primacy.engines.sqlite.storage.merge.messages import Key, Values
+from primacy.engines.sqlite.storage.schema import OWN, Schema, Table
+from primacy.engines.sqlite.storage.statements import words_of
+from primacy.errors import Rejected
+
+_OBJECTS = f"""
+SELECT type, name, tbl_name, sql FROM sqlite_schema
+WHERE sql NOT NULL AND name NOT GLOB 'sqlite_*' AND tbl_name NOT GLOB '{OWN}*'"""
+_UNIQUE = """SELECT name, origin FROM pragma_index_list(?) WHERE "unique" """
+_INDEXED = "SELECT name, upper(coll) FROM pragma_index_xinfo(?) WHERE key"
+_REFERENCES = """
+SELECT s.name, f.id, f."table", f."from", f."to"
+FROM sqlite_schema AS s, pragma_foreign_key_list(s.name) AS f
+WHERE s.type = 'table' ORDER BY s.name, f.id, f.seq"""
+KEY_COLUMNS = "SELECT name FROM pragma_table_info(?) WHERE pk ORDER BY pk"
+
+
+class SchemaObject(NamedTuple):
+    kind: Cell
+    name: str
+    table: str
+    sql: str
+
+
+class LinkedTable:
+    """One version of a table. Values are keyed by folded name, and leave out the primary key."""
+
+    def __init__(self, connection: apsw.Connection, table: Table) -> None:
+        self.table, self.name = table, fold(table.name)
+        self.spelling = {fold(each): each for each in table.map.columns}
+        info = list(connection.execute("SELECT * FROM pragma_table_xinfo(?)", (table.name,)))
+        self.key_at = [at for _, at in sorted((row[5], row[0]) for row in info if row[5])]
+        self.key_names = [table.map.columns[at] for at in self.key_at]
+        self.columns: dict[int, str] = {row[0]: fold(row[1]) for row in info if not any(row[5:])}
+        self._affinities = {fold(row[1]): _affinity(row[2]) for row in info}
+        self._real_at = [row[0] for row in info if _affinity(row[2]) == "REAL"]
+        self._is_strict = "strict" in parse_table(table.sql).rest
+        self.rules: dict[str, str] = {}
+        """The columns that have another rule than last writer wins."""
+        name, names = quoted(table.name), [quoted(each) for each in self.columns.values()]
+        self.where = " AND ".join(f"{quoted(each)} = ?" for each in self.key_names)
+        self.select = f"SELECT {', '.join([*names, '1'])} FROM {name} WHERE {self.where}"
+        self.delete = f"DELETE FROM {name} WHERE {self.where}"
+        names = [*map(quoted, self.key_names), *names]
+        self.insert = (
+            f"INSERT OR ABORT INTO {name}({', '.join(names)}) "
+            f"VALUES({', '.join('?' * len(names))}) ON CONFLICT DO NOTHING"
+        )
+
+    def update(self, columns: Iterable[str]) -> str:
+        assignments = " = ?, ".join(map(quoted, columns))
+        return f"UPDATE OR ABORT {quoted(self.table.name)} SET {assignments} = ? WHERE {self.where}"
+
+    def split(self, image: Sequence[Cell]) -> tuple[Key, Values]:
+        """The key and the values of a captured row."""
+        if self._real_at:  # SQLite stores whole numbers as integers, and the hook shows that.
+            image = list(image)
+            for at in self._real_at:
+                if type(image[at]) is int:
+                    image[at] = float(image[at])
+        values = {name: image[at] for at, name in self.columns.items()}
+        if self.table.map.alias is not None:
+            return (image[self.table.map.alias],), values
+        for at in self.key_at:
+            value = image[at]
+            is_whole = type(value) is float and value.is_integer() and at not in self._real_at
+            if value is None or is_whole:  # 1.0 and 1 would be one key with two spellings.
+                raise Rejected(
+                    f"the primary key {self.table.name}.{self.table.map.columns[at]} cannot be "
+                    f"{'NULL' if value is None else value} at a linked site",
+                    hint="Give an integer, a text or a BLOB.",
+                )
+        return tuple([image[at] for at in self.key_at]), values
+
+    def with_defaults(self, values: Values) -> Values:
+        """Complete a row whose writer did not have all columns yet."""
+        return {
+            name: values[name] if name in values else default_of(self.definitions[name])
+            for name in self.columns.values()
+        }
+
+    @cached_property
+    def definitions(self) -> dict[str, str]:
+        return parse_table(self.table.sql).columns
+
+    def named_key(self, key: Key) -> Values:
+        return dict(zip(self.key_names, key, strict=True))
+
+    def type_needed(self, column: str, rule: str) -> str:
+        """The type that a column lacks for a rule. Empty if the rule fits."""
+        affinity = self._affinities[column]
+        if rule == rules.COUNTER:
+            return "INTEGER" if affinity in ("TEXT", "REAL", "BLOB") else ""
+        if rule == rules.SET or (rule == rules.MULTI_VALUE and self._is_strict):
+            return "TEXT" if affinity in ("INTEGER", "REAL", "BLOB") else ""
+        return ""
+
+
+def _affinity(declared: str) -> str:
+    marks = {"INTEGER": "INT", "TEXT": "CHAR CLOB TEXT", "BLOB": "BLOB", "REAL": "REAL FLOA DOUB"}
+    for affinity, parts in marks.items():
+        if any(part in declared.upper() for part in parts.split()):
+            return affinity
+    return ""
+
+
+class Reference(NamedTuple):
+    """A foreign key. `columns` maps the parent's key columns to the child's columns."""
+
+    child: str
+    parent: str
+    columns: dict[str, str]
+
+
+def references_of(connection: apsw.Connection) -> Iterator[Reference]:
+    for (child, _, parent), group in groupby(connection.execute(_REFERENCES), lambda row: row[:3]):
+        key = [fold(name) for (name,) in connection.execute(KEY_COLUMNS, (parent,))]
+        columns = {fold(row[4] or name): row[3] for row, name in zip(group, key, strict=False)}
+        if key and columns.keys() == set(key):
+            yield Reference(fold(child), fold(parent), {name: columns[name] for name in key})
+
+
+def objects_of(connection: apsw.Connection) -> set[SchemaObject]:
+    """The application's schema, including the two pragmas that are stored in the file."""
+    return {SchemaObject(*row) for row in connection.execute(_OBJECTS)} | {
+        SchemaObject("pragma", name, "", f"PRAGMA {name} = {connection.pragma(name)}")
+        for name in ("user_version", "application_id")
+    }
+
+
+def check_objects(connection: apsw.Connection, schema: Schema, objects: set[SchemaObject]) -> None:
+    """Raises `Rejected` with every problem of these objects and its remedy."""
+    problems = [
+        f"table {name} {problem}"
+        for name in sorted({each.table for each in objects if each.kind in ("table", "index")})
+        for problem in _table_problems(connection, schema, name)
+    ]
+    for trigger in sorted(each for each in objects if each.kind == "trigger"):
+        words = words_of(trigger.sql)
+        inserts = [at for at, word in enumerate(words) if word == "INTO"]
+        later = [at for at, word in enumerate(words) if word in ("INTO", "UPDATE", "DELETE")]
+        after = next((at for at in later if inserts and at > inserts[0]), len(words))
+        if "LAST_INSERT_ROWID" in words[after:]:
+            problems.append(
+                f"trigger {trigger.name} calls last_insert_rowid() after an insert: "
+                "use NEW in an AFTER INSERT trigger on that table instead"
+            )
+    if problems:
+        raise Rejected(
+            f"linked sites cannot keep this schema consistent: {'; '.join(problems)}",
+            hint="Change the schema as described and try again.",
+        )
+
+
+def _table_problems(connection: apsw.Connection, schema: Schema, name: str) -> Iterator[str]:
+    if name not in schema.tables:
+        yield "is a virtual table: use an ordinary table, or keep it in an unlinked cluster"
+        return
+    if schema.tables[name].is_opaque:
+        yield "has a VIRTUAL generated column: make the column STORED"
+    key = {(column, "BINARY") for (column,) in connection.execute(KEY_COLUMNS, (name,))}
+    if not key:
+        yield "has no primary key: add one, such as id INTEGER PRIMARY KEY"
+    for index, origin in list(connection.execute(_UNIQUE, (name,))):
+        indexed = list(connection.execute(_INDEXED, (index,)))
+        if origin == "pk":
+            declared = {connection.column_metadata("main", name, each)[1] for each, _ in key}
+            if key != set(indexed) or set(map(fold, declared)) != {"binary"}:
+                yield "has a collation in its primary key: remove COLLATE and store normalized keys"
+        elif not key.issubset(indexed):
+            columns = ", ".join(column or "an expression" for column, _ in indexed)
+            yield (
+                f"has a UNIQUE constraint on ({columns}), but two sites could accept the same "
+                "value: make it the primary key, or use an index without UNIQUE"
+            )
+    actions = 'SELECT DISTINCT "table", on_update, on_delete FROM pragma_foreign_key_list(?)'
+    for parent, *found in connection.execute(actions, (name,)):
+        for action in sorted(set(found) - {"NO ACTION", "RESTRICT"}):
+            yield (
+                f"has a foreign key to {parent} with {action}, which would miss rows written at "
+                "other sites: remove the action, and change the child rows explicitly"
+            )

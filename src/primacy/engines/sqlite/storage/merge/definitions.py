@@ -1,0 +1,135 @@
+"""Finds the parts of SQL statements that SQLite has already accepted.
+
+Working on the original text keeps every expression exactly as it was written.
+"""
+
+import re
+from contextlib import closing
+from functools import lru_cache
+from typing import NamedTuple
+
+import apsw
+
+from primacy.engines.sqlite.storage.images import Cell
+
+_TOKEN = re.compile(
+    r"""(?P<blank>--[^\n]* | /\*.*?(?:\*/|\Z) | \ufeff)
+    | (?:'[^']*')+ | (?:"[^"]*")+ | (?:`[^`]*`)+ | \[[^]]*] | [:@]?(?:[\w$]|[^\x00-\x7f])+ | \S""",
+    re.S | re.X,
+)
+_CONSTRAINTS = frozenset({"constraint", "primary", "unique", "check", "foreign"})
+
+
+def fold(name: str) -> str:
+    """SQLite ignores the case of ASCII letters only."""
+    return name.encode().lower().decode()
+
+
+class Token(NamedTuple):
+    """A word, literal or symbol, or a whole parenthesized group, whose `word` is "("."""
+
+    word: str
+    start: int
+    end: int
+
+    @property
+    def name(self) -> str:
+        """The folded identifier, without its quotes."""
+        quote = self.word[0]
+        if quote == "[":
+            return self.word[1:-1]
+        return self.word[1:-1].replace(2 * quote, quote) if quote in "'\"`" else self.word
+
+
+def tokens_of(sql: str, group: Token | None = None) -> list[Token]:
+    """The outermost tokens of a statement, or those directly inside one of its groups."""
+    span = (0, len(sql)) if group is None else (group.start + 1, group.end - 1)
+    tokens, depth, opened = [], 0, 0
+    for found in _TOKEN.finditer(sql, *span):
+        if found[0] == "(":
+            opened = opened if depth else found.start()
+            depth += 1
+        elif found[0] == ")":
+            depth -= 1
+            if not depth:
+                tokens.append(Token("(", opened, found.end()))
+        elif not depth and not found["blank"]:
+            tokens.append(Token(fold(found[0]), *found.span()))
+    return tokens
+
+
+def items_of(sql: str, group: Token) -> list[list[Token]]:
+    """The comma-separated items of a group."""
+    items: list[list[Token]] = [[]]
+    for token in tokens_of(sql, group):
+        if token.word == ",":
+            items.append([])
+        else:
+            items[-1].append(token)
+    return items
+
+
+def normalized(sql: str) -> list[str]:
+    """The same for texts that differ only in spacing, comments, case and identifier quotes."""
+    texts = (found[0] for found in _TOKEN.finditer(sql) if not found["blank"])
+    return [each if each[0] == "'" else Token(fold(each), 0, 0).name for each in texts]
+
+
+class TableDefinition(NamedTuple):
+    columns: dict[str, str]
+    """The text of each column's definition, by folded name."""
+    rest: list[str]
+    """The normalized table constraints and options."""
+
+
+def parse_table(sql: str) -> TableDefinition:
+    body = next(each for each in tokens_of(sql) if each.word == "(")
+    definition = TableDefinition({}, normalized(sql[body.end :]))
+    for item in items_of(sql, body):
+        text = sql[item[0].start : item[-1].end]
+        if item[0].word in _CONSTRAINTS:
+            definition.rest.extend(normalized(text))
+        else:
+            definition.columns[item[0].name] = text
+    return definition
+
+
+def is_same_column(first: str, second: str) -> bool:
+    return normalized(first)[1:] == normalized(second)[1:]
+
+
+def are_compatible(first: TableDefinition, second: TableDefinition) -> bool:
+    """Whether adding columns can make two tables equal."""
+    ours, theirs = first.columns, second.columns
+    return first.rest == second.rest and all(
+        is_same_column(ours[name], text) if name in ours and name in theirs else is_addable(text)
+        for name, text in (ours | theirs).items()
+    )
+
+
+def is_addable(column_sql: str) -> bool:
+    """Whether a column can be added to a table that has rows."""
+    words = [each.word for each in tokens_of(column_sql)[1:]]
+    if {"primary", "unique", "as"}.intersection(words):
+        return False
+    try:
+        return default_of(column_sql) is not None or "not null" not in " ".join(words)
+    except apsw.Error:
+        return False
+
+
+@lru_cache(maxsize=256)
+def default_of(column_sql: str) -> Cell:
+    """The value that existing rows get from ADD COLUMN. SQLite refuses one that is not constant."""
+    tokens = tokens_of(column_sql)[1:]
+    clauses = _CONSTRAINTS | {";", "not", "collate", "references", "default"}
+    starts = [each.start for each in tokens if each.word in clauses] + [len(column_sql)]
+    start = next((each.start for each in tokens if each.word == "default"), None)
+    if start is None:
+        return None
+    declared = column_sql[tokens[0].start : starts[0]]
+    default = column_sql[start : starts[starts.index(start) + 1]]
+    with closing(apsw.Connection(":memory:")) as scratch:
+        scratch.execute("CREATE TABLE t(a); INSERT INTO t VALUES(1)")
+        scratch.execute(f"ALTER TABLE t ADD COLUMN b {declared} {default} NULL")
+        return scratch.execute("SELECT b FROM t").get

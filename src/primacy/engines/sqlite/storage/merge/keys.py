@@ -1,0 +1,129 @@
+"""Generates `INTEGER PRIMARY KEY` values from a range that belongs to one origin.
+
+SQLite always continues after a table's largest key, which may be another site's. A client's INSERT
+is therefore rewritten to call `primacy_key()` wherever it leaves the key to SQLite. An INSERT
+inside a trigger cannot be rewritten, so a temporary trigger replaces its row instead.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+
+from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
+from primacy.engines.sqlite.storage.images import Cell, quoted
+from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
+from primacy.engines.sqlite.storage.merge.definitions import Token, fold, items_of, tokens_of
+from primacy.engines.sqlite.storage.merge.metadata import ORIGINS, Metadata
+from primacy.engines.sqlite.storage.schema import SITE
+from primacy.engines.sqlite.storage.sql_text import literal
+from primacy.errors import Rejected
+
+RANGE_BITS = 40
+"""With 12 bits of origin, keys stay below 2**53 and are exact as JSON numbers."""
+
+
+class KeyGenerator:
+    """One sequence for all tables. `last` is stored with the origin's position."""
+
+    def __init__(self, metadata: Metadata, rules: Authorizer, refresh: Callable[[], None]) -> None:
+        self._metadata, self._rules, self._refresh = metadata, rules, refresh
+        self._execute = metadata.connection.cursor().execute
+        self._in_triggers = False
+        self.last = 0
+        metadata.connection.create_scalar_function("primacy_key", self._next, 1)
+        metadata.connection.create_scalar_function(
+            "primacy_replaces_key", lambda *_: self._in_triggers, 0
+        )
+
+    def load(self, origin: int) -> None:
+        stored = self._execute(f"SELECT last_key FROM {ORIGINS} WHERE origin = ?", (origin,)).get
+        if self.last >> RANGE_BITS != origin:
+            self.last = origin << RANGE_BITS
+        self.last = max(self.last, stored or 0)
+
+    def _next(self, *names: Cell) -> int:
+        self._refresh()
+        table = self._metadata.table(str(names[0]))
+        while table is not None and (self.last + 1) % (1 << RANGE_BITS):
+            self.last += 1
+            if not self._execute(table.select, (self.last,)).fetchall():
+                return self.last
+        raise Rejected(f"no key can be generated for {names[0]}", hint="Give the key explicitly.")
+
+    @contextmanager
+    def in_triggers(self, tables: Iterable[str]) -> Iterator[None]:
+        """Generate keys for the rows that triggers insert into these tables."""
+        with self._rules.as_caller(Caller.OWN):
+            for table in filter(None, map(self._metadata.table, tables)):
+                self._execute(_trigger_for(table))
+        self._in_triggers = True
+        try:
+            yield
+        finally:
+            self._in_triggers = False
+
+    def drop_triggers(self) -> None:
+        """Call it before a schema change, because the triggers list their table's columns."""
+        for (name,) in list(self._execute("SELECT name FROM sqlite_temp_schema")):
+            self._execute(f"DROP TRIGGER temp.{quoted(name)}")
+
+
+def _trigger_for(table: LinkedTable) -> str:
+    """A BEFORE trigger sees -1 for a key that has not been chosen yet."""
+    name, key = quoted(table.name), quoted(table.key_names[0])
+    columns = [quoted(each) for each in table.columns.values()]
+    values = [f"primacy_key({literal(table.name)})", *(f"NEW.{each}" for each in columns)]
+    return (
+        f"CREATE TEMP TRIGGER IF NOT EXISTS {quoted(f'{SITE}_key_{table.name}')} "
+        f"BEFORE INSERT ON main.{name} WHEN NEW.{key} = -1 AND primacy_replaces_key() BEGIN "
+        f"INSERT INTO {name}({', '.join([key, *columns])}) VALUES({', '.join(values)}); "
+        "SELECT RAISE(IGNORE); END"
+    )
+
+
+def with_generated_key(sql: str, table: LinkedTable) -> str:
+    """Rewrite a valid INSERT into a table with an INTEGER PRIMARY KEY."""
+    listed, source = _parts_of_insert(sql)
+    head, tail = sql[: (listed or source[0]).start], sql[source[-1].end :]
+    key, generated = fold(table.key_names[0]), f"primacy_key({literal(table.name)})"
+    if source[0].word == "default":
+        return f"{head}({quoted(key)}) VALUES({generated}) {tail}"
+    if listed is None:
+        columns = [each for each in table.spelling if each in (key, *table.columns.values())]
+    else:  # A name that is not a column's is one of the rowid's.
+        names = (item[0].name for item in items_of(sql, listed))
+        columns = [each if each in table.spelling else key for each in names]
+    is_one_row = [each.word for each in source] == ["values", "("]
+    if is_one_row:
+        given = [sql[item[0].start : item[-1].end] for item in items_of(sql, source[1])]
+    else:
+        given = [f"c{at}" for at in range(len(columns))]
+    values = [
+        f"coalesce({value}, {generated})" if column == key else value
+        for column, value in zip(columns, given, strict=True)
+    ]
+    if key not in columns:
+        columns.append(key)
+        values.append(generated)
+    head += f"({', '.join(map(quoted, columns))})"
+    if is_one_row:
+        return f"{head} VALUES({', '.join(values)}) {tail}"
+    return (  # MATERIALIZED makes the keys follow the query's ORDER BY.
+        f"{head} WITH primacy_rows({', '.join(given)}) AS MATERIALIZED "
+        f"({sql[source[0].start : source[-1].end]}) "
+        f"SELECT {', '.join(values)} FROM primacy_rows WHERE 1 {tail}"
+    )
+
+
+def _parts_of_insert(sql: str) -> tuple[Token | None, list[Token]]:
+    """The column list, if there is one, and the tokens that produce the rows."""
+    tokens = tokens_of(sql)
+    words = [*(each.word for each in tokens), ";"]
+    start = words.index("into") + 2
+    while words[start] in (".", "as"):
+        start += 2
+    listed = tokens[start] if words[start] == "(" else None
+    end = start = start + (listed is not None)
+    upserts = (["on", "conflict", "("], ["on", "conflict", "do"])
+    while words[end] not in (";", "returning") and words[end : end + 3] not in upserts:
+        end += 1
+    return listed, tokens[start:end]

@@ -1,0 +1,235 @@
+"""What the writer does in addition at a linked site.
+
+Captured rows are stamped at the end of their transaction, or earlier if a rule or a schema change
+requires it. The resulting versions and messages join the same transaction, so a rollback undoes
+them together with the rows. An unlinked cluster never loads this module.
+"""
+
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+import apsw
+import msgspec
+
+from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
+from primacy.engines.sqlite.storage.images import Published, encode
+from primacy.engines.sqlite.storage.merge.catalog import check_objects, objects_of
+from primacy.engines.sqlite.storage.merge.keys import KeyGenerator, with_generated_key
+from primacy.engines.sqlite.storage.merge.local_rows import LocalRows, changes_of
+from primacy.engines.sqlite.storage.merge.messages import Join, Operation
+from primacy.engines.sqlite.storage.merge.metadata import ORIGINS, Metadata
+from primacy.engines.sqlite.storage.merge.schema_changes import (
+    SchemaChanges,
+    object_operation,
+    table_operation,
+)
+from primacy.engines.sqlite.storage.merge.stamps import ORIGIN_MAX, Positions, next_stamp
+from primacy.engines.sqlite.storage.recorder import ChangeRecorder
+from primacy.engines.sqlite.storage.schema import SITE
+from primacy.engines.sqlite.storage.statements import Facts, Plan
+from primacy.errors import Rejected
+
+MESSAGE_BYTES = 128 << 10
+"""A transaction continues in another message once its operations exceed this size."""
+
+_ADVANCE = f"UPDATE {ORIGINS} SET stamp = ?, last_key = ? WHERE origin = ?"
+_OWN = Caller.OWN
+
+
+class LinkedWriter:
+    """Observes the recorder of a writer. `define` runs and logs a schema change."""
+
+    def __init__(
+        self,
+        connection: apsw.Connection,
+        recording: ChangeRecorder,
+        rules: Authorizer,
+        *,
+        define: Callable[[str], None],
+        wall_s: Callable[[], float],
+    ) -> None:
+        self.metadata = Metadata(connection, recording, wall_s)
+        self.keys = KeyGenerator(self.metadata, rules, self.refresh)
+        self.schema = SchemaChanges(self.metadata, self._define_remote)
+        self.rules, self.define = rules, define
+        self._recording, self._capture = recording, recording.capture
+        self._rows = LocalRows(self.metadata)
+        self.lineage: str | None = None
+        """The cluster's current lineage, if the agent has recorded it."""
+        self._is_stale = True
+        self._spare_origin = 0
+        self._handled = [0]
+        """The counts of captured events up to which the open transaction has been stamped."""
+
+    # Calls from the recorder.
+
+    def on_schema(self) -> None:
+        self.metadata.forget_tables()
+
+    def on_rollback(self) -> None:
+        self._is_stale = True
+        self._rows.corrections.clear()
+
+    def on_cut(self, mark: int) -> None:
+        while self._handled[-1] > mark:
+            self._handled.pop()
+            self.on_rollback()
+
+    def on_taken(self) -> None:
+        del self._handled[1:]
+
+    def flush(self) -> None:
+        """Stamp and publish the rows that have been captured since the last call."""
+        capture, rules = self._capture, self.rules
+        if capture.count == self._handled[-1] or not self.is_enabled:
+            return
+        caller, rules.caller = rules.caller, _OWN  # As `own_writes`, without its overhead.
+        try:
+            self.refresh()
+            self._stamp_rows()
+            self._end_own_writes()
+        except BaseException:
+            self.on_rollback()
+            raise
+        finally:
+            rules.caller = caller
+
+    # Calls from the statement runner.
+
+    @property
+    def is_enabled(self) -> bool:
+        return SITE in self._recording.schema.tables
+
+    def adapt(self, plan: Plan, facts: Facts) -> Plan:
+        """Add key generation and rule checks to the plan of a write."""
+        self.refresh()
+        rewritten, in_triggers = "", set()
+        for action in facts.actions:
+            table = self.metadata.table(action.first) if action.code == apsw.SQLITE_INSERT else None
+            if table is None or table.table.map.alias is None or action.inside.startswith(SITE):
+                continue
+            if action.inside:
+                in_triggers.add(table.name)
+            else:
+                rewritten = with_generated_key(facts.sql, table)
+        has_rules = any(each and each.rules for each in map(self.metadata.table, plan.written))
+        return replace(
+            plan,
+            rewritten=rewritten,
+            keyed_by_triggers=frozenset(in_triggers),
+            has_rules=has_rules,
+            is_order_free=False,
+            is_simple=plan.is_simple and not in_triggers,
+            is_single_row=plan.is_single_row and not has_rules,
+        )
+
+    @contextmanager
+    def changing_schema(self) -> Iterator[None]:
+        """Check and publish the schema change that a client makes inside."""
+        connection = self.metadata.connection
+        with self.own_writes():
+            self.keys.drop_triggers()
+            schema, before = self._recording.schema, objects_of(connection)
+            with self.rules.as_caller(Caller.CLIENT):
+                yield
+            after = objects_of(connection)
+            check_objects(connection, self._recording.schema, after - before)
+            found = table_operation(schema, self._recording.schema)
+            operation, definition = found or (object_operation(before, after), "")
+            if operation is not None:
+                self.schema.record(operation, self.publish(operation), definition)
+
+    # For the requests of links.
+
+    @contextmanager
+    def own_writes(self) -> Iterator[None]:
+        """What is written inside is logged, but not stamped as a client's change."""
+        self.flush()
+        with self.rules.as_caller(_OWN):
+            try:
+                self.refresh()
+                yield
+                self._end_own_writes()
+            except BaseException:
+                self.on_rollback()
+                raise
+
+    def refresh(self) -> None:
+        if not self._is_stale or not self.is_enabled:
+            return
+        with self.rules.as_caller(_OWN):
+            self.metadata.load()
+            if not self.metadata.origin or self.lineage not in (None, self.metadata.lineage):
+                # A copy, or a site that may have lost writes, joins anew at its first write.
+                self.metadata.origin = self.unused_origin()
+            self.keys.load(self.metadata.origin)
+        self._is_stale = False
+
+    def unused_origin(self) -> int:
+        if not self._spare_origin or self._spare_origin in self.metadata.sites:
+            free = [each for each in range(1, ORIGIN_MAX + 1) if each not in self.metadata.sites]
+            if not free:
+                raise Rejected(f"all {ORIGIN_MAX} origins are used", hint="Link new clusters.")
+            self._spare_origin = secrets.choice(free)
+        return self._spare_origin
+
+    def join(self) -> None:
+        """Announce this site's new origin."""
+        metadata = self.metadata
+        update = f"UPDATE {SITE} SET origin = ?, lineage = coalesce(?, lineage)"
+        metadata.execute(update, (metadata.origin, self.lineage))
+        metadata.add_origin(metadata.origin, metadata.name)
+        self.publish(Join(metadata.name))
+
+    def publish(self, operation: Operation) -> int:
+        stamp, seen = self._begin_message()
+        self._end_message(stamp, seen, [msgspec.Raw(encode(operation))])
+        return stamp
+
+    def _stamp_rows(self) -> None:
+        operations: list[msgspec.Raw] = []
+        size_bytes, stamp, seen = 0, 0, self.metadata.positions
+        for change in changes_of(self._capture.events_since(self._handled[-1]), self.metadata):
+            if not operations:
+                stamp, seen = self._begin_message()
+            data = encode(self._rows.stamp(change, stamp))
+            operations.append(msgspec.Raw(data))
+            size_bytes += len(data)
+            if size_bytes > MESSAGE_BYTES:
+                self._end_message(stamp, seen, operations)
+                operations, size_bytes = [], 0
+        if operations:
+            self._end_message(stamp, seen, operations)
+        if self._rows.corrections:
+            self._rows.correct()
+
+    def _begin_message(self) -> tuple[int, Positions]:
+        metadata = self.metadata
+        if metadata.origin not in metadata.sites:
+            self.join()
+        seen = metadata.positions.copy()
+        stamp = next_stamp(max(seen.values()) if seen else 0, metadata.wall_s(), metadata.origin)
+        metadata.positions[metadata.origin] = stamp
+        return stamp, seen
+
+    def _end_message(self, stamp: int, seen: Positions, operations: list[msgspec.Raw]) -> None:
+        self.metadata.execute(_ADVANCE, (stamp, self.keys.last, self.metadata.origin))
+        self._capture.add(Published([stamp], [encode((stamp, seen, operations))]))
+
+    def _end_own_writes(self) -> None:
+        if self._capture.problem is not None:
+            raise self._capture.problem
+        self._handled.append(self._capture.count)
+
+    def _define_remote(self, sql: str) -> None:
+        """Another site's statement has the rights and the restrictions of a client's."""
+        connection = self.metadata.connection
+        if self._recording.schema.has_counters:
+            self._recording.note_counters()
+        self.keys.drop_triggers()
+        before = objects_of(connection)
+        with self.rules.as_caller(Caller.CLIENT):
+            self.define(sql)
+        check_objects(connection, self._recording.schema, objects_of(connection) - before)

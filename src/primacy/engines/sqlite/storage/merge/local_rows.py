@@ -1,0 +1,133 @@
+"""Turns the rows that local clients wrote into operations, and records their versions."""
+
+from collections.abc import Iterable, Iterator
+
+from primacy.engines.sqlite.storage.images import DELETE, INSERT, Cell
+from primacy.engines.sqlite.storage.merge import rules
+from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
+from primacy.engines.sqlite.storage.merge.messages import (
+    DeleteRow,
+    InsertRow,
+    Key,
+    RowOperation,
+    UpdateRow,
+    Values,
+)
+from primacy.engines.sqlite.storage.merge.metadata import Metadata
+from primacy.engines.sqlite.storage.merge.rows import RowState, new_instance
+from primacy.errors import Rejected
+
+RowChange = tuple[LinkedTable, Key, Values | None, Values | None]
+"""A table, a key, the old row (None for an insert) and the written columns (None for a delete)."""
+
+
+def changes_of(events: Iterable[Cell], metadata: Metadata) -> Iterator[RowChange]:
+    """A REPLACE becomes an update of all columns, and a changed key a delete and an insert."""
+    names = metadata.recording.names
+    deleted: RowChange | None = None
+    for event in events:
+        table = metadata.table(names[event[1]]) if type(event) is tuple else None
+        if table is None:
+            continue
+        kind = event[0]
+        key, values = table.split(event[3] if kind in (INSERT, DELETE) else event[4])
+        replaced = None
+        if deleted is not None:
+            if kind == INSERT and deleted[:2] == (table, key):
+                replaced = deleted[2]
+            else:
+                yield deleted
+            deleted = None
+        if kind == INSERT:
+            yield table, key, replaced, values
+        elif kind == DELETE:
+            deleted = table, key, values, None
+        else:
+            yield from _updates_of(table, key, values, event)
+    if deleted is not None:
+        yield deleted
+
+
+def _updates_of(table: LinkedTable, key: Key, old: Values, event: Cell) -> list[RowChange]:
+    image, changed = list(event[4]), event[5]
+    for at, value in zip(changed, event[6], strict=True):
+        image[at] = value
+    new_key, new = table.split(image)
+    if new_key != key:
+        return [(table, key, old, None), (table, new_key, None, new)]
+    written = {name: new[name] for at, name in table.columns.items() if at in changed}
+    return [(table, key, old, written)] if written else []
+
+
+class LocalRows:
+    """Stamps row changes. Call `correct` after each run of them."""
+
+    def __init__(self, metadata: Metadata) -> None:
+        self._metadata = metadata
+        self.corrections: dict[tuple[LinkedTable, Key], Values] = {}
+        """Where a rule stores another value than the client wrote, such as a sorted set."""
+
+    def stamp(self, change: RowChange, stamp: int) -> RowOperation:
+        table, key, old, new = change
+        if new is None:
+            self.corrections.pop((table, key), None)
+            self._metadata.save_instances(table.name, key, [])
+            return DeleteRow(table.name, key)
+        written = new
+        if table.rules:
+            new = dict(written)
+            self._apply_rules(table, key, old, new)
+        if old is None:
+            self._metadata.save_instances(table.name, key, [new_instance(stamp, new, table.rules)])
+            return InsertRow(table.name, key, new, table.rules)
+        state = RowState(self._metadata.take_instances(table.name, key), old)
+        update = UpdateRow(table.name, key, new)
+        for column, value in written.items():
+            if edit := state.edit_for(column, table.rules.get(column, ""), value):
+                update.edits[column] = edit
+        if computed := state.update(update, stamp, self._metadata.positions):
+            for column in computed:  # Increments that cancel out leave an assigned NULL as it was.
+                if new[column] == 0 and state.value_of(column, lambda *_: 0) is None:
+                    self.corrections.setdefault((table, key), {})[column] = None
+            state.compact(computed)
+        self._metadata.save_instances(table.name, key, state.instances)
+        return update
+
+    def correct(self) -> None:
+        with self._metadata.unchecked():
+            for (table, key), values in self.corrections.items():
+                self._metadata.execute(table.update(values), (*values.values(), *key))
+        self.corrections.clear()
+
+    def _apply_rules(self, table: LinkedTable, key: Key, old: Values | None, new: Values) -> None:
+        pending = self.corrections.pop((table, key), {})
+        if old is not None:
+            old.update(pending)
+        for column, rule in table.rules.items():
+            if column in new:
+                pending.pop(column, None)
+                value = _stored(table, column, rule, old[column] if old else None, new[column])
+                if value != new[column]:
+                    new[column] = pending[column] = value
+        if pending:
+            self.corrections[table, key] = pending
+
+
+def _stored(table: LinkedTable, column: str, rule: str, old: Cell, new: Cell) -> Cell:
+    """The value that a rule stores for a client's write."""
+    if rule in (rules.MAX, rules.MIN):
+        return rules.extreme(rule, (new, old))
+    if rule == rules.SET:
+        elements = rules.parse_set(new)
+        if elements is not None and len(elements) <= rules.SET_ELEMENTS_MAX:
+            return rules.format_set(elements)
+        hint = f"Write a JSON array of at most {rules.SET_ELEMENTS_MAX} elements."
+    elif rule == rules.COUNTER and type(new) is not int and (old, new) != (None, None):
+        hint = "Write a 64-bit integer."
+    else:
+        return new
+    raise Rejected(
+        f"{table.table.name}.{table.spelling[column]} is a {rule} and cannot hold "
+        f"{'NULL' if new is None else repr(new)[:60]}",
+        hint=hint,
+    )

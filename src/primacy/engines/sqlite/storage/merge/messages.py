@@ -1,0 +1,187 @@
+"""The messages that sites exchange, and the requests that a link sends to its own site.
+
+`docs/protocols/merge.md` describes the encoding. Table and column names are case-folded, except
+where an operation introduces a name.
+"""
+
+from typing import Literal
+
+import msgspec
+
+from primacy.engines.sqlite.storage.images import Cell
+from primacy.errors import Rejected
+
+Key = tuple[Cell, ...]
+Values = dict[str, Cell]
+Reason = Literal["gap", "fork", "skew", "callback", "schema"]
+
+
+class MergeStopped(Rejected):
+    """Messages cannot be merged until the cause is removed. None of them was applied."""
+
+    def __init__(self, reason: Reason, what: str, *, hint: str) -> None:
+        super().__init__(what, hint=hint)
+        self.reason = reason
+
+
+def not_linked() -> Rejected:
+    return Rejected(
+        "this cluster is not a linked site",
+        hint="Link it with `primacy link add`, or name a site's configuration with --config.",
+    )
+
+
+class Packed(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
+    """Encoded as an array, without trailing defaults."""
+
+
+class Assign(Packed, tag=0):
+    """Replaces the versions of a column that the writer had seen."""
+
+    rule: str = ""
+    offsets: dict[int, int] = {}
+    """For a former counter: the total that the writer had seen in each instance of the row."""
+
+
+class Increment(Packed, tag=1):
+    instance: int
+    amount: int
+
+
+class EditSet(Packed, tag=2):
+    added: list[str]
+    removed: list[str]
+
+
+Edit = Assign | Increment | EditSet
+
+
+class InsertRow(Packed, tag=0):
+    table: str
+    key: Key
+    values: Values
+    rules: dict[str, str] = {}
+
+
+class UpdateRow(Packed, tag=1):
+    table: str
+    key: Key
+    values: Values
+    edits: dict[str, Edit] = {}
+    """A column without an edit is assigned under last writer wins."""
+
+
+class DeleteRow(Packed, tag=2):
+    table: str
+    key: Key
+
+
+class CreateTable(Packed, tag=3):
+    table: str
+    sql: str
+
+
+class AddColumn(Packed, tag=4):
+    table: str
+    column: str
+    sql: str
+
+
+class Rename(Packed, tag=5):
+    """Renames a table or, if `column` is given, a column. Without a new name it drops it."""
+
+    table: str
+    column: str | None
+    new: str | None
+
+
+class Define(Packed, tag=6):
+    """Creates an index, view or trigger or sets a header pragma. Without `sql` it drops one."""
+
+    kind: Literal["index", "view", "trigger", "pragma"]
+    name: str
+    table: str
+    sql: str
+
+
+class SetRule(Packed, tag=7):
+    table: str
+    column: str
+    """Empty for the whole table."""
+    rule: str
+
+
+class Join(Packed, tag=8):
+    """The first operation of each origin."""
+
+    site: str
+
+
+RowOperation = InsertRow | UpdateRow | DeleteRow
+SchemaOperation = CreateTable | AddColumn | Rename | Define | SetRule
+Operation = RowOperation | SchemaOperation | Join
+
+
+class Message(Packed):
+    stamp: int
+    seen: dict[int, int]
+    """The writer's positions just before this message, including its own."""
+    operations: list[Operation]
+
+
+class Enable(Packed, tag=20):
+    name: str
+    origin: int | None
+    lineage: str
+
+
+class Disable(Packed, tag=21):
+    pass
+
+
+class Apply(Packed, tag=22):
+    messages: list[bytes]
+    max_skew_s: float
+    cursor: tuple[str, str] | None = None
+    answers: dict[bytes, Cell] = {}
+    """The results of callbacks, by the SHA-256 of the encoded `Question`."""
+
+
+class ClearConflicts(Packed, tag=23):
+    through_id: int
+
+
+Request = Enable | Disable | Apply | SetRule | ClearConflicts
+
+
+class Question(Packed):
+    """Concurrent versions of a column that a callback has to resolve."""
+
+    callback: str
+    table: str
+    key: Values
+    column: str
+    versions: list[tuple[Cell, str, float]]
+    """The value, site and time of each version, oldest first."""
+
+
+class Reply(Packed):
+    """If there are `questions` or the merge has `stopped`, nothing was applied."""
+
+    count: int = 0
+    questions: list[bytes] = []
+    stopped: tuple[Reason, str, str] | None = None
+
+
+class ConflictRecord(msgspec.Struct, kw_only=True):
+    """A version that lost, as `primacy conflicts list` shows it."""
+
+    id: int = 0
+    time_s: float = 0.0
+    kind: str
+    table: str
+    key: Values
+    losing_site: str
+    losing: Values
+    winning_site: str = ""
+    winning: Values | None = None

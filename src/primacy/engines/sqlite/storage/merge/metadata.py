@@ -1,0 +1,188 @@
+"""The tables in which a site keeps its positions, row versions, rules and conflicts.
+
+They are written in the same transaction as the application's rows and reach the site's replicas
+through the log. What is cached here is read again after a rollback.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+
+import apsw
+import msgspec
+
+from primacy.engines.sqlite.storage.connection import check_constraints
+from primacy.engines.sqlite.storage.images import encode
+from primacy.engines.sqlite.storage.merge import rules
+from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
+from primacy.engines.sqlite.storage.merge.definitions import fold
+from primacy.engines.sqlite.storage.merge.messages import ConflictRecord, Key, Packed
+from primacy.engines.sqlite.storage.merge.rows import Instance
+from primacy.engines.sqlite.storage.merge.stamps import Positions, origin_of
+from primacy.engines.sqlite.storage.recorder import ChangeRecorder
+from primacy.engines.sqlite.storage.schema import OWN, SITE
+
+ORIGINS, VERSIONS, SETTINGS = f"{SITE}_origins", f"{SITE}_versions", f"{SITE}_settings"
+RENAMES, CONFLICTS = f"{SITE}_renames", f"{SITE}_conflicts"
+
+TABLES = {
+    ORIGINS: "(origin INTEGER PRIMARY KEY, site, stamp, last_key)",
+    VERSIONS: "(tbl, key, part, data, PRIMARY KEY(tbl, key, part)) WITHOUT ROWID",
+    SETTINGS: "(kind, name, col, value, stamp, PRIMARY KEY(kind, name, col)) WITHOUT ROWID",
+    RENAMES: "(id INTEGER PRIMARY KEY, data)",
+    CONFLICTS: "(id, part, tbl, data, PRIMARY KEY(id, part))",
+    SITE: "(name, origin, lineage, baseline, conflicts, cleared)",
+}
+
+PART_BYTES = 1 << 20
+"""Several versions of a value can exceed the size limit of a row, so they are stored in parts."""
+
+_LOAD = f"SELECT data FROM {VERSIONS} WHERE tbl = ? AND key = ? ORDER BY part"
+_SAVE = f"INSERT INTO {VERSIONS} VALUES(?, ?, ?, ?) ON CONFLICT DO UPDATE SET data = excluded.data"
+_FORGET = f"DELETE FROM {VERSIONS} WHERE tbl = ? AND key = ?"
+_decode_instances = msgspec.msgpack.Decoder(list[Instance]).decode
+
+
+class PastRename(Packed):
+    """A rename or drop, kept for the messages that were written without knowing of it."""
+
+    parent: str | None
+    """The current name of a column's table. None if a table was renamed."""
+    old: str
+    new: str | None
+    definition: str
+    stamps: list[int]
+    """A writer that has seen any of these no longer means this object by the old name."""
+
+
+class Metadata:
+    """Access to the site's tables on the writer's connection. The caller must be `Caller.OWN`."""
+
+    def __init__(
+        self, connection: apsw.Connection, recording: ChangeRecorder, wall_s: Callable[[], float]
+    ) -> None:
+        self.connection, self.recording, self.wall_s = connection, recording, wall_s
+        self.execute = connection.cursor().execute
+        self.name, self.origin, self.lineage = "", 0, ""
+        self.positions: Positions = {}
+        self.sites: dict[int, str] = {}
+        self.renames: list[PastRename] = []
+        self.rules: dict[tuple[str, str], str] = {}
+        self._tables: dict[str, LinkedTable | None] = {}
+
+    def load(self) -> None:
+        identity = self.execute(f"SELECT name, origin, lineage FROM {SITE}").get
+        self.name, self.origin, self.lineage = identity
+        origins = list(self.execute(f"SELECT origin, site, stamp FROM {ORIGINS}"))
+        self.positions = {origin: stamp for origin, _, stamp in origins}
+        self.sites = {origin: site for origin, site, _ in origins}
+        renames = self.execute(f"SELECT data FROM {RENAMES} ORDER BY id")
+        self.renames = [msgspec.msgpack.decode(data, type=PastRename) for (data,) in renames]
+        self.load_rules()
+
+    def load_rules(self) -> None:
+        rows = self.execute(f"SELECT name, col, value FROM {SETTINGS} WHERE kind = 'rule'")
+        found = {(table, column): rule for table, column, rule in rows}
+        if found != self.rules:
+            self.rules = found
+            self.forget_tables()
+
+    def forget_tables(self) -> None:
+        self._tables.clear()
+
+    def table(self, name: str) -> LinkedTable | None:
+        """An application's table, by its name in any case."""
+        if name not in self._tables:
+            self._tables[name] = self._describe(fold(name))
+        return self._tables[name]
+
+    def _describe(self, name: str) -> LinkedTable | None:
+        tables = self.recording.schema.tables.values()
+        found = next((each for each in tables if fold(each.name) == name), None)
+        if found is None or name.startswith(OWN):
+            return None
+        table = LinkedTable(self.connection, found)
+        for column in table.columns.values():
+            rule = self.rules.get((name, column)) or self.rules.get((name, ""), rules.LWW)
+            if rule != rules.LWW and not table.type_needed(column, rule):
+                table.rules[column] = rule
+        return table
+
+    def site_of(self, stamp: int) -> str:
+        return self.sites.get(origin_of(stamp), "")
+
+    def add_origin(self, origin: int, site: str) -> None:
+        self.execute(f"INSERT INTO {ORIGINS} VALUES(?, ?, 0, 0)", (origin, site))
+        self.sites[origin] = site
+
+    def put_setting(self, kind: str, name: str, column: str, value: str, stamp: int) -> bool:
+        """Store a setting unless a later one is there, and return whether it was stored."""
+        self.execute(
+            f"INSERT INTO {SETTINGS} VALUES(?1, ?2, ?3, ?4, ?5) "
+            "ON CONFLICT DO UPDATE SET value = ?4, stamp = ?5 WHERE stamp <= ?5",
+            (kind, name, column, value, stamp),
+        )
+        return bool(self.connection.changes())
+
+    def save_renames(self) -> None:
+        sql = f"INSERT INTO {RENAMES} VALUES(?1, ?2) ON CONFLICT DO UPDATE SET data = ?2"
+        self.connection.executemany(sql, enumerate(map(encode, self.renames)))
+
+    def take_instances(self, table: str, key: Key) -> list[Instance]:
+        """Read the state of an existing row. The caller must save it again."""
+        parts = list(self.execute(_LOAD, (table, encode(key))))
+        if len(parts) == 1:
+            return _decode_instances(parts[0][0])
+        if not parts:
+            return [Instance(0)]
+        self.save_instances(table, key, [])
+        return _decode_instances(b"".join(data for (data,) in parts))
+
+    def save_instances(self, table: str, key: Key, instances: list[Instance]) -> None:
+        if not instances:
+            self.execute(_FORGET, (table, encode(key)))
+        elif len(data := encode(instances)) <= PART_BYTES:
+            self.execute(_SAVE, (table, encode(key), 0, data))
+        else:
+            for part in _parts(data):
+                self.execute(_SAVE, (table, encode(key), *part))
+
+    def keys_of(self, table: str) -> Iterator[Key]:
+        """The rows that have a state, which the caller may change meanwhile."""
+        after, sql = b"", f"SELECT min(key) FROM {VERSIONS} WHERE tbl = ? AND key > ?"
+        while after := self.execute(sql, (table, after)).get:
+            yield tuple(msgspec.msgpack.decode(after))
+
+    def keep_conflict(self, record: ConflictRecord) -> None:
+        count = f"UPDATE {SITE} SET conflicts = conflicts + 1 RETURNING conflicts"
+        record.id, record.time_s = self.execute(count).get, self.wall_s()
+        for part, data in _parts(encode(record)):
+            row = (record.id, part, fold(record.table), data)
+            self.execute(f"INSERT INTO {CONFLICTS} VALUES(?, ?, ?, ?)", row)
+
+    @contextmanager
+    def unchecked(self, *, may_change_schema: bool = False) -> Iterator[None]:
+        """Write without triggers, foreign keys and CHECK constraints.
+
+        Each switch makes SQLite prepare all statements again, so unnecessary ones are left alone.
+        """
+        connection, schema = self.connection, self.recording.schema
+        texts = "".join(
+            sql for name, sql in schema.texts.items() if not name.startswith(OWN)
+        ).lower()
+        options = {
+            "trigger": apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER,
+            "references": apsw.SQLITE_DBCONFIG_ENABLE_FKEY,
+        }
+        with ExitStack() as restore:
+            for word, option in options.items():
+                if may_change_schema or word in texts:
+                    restore.callback(connection.config, option, connection.config(option, -1))
+                    connection.config(option, 0)
+            if may_change_schema or "check" in texts:
+                restore.callback(check_constraints, connection, are_checked=True)
+                check_constraints(connection, are_checked=False)
+            yield
+
+
+def _parts(data: bytes) -> Iterator[tuple[int, bytes]]:
+    return enumerate(data[at : at + PART_BYTES] for at in range(0, len(data), PART_BYTES))

@@ -1,0 +1,153 @@
+"""Carries out `CALL primacy_site(?)`, by which links and commands reach a site's writer."""
+
+import secrets
+from contextlib import closing
+from hashlib import blake2b
+from typing import assert_never
+
+import msgspec
+
+from primacy.engines.sqlite.storage.images import Params, encode, quoted
+from primacy.engines.sqlite.storage.merge import rules
+from primacy.engines.sqlite.storage.merge.batch import Batch
+from primacy.engines.sqlite.storage.merge.catalog import check_objects, objects_of
+from primacy.engines.sqlite.storage.merge.checksums import table_checksums
+from primacy.engines.sqlite.storage.merge.definitions import fold, normalized
+from primacy.engines.sqlite.storage.merge.linked_writer import LinkedWriter
+from primacy.engines.sqlite.storage.merge.messages import (
+    Apply,
+    ClearConflicts,
+    Disable,
+    Enable,
+    MergeStopped,
+    Reply,
+    Request,
+    SetRule,
+    not_linked,
+)
+from primacy.engines.sqlite.storage.merge.metadata import CONFLICTS, TABLES, Metadata
+from primacy.engines.sqlite.storage.merge.stamps import ORIGIN_MAX
+from primacy.engines.sqlite.storage.schema import SITE
+from primacy.errors import Rejected
+
+COMPARED_BYTES_MAX = 64 << 20
+"""A larger database gets a random baseline, because reading all of it would block writes."""
+
+_decode = msgspec.msgpack.Decoder(Request).decode
+
+
+def handle(writer: LinkedWriter, params: Params) -> bytes:
+    """Run the encoded request in the open transaction, and return the encoded `Reply`."""
+    match params:
+        case [bytes(data)]:
+            try:
+                with writer.own_writes():
+                    return encode(_dispatch(writer, _decode(data)))
+            except msgspec.DecodeError as error:
+                what = f"a message between sites cannot be read: {error}"
+                raise Rejected(what, hint="Run the same release at all sites.") from error
+        case _:
+            raise Rejected("primacy_site takes one BLOB", hint="Use `primacy link` instead.")
+
+
+def _dispatch(writer: LinkedWriter, request: Request) -> Reply:
+    if not writer.is_enabled and not isinstance(request, Enable | Disable):
+        raise not_linked()
+    metadata = writer.metadata
+    match request:
+        case Apply():
+            return _apply(writer, request)
+        case Enable():
+            _enable(writer, request)
+        case Disable():
+            writer.keys.drop_triggers()
+            for name in TABLES if writer.is_enabled else ():
+                writer.define(f"DROP TABLE {name}")
+        case SetRule():
+            rule = _checked_rule(metadata, request)
+            writer.schema.record(rule, writer.publish(rule))
+        case ClearConflicts():
+            last, cleared = metadata.execute(f"SELECT conflicts, cleared FROM {SITE}").get
+            through = max(cleared, min(last, request.through_id))
+            metadata.execute(f"DELETE FROM {CONFLICTS} WHERE id <= ?", (through,))
+            metadata.execute(f"UPDATE {SITE} SET cleared = ?", (through,))
+            return Reply(through - cleared)
+        case _:
+            assert_never(request)
+    return Reply()
+
+
+def _apply(writer: LinkedWriter, request: Apply) -> Reply:
+    metadata = writer.metadata
+    mark = metadata.recording.mark()
+    metadata.execute("SAVEPOINT _primacy_m")
+    try:
+        reply = Batch(metadata, writer.schema, request).apply()
+    except MergeStopped as error:
+        reply = Reply(stopped=(error.reason, error.what, error.hint))
+    if reply.stopped or reply.questions:
+        metadata.execute("ROLLBACK TO _primacy_m")
+        metadata.recording.back_to(mark)
+        writer.on_rollback()
+    metadata.execute("RELEASE _primacy_m")
+    return reply
+
+
+def _enable(writer: LinkedWriter, request: Enable) -> None:
+    metadata, identity = writer.metadata, (request.name, request.lineage)
+    if not writer.is_enabled:
+        baseline = _check_contents(metadata)
+        for name, definition in TABLES.items():
+            writer.define(f"CREATE TABLE {name}{definition}")
+        metadata.execute(f"INSERT INTO {SITE} VALUES('', 0, '', ?, 0, 0)", (baseline,))
+        metadata.load()
+    elif metadata.execute(f"SELECT name, lineage FROM {SITE} WHERE origin").get == identity:
+        return
+    origin = writer.unused_origin() if request.origin is None else request.origin
+    if origin in metadata.sites or not 1 <= origin <= ORIGIN_MAX:
+        hint = f"Choose an unused number from 1 to {ORIGIN_MAX}."
+        raise Rejected(f"origin {origin} is not available", hint=hint)
+    metadata.execute(f"UPDATE {SITE} SET name = ?, lineage = ?", identity)
+    writer.lineage = request.lineage
+    metadata.name, metadata.origin = request.name, origin
+    writer.keys.load(origin)
+    writer.join()
+
+
+def _check_contents(metadata: Metadata) -> str:
+    """Refuse what cannot be linked. Returns the baseline, which identifies the contents."""
+    connection, schema = metadata.connection, metadata.recording.schema
+    objects = objects_of(connection)
+    check_objects(connection, schema, objects)
+    for table in filter(None, map(metadata.table, schema.tables)):
+        if table.table.map.alias is None:
+            odd = (f"typeof({quoted(each)}) IN ('null', 'real')" for each in table.key_names)
+            query = f"SELECT * FROM {quoted(table.name)} WHERE {' OR '.join(odd)}"
+            with closing(connection.execute(query)) as rows:
+                for row in rows:
+                    table.split(row)
+    if connection.pragma("page_count") * connection.pragma("page_size") > COMPARED_BYTES_MAX:
+        return secrets.token_hex(8)
+    texts = sorted(normalized(each.sql) for each in objects)
+    return blake2b(encode((texts, table_checksums(connection.execute))), digest_size=8).hexdigest()
+
+
+def _checked_rule(metadata: Metadata, request: SetRule) -> SetRule:
+    table, column, rule = metadata.table(request.table), fold(request.column), request.rule
+    if rule not in rules.BUILT_IN and not rule.startswith(rules.CALLBACK):
+        hint = f"The rules are {', '.join(rules.BUILT_IN)} and {rules.CALLBACK}NAME."
+        raise Rejected(f"there is no rule {rule!r}", hint=hint)
+    if table is None:
+        raise Rejected(f"there is no table {request.table}", hint="Create it first.")
+    columns, target = list(table.columns.values()), f"{request.table}.{request.column}"
+    if column and column not in columns:
+        problem = "is a key or is generated" if column in table.spelling else "does not exist"
+        hint = f"Columns that can have a rule: {', '.join(columns) or 'none'}."
+        raise Rejected(f"column {target} {problem}", hint=hint)
+    needed = [table.type_needed(each, rule) for each in ([column] if column else columns)]
+    if needed and all(needed):
+        raise Rejected(
+            f"the rule {rule} does not fit {target.removesuffix('.')}",
+            hint=f"Use a column of type {needed[0]}.",
+        )
+    return SetRule(table.name, column, rule)

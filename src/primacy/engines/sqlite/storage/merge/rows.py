@@ -1,0 +1,212 @@
+"""The replicated state of one row. No I/O.
+
+Each insert creates an instance of the row, and a delete removes the instances that its writer had
+seen. In an instance, each column keeps the versions that no later write has seen. Concurrent
+operations commute on this state, and the row's values are a function of the state alone.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from typing import assert_never
+
+from primacy.engines.sqlite.storage.images import Cell
+from primacy.engines.sqlite.storage.merge import rules
+from primacy.engines.sqlite.storage.merge.messages import (
+    Assign,
+    Edit,
+    EditSet,
+    Increment,
+    Packed,
+    UpdateRow,
+    Values,
+)
+from primacy.engines.sqlite.storage.merge.stamps import Positions, has_seen
+
+_PLAIN = Assign()
+
+
+class Version(Packed):
+    stamp: int
+    content: Cell
+    """A value or, under the set rule, the list of elements that this write still contributes."""
+    rule: str = ""
+    """The rule under which it was written. Empty for last writer wins."""
+    offset: int | None = None
+    """The register's total that this write replaced."""
+
+    @property
+    def value(self) -> Cell:
+        return rules.format_set(self.content) if self.rule == rules.SET else self.content
+
+    @property
+    def elements(self) -> list[str]:
+        return self.content if self.rule == rules.SET else rules.parse_set(self.content) or []
+
+
+class Register(Packed):
+    """One column of one instance."""
+
+    versions: list[Version]
+    """Oldest first."""
+    total: int | None = None
+    """The sum of all increments."""
+
+    def apply(self, edit: Edit, value: Cell, instance: int, stamp: int, seen: Positions) -> None:
+        match edit:
+            case Increment():
+                if edit.instance == instance:
+                    self.total = rules.wrapped((self.total or 0) + edit.amount)
+                return
+            case Assign():
+                kept = [each for each in self.versions if not has_seen(seen, each.stamp)]
+                kept.append(Version(stamp, value, edit.rule, edit.offsets.get(instance)))
+            case EditSet():
+                kept = self._without({*edit.added, *edit.removed}, seen)
+                kept.append(Version(stamp, edit.added, rules.SET))
+            case _:
+                assert_never(edit)
+        self.versions = sorted(kept, key=lambda each: each.stamp)
+
+    def _without(self, elements: set[str], seen: Positions) -> list[Version]:
+        kept = []
+        for version in self.versions:
+            if not has_seen(seen, version.stamp):
+                kept.append(version)
+            elif rest := [each for each in version.elements if each not in elements]:
+                kept.append(Version(version.stamp, rest, rules.SET))
+        return kept
+
+
+class Instance(Packed):
+    inserted: int
+    columns: dict[str, int | Register] = {}  # noqa: RUF012 - msgspec copies it.
+    """A bare stamp abbreviates a single plain version whose value is in the table. A column that
+    is left out has the stamp of the insert."""
+    updated: int = 0
+
+
+Resolver = Callable[[str, list[Version]], Cell]
+"""Runs the callback for a column's concurrent versions."""
+
+
+def new_instance(stamp: int, values: Values, column_rules: dict[str, str]) -> Instance:
+    instance = Instance(stamp)
+    for column, rule in column_rules.items():
+        value = values[column]
+        if value is None and rule == rules.COUNTER:
+            continue
+        if rule == rules.COUNTER:
+            instance.columns[column] = Register([Version(stamp, 0)], value)
+        else:
+            content = rules.parse_set(value) if rule == rules.SET else value
+            instance.columns[column] = Register([Version(stamp, content, rule)])
+    return instance
+
+
+class RowState:
+    """The instances of a row, together with the values that the table had before the change."""
+
+    __slots__ = ("instances", "values")
+
+    def __init__(self, instances: list[Instance], values: Values) -> None:
+        self.instances = instances
+        self.values = values
+
+    def insert(self, instance: Instance, values: Values) -> None:
+        """Add a concurrent insert of the same key."""
+        for column in self.values:
+            self._registers(column)
+            _expand(instance, column, values[column])
+        self.instances = sorted([*self.instances, instance], key=lambda each: each.inserted)
+
+    def observed(self, seen: Positions) -> list[Instance]:
+        return [each for each in self.instances if has_seen(seen, each.inserted)]
+
+    def delete(self, seen: Positions) -> None:
+        self.instances = [each for each in self.instances if not has_seen(seen, each.inserted)]
+
+    def update(self, update: UpdateRow, stamp: int, seen: Positions) -> list[str]:
+        """Apply an update. Returns the columns whose value has to be computed with `value_of`."""
+        targets, computed = self.observed(seen), []
+        for instance in targets:
+            instance.updated = max(instance.updated, stamp)
+        for column, value in update.values.items():
+            edit = update.edits.get(column, _PLAIN)
+            if edit is _PLAIN and len(self.instances) == 1:
+                current = targets[0].columns.get(column, 0)
+                if type(current) is int and has_seen(seen, current):
+                    targets[0].columns[column] = stamp
+                    continue
+            self._registers(column)
+            for instance in targets:
+                _expand(instance, column, None).apply(edit, value, instance.inserted, stamp, seen)
+            computed.append(column)
+        return computed
+
+    def edit_for(self, column: str, rule: str, new: Cell) -> Edit | None:
+        """Describe a local write under a rule. None stands for a plain assignment."""
+        old = self.values[column]
+        if rule == rules.COUNTER and type(new) is int and (old is None or type(old) is int):
+            return Increment(self.instances[-1].inserted, rules.wrapped(new - (old or 0)))
+        if rule == rules.SET:
+            before, after = Counter(rules.parse_set(old)), Counter(rules.parse_set(new))
+            held = self._elements(column)
+            added = [each for each in after if after[each] > before[each] or each not in held]
+            return EditSet(added, sorted(held - after.keys()))
+        offsets = {}
+        for instance in self.instances:
+            register = instance.columns.get(column)
+            if type(register) is Register and register.total is not None:
+                offsets[instance.inserted] = register.total
+        rule = "" if rule == rules.COUNTER else rule
+        return Assign(rule, offsets) if rule or offsets else None
+
+    def versions_of(self, column: str) -> list[Version]:
+        """The concurrent versions of a column, oldest first."""
+        found = {each.stamp: each for it in self._registers(column) for each in it.versions}
+        return [found[stamp] for stamp in sorted(found)]
+
+    def value_of(self, column: str, resolve: Resolver) -> Cell:
+        """The latest version's rule decides, so sites agree even while a rule is changing."""
+        versions = self.versions_of(column)
+        rule = versions[-1].rule
+        if rule == rules.SET:
+            return rules.format_set(self._elements(column))
+        if not rule or len(versions) == 1:
+            value = versions[-1].value
+        elif rule in (rules.MAX, rules.MIN):
+            value = rules.extreme(rule, (each.value for each in versions))
+        elif rule == rules.MULTI_VALUE:
+            value = rules.all_values(each.value for each in versions)
+        else:
+            value = resolve(column, versions)
+        if value is None or type(value) is int:
+            for register in self._registers(column):
+                total, offset = register.total, register.versions[-1].offset
+                if total != offset:
+                    value = rules.wrapped((value or 0) + (total or 0) - (offset or 0))
+        return value
+
+    def compact(self, columns: list[str]) -> None:
+        """Abbreviate registers that hold nothing but the table's value. Call it last."""
+        if len(self.instances) == 1:
+            for column in columns:
+                match self.instances[0].columns.get(column):
+                    case Register(versions=[Version(stamp=stamp, rule="")], total=None):
+                        self.instances[0].columns[column] = stamp
+                    case _:
+                        pass
+
+    def _registers(self, column: str) -> list[Register]:
+        return [_expand(each, column, self.values[column]) for each in self.instances]
+
+    def _elements(self, column: str) -> set[str]:
+        versions = (each for register in self._registers(column) for each in register.versions)
+        return {element for version in versions for element in version.elements}
+
+
+def _expand(instance: Instance, column: str, value: Cell) -> Register:
+    register = instance.columns.get(column, instance.inserted)
+    if isinstance(register, int):
+        register = instance.columns[column] = Register([Version(register, value)])
+    return register

@@ -1,0 +1,108 @@
+"""Extends the statement runner for a cluster that is, or may become, a linked site.
+
+The package `merge` is imported only when the database has a site's tables or is about to get them.
+"""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from primacy.engines.sqlite.storage.authorizer import Caller
+from primacy.engines.sqlite.storage.images import Params
+from primacy.engines.sqlite.storage.runner import Result, Runner
+from primacy.engines.sqlite.storage.schema import SITE
+from primacy.engines.sqlite.storage.statements import Facts, Form, Plan
+from primacy.errors import Rejected
+from primacy.runtime.features import Level
+from primacy.sqlwire.keywords import first_word
+
+if TYPE_CHECKING:
+    from primacy.engines.sqlite.storage.merge.linked_writer import LinkedWriter
+
+SITE_CALL = "CALL primacy_site(?)"
+"""Its parameter is an encoded `merge.messages.Request`, and its result an encoded `Reply`."""
+
+LINEAGE_FILE = "site-lineage"
+"""In the state directory. When its text changes, the site continues under a new origin."""
+
+_CALL_PLAN = Plan(form=Form.WRITE, columns=("reply",))
+_SCHEMA_FORMS = (Form.DEFINE, Form.CREATE_FROM_QUERY, Form.RUN_AGAIN, Form.LOAD_SCHEMA)
+
+
+class SiteRunner(Runner):
+    """Call `start` before the first statement."""
+
+    _linked: "LinkedWriter | None" = None
+
+    def start(self, wall_s: Callable[[], float]) -> None:
+        self._wall_s = wall_s
+        if SITE in self._recording.schema.tables:
+            self._attach()
+
+    def is_quick(self, sql: str, params: Params) -> bool:
+        known = self._quick.get(sql)
+        return sql != SITE_CALL and super().is_quick(sql, params) if known is None else known
+
+    def carry_out(self, plan: Plan, sql: str, params: Params, *, rows_max: int) -> Result:
+        if plan is _CALL_PLAN:
+            return self._call(params)
+        linked, run = self._linked, super().carry_out
+        if linked is None or not linked.is_enabled:
+            return run(plan, sql, params, rows_max=rows_max)
+        if plan.form in _SCHEMA_FORMS:
+            if "legacy_alter_table" in self.client.overrides and first_word(sql) == "ALTER":
+                raise Rejected(
+                    "a linked site does not support legacy_alter_table", hint="Turn the pragma off."
+                )
+            with linked.changing_schema():
+                return run(plan, sql, params, rows_max=rows_max)
+        if plan.keyed_by_triggers:
+            with linked.keys.in_triggers(plan.keyed_by_triggers):
+                result = run(plan, plan.rewritten or sql, params, rows_max=rows_max)
+        else:
+            result = run(plan, plan.rewritten or sql, params, rows_max=rows_max)
+        if plan.has_rules:
+            linked.flush()
+        return result
+
+    def _new_plan(self, sql: str, params: Params) -> Plan:
+        return _CALL_PLAN if sql == SITE_CALL else super()._new_plan(sql, params)
+
+    def _plan_of(self, facts: Facts) -> Plan:
+        plan, linked = super()._plan_of(facts), self._linked
+        if linked is not None and linked.is_enabled and plan.form is Form.WRITE:
+            return linked.adapt(plan, facts)
+        return plan
+
+    def _attach(self) -> "LinkedWriter":
+        from primacy.engines.sqlite.storage.merge.linked_writer import LinkedWriter
+
+        linked = self._linked = LinkedWriter(
+            self._connection,
+            self._recording,
+            self._rules,
+            define=self._define_unpublished,
+            wall_s=self._wall_s,
+        )
+        if (directory := self._settings.state_dir) and (directory / LINEAGE_FILE).exists():
+            linked.lineage = (directory / LINEAGE_FILE).read_text()
+        self._recording.observe(linked)
+        return linked
+
+    def _call(self, params: Params) -> Result:
+        from primacy.engines.sqlite.storage.merge.requests import handle
+
+        if self._gate is not None and SITE not in self._recording.schema.tables:
+            self._gate.require(Level.V3, "linking sites")
+        linked = self._linked or self._attach()
+        rules, schema = linked.metadata.rules, self._recording.schema
+        reply = handle(linked, params)
+        if linked.metadata.rules is not rules or self._recording.schema is not schema:
+            self.forget_plans()
+        return Result(_CALL_PLAN.columns, [(reply,)], 0, self.client.last_rowid)
+
+    def _define_unpublished(self, sql: str) -> None:
+        is_own = self._rules.caller is Caller.OWN
+        form = Form.DEFINE if is_own else self._new_plan(sql, ()).form
+        if form not in (Form.DEFINE, Form.RUN_AGAIN):
+            raise Rejected(f"{sql[:80]!r} is not a schema change", hint="Check the sending site.")
+        self._define(Plan(form=form), sql, ())

@@ -1,0 +1,207 @@
+"""The client side of a linked SQLite site: its state, rules and conflicts, and merging into it.
+
+The server does the merging (`engines/sqlite/storage/merge`). Methods that only read also work for
+a read-only user and on a replica.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from hashlib import sha256
+from itertools import chain, groupby, islice
+from pathlib import Path
+
+import msgspec
+
+from primacy.driver.connection import Connection
+from primacy.driver.exceptions import Error
+from primacy.engines.sqlite.storage.images import Value, encode
+from primacy.engines.sqlite.storage.merge.checksums import table_checksums
+from primacy.engines.sqlite.storage.merge.definitions import fold
+from primacy.engines.sqlite.storage.merge.messages import (
+    Apply,
+    ClearConflicts,
+    ConflictRecord,
+    Disable,
+    Enable,
+    MergeStopped,
+    Question,
+    Reply,
+    Request,
+    SetRule,
+    not_linked,
+)
+from primacy.engines.sqlite.storage.merge.metadata import CONFLICTS, ORIGINS, SETTINGS
+from primacy.engines.sqlite.storage.merge.rules import CALLBACK
+from primacy.engines.sqlite.storage.merge.stamps import Positions
+from primacy.engines.sqlite.storage.schema import SITE
+from primacy.engines.sqlite.storage.site_runner import SITE_CALL
+from primacy.multiprimary.callbacks import Callbacks
+from primacy.sqlwire.protocol import TIME_LIMIT, TIME_LIMIT_MAX_S
+
+__all__ = ["ConflictRecord", "MergeStopped", "Site", "SiteState"]
+
+REQUEST_BYTES = 1 << 20
+"""More messages than this are sent as several requests of one transaction."""
+
+_STATE = f"""
+SELECT name, origin, lineage, baseline,
+    (SELECT json_group_object(origin || '', stamp) FROM {ORIGINS}),
+    (SELECT json_group_object(origin || '', site) FROM {ORIGINS}),
+    (SELECT json_group_object(name, value) FROM {SETTINGS} WHERE kind = 'cursor'),
+    conflicts - cleared
+FROM {SITE}"""
+_CONFLICTS = f"""
+SELECT id, data FROM {CONFLICTS} WHERE id IN (
+    SELECT id FROM {CONFLICTS} WHERE part = 0 AND tbl = coalesce(?, tbl) ORDER BY id DESC LIMIT ?)
+ORDER BY id DESC, part"""
+
+
+class SiteState(msgspec.Struct, frozen=True):
+    name: str
+    origin: int
+    """0 for a copy that has not written anything yet."""
+    lineage: str
+    baseline: str
+    """Identifies the contents at the time of the first link. Linked sites must agree on it."""
+    positions: Positions
+    sites: dict[int, str]
+    cursors: dict[str, str]
+    """How far each peer's change feed has been read."""
+    conflicts: int
+
+
+class Site:
+    """Uses a connection in autocommit mode. `directory` is where callback files are looked up."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        *,
+        callbacks: Mapping[str, str] | None = None,
+        directory: Path = Path(),
+        max_skew_s: float = 30.0,
+    ) -> None:
+        self._connection = connection
+        self._callbacks = Callbacks(callbacks or {}, directory)
+        self._max_skew_s = max_skew_s
+        self._has_time_limit = True
+
+    def enable(self, name: str, origin: int | None = None, lineage: str = "") -> SiteState:
+        """Start stamping writes. Another name or lineage than before takes a new origin.
+
+        Raises `Rejected` with the remedies if the schema cannot converge.
+        """
+        self._call(Enable(name, origin, lineage))
+        return self.linked_state()
+
+    def disable(self) -> None:
+        """Make this an ordinary cluster again. Its rules and conflict records are deleted."""
+        self._call(Disable())
+
+    def state(self) -> SiteState | None:
+        """None if the cluster is not a site."""
+        execute = self._connection.execute
+        if not execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (SITE,)).fetchall():
+            return None
+        ((name, origin, lineage, baseline, positions, sites, cursors, conflicts),) = execute(_STATE)
+        positions = msgspec.json.decode(positions, type=Positions)
+        sites, cursors = (
+            msgspec.json.decode(sites, type=dict[int, str]),
+            msgspec.json.decode(cursors),
+        )
+        return SiteState(name, origin, lineage, baseline, positions, sites, cursors, conflicts)
+
+    def linked_state(self) -> SiteState:
+        """Raises `Rejected` if the cluster is not a site."""
+        if (state := self.state()) is None:
+            raise not_linked()
+        return state
+
+    def apply(self, messages: Iterable[bytes], cursor: tuple[str, str] | None = None) -> int:
+        """Merge messages and store a peer's feed position, all in one transaction.
+
+        Returns the number of messages that were new. It is safe to repeat after any error.
+        """
+        batches = _batches(messages)
+        first = list(islice(batches, 2))
+        if len(first) == 1:
+            return self._apply_batch(first[0], cursor)
+        with self._transaction(read_only=False):
+            return sum(self._apply_batch(each, cursor) for each in chain(first, batches))
+
+    def checksums(self) -> tuple[Positions, dict[str, tuple[int, str]]]:
+        """The positions, and each table's row count and digest, from one snapshot."""
+        with self._transaction(read_only=True):
+            return self.linked_state().positions, table_checksums(self._connection.execute)
+
+    def set_rule(self, table: str, column: str, rule: str) -> None:
+        """Set a rule at all sites. An empty `column` means the whole table."""
+        if rule.startswith(CALLBACK):
+            self._callbacks.check(rule.removeprefix(CALLBACK))
+        self._call(SetRule(table, column, rule))
+
+    def rules(self) -> list[SetRule]:
+        query = f"SELECT name, col, value FROM {SETTINGS} WHERE kind = 'rule' ORDER BY 1, 2"
+        return [SetRule(*row) for row in self._connection.execute(query)]
+
+    def conflicts(self, table: str | None = None, limit: int = 100) -> list[ConflictRecord]:
+        """The losing versions that this site has recorded, newest first."""
+        rows = self._connection.execute(_CONFLICTS, (table and fold(table), limit))
+        return [
+            msgspec.msgpack.decode(b"".join(data for _, data in parts), type=ConflictRecord)
+            for _, parts in groupby(rows, lambda row: row[0])
+        ]
+
+    def clear_conflicts(self, through_id: int) -> int:
+        """Delete this site's conflict records up to an id, and return their number."""
+        return self._call(ClearConflicts(through_id)).count
+
+    def _apply_batch(self, messages: list[bytes], cursor: tuple[str, str] | None) -> int:
+        answers: dict[bytes, Value] = {}
+        while True:
+            reply = self._call(Apply(messages, self._max_skew_s, cursor, answers))
+            if reply.stopped is not None:
+                raise MergeStopped(reply.stopped[0], reply.stopped[1], hint=reply.stopped[2])
+            if not reply.questions:
+                return reply.count
+            if answers and not self._connection.in_transaction:
+                with self._transaction(read_only=False):  # Local writes keep changing the rows.
+                    return self._apply_batch(messages, cursor)
+            for data in reply.questions:
+                question = msgspec.msgpack.decode(data, type=Question)
+                answers[sha256(data).digest()] = self._callbacks.answer(question)
+
+    def _call(self, request: Request) -> Reply:
+        self._lift_time_limit()
+        ((reply,),) = self._connection.execute(SITE_CALL, (encode(request),))
+        return msgspec.msgpack.decode(reply, type=Reply)
+
+    def _lift_time_limit(self) -> None:
+        """What another site has committed must be merged, however long it takes."""
+        if self._has_time_limit:
+            self._connection.execute(f"PRAGMA {TIME_LIMIT} = {TIME_LIMIT_MAX_S}")
+            self._has_time_limit = False
+
+    @contextmanager
+    def _transaction(self, *, read_only: bool) -> Iterator[None]:
+        self._lift_time_limit()
+        self._connection.begin(read_only=read_only)
+        try:
+            yield
+            self._connection.execute("COMMIT")
+        except BaseException:
+            with suppress(Error):
+                self._connection.execute("ROLLBACK")
+            raise
+
+
+def _batches(messages: Iterable[bytes]) -> Iterator[list[bytes]]:
+    batch: list[bytes] = []
+    size_bytes = 0
+    for message in messages:
+        if size_bytes > REQUEST_BYTES:
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(message)
+        size_bytes += len(message)
+    yield batch

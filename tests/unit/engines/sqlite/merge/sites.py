@@ -1,0 +1,57 @@
+"""Linked sites without a network. Each has a real writer and a replica that follows its log."""
+
+from contextlib import closing
+
+import apsw
+from tests.unit.engines.sqlite.storage.pair import Pair
+
+from primacy.engines.sqlite.storage.images import Published, decode
+from primacy.engines.sqlite.storage.merge.checksums import table_checksums
+from primacy.multiprimary.site import Site
+
+CALLBACK_FILE = "def join(conflict):\n    return '+'.join(map(str, conflict.values))\n"
+
+
+class Rows(list):
+    def fetchall(self):
+        return self
+
+
+class LocalSite(Pair):
+    """Also serves as the connection of its `Site`."""
+
+    in_transaction = True  # Nothing else writes while a callback runs.
+
+    def __init__(self, directory, name, settings=None):
+        (directory / name).mkdir(exist_ok=True)
+        super().__init__(directory / name, settings)
+        self.name = name
+        self.callback_file = directory / name / "rules.py"
+        self.callback_file.write_text(CALLBACK_FILE)
+        self.site = Site(self, callbacks={"join": "rules.py:join"}, directory=directory / name)
+
+    def execute(self, sql, params=()):
+        return Rows(self.run(sql, params).rows)
+
+    def messages(self):
+        steps = (step for _, payload in self.records for step in decode(payload))
+        return [data for step in steps if type(step) is Published for data in step.messages]
+
+    def pull(self, other):
+        return self.site.apply(other.messages())
+
+    def checksums(self):
+        with closing(apsw.Connection(str(self.paths[0]))) as connection:
+            return table_checksums(connection.execute)
+
+    def losses(self):
+        return [(each.kind, each.losing) for each in self.site.conflicts()]
+
+
+def exchange(*sites):
+    """Deliver everything around a ring, and check that sites and replicas agree."""
+    while sum(site.pull(sites[at - 1]) for at, site in enumerate(sites)):
+        pass
+    for site in sites:
+        assert site.checksums() == sites[0].checksums()
+        site.assert_equal()
