@@ -34,6 +34,8 @@ def prepare(config: Config, primary: str) -> None:
                 cursor.execute(f"CREATE DATABASE IF NOT EXISTS {DATABASE}")
                 create = "CREATE USER IF NOT EXISTS %s@%s IDENTIFIED BY %s"
                 cursor.execute(create, (*account, password(config)))
+                if config.cluster.engine == "mysql":  # For transactions across shards.
+                    cursor.execute("GRANT XA_RECOVER_ADMIN ON *.* TO %s@%s", account)
                 cursor.execute(f"GRANT ALL ON {DATABASE}.* TO %s@%s", account)
             alter = cursor.mogrify(
                 "ALTER USER %s@%s IDENTIFIED BY %s", (*account, password(config))

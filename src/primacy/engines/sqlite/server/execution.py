@@ -31,7 +31,7 @@ _SIZED = (str, bytes)
 def is_quick(writer: Writer, job: Job) -> bool:
     """Whether a request is small enough for the event loop, and gives the same if run again."""
     run, pragmas = job.request, job.state.pragmas
-    if type(run) is not Run or run.describe or writer.client.overrides:
+    if type(run) is not Run or run.describe or job.directive or writer.client.overrides:
         return False
     if pragmas and any(
         pragmas[name] != (name == "foreign_keys") for name in FLAGS & pragmas.keys()

@@ -13,6 +13,7 @@ from functools import partial
 import apsw
 from msgspec.structs import replace
 
+from primacy.engines.sqlite.server import participant
 from primacy.engines.sqlite.server.committer import Committer
 from primacy.engines.sqlite.server.execution import done_of, is_quick, job_failure, run_undoably
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
@@ -37,6 +38,7 @@ class InteractiveTransaction:
         self._began_s = committer.clock.now_s()
         self._shared: list[tuple[Job, Run, Answer]] = []
         """What it has run on top of other transactions."""
+        self.is_prepared = False
         self._damage: BaseException | None = None
 
     async def run(self, first: Job) -> None:
@@ -148,6 +150,9 @@ class InteractiveTransaction:
     async def _commit(self, job: Job) -> None:
         group = self._group
         close = partial(self._scope.__exit__, None, None, None)
+        if job.directive:
+            self.is_prepared, limit = True, self._committer.limits.transaction_bytes_max
+            close = partial(participant.prepare, self._writer, job.transaction, limit)
         try:
             await self._committer.call(close, is_quick=group.is_quick)
         except ERRORS as error:  # A deferred constraint, for example. The storage has undone it.

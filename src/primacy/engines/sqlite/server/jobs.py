@@ -39,6 +39,11 @@ class Job(msgspec.Struct, eq=False):
     has_timed_out: bool = False
     begins: bool = False
     """It opens a transaction that holds the writer."""
+    map_version: int = 0
+    """The version of the shard map to check against the fence, or 0."""
+    directive: str = ""
+    """A step of two-phase commit, for the transaction named `transaction`."""
+    transaction: str = ""
 
 
 @dataclass(slots=True, eq=False)
@@ -84,7 +89,10 @@ class Inbox:
         """Returns False if the queue is full or refusing."""
         if self.is_refusing or len(self._waiting) >= self._waiting_max:
             return False
-        self._waiting.append(job)
+        if job.directive:  # The others may be waiting for it.
+            self._waiting.appendleft(job)
+        else:
+            self._waiting.append(job)
         if self._news is not None and self._wants_jobs:
             self.wake()
         return True
@@ -122,6 +130,17 @@ class Inbox:
         while waiting and len(taken) < count_max and not (taken[0].begins or waiting[0].begins):
             taken.append(waiting.popleft())
         return taken
+
+    def take_directive(self) -> Job | None:
+        job = next((each for each in self._waiting if each.directive), None)
+        if job is not None:
+            self._waiting.remove(job)
+        return job
+
+    def fail_if_waiting(self, job: Job, failure: Failure) -> None:
+        if job in self._waiting:
+            self._waiting.remove(job)
+            job.answer(failure)
 
     def take_late(self, by_s: float) -> list[Job]:
         """Remove the jobs whose deadline is no later than `by_s`."""
@@ -175,6 +194,6 @@ def too_late(job: Job) -> Failure:
         job.request.number,
         Branch.UNAVAILABLE,
         "the request waited too long for the writer and was not started",
-        "Nothing was applied; try again. Look for a long transaction, or for "
+        "Nothing was applied; try again. Look for a long or in-doubt transaction, or for "
         "missing replicas in `primacy status`.",
     )

@@ -15,6 +15,7 @@ from typing import cast
 import apsw
 from msgspec.structs import replace
 
+from primacy.engines.sqlite.server import participant
 from primacy.engines.sqlite.server.committer import Committer, InDoubt, State
 from primacy.engines.sqlite.server.execution import (
     done_of,
@@ -54,7 +55,10 @@ class Pipeline:
         self.committer = committer
         self.state = State.TAKING
         self.inbox = Inbox(committer.limits.waiting_max)
+        self.acks = 0
+        """For how many replicas a commit waits."""
         self._writer = committer.writer
+        self._is_prepared = False
         self._group = Group(committer, self.inbox)
         self._kept = IdempotencyTable(
             keep_s=committer.limits.requests_keep_s, clock=committer.clock
@@ -100,6 +104,7 @@ class Pipeline:
     async def _run(self) -> None:
         try:
             await self.committer.open_epoch()
+            self._is_prepared = participant.has_prepared(self._writer)
             await self._serve()
         except InDoubt as error:
             self._end(State.IN_DOUBT, str(error))
@@ -126,12 +131,27 @@ class Pipeline:
                 await group.flush()
             elif inbox.own:
                 await self._write_own(inbox.own.popleft())
+            elif self._is_prepared:
+                await self._serve_prepared()
             elif inbox.waiting_count:
                 await self._start(inbox.take(self.committer.limits.group_max - len(group.answers)))
             else:
                 await inbox.news()
         if group.is_open:
             await group.abandon()
+
+    async def _serve_prepared(self) -> None:
+        """While a transaction is prepared, run only the steps of two-phase commit."""
+        if (job := self.inbox.take_directive()) is None:
+            await self.inbox.news()
+        else:
+            await self._start([job])
+            await self._flush_directive()
+
+    async def _flush_directive(self) -> None:
+        if self._group.is_open and not self.inbox.is_closed:
+            await self._group.flush()
+        self._is_prepared = participant.has_prepared(self._writer)
 
     async def _write_own(self, own: Own) -> None:
         try:
@@ -163,10 +183,18 @@ class Pipeline:
         if not first.begins:
             if not needs_upkeep or await self._keep_up_keys(jobs):
                 await self._run_whole(jobs, quick=quick)
-        elif (failure := why_unwanted(first, committer.clock.now_s())) is not None:
+        elif (failure := self._refusal(first, committer.clock.now_s())) is not None:
             first.answer(failure)
         else:
-            await InteractiveTransaction(committer, self.inbox, group).run(first)
+            transaction = InteractiveTransaction(committer, self.inbox, group)
+            await transaction.run(first)
+            if transaction.is_prepared:
+                await self._flush_directive()
+
+    def _refusal(self, job: Job, now_s: float) -> Failure | None:
+        if job.map_version and (stale := participant.fence_failure(self._writer, job)):
+            return stale
+        return why_unwanted(job, now_s)
 
     async def _vacuum_among(self, jobs: list[Job]) -> bool:
         """If a job is VACUUM, run it alone and put the others back. No group may be open."""
@@ -219,7 +247,7 @@ class Pipeline:
                     now_s = committer.running_since_s
                 if self.inbox.is_aborting:
                     raise GroupLost(WRITES_DISABLED, hint=AGAIN)
-                if (failure := why_unwanted(job, now_s)) is not None:
+                if (failure := self._refusal(job, now_s)) is not None:
                     group.add(job, failure, None)
                 else:
                     self._execute_one(job, cast(Run, job.request))
@@ -233,7 +261,11 @@ class Pipeline:
         writer = self._writer
         try:
             writer.client.enter(job.state, job.data_version(), is_in_transaction=False)
-            result, change = run_alone(writer, run, self._kept)
+            if job.directive:
+                result = participant.resolve(writer, job, self.committer.clock.wall_s())
+                change = writer.change()
+            else:
+                result, change = run_alone(writer, run, self._kept)
         except ERRORS as error:
             if isinstance(error, GroupLost) or is_damage(error):
                 raise

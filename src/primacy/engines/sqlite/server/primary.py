@@ -146,6 +146,7 @@ class PrimaryRole:
         if to.acks or self.leading is not None:
             self._led().require(to, may_release=may_release)
         self.requirement = to
+        self.pipeline.acks = to.acks
 
     def open_doors(self) -> None:
         """Take writes: the epoch's record is held, and the own durability record stands."""

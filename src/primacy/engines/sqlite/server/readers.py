@@ -15,6 +15,7 @@ import apsw
 import msgspec
 
 from primacy.engines.sqlite.quick_reads import QuickReader
+from primacy.engines.sqlite.server.directives import FenceReader
 from primacy.engines.sqlite.server.failures import timed_out
 from primacy.engines.sqlite.storage.authorizer import Authorizer
 from primacy.engines.sqlite.storage.client_context import ClientContext
@@ -144,6 +145,7 @@ class Readers:
         self._threads = ThreadPoolExecutor(max_workers=count, thread_name_prefix="reader")
         self._free = [Reader(path, settings)]
         self._all = set(self._free)
+        self.fence = FenceReader(path, settings)
         self.quick = QuickReader(
             open_reader(path, settings, rules=Authorizer()),
             budget_s=0.001,
@@ -212,5 +214,6 @@ class Readers:
                 reader.interrupt(Unavailable("the server is stopping", hint="Connect again."))
                 wait([reader.work], timeout=0.01)
             reader.connection.close(force=True)
+        self.fence.close()
         self.quick.close()
         self._threads.shutdown()

@@ -15,6 +15,7 @@ import apsw
 from msgspec.structs import replace
 
 from primacy.clock import Clock
+from primacy.engines.sqlite.server import directives
 from primacy.engines.sqlite.server.cursors import Cursor
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
 from primacy.engines.sqlite.server.feed import FeedServer, is_feed_request
@@ -25,6 +26,7 @@ from primacy.engines.sqlite.server.requests import check_controls, check_whole, 
 from primacy.engines.sqlite.server.spec import Limits
 from primacy.engines.sqlite.server.state import ServerState
 from primacy.errors import PrimacyError, Rejected, Unavailable
+from primacy.sqlwire import shards
 from primacy.sqlwire.protocol import (
     Access,
     Branch,
@@ -99,6 +101,9 @@ class Session:
         self._state = self._reported = ConnectionState()
         self._data_version = 0
         self._commits_seen = -1
+        self._map_version = self._lock_timeout_ms = 0
+        """The arguments of the current request's FENCE directive."""
+        self._lock_timer: asyncio.TimerHandle | None = None
         self._is_gone = False
         self._is_slow = False
 
@@ -161,6 +166,8 @@ class Session:
         statements, state = run.statements, self._around.state
         if self._is_in is not _NONE or run.begin is not _NONE or self._cursor.number:
             return False
+        if len(statements) == 2 and self._around.readers.fence.passes(run, state.applied):
+            statements = statements[1:]
         if len(statements) != 1 or len(statements[0].rows) != 1 or run.state is not None:
             return False
         token = state.token()
@@ -179,6 +186,7 @@ class Session:
 
     def _begin(self, request: Request) -> None:
         self._current = request
+        self._map_version = self._lock_timeout_ms = 0
         self._cursor.stop_timer()
         try:
             is_cancelled = request.number in self._cancelled
@@ -192,11 +200,38 @@ class Session:
 
     def _dispatch(self, request: Request) -> None:
         if isinstance(request, Run):
-            self._run(request)
+            if request.statements and request.statements[0].sql.startswith(shards.DIRECTIVE):
+                self._run_directive(request)
+            else:
+                self._run(request)
         elif isinstance(request, End):
             self._end(request)
         else:
             self._start(self._fetch(request))
+
+    def _run_directive(self, run: Run) -> None:
+        directive, pipeline = run.statements[0].sql, self._around.state.pipeline
+        self._state = run.state or self._state
+        if directive == shards.FENCE:
+            self._map_version, self._lock_timeout_ms = directives.fence_arguments(run)
+            self._run(replace(run, statements=run.statements[1:]))
+            return
+        self._around.readers.fence.require_support()
+        if directive != shards.ACKS:
+            name = directives.transaction_name(run, is_in=self._is_in)
+            is_prepare = directive == shards.PREPARE
+            self._submit(End(run.number, is_commit=True) if is_prepare else run, directive, name)
+        elif pipeline := self._pipeline or pipeline:
+            is_in = self._is_in is not _NONE
+            self._answer(Done(run.number, ["acks"], [(pipeline.acks,)], 0, -1, 0, "", is_in))
+        else:
+            self._answer(self._not_primary(run.number))
+
+    def _is_stale(self) -> bool:
+        """Checked after a query has its snapshot, which is then no newer than the fence."""
+        fence, version = self._around.readers.fence, self._map_version
+        is_checked = version != 0 and self._is_in is _NONE
+        return is_checked and not fence.admits(version, self._around.state.applied)
 
     def _run(self, run: Run) -> None:
         check_whole(run)
@@ -238,7 +273,7 @@ class Session:
 
     # ---- the writer ------------------------------------------------------------------------
 
-    def _submit(self, request: Run | End) -> None:
+    def _submit(self, request: Run | End, directive: str = "", name: str = "") -> None:
         if self._is_read_only:
             raise Rejected("this user is read-only", hint="Connect as a user that may write.")
         self._cursor.close()
@@ -252,6 +287,7 @@ class Session:
         deadline_s = self._around.clock.now_s() + within_s
         job = Job(request, deadline_s, self._answered, self)
         job.state, job.data_version = self._state, self._current_data_version
+        job.map_version, job.directive, job.transaction = self._map_version, directive, name
         job.begins = type(request) is Run and request.begin is _WRITE
         if self._is_in is _WRITE:
             is_taken = pipeline.inbox.put_held(job)
@@ -264,6 +300,13 @@ class Session:
         self._job = job
         if job.begins:
             self._pipeline = pipeline
+        if self._lock_timeout_ms:
+            expire, failure = (
+                pipeline.inbox.fail_if_waiting,
+                directives.lock_timeout(request.number),
+            )
+            wait_s = min(self._lock_timeout_ms / 1000, within_s)
+            self._lock_timer = asyncio.get_running_loop().call_later(wait_s, expire, job, failure)
 
     def _give_up_transaction(self) -> None:
         """The doors have closed under it: it is undone, if it was not yet."""
@@ -276,7 +319,9 @@ class Session:
         if self._job is not None and self._job.has_written:
             self._around.state.data_commits += 1
             self._commits_seen += 1
-        self._job = None
+        if self._lock_timer is not None:
+            self._lock_timer.cancel()
+        self._job = self._lock_timer = None
         self._state = answer.state or self._state
         is_in = answer.is_in_transaction
         self._is_in = _WRITE if is_in else _NONE
@@ -375,6 +420,10 @@ class Session:
         self._answer(Done(number, None, [], 0, -1, 0, "", is_in_transaction=False))
 
     def _give_page(self, number: int, page: Page, token: str) -> None:
+        if self._is_stale():
+            self._close_cursor()
+            self._answer(directives.stale_map(number))
+            return
         if page.is_last:
             self._close_cursor()
         else:
@@ -396,7 +445,8 @@ class Session:
         if self._current is None:
             return
         is_in = self._is_in is not _NONE
-        self._answer(failure_of(error, self._current.number, is_in_transaction=is_in))
+        failure = failure_of(error, self._current.number, is_in_transaction=is_in)
+        self._answer(directives.stale_map(failure.number) if self._is_stale() else failure)
 
     def _answer(self, answer: Answer) -> None:
         self._current = None

@@ -13,7 +13,7 @@ import apsw
 from primacy.engines.sqlite.storage.pragmas import FLAGS, PER_CLIENT
 from primacy.engines.sqlite.storage.schema import OWN, SITE
 from primacy.errors import Rejected
-from primacy.sqlwire import receipts
+from primacy.sqlwire import receipts, shards
 
 
 class Caller(Enum):
@@ -172,12 +172,19 @@ def refused(action: Action, *, has_argument: bool) -> Refusal | None:
     if code == apsw.SQLITE_READ and action.first.startswith(SITE):
         return None
     named = action.second if code == apsw.SQLITE_ALTER_TABLE else action.first
-    if named.lower().startswith(OWN) or (
+    if code == apsw.SQLITE_READ and (named, action.second) == (shards.PREPARED_TABLE, "id"):
+        return None
+    if is_reserved(named) or (
         code in (apsw.SQLITE_CREATE_TRIGGER, apsw.SQLITE_CREATE_INDEX)
-        and action.second.lower().startswith(OWN)
+        and is_reserved(action.second)
     ):
         return Refusal(f"names that begin with {OWN} belong to primacy", "Choose another name.")
     return None
+
+
+def is_reserved(name: str) -> bool:
+    """Whether a name is closed to clients. Sharding keeps its tables through ordinary SQL."""
+    return name.lower().startswith(OWN) and not name.startswith(shards.PREFIX)
 
 
 def _refused_pragma(name: str, argument: str, *, has_argument: bool) -> Refusal | None:

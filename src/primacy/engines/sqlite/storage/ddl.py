@@ -10,7 +10,7 @@ from pathlib import Path
 
 import apsw
 
-from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
+from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller, is_reserved
 from primacy.engines.sqlite.storage.capture import Capture
 from primacy.engines.sqlite.storage.images import INSERT, Ddl, quoted
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
@@ -106,7 +106,7 @@ def _check_own_names(before: Schema, after: Schema, caller: Caller) -> None:
 
 
 def _own(schema: Schema) -> set[str]:
-    return {name for name in schema.texts if name.startswith(OWN)} - {receipts.TABLE}
+    return {name for name in schema.texts if is_reserved(name)} - {receipts.TABLE}
 
 
 def _take_down_filled(

@@ -35,6 +35,7 @@ from primacy.engines.sqlite.storage.failures import (
 from primacy.engines.sqlite.storage.images import Params
 from primacy.engines.sqlite.storage.prepare import describe
 from primacy.engines.sqlite.storage.recorder import Change, ChangeRecorder, Mark
+from primacy.engines.sqlite.storage.replay import ShardStorage
 from primacy.engines.sqlite.storage.runner import ROWS_MAX, Result
 from primacy.engines.sqlite.storage.site_runner import SiteRunner
 from primacy.engines.sqlite.storage.spool import SizeLimit
@@ -114,6 +115,7 @@ class Writer:
         self._runner.start(clock.wall_s)
         self._execute = self._connection.cursor().execute
         self.client = self._runner.client
+        self.shard = ShardStorage(self._connection, self._recording, self._stillness, self._rules)
         self.is_quick = self._runner.is_quick
         self._had_violations = False
         self._simple = self._runner.simple
@@ -335,6 +337,14 @@ class Writer:
         """What the transaction that has just ended wrote. `None`: nothing."""
         change, self._change = self._change, None
         return change
+
+    def withdraw(self) -> Change | None:
+        """Undo the open transaction, and return what committing it would have logged."""
+        try:
+            self._check_deferred_keys()
+            return self._recording.take()
+        finally:
+            self._undo()
 
     def vacuum(self) -> None:
         """Reclaim free space, keeping all rowids. Call it between groups."""

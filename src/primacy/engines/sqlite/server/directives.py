@@ -1,0 +1,94 @@
+"""Parses the directives of sharded clients, and keeps the fence at hand for queries."""
+
+from pathlib import Path
+
+import apsw
+
+from primacy.engines.sqlite.storage.connection import StorageSettings, open_own_reader
+from primacy.errors import Rejected
+from primacy.runtime.features import FeatureGate, Level
+from primacy.sqlwire import shards
+from primacy.sqlwire.protocol import Access, Branch, Failure, Run
+
+NAME_CHARS_MAX = 200
+READ_FENCE = f"SELECT version FROM {shards.FENCE_TABLE}"
+
+
+class FenceReader:
+    """Reads the committed fence at most once per commit. Use it from the event loop."""
+
+    def __init__(self, path: Path, settings: StorageSettings) -> None:
+        self._path, self._settings = path, settings
+        self._gate = None if settings.state_dir is None else FeatureGate(settings.state_dir)
+        self._connection: apsw.Connection | None = None
+        self._read_at: object = None
+        self._fence: object = None
+
+    def admits(self, version: int, applied: object) -> bool:
+        """Whether a map version is served at the log position `applied`."""
+        if applied is not self._read_at:
+            try:
+                self._connection = self._connection or open_own_reader(self._path, self._settings)
+                self._fence, self._read_at = self._connection.execute(READ_FENCE).get, applied
+            except apsw.Error:
+                return False  # The database is not a shard.
+        return type(self._fence) is int and self._fence <= version
+
+    def passes(self, run: Run, applied: object) -> bool:
+        """Whether a request starts with FENCE, for a map version that is served."""
+        first = run.statements[0]
+        match first.rows:
+            case [[version, _]] if type(version) is int and first.sql == shards.FENCE:
+                return self.admits(version, applied)
+            case _:
+                return False
+
+    def require_support(self) -> None:
+        """An older primary would not hold back writes for a prepared transaction."""
+        if self._gate is not None:
+            self._gate.require(Level.V3, "sharding")
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._connection.close(force=True)
+
+
+def fence_arguments(run: Run) -> tuple[int, int]:
+    """The map version and the lock timeout in ms of a request that starts with FENCE."""
+    match run.statements[0].rows:
+        case [[int(version), int(wait_ms)]] if version >= 0 and wait_ms >= 0:
+            return version, wait_ms
+        case _:
+            raise _malformed(run)
+
+
+def transaction_name(run: Run, *, is_in: Access) -> str:
+    """The argument of PREPARE, COMMIT, ROLLBACK or ABORT. Only the first is in a transaction."""
+    directive = run.statements[0]
+    needs = {shards.PREPARE: Access.WRITE} | dict.fromkeys(
+        (shards.COMMIT, shards.ROLLBACK, shards.ABORT), Access.NONE
+    )
+    is_alone = len(run.statements) == 1 and run.begin is Access.NONE and not run.key
+    is_allowed = is_alone and needs.get(directive.sql) is is_in
+    match directive.rows:
+        case [[str(name)]] if is_allowed and 0 < len(name) <= NAME_CHARS_MAX:
+            return name
+        case _:
+            raise _malformed(run)
+
+
+def _malformed(run: Run) -> Rejected:
+    return Rejected(
+        f"{run.statements[0].sql[:40]!r} is not a valid directive here",
+        hint="Use the sharded database's URL, whose connections send directives themselves.",
+    )
+
+
+def stale_map(number: int) -> Failure:
+    what, hint = "the shard map has changed", "Read the map again."
+    return Failure(number, Branch.CONFLICT, what, hint, name=shards.STALE_MAP)
+
+
+def lock_timeout(number: int) -> Failure:
+    what, hint = "another transaction holds the writer", "Try again."
+    return Failure(number, Branch.CONFLICT, what, hint, name=shards.LOCK_TIMEOUT)

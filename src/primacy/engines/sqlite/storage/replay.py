@@ -1,0 +1,131 @@
+"""Applies the saved changes of a prepared transaction on the writer, where they are captured again.
+
+It does what a replica does with a log record. The database has not changed since the transaction
+ran, so the result is the same, whatever clocks, random numbers or triggers it involved.
+"""
+
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+
+import apsw
+
+from primacy.engines.sqlite.storage import counters, images
+from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
+from primacy.engines.sqlite.storage.connection import set_flag
+from primacy.engines.sqlite.storage.determinism import Determinism
+from primacy.engines.sqlite.storage.recorder import ChangeRecorder
+from primacy.engines.sqlite.storage.schema import Schema
+from primacy.engines.sqlite.storage.tables import TableSql
+from primacy.errors import Corrupt
+
+_HAS_RULES = re.compile(r"\b(?:TRIGGER|REFERENCES|CHECK|VIRTUAL)\b", re.IGNORECASE)
+
+
+class ShardStorage:
+    """What a shard needs from the writer's connection."""
+
+    def __init__(
+        self,
+        connection: apsw.Connection,
+        recorder: ChangeRecorder,
+        determinism: Determinism,
+        rules: Authorizer,
+    ) -> None:
+        self._rules = rules
+        self._connection, self._recorder, self._determinism = connection, recorder, determinism
+        self._schema: Schema | None = None
+        self._tables: dict[str, TableSql] = {}
+        self._has_rules = False
+
+    def has_table(self, name: str) -> bool:
+        return name in self._recorder.schema.tables
+
+    def read(self, table: str, sql: str) -> list[tuple[images.Value, ...]]:
+        """Run a query on a table. A missing table has no rows."""
+        return self._connection.execute(sql).fetchall() if self.has_table(table) else []
+
+    def replay(self, payloads: Iterable[bytes]) -> None:
+        """Call it inside a transaction, with the default pragmas."""
+        schema = self._recorder.schema
+        if schema is not self._schema:
+            self._schema = schema
+            self._tables = {name: TableSql(table) for name, table in schema.tables.items()}
+            self._has_rules = any(map(_HAS_RULES.search, schema.texts.values()))
+        with self._rules.as_caller(Caller.OWN):
+            for payload in payloads:
+                for step in images.decode(payload):
+                    self._apply(step)
+        if schema.has_counters:
+            self._recorder.note_counters()
+
+    def _apply(self, step: images.Step) -> None:
+        match step:
+            case images.Rows():
+                with self._without_rules():
+                    self._apply_rows(step)
+            case images.Statement():
+                self._repeat(step)
+            case images.Counters():
+                counters.apply(self._connection, step)
+                self._recorder.note_counters()
+            case images.Published():
+                pass  # The commit derives it from the rows again.
+            case images.Ddl():
+                raise _mismatch()
+        if self._recorder.capture.problem is not None:
+            raise self._recorder.capture.problem
+
+    def _apply_rows(self, step: images.Rows) -> None:
+        tables = {number: self._tables[table.name] for number, table in step.maps.items()}
+        for row in step.rows:
+            self._connection.execute(*tables[row.table].of(row))
+            if self._connection.changes() != 1:
+                raise _mismatch()
+
+    def _repeat(self, step: images.Statement) -> None:
+        connection, capture = self._connection, self._recorder.capture
+        mark = capture.count
+        self._determinism.time.now_ms = step.now_ms
+        self._determinism.chance.reseed(step.seed)
+        connection.set_last_insert_rowid(step.last_insert_rowid)
+        flags = step.pragmas if isinstance(step, images.StatementWithPragmas) else {}
+        with ExitStack() as restore:
+            for name, value in flags.items():
+                restore.callback(set_flag, connection, name, connection.pragma(name))
+                set_flag(connection, name, value)
+            connection.execute(step.sql, step.params).fetchall()
+        if self._recorder.digest(mark) != step.rows_digest:
+            raise _mismatch()
+        capture.cut(mark)
+        capture.add(step)
+
+    @contextmanager
+    def _without_rules(self) -> Iterator[None]:
+        """The rows include the effects of triggers and cascades, and have passed their checks."""
+        connection = self._connection
+        with ExitStack() as restore:
+            if self._has_rules:  # Each switch makes SQLite compile all statements again.
+                for option in (
+                    apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER,
+                    apsw.SQLITE_DBCONFIG_ENABLE_FKEY,
+                ):
+                    restore.callback(connection.config, option, connection.config(option, -1))
+                    connection.config(option, 0)
+                restore.callback(_enforce_checks, connection, is_on=True)
+                _enforce_checks(connection, is_on=False)
+            if self._recorder.schema.virtual:
+                restore.callback(set_flag, connection, "writable_schema", 0)
+                set_flag(connection, "writable_schema", 1)
+            yield
+
+
+def _enforce_checks(connection: apsw.Connection, *, is_on: bool) -> None:
+    connection.execute(f"PRAGMA ignore_check_constraints = {not is_on:d}", can_cache=False)
+
+
+def _mismatch() -> Corrupt:
+    return Corrupt(
+        "the prepared transaction does not fit this node's database",
+        hint="Switch over to another node, then rebuild this one.",
+    )

@@ -1,0 +1,434 @@
+"""A blocking session with the primary of one shard, and what each engine has to supply for it.
+
+A session reconnects after a failover, and repeats a statement only if it cannot have taken effect.
+
+The fence is the lowest map version that a shard serves. A statement carries the version with which
+it was routed, and the shard checks it in the same round trip. A transaction that has passed the
+check keeps the fence from being raised until it ends, also while it is prepared.
+"""
+
+import select
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import ClassVar, NamedTuple, Self
+
+from primacy.driver.connection import monotonic_s
+from primacy.driver.core import FROM_THE_BEGINNING
+from primacy.driver.exceptions import (
+    Conflict,
+    Error,
+    OutcomeUnknown,
+    TransactionAborted,
+    Unavailable,
+)
+from primacy.sharding.sessions.errors import Disconnected, LockTimeout
+from primacy.sharding.sessions.results import Parameters, Result, Row, Stream
+from primacy.sqlwire import shards
+
+RETRY_PAUSE_S = 0.05
+CONNECT_TIMEOUT_S = 5
+EVICT_AFTER_S = 2
+"""Eviction spares transactions that are younger than this."""
+FORGET_ROWS_MAX = 2000
+
+
+class Branch(NamedTuple):
+    """A shard's part of a transaction that spans several shards."""
+
+    id: str
+    """32 hexadecimal digits: 12 for the time in ms, 12 for the coordinator and 8 for a counter."""
+    decider: str
+    """The shard that holds the decision."""
+
+    @property
+    def started_s(self) -> float:
+        return int(self.id[:12], 16) / 1000
+
+    @property
+    def coordinator(self) -> str:
+        return self.id[12:24]
+
+
+ID_PATTERN = "[0-9a-f]{32}"
+
+
+class ShardSession(ABC):
+    """Autocommits unless `begin` was called. Use it from one thread at a time."""
+
+    engine: ClassVar[str]
+    """`sqlite`, `postgresql` or `mysql`, which includes MariaDB."""
+    placeholder: ClassVar[str] = "%s"
+    _quote_mark: ClassVar[str] = '"'
+    _fence_table: ClassVar[str] = shards.FENCE_TABLE
+    _decisions: ClassVar[str] = shards.DECISIONS_TABLE
+    _now: ClassVar[str]
+    """SQL for the Unix time in seconds."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self.settings: list[tuple[str, Parameters]] = []
+        """Statements to run on every new connection."""
+        self.is_configured = False
+        """Whether the connection has received the current `settings`."""
+        self.lock_timeout_s = 0.0
+        """The longest wait for a lock in this transaction, or 0 for the server's own limit."""
+        self.in_transaction = False
+        self.has_begun = False
+        """The server has the transaction. BEGIN is sent with the first statement."""
+        self.is_aborted = False
+        """The transaction was rolled back by an error, and `rollback` has to follow."""
+        self._branch: Branch | None = None
+        self._modes = ""
+        self._is_connected = False
+        self._is_running = False
+        self._stream: Stream | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connection. The session opens another one if it is used again."""
+        self.is_aborted |= self.has_begun
+        self.has_begun = False
+        if self._stream is not None:
+            self._stream.cut()
+        if self._is_connected:
+            self._is_connected = self.is_configured = False
+            self._disconnect()
+        self._stream = None
+
+    def interrupt(self) -> None:
+        """From another thread, try to stop the running statement."""
+        if self._is_running:
+            self._is_running = False
+            self._interrupt()
+
+    def discard_unwanted_rows(self) -> None:
+        """Let the server finish a query whose result has been closed."""
+        if self._stream is not None and not self._stream.is_wanted:
+            with suppress(TransactionAborted):
+                self._make_ready()
+
+    def quote(self, name: str) -> str:
+        mark = self._quote_mark
+        return f"{mark}{name.replace(mark, mark * 2)}{mark}"
+
+    # Statements.
+
+    def execute(
+        self,
+        sql: str,
+        parameters: Parameters = None,
+        *,
+        version: int = 0,
+        write: bool = True,
+        stream: bool = False,
+    ) -> Result:
+        """Run a statement. Raises `StaleMap` if `version` is below the fence and not 0.
+
+        `write=False` allows it to be repeated. With `stream`, rows arrive as they are read.
+        """
+        run = partial(self._execute, sql, parameters, version, write=write, stream=stream)
+        return self._call(run, commits=write and not self.in_transaction)
+
+    def query(self, sql: str, parameters: Parameters = None) -> list[Row]:
+        return list(self.execute(sql, parameters, write=False).rows)
+
+    def executemany(self, sql: str, rows: Iterable[Parameters], *, version: int = 0) -> Result:
+        """Run a statement once for each row of parameters, in one transaction."""
+        if not (rows := list(rows)):
+            return Result(iter(()), rowcount=0)
+        with self.transaction():
+            return self._call(partial(self._execute_many, sql, rows, version), commits=False)
+
+    def _call(self, run: Callable[[], Result], *, commits: bool) -> Result:
+        if self._stream is not None or self.is_aborted:
+            self._make_ready()
+        self._is_running = True
+        try:
+            return self._retry(run, commits=commits)
+        finally:
+            self._is_running = False
+
+    def _retry(self, run: Callable[[], Result], *, commits: bool) -> Result:
+        deadline_s = 0.0
+        while True:
+            had_begun = self.has_begun
+            try:
+                if commits and self._is_connected and not had_begun and self._was_closed():
+                    self.close()
+                if not self.is_configured:
+                    self._open()
+                return run()
+            except BaseException as cause:
+                error = self._handle(cause)
+                if not had_begun and not self.has_begun:
+                    self.is_aborted = False  # Nothing is lost, so the next statement begins again.
+                if error is cause and not isinstance(error, Disconnected):
+                    raise
+                deadline_s = deadline_s or monotonic_s() + self.timeout_s
+                error = _consequence(error, had_begun=had_begun, commits=commits)
+                may_wait = self._is_running and monotonic_s() < deadline_s
+                if not (may_wait and isinstance(error, Disconnected)):
+                    raise error from (cause.__cause__ if error is cause else cause)
+            pause(RETRY_PAUSE_S)
+
+    def _make_ready(self) -> None:
+        if self._stream is not None:
+            try:
+                self._stream.free_connection()
+            except (Error, OSError):  # The reader of those rows gets an error of its own.
+                self.close()
+            self._stream = None
+        if self.is_aborted:
+            raise TransactionAborted(
+                "the transaction was rolled back and cannot be continued", hint=FROM_THE_BEGINNING
+            )
+
+    def _open(self) -> None:
+        if not self._is_connected:
+            self._connect()
+        self._is_connected = self.is_configured = True
+        in_transaction, self.in_transaction = self.in_transaction, False
+        try:
+            for sql, parameters in self.settings:
+                self._execute(sql, parameters, 0, write=False, stream=False)
+        except BaseException:
+            self.close()
+            raise
+        finally:
+            self.in_transaction = in_transaction
+
+    def _handle(self, cause: BaseException) -> BaseException:
+        """Translate an error, and bring the connection into a known state."""
+        error = self._translate(cause) if isinstance(cause, Exception) else cause
+        if not isinstance(error, Error) or isinstance(error, Disconnected):
+            self.close()
+        elif isinstance(error, Conflict) and self.has_begun:
+            self._undo()
+            self.is_aborted = True
+        return error
+
+    def _streamed(self, first: Sequence[Row], fetch: Callable[[], Sequence[Row]]) -> Iterator[Row]:
+        """Return all rows of a result, of which `fetch` delivers those after `first`."""
+
+        def checked() -> Sequence[Row]:
+            try:
+                return fetch()
+            except BaseException as cause:
+                if (error := self._handle(cause)) is cause:
+                    raise
+                raise error from cause
+
+        self._stream = Stream(checked, partial(self._abandon, checked))
+        return self._stream.rows(first)
+
+    def _abandon(self, fetch: Callable[[], Sequence[Row]]) -> None:
+        """Skip the rest of a result. If it is long, a new connection costs less."""
+        batches = 0
+        while fetch():
+            batches += 1
+            if batches > 5 and not self.has_begun:
+                self.close()
+                return
+
+    # Transactions.
+
+    def begin(self, branch: Branch | None = None, modes: str = "") -> None:
+        """Start a transaction. Only one with a `branch` can be prepared.
+
+        `modes` is SQL, such as `ISOLATION LEVEL SERIALIZABLE`.
+        """
+        self.in_transaction, self._branch, self._modes = True, branch, modes
+
+    def commit(self, decision: str = "") -> None:
+        """Commit, together with the commit row for the transaction id `decision`.
+
+        Raises `IntegrityError` if that id already has an abort row.
+        """
+        insert = f"INSERT INTO {self._decisions} VALUES ('{decision}', 1, {self._now})"
+        self._end(partial(self._commit, insert if decision else ""))
+
+    def prepare(self) -> None:
+        """End the transaction so that it survives a failover and `resolve` can still commit it."""
+        if self._branch is None:
+            raise ValueError("the transaction was begun without a branch")
+        self._end(partial(self._prepare, self._branch))
+
+    def _end(self, end: Callable[[], Result]) -> None:
+        try:
+            if self.has_begun and self._stream is None and self._was_closed():
+                self.close()
+                raise _transaction_lost("the server closed the connection")
+            if self.has_begun or self.is_aborted:
+                self.is_aborted |= self.is_failed
+                self._call(end, commits=True)
+                self.has_begun = False
+        finally:
+            self.rollback()
+
+    def rollback(self) -> None:
+        if self.has_begun:
+            with suppress(TransactionAborted):
+                self._make_ready()
+            self._undo()
+        self.in_transaction = self.is_aborted = False
+        self._branch, self._modes, self.lock_timeout_s = None, "", 0.0
+
+    def _undo(self) -> None:
+        try:
+            if self.has_begun:
+                self._rollback()
+        except Exception:  # noqa: BLE001 - closing the connection rolls back as well.
+            self.close()
+        self.has_begun = False
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Run a block as a transaction, or as part of the one that is open."""
+        if self.in_transaction:
+            yield
+            return
+        self.begin()
+        try:
+            yield
+            self.commit()
+        finally:
+            self.rollback()
+
+    @property
+    def is_failed(self) -> bool:
+        """Whether the transaction can continue only after ROLLBACK TO a savepoint."""
+        return False
+
+    # The fence and two-phase commit.
+
+    def fence(self) -> int:
+        return int(self.query(f"SELECT version FROM {self._fence_table}")[0][0])
+
+    def raise_fence(self, version: int, *, wait_s: float = 1.0, evict: bool = False) -> None:
+        """Refuse maps older than `version`, once all transactions that use one have ended.
+
+        Raises `LockTimeout` if that takes longer than `wait_s`. With `evict`, clients with long
+        transactions are disconnected first. The fence is never lowered, and may have been raised
+        even after an error. It takes one request, so a frozen caller holds no lock.
+        """
+        if evict:
+            self._evict()
+        self.lock_timeout_s = max(wait_s, 0.001)
+        try:
+            self._raise_fence(version)
+        except LockTimeout as error:
+            raise LockTimeout(f"open transactions did not end in {wait_s:g} s") from error
+        finally:
+            self.lock_timeout_s = 0.0
+
+    def decision(self, transaction: str) -> bool | None:
+        """Whether the transaction committed, or None if that is undecided. For display only."""
+        sql = f"SELECT committed FROM {self._decisions} WHERE id = {self.placeholder}"
+        return next((bool(row[0]) for row in self.query(sql, (transaction,))), None)
+
+    def old_commits(self, age_s: float) -> set[str]:
+        """The ids of some commit rows that are at least `age_s` old."""
+        where = f"committed = 1 AND decided_s <= {self._now} - {age_s:f}"
+        sql = f"SELECT id FROM {self._decisions} WHERE {where} ORDER BY id LIMIT {FORGET_ROWS_MAX}"
+        return {row[0] for row in self.query(sql)}
+
+    def forget(self, transactions: Collection[str]) -> None:
+        marks = ", ".join([self.placeholder] * len(transactions))
+        with self.transaction():
+            self.lock_timeout_s = 1.0
+            self.execute(f"DELETE FROM {self._decisions} WHERE id IN ({marks})", list(transactions))
+
+    @abstractmethod
+    def install(self) -> None:
+        """Create the fence, at version 0, and the table of decisions. Safe to repeat."""
+
+    @abstractmethod
+    def is_synchronous(self) -> bool:
+        """Whether commits currently wait for a replica."""
+
+    @abstractmethod
+    def prepared(self) -> list[Branch]:
+        """The prepared transactions of this shard."""
+
+    @abstractmethod
+    def decide(self, transaction: str) -> bool:
+        """Commit an abort row unless there is a decision. Returns True if that one is to commit."""
+
+    @abstractmethod
+    def resolve(self, branch: Branch, *, commit: bool) -> None:
+        """Finish a prepared transaction. Does nothing if it is already finished."""
+
+    # What else an engine implements. These methods may raise the errors of its driver.
+
+    @abstractmethod
+    def _connect(self) -> None: ...
+
+    @abstractmethod
+    def _interrupt(self) -> None: ...
+
+    @abstractmethod
+    def _disconnect(self) -> None: ...
+
+    @abstractmethod
+    def _was_closed(self) -> bool:
+        """Whether the server has closed the idle connection, found without a round trip."""
+
+    @abstractmethod
+    def _translate(self, error: Exception) -> Exception: ...
+
+    @abstractmethod
+    def _execute(
+        self, sql: str, parameters: Parameters, version: int, *, write: bool, stream: bool
+    ) -> Result: ...
+
+    @abstractmethod
+    def _execute_many(self, sql: str, rows: list[Parameters], version: int) -> Result: ...
+
+    @abstractmethod
+    def _commit(self, last_statement: str) -> Result: ...
+
+    @abstractmethod
+    def _prepare(self, branch: Branch) -> Result: ...
+
+    @abstractmethod
+    def _rollback(self) -> None: ...
+
+    @abstractmethod
+    def _raise_fence(self, version: int) -> None: ...
+
+    @abstractmethod
+    def _evict(self) -> None: ...
+
+
+def _consequence(error: BaseException, *, had_begun: bool, commits: bool) -> BaseException:
+    """What a lost connection means for the caller. It stays `Disconnected` if a retry is safe."""
+    if not isinstance(error, Disconnected):
+        return error
+    if commits and error.may_have_run:
+        return OutcomeUnknown(
+            f"the answer was lost: {error.what}",
+            hint="Check whether it was applied before retrying.",
+        )
+    return _transaction_lost(error.what) if had_begun else error
+
+
+def _transaction_lost(why: str) -> Unavailable:
+    return Unavailable(f"the transaction was rolled back: {why}", hint=FROM_THE_BEGINNING)
+
+
+def is_readable(descriptor: int) -> bool:
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return bool(poll.poll(0))
+
+
+def pause(duration_s: float) -> None:
+    time.sleep(duration_s)  # noqa: TID251 - these sessions block, and are never simulated.

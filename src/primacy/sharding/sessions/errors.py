@@ -1,0 +1,52 @@
+"""The errors of a shard session. All engines raise the classes of `primacy.driver.exceptions`."""
+
+from primacy.driver import exceptions
+from primacy.driver.core import FROM_THE_BEGINNING
+
+
+class TransactionConflict(exceptions.Conflict, exceptions.Unavailable):
+    """Concurrent work made the transaction roll back. Running it again is safe."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(what, hint=FROM_THE_BEGINNING)
+
+
+class StaleMap(TransactionConflict):
+    """The shard refused a statement that was routed with an outdated map. Nothing was applied."""
+
+    shard = ""
+
+    def __init__(self) -> None:
+        super().__init__("the shard map has changed")
+
+
+class LockTimeout(TransactionConflict):
+    """A lock was not granted in time, or a deadlock was broken."""
+
+
+class Deadlock(LockTimeout):
+    """A transaction gave up a wait that could be part of a deadlock across shards."""
+
+
+class Disconnected(exceptions.Unavailable):
+    """The server is unreachable or no longer the primary."""
+
+    def __init__(self, what: str, *, may_have_run: bool) -> None:
+        super().__init__(what, hint="Try again, and check the shard with `primacy status`.")
+        self.may_have_run = may_have_run
+
+
+_CLASSES: dict[str, type[exceptions.Error]] = {
+    "DataError": exceptions.DataError,
+    "IntegrityError": exceptions.IntegrityError,
+    "InternalError": exceptions.InternalError,
+    "NotSupportedError": exceptions.NotSupportedError,
+    "ProgrammingError": exceptions.ProgrammingError,
+}
+
+
+def rejection(error: Exception, message: str) -> exceptions.Error:
+    """Convert another driver's error to the class that has the same name in PEP 249."""
+    matches = (_CLASSES[each.__name__] for each in type(error).mro() if each.__name__ in _CLASSES)
+    kind = next(matches, exceptions.StatementRefused)
+    return kind(message.rstrip("."), hint="The statement was not applied.")

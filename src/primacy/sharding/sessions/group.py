@@ -1,0 +1,76 @@
+"""One session for each shard of a database, and threads to use them in parallel."""
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import TypeVar
+
+from primacy.errors import OutcomeUnknown, PrimacyError, Unavailable
+from primacy.sharding.map.model import ShardMap
+from primacy.sharding.map.url import ShardedUrl
+from primacy.sharding.sessions import ShardSession, open_session
+from primacy.sharding.sessions.errors import StaleMap
+from primacy.sharding.sessions.results import Parameters
+
+A = TypeVar("A")
+T = TypeVar("T")
+
+THREADS_MAX = 32
+
+
+class SessionGroup(dict[str, ShardSession]):
+    """Maps a shard's name to its session, which is created when it is first looked up."""
+
+    def __init__(self, url: ShardedUrl, shard_map: ShardMap, timeout_s: float) -> None:
+        self.url, self.map, self.timeout_s = url, shard_map, timeout_s
+        self.settings: list[tuple[str, Parameters]] = []
+        """Shared with all sessions, so modify it in place."""
+        self._threads = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="primacy-shard")
+
+    def __missing__(self, name: str) -> ShardSession:
+        session = self[name] = self.open(name)
+        return session
+
+    def open(self, name: str) -> ShardSession:
+        """Return a further session, which the caller has to close."""
+        url = self.url.shard_url(self.map.shard(name))
+        session = open_session(url, timeout_s=self.timeout_s)
+        session.settings = self.settings
+        return session
+
+    def adopt(self, shard_map: ShardMap) -> None:
+        """Use another map, and close the sessions of shards that it has changed or removed."""
+        for name in list(self):
+            if shard_map.shards.get(name) != self.map.shards[name]:
+                self.pop(name).close()
+        self.map = shard_map
+
+    def in_parallel(self, work: Callable[[A], T], items: Sequence[A]) -> list[T]:
+        """Call `work` for items that use different sessions. All calls end before it raises."""
+        if len(items) < 2:
+            return [work(item) for item in items]
+        others = [self._threads.submit(work, item) for item in items[1:]]
+        try:
+            return [work(items[0]), *(each.result() for each in others)]
+        except BaseException as error:
+            if not isinstance(error, Exception):
+                self.interrupt()
+            wait(others)
+            raise
+
+    def interrupt(self) -> None:
+        for session in list(self.values()):
+            session.interrupt()
+
+    def close(self) -> None:
+        for session in self.values():
+            session.close()
+        self._threads.shutdown(wait=False)
+
+
+def name_shard(error: PrimacyError, shard: str) -> None:
+    """Add to an error which shard it came from, unless it is the statement's own fault."""
+    if isinstance(error, StaleMap):
+        error.shard = shard
+    elif isinstance(error, Unavailable | OutcomeUnknown):
+        error.what = f"shard {shard}: {error.what}"
+        error.args = (f"{error.what}. {error.hint}",)

@@ -1,0 +1,363 @@
+"""A shard session on MariaDB or MySQL, through PyMySQL.
+
+The fence is a row. Its check is a statement that overflows if the map is outdated. It travels in
+the same packet as the client's statement, and the server stops at the first error. A write checks
+first and keeps a shared lock on the row. A query checks afterwards and needs no lock.
+"""
+
+import math
+import re
+import socket
+import zlib
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+import pymysql
+from pymysql.constants import CLIENT
+from pymysql.cursors import Cursor, SSCursor
+
+from primacy.driver.connection import monotonic_s
+from primacy.driver.exceptions import Error, InterfaceError, ProgrammingError, Unavailable
+from primacy.sharding.sessions.base import (
+    CONNECT_TIMEOUT_S,
+    EVICT_AFTER_S,
+    ID_PATTERN,
+    Branch,
+    ShardSession,
+    is_readable,
+    pause,
+)
+from primacy.sharding.sessions.errors import Disconnected, LockTimeout, StaleMap, rejection
+from primacy.sharding.sessions.results import BATCH_ROWS, Parameters, Result, Row
+
+_OVERFLOW, _UNKNOWN_XID, _ROLLED_BACK, _UNKNOWN_THREAD = 1690, 1397, 1402, 1094
+_LOGIN_REFUSED = {1044, 1045, 1049, 1698, 3159}
+_READ_ONLY = {1290, 1836}
+_CONNECTION_LOST = {1053, 1927, 2006, 2013, 4031}
+_LOCK_FAILED = {1205, 1213, 1613, 1614}
+_TIMED_OUT = {1969, 3024}
+_ROUTER_LOCK = "primacy_router_"
+"""The prefix of the user locks by which eviction and the resolver find a client's connection."""
+_TOKEN = re.compile(
+    r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+"|`[^`]*`|(/\*[^!M].*?\*/|(?:#|--(?=\s))[^\n]*|;)|\w+|\S""",
+    re.DOTALL,
+)
+
+
+class MySqlSession(ShardSession):
+    engine = "mysql"
+    _quote_mark = "`"
+    _now = "UNIX_TIMESTAMP()"
+
+    def __init__(self, url: str, timeout_s: float) -> None:
+        super().__init__(timeout_s)
+        self._hosts, self._options = _parse(url)
+        self._format = zlib.crc32(self._options["database"].encode()) >> 1
+        """XA ids are shared by the whole server, so their format number names the database."""
+        self._locks: set[str] = set()
+        self._lock_timeout_set_s = 0.0
+        self._arriving: Any = None
+
+    def _connect(self) -> None:
+        self._connection = self._new_connection()
+        self._locks, self._lock_timeout_set_s = set(), 0.0
+
+    def _new_connection(self) -> Any:
+        host, port = self._hosts[0]
+        try:
+            connection: Any = pymysql.connect(
+                host=host,
+                port=port,
+                autocommit=True,
+                client_flag=CLIENT.MULTI_STATEMENTS | CLIENT.FOUND_ROWS,
+                connect_timeout=CONNECT_TIMEOUT_S,
+                read_timeout=CONNECT_TIMEOUT_S,
+                **self._options,
+            )
+        except (pymysql.Error, OSError) as error:
+            if isinstance(error, FileNotFoundError) or _code(error) in _LOGIN_REFUSED:
+                raise InterfaceError(str(error), hint="Check the URL and its login.") from error
+            self._hosts.append(self._hosts.pop(0))
+            raise Disconnected(str(error), may_have_run=False) from error
+        connection._read_timeout = None  # noqa: SLF001 - it was meant for the login only.
+        for name, value in (("TCP_KEEPIDLE", 5), ("TCP_KEEPINTVL", 2), ("TCP_USER_TIMEOUT", 15000)):
+            if hasattr(socket, name):
+                _socket(connection).setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+        return connection
+
+    def _disconnect(self) -> None:
+        if (result := self._connection._result) is not None:  # noqa: SLF001 - no accessor.
+            result.unbuffered_active = False  # Or PyMySQL would read the rest from a closed socket.
+        if self._arriving is not None:
+            self._arriving.connection = None
+        with suppress(pymysql.Error):
+            self._connection.close()
+
+    def _was_closed(self) -> bool:
+        return not self._connection.open or is_readable(_socket(self._connection).fileno())
+
+    def _translate(self, error: Exception) -> Exception:
+        if isinstance(error, TypeError | KeyError | ValueError):
+            return ProgrammingError(str(error), hint="Check the statement's parameters.")
+        if not isinstance(error, pymysql.Error):
+            return error
+        code, message = _code(error), str(error.args[-1])
+        if code in _CONNECTION_LOST or not self._connection.open:
+            return Disconnected(message, may_have_run=self._is_connected)
+        if code in _READ_ONLY and re.search("read.only", message):
+            return Disconnected(message, may_have_run=False)
+        return LockTimeout(message) if code in _LOCK_FAILED else rejection(error, message)
+
+    def _execute(
+        self, sql: str, parameters: Parameters, version: int, *, write: bool, stream: bool
+    ) -> Result:
+        cursor = self._connection.cursor(SSCursor if stream else Cursor)
+        text = without_terminator(cursor.mogrify(sql, parameters))
+        is_wrapped = bool(version) and (write or stream) and not self.in_transaction
+        before = self._preamble(version, begins=is_wrapped or self.in_transaction)
+        if version and not self.in_transaction:
+            text += f"\n;{'COMMIT' if is_wrapped else self._check(version)}"
+        try:
+            self._send(cursor, before, text)
+            description, count, rowid = cursor.description, cursor.rowcount, cursor.lastrowid
+            rows = cursor.fetchmany(BATCH_ROWS) if stream else cursor.fetchall()
+            if stream and len(rows) == BATCH_ROWS:
+                self._arriving = cursor
+                return Result(self._streamed(rows, self._fetch), lambda: description)
+            self._skip(cursor)
+        except (pymysql.Error, StaleMap):
+            if is_wrapped:
+                self._end_wrapper()
+            raise
+        return Result(iter(rows), lambda: description, -1 if stream else count, rowid)
+
+    def _fetch(self) -> Sequence[Row]:
+        try:
+            rows: Sequence[Row] = self._arriving.fetchmany(BATCH_ROWS)
+        except pymysql.Error:
+            if not self.has_begun:
+                self._end_wrapper()
+            raise
+        if not rows:
+            self._skip(self._arriving)
+        return rows
+
+    def _end_wrapper(self) -> None:
+        """Roll back the transaction around a failed statement, whose COMMIT was not run."""
+        with suppress(pymysql.Error):
+            self._connection.rollback()
+
+    def _preamble(self, version: int, *, begins: bool) -> list[str]:
+        statements = []
+        if self.lock_timeout_s != self._lock_timeout_set_s:
+            self._lock_timeout_set_s = self.lock_timeout_s
+            limit = math.ceil(self.lock_timeout_s) or "DEFAULT"
+            statements.append(f"SET innodb_lock_wait_timeout={limit}, lock_wait_timeout={limit}")
+        if not begins or self.has_begun:
+            return statements
+        names = {str(self._connection.thread_id())} if version else set()
+        if self._branch is not None:
+            names.add(f"{self._branch.coordinator}_{self._format}")
+        statements += [f"DO GET_LOCK('{_ROUTER_LOCK}{name}', 0)" for name in names - self._locks]
+        self._locks |= names
+        if self._modes:
+            statements.append(f"SET TRANSACTION {self._modes}")
+        statements.append(f"XA START {self._xid(self._branch)}" if self._branch else "BEGIN")
+        if version:
+            statements.append(f"{self._check(version)} LOCK IN SHARE MODE")
+        return statements
+
+    def _check(self, version: int) -> str:
+        return f"SELECT ~0+(version>{version:d}) INTO @_primacy FROM {self._fence_table} WHERE id=1"
+
+    def _send(self, cursor: Any, before: list[str], text: str) -> None:
+        """Send everything in one packet, and advance to the result of `text`."""
+        had_begun, self.has_begun = self.has_begun, self.in_transaction
+        if not before:
+            cursor.execute(text)
+            return
+        try:
+            cursor.execute(";".join([*before, text]))
+            self._skip(cursor, len(before) - 1)
+        except pymysql.Error:
+            if not had_begun:  # The transaction must not continue without its fence check.
+                self._undo()
+            raise
+        cursor.nextset()
+
+    def _skip(self, cursor: Any, count: float = math.inf) -> None:
+        """Pass over the results of statements that the session has added."""
+        try:
+            while count and cursor.nextset():
+                count -= 1
+        except pymysql.Error as error:
+            if _code(error) == _OVERFLOW:
+                raise StaleMap from None
+            raise
+
+    def _execute_many(self, sql: str, rows: list[Parameters], version: int) -> Result:
+        cursor = self._connection.cursor()
+        if before := self._preamble(version, begins=True):
+            self._send(cursor, before, "DO 0")
+        cursor.executemany(sql, rows)
+        return Result(iter(()), rowcount=cursor.rowcount)
+
+    def _run(self, *statements: str) -> Result:
+        cursor = self._connection.cursor()
+        cursor.execute(";".join(filter(None, statements)))
+        self._skip(cursor)
+        return Result(iter(()))
+
+    def _xid(self, branch: Branch) -> str:
+        return f"'primacy:{branch.id}:', '{branch.decider}', {self._format}"
+
+    def _commit(self, last_statement: str) -> Result:
+        if self._branch is None:
+            return self._run(last_statement, "COMMIT")
+        xid = self._xid(self._branch)
+        return self._run(last_statement, f"XA END {xid}", f"XA COMMIT {xid} ONE PHASE")
+
+    def _prepare(self, branch: Branch) -> Result:
+        return self._run(f"XA END {self._xid(branch)}", f"XA PREPARE {self._xid(branch)}")
+
+    def _rollback(self) -> None:
+        if self._branch is None:
+            self._connection.rollback()
+            return
+        with suppress(pymysql.OperationalError):  # A deadlock has ended it already.
+            self._run(f"XA END {self._xid(self._branch)}")
+        self._run(f"XA ROLLBACK {self._xid(self._branch)}")
+
+    def _raise_fence(self, version: int) -> None:
+        limit_s, table = self.lock_timeout_s, self._fence_table
+        deadline_s = monotonic_s() + limit_s
+        sql = (  # Lock timeouts are whole seconds. Each server reads one of the two comments.
+            f"/*M! SET STATEMENT max_statement_time={limit_s:f} FOR */"
+            f" SELECT /*+ MAX_EXECUTION_TIME({math.ceil(limit_s * 1000)}) */ version"
+            f" FROM {table} WHERE id = 1 FOR UPDATE;"
+            f" UPDATE {table} SET version = GREATEST(version, {version:d}) WHERE id = 1"
+        )
+        try:
+            self.query(sql if self.in_transaction else f"BEGIN; {sql}; COMMIT")
+        except Error as error:
+            if self._is_connected and not self.in_transaction:
+                self._end_wrapper()
+            if _code(error.__cause__) in _TIMED_OUT:
+                raise LockTimeout(error.what) from error
+            raise
+        waiting = set(self.prepared())  # These can lose their shared locks, as in a failover.
+        while waiting:
+            if monotonic_s() > deadline_s:
+                raise LockTimeout("a transaction is prepared")
+            pause(0.002)
+            waiting &= set(self.prepared())
+
+    def _evict(self) -> None:
+        """Open transactions are not visible without privileges, so idle routers reconnect too."""
+        for (thread,) in self.query(
+            "SELECT id FROM information_schema.processlist WHERE id <> CONNECTION_ID()"
+            f" AND db = DATABASE() AND time >= {EVICT_AFTER_S}"
+            " AND COALESCE(state, '') NOT REGEXP 'semi-sync|commit'"
+            f" AND IS_USED_LOCK(CONCAT('{_ROUTER_LOCK}', id)) = id"
+        ):
+            self._kill(thread)
+
+    def _kill(self, thread: int) -> None:
+        try:
+            self.execute(f"KILL {thread:d}")
+        except Error as error:
+            if _code(error.__cause__) != _UNKNOWN_THREAD:
+                raise
+
+    def install(self) -> None:
+        self.query(
+            f"CREATE TABLE IF NOT EXISTS {self._fence_table}"
+            " (id int PRIMARY KEY, version bigint NOT NULL) ENGINE=InnoDB"
+        )
+        self.query(f"INSERT IGNORE INTO {self._fence_table} VALUES (1, 0)")
+        self.query(
+            f"CREATE TABLE IF NOT EXISTS {self._decisions} (id char(32) CHARSET ascii PRIMARY KEY,"
+            " committed tinyint NOT NULL, decided_s bigint NOT NULL) ENGINE=InnoDB"
+        )
+        self.prepared()  # On MySQL this needs XA_RECOVER_ADMIN.
+
+    def is_synchronous(self) -> bool:
+        names = "'Rpl_semi_sync_master_status', 'Rpl_semi_sync_source_status'"
+        rows = self.query(f"SHOW GLOBAL STATUS WHERE Variable_name IN ({names})")
+        return any(value == "ON" for _, value in rows)
+
+    def prepared(self) -> list[Branch]:
+        names = [row[3] for row in self.query("XA RECOVER") if row[0] == self._format]
+        texts = (each if isinstance(each, str) else each.decode("latin-1") for each in names)
+        matches = (re.fullmatch(rf"primacy:({ID_PATTERN}):([\w-]+)", each) for each in texts)
+        return [Branch(*each.groups()) for each in matches if each]
+
+    def decide(self, transaction: str) -> bool:
+        # It writes in either case, so its commit waits until a replica has the decision.
+        self.query(
+            f"INSERT INTO {self._decisions} VALUES (%s, 0, {self._now})"
+            f" ON DUPLICATE KEY UPDATE decided_s = GREATEST(decided_s + 1, {self._now})",
+            (transaction,),
+        )
+        return self.decision(transaction) is not False  # Only commit rows are ever deleted.
+
+    def resolve(self, branch: Branch, *, commit: bool) -> None:
+        sql = f"XA {'COMMIT' if commit else 'ROLLBACK'} {self._xid(branch)}"
+        try:
+            self._call(lambda: self._run(sql), commits=False)
+        except Error as error:
+            code = _code(error.__cause__)
+            if code not in (_UNKNOWN_XID, _ROLLED_BACK):  # The latter if it changed no rows.
+                raise
+            if code == _UNKNOWN_XID and branch in self.prepared():
+                # MariaDB lets nobody else finish it while its coordinator is connected.
+                lock = f"{_ROUTER_LOCK}{branch.coordinator}_{self._format}"
+                if thread := self.query("SELECT IS_USED_LOCK(%s)", (lock,))[0][0]:
+                    self._kill(thread)
+                raise Unavailable("its client is being disconnected", hint="Try again.") from error
+
+    def _interrupt(self) -> None:
+        """Disconnect, because KILL QUERY could end a commit's wait for replicas."""
+        with suppress(OSError):
+            if self._is_connected and self._connection.open:
+                _socket(self._connection).shutdown(socket.SHUT_RDWR)
+
+
+def without_terminator(sql: str) -> str:
+    """Remove a final semicolon and the comments around it, so that more statements can follow."""
+    if ";" not in sql:
+        return sql
+    return sql[: max((each.end() for each in _TOKEN.finditer(sql) if not each[1]), default=0)]
+
+
+def _code(error: BaseException | None) -> object:
+    return error.args[0] if isinstance(error, pymysql.Error) and error.args else None
+
+
+def _socket(connection: Any) -> socket.socket:
+    found: socket.socket = connection._sock  # noqa: SLF001 - PyMySQL has no accessor.
+    return found
+
+
+def _parse(url: str) -> tuple[list[tuple[str, int]], dict[str, Any]]:
+    """Return the hosts of a URL, and PyMySQL's other arguments."""
+    invalid = InterfaceError(
+        "the shard's URL is not valid",
+        hint="Write mysql://USER@HOST:PORT,HOST:PORT/DATABASE; options: ssl_ca, ssl_cert, ssl_key.",
+    )
+    parts = re.fullmatch(r"\w+://(?:([^/:]*)(?::([^/]*))?@)?([^/]+)/([^?]+)(?:\?(.*))?", url)
+    if parts is None:
+        raise invalid
+    user, password, places, database, query = parts.groups("")
+    tls = {key.removeprefix("ssl_"): value for key, value in parse_qsl(query)}
+    if tls.keys() - {"ca", "cert", "key"}:
+        raise invalid
+    try:
+        addresses = [urlsplit(f"//{each}") for each in places.split(",")]
+        hosts = [(each.hostname or "", each.port or 3306) for each in addresses]
+    except ValueError:
+        raise invalid from None
+    login = {"user": unquote(user), "password": unquote(password).encode()}
+    return hosts, {**login, "database": unquote(database), "ssl": tls or None}

@@ -1,0 +1,102 @@
+"""The result of a statement on one shard, which may still be arriving."""
+
+import pickle
+import tempfile
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from typing import IO, Any
+
+import msgspec
+
+from primacy.driver.exceptions import Error, Unavailable
+
+Row = tuple[Any, ...]
+Parameters = Sequence[Any] | Mapping[str, Any] | None
+Description = Sequence[Sequence[Any]]
+
+BATCH_ROWS = 1000
+SPOOL_MEMORY_BYTES = 1 << 20
+
+
+class Result(msgspec.Struct):
+    rows: Iterator[Row]
+    describe: Callable[[], Description | None] = lambda: None
+    """Builds the description, which most callers never ask for."""
+    rowcount: int = -1
+    lastrowid: int | None = None
+
+    @property
+    def description(self) -> Description | None:
+        return self.describe()
+
+    def close(self) -> None:
+        """Discard the rows that have not been read."""
+        if isinstance(self.rows, Generator):
+            self.rows.close()
+
+
+class Stream:
+    """Reads a result in batches, and can move the rest to a file to free the connection."""
+
+    def __init__(self, fetch: Callable[[], Sequence[Row]], abandon: Callable[[], None]) -> None:
+        """`fetch` returns no rows at the end. `abandon` is called if the end is not wanted."""
+        self._fetch, self._abandon = fetch, abandon
+        self._is_arriving = True
+        self._is_wanted = True
+        self._spool: IO[bytes] | None = None
+        self._error: Error | None = None
+
+    def rows(self, first: Sequence[Row]) -> Iterator[Row]:
+        rows = self._generate(first)
+        next(rows)  # A generator that has not started would not run its `finally`.
+        return rows
+
+    def _generate(self, batch: Sequence[Row]) -> Iterator[Row]:
+        try:
+            yield ()
+            while batch:
+                yield from batch
+                batch = self._next_batch()
+        finally:
+            self._is_wanted = False
+            if self._spool is not None:
+                self._spool.close()
+
+    def _next_batch(self) -> Sequence[Row]:
+        if self._error is not None:
+            raise self._error
+        if self._spool is not None:
+            spooled: Sequence[Row] = pickle.load(self._spool)
+            return spooled
+        return self._receive()
+
+    def _receive(self) -> Sequence[Row]:
+        self._is_arriving = False
+        batch = self._fetch()
+        self._is_arriving = bool(batch)
+        return batch
+
+    def cut(self) -> None:
+        """Note that the connection has been closed."""
+        if self._is_arriving:
+            self._is_arriving, self._error = False, _rows_lost()
+
+    @property
+    def is_wanted(self) -> bool:
+        return self._is_wanted
+
+    def free_connection(self) -> None:
+        if not self._is_arriving:
+            return
+        if not self._is_wanted:
+            self._abandon()
+            return
+        self._spool = spool = tempfile.SpooledTemporaryFile(SPOOL_MEMORY_BYTES)  # noqa: SIM115 - closed with the rows.
+        self._error = _rows_lost()  # Until all of them are in the file.
+        while self._is_arriving:
+            pickle.dump(self._receive(), spool)
+        spool.seek(0)
+        self._error = None
+
+
+def _rows_lost() -> Unavailable:
+    return Unavailable("the rest of the rows cannot be read", hint="Run the query again.")

@@ -1,0 +1,156 @@
+"""A shard session on the SQLite engine, whose server implements the fence and PREPARE itself.
+
+The driver follows failovers and classifies errors, so little is left to do here.
+"""
+
+import re
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from primacy.driver.connection import monotonic_s, nonce
+from primacy.driver.core import Asked, Core
+from primacy.driver.exceptions import Conflict, Error, StatementRefused
+from primacy.driver.parameters import parameters_of
+from primacy.driver.sockets import BlockingRunner
+from primacy.driver.target import target_of
+from primacy.sharding.sessions.base import ID_PATTERN, Branch, ShardSession
+from primacy.sharding.sessions.errors import LockTimeout, StaleMap, TransactionConflict
+from primacy.sharding.sessions.results import Description, Parameters, Result, Row
+from primacy.sqlwire import shards
+from primacy.sqlwire.protocol import Access, Cancel, Done, Statement, frame_of
+
+_NONE, _WRITE = Access.NONE, Access.WRITE
+
+
+class SqliteSession(ShardSession):
+    engine = "sqlite"
+    placeholder = "?"
+    _now = "unixepoch()"
+
+    def __init__(self, url: str, timeout_s: float) -> None:
+        super().__init__(timeout_s)
+        self._target = target_of(url, timeout_s=timeout_s, connect_timeout_s=timeout_s)
+        self._cursor = 0
+
+    def _connect(self) -> None:
+        self._runner = BlockingRunner()
+        self._core = Core(self._target, now_s=monotonic_s, nonce=nonce)
+
+    def _disconnect(self) -> None:
+        self._runner.close()
+
+    def _was_closed(self) -> bool:
+        return False  # The driver checks before it sends.
+
+    def _translate(self, error: Exception) -> Exception:
+        self.is_aborted |= self.has_begun and not self._core.is_in_transaction
+        self.has_begun = self._core.is_in_transaction
+        self._core.forget_abort()
+        if isinstance(error, Error) and error.sqlite_errorname == shards.STALE_MAP:
+            return StaleMap()
+        if isinstance(error, Error) and error.sqlite_errorname == shards.LOCK_TIMEOUT:
+            return LockTimeout(error.what)
+        return TransactionConflict(error.what) if isinstance(error, Conflict) else error
+
+    def _execute(
+        self,
+        sql: str,
+        parameters: Any,
+        version: int,
+        *,
+        write: bool,
+        stream: bool,  # noqa: ARG002 - the server always sends pages.
+    ) -> Result:
+        row = [] if parameters is None else parameters_of(parameters, sql)
+        return self._run(Statement(sql, [row]), version, write=write)
+
+    def _execute_many(self, sql: str, rows: list[Any], version: int) -> Result:
+        statement = Statement(sql, [parameters_of(row, sql) for row in rows])
+        return self._run(statement, version, write=True)
+
+    def _run(self, statement: Statement, version: int, *, write: bool) -> Result:
+        statements, begin, core = [statement], _NONE, self._core
+        if not self.has_begun:
+            if version or self.lock_timeout_s:
+                fence = Statement(shards.FENCE, [[version, int(self.lock_timeout_s * 1000)]])
+                statements = [fence, statement]
+            if self.in_transaction:
+                begin = _WRITE
+        core.token = ""  # The primary has every commit, so there is nothing to wait for.
+        done = self._runner.run(core.run(Asked(statements, begin, not write)))
+        self.has_begun, self._cursor = done.is_in_transaction, done.cursor
+        rows = self._streamed(done.rows, self._fetch) if done.cursor else iter(done.rows)
+        count = done.rows_affected if write else -1
+        return Result(rows, partial(_description, done), count, core.state.last_rowid)
+
+    def _fetch(self) -> Sequence[Row]:
+        if not self._cursor:
+            return []
+        done = self._runner.run(self._core.fetch(self._cursor, generation=self._core.generation))
+        self._cursor = done.cursor
+        return done.rows
+
+    def _abandon(self, fetch: object) -> None:
+        """The server closes its cursor at the next request."""
+
+    def _commit(self, last_statement: str) -> Result:
+        if last_statement:
+            self._run(Statement(last_statement, [[]]), 0, write=True)
+        self._runner.run(self._core.end(is_commit=True))
+        return Result(iter(()))
+
+    def _prepare(self, branch: Branch) -> Result:
+        return self._run(Statement(shards.PREPARE, [[":".join(branch)]]), 0, write=True)
+
+    def _rollback(self) -> None:
+        self._runner.run(self._core.end(is_commit=False))
+
+    def _raise_fence(self, version: int) -> None:
+        self.execute(f"UPDATE {self._fence_table} SET version = max(version, ?)", (version,))
+
+    def _evict(self) -> None:
+        """The server rolls back idle transactions by itself."""
+
+    def install(self) -> None:
+        self.is_synchronous()  # Fails unless all nodes support sharding.
+        with self.transaction():
+            self.execute(
+                f"CREATE TABLE IF NOT EXISTS {self._fence_table}"
+                " (id INTEGER PRIMARY KEY, version INTEGER NOT NULL)"
+            )
+            self.execute(f"INSERT OR IGNORE INTO {self._fence_table} VALUES (1, 0)")
+            self.execute(
+                f"CREATE TABLE IF NOT EXISTS {self._decisions} (id TEXT PRIMARY KEY,"
+                " committed INTEGER NOT NULL, decided_s INTEGER NOT NULL) WITHOUT ROWID"
+            )
+
+    def is_synchronous(self) -> bool:
+        return bool(self.query(shards.ACKS)[0][0])
+
+    def prepared(self) -> list[Branch]:
+        try:
+            rows = self.query(f"SELECT DISTINCT id FROM {shards.PREPARED_TABLE}")
+        except StatementRefused as error:
+            if "no such table" not in error.what:
+                raise
+            return []
+        matches = (re.fullmatch(f"({ID_PATTERN}):(.+)", name) for (name,) in rows)
+        return [Branch(*each.groups()) for each in matches if each]
+
+    def decide(self, transaction: str) -> bool:
+        return bool(self.query(shards.ABORT, (transaction,))[0][0])
+
+    def resolve(self, branch: Branch, *, commit: bool) -> None:
+        name: Parameters = (":".join(branch),)
+        self.query(shards.COMMIT if commit else shards.ROLLBACK, name)
+
+    def _interrupt(self) -> None:
+        if self._is_connected and (number := self._core.outstanding):
+            self._runner.send_aside(frame_of(Cancel(number)))
+
+
+def _description(done: Done) -> Description | None:
+    if done.columns is None:
+        return None
+    return tuple((name, None, None, None, None, None, None) for name in done.columns)

@@ -1,0 +1,27 @@
+"""The directives and tables with which a SQLite server acts as a shard.
+
+A directive is the first statement of a `Run`. It is not SQL, so a server of an older release
+refuses it. See docs/protocols/two-phase-commit.md.
+"""
+
+DIRECTIVE = "PRIMACY "
+FENCE = "PRIMACY FENCE"
+"""Takes a map version and a lock timeout in milliseconds, for the request's other statements.
+Zero disables either."""
+PREPARE = "PRIMACY PREPARE"
+COMMIT = "PRIMACY COMMIT"
+ROLLBACK = "PRIMACY ROLLBACK"
+ABORT = "PRIMACY ABORT"
+"""Records an abort unless there is a decision, and returns the decision."""
+ACKS = "PRIMACY ACKS"
+"""Returns the number of replicas for which a commit waits."""
+
+STALE_MAP = "PRIMACY_STALE_MAP"
+LOCK_TIMEOUT = "PRIMACY_LOCK_TIMEOUT"
+
+PREFIX = "_primacy_shard_"
+"""Clients may create and use objects with this prefix."""
+FENCE_TABLE = f"{PREFIX}fence"
+DECISIONS_TABLE = f"{PREFIX}decisions"
+PREPARED_TABLE = "_primacy_prepared"
+"""Only the server writes it, and clients can read only its column `id`."""

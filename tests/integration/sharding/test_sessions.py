@@ -1,0 +1,187 @@
+"""The contract of a shard session, on a real cluster of each engine."""
+
+import secrets
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from tests import servers
+from tests.integration.sharding.polling import until
+
+import primacy
+from primacy.driver.exceptions import Error, IntegrityError, Unavailable
+from primacy.sharding.sessions import Branch, LockTimeout, StaleMap, open_session
+
+pytestmark = pytest.mark.integration
+ENGINES = [
+    "sqlite",
+    pytest.param("postgresql", marks=pytest.mark.servers),
+    pytest.param("mariadb", marks=pytest.mark.servers),
+    pytest.param("mysql", marks=[pytest.mark.servers, pytest.mark.soak]),
+]
+ADD = "UPDATE t SET n = n + 1 WHERE id = 1"
+READ = "SELECT n FROM t WHERE id = 1"
+
+
+@pytest.fixture(scope="module", params=ENGINES)
+def cluster(request):
+    settings = {"cluster": {"lease_ttl_s": 8}}
+    if request.param == "mysql":
+        settings["mysql"] = {"server": servers.program("mysql", "mysqld")}
+    with primacy.local_cluster(engine=request.param, settings=settings, partitions=False) as made:
+        with open_session(made.url) as session:
+            session.install()
+            session.install()
+            session.raise_fence(1, wait_s=30)
+            session.execute("CREATE TABLE t (id int PRIMARY KEY, n int)")
+            insert = f"INSERT INTO t VALUES ({session.placeholder}, 0)"
+            assert session.executemany(insert, [(n,) for n in range(100)]).rowcount == 100
+        yield made
+
+
+@pytest.fixture
+def client(cluster):
+    with open_session(cluster.url, timeout_s=90) as session:
+        session.execute("UPDATE t SET n = 0")
+        yield session
+
+
+@pytest.fixture
+def other(cluster):
+    with open_session(cluster.url, timeout_s=90) as session:
+        yield session
+
+
+def prepare(session, sql=ADD):
+    branch, version = Branch(secrets.token_hex(16), "s1"), session.fence()
+    session.begin(branch)
+    session.execute(sql, version=version)
+    session.prepare()
+    return branch
+
+
+def resolve(session, branch, *, commit):
+    def attempt():
+        try:
+            session.resolve(branch, commit=commit)
+        except Unavailable:
+            return False
+        return True
+
+    until(attempt)
+
+
+@pytest.mark.parametrize(
+    ("sql", "write", "stream"),
+    [
+        (ADD, True, False),
+        (f"/* a; */ {ADD}; -- b", True, False),
+        (READ, False, False),
+        (READ, False, True),
+        ("SELECT count(*) FROM t", False, False),
+        (f"EXPLAIN {READ}", False, False),
+        (f"WITH RECURSIVE w AS ({READ}) SELECT ';' FROM w;", False, False),
+    ],
+)
+def test_shard_refuses_an_outdated_map(client, other, sql, write, stream):
+    version = client.fence()
+    for _ in range(12):  # Enough for the statement to be prepared and its plan cached.
+        client.execute(sql, version=version, write=write, stream=stream)
+    other.raise_fence(version + 1, wait_s=30)
+    other.raise_fence(version, wait_s=30)
+    with pytest.raises(StaleMap):
+        client.execute(sql, version=version, write=write, stream=stream)
+    with pytest.raises(StaleMap), client.transaction():
+        client.execute(sql, version=version, write=write, stream=stream)
+    client.execute(sql, version=version + 1, write=write, stream=stream)
+    assert other.query(READ) == [(13 * write,)]
+
+
+def test_fence_waits_for_open_transactions(client, other):
+    version = client.fence()
+    with client.transaction():
+        client.execute(ADD, version=version)
+        with pytest.raises(LockTimeout):
+            other.raise_fence(version + 1, wait_s=0.05)
+    assert other.fence() == version
+
+
+@pytest.mark.soak
+def test_eviction_ends_a_frozen_transaction(client, other):
+    version = client.fence()
+    client.begin()
+    client.execute(ADD, version=version)
+    with pytest.raises(LockTimeout):
+        other.raise_fence(version + 1, wait_s=3)
+    other.raise_fence(version + 1, wait_s=20, evict=True)
+    with pytest.raises(Error):
+        client.commit()
+    assert client.query(READ) == [(0,)]
+
+
+def test_failed_statement_leaves_no_lock(client, other):
+    version = client.fence()
+    with pytest.raises(IntegrityError):
+        client.execute("INSERT INTO t VALUES (1, 1)", version=version)
+    other.raise_fence(version + 1, wait_s=30)
+
+
+def test_stream_survives_another_statement_and_can_be_dropped(client):
+    options = {"version": client.fence(), "write": False, "stream": True}
+    sql = "SELECT a.id * 100 + b.id AS x FROM t a, t b ORDER BY 1"
+    result = client.execute(sql, **options)
+    assert client.query(READ) == [(0,)]
+    assert list(result.rows) == [(n,) for n in range(10_000)]
+    client.execute(sql, **options).close()
+    empty = client.execute(f"{sql} LIMIT 0", **options)
+    assert (empty.description[0][0], result.description[0][0], list(empty.rows)) == ("x", "x", [])
+
+
+def test_first_decision_wins(client, other):
+    committed, aborted = secrets.token_hex(16), secrets.token_hex(16)
+    assert client.is_synchronous()
+    assert not other.decide(aborted)
+    client.begin()
+    client.execute(ADD)
+    with pytest.raises(IntegrityError):
+        client.commit(aborted)
+    client.begin()
+    client.execute(ADD)
+    client.commit(committed)
+    assert other.decide(committed)
+    assert other.query(READ) == [(1,)]
+    other.forget(other.old_commits(-60))
+    assert (other.decision(committed), other.decision(aborted)) == (None, False)
+
+
+@pytest.mark.parametrize("commit", [True, False])
+def test_prepared_write_is_invisible_and_holds_back_others(cluster, client, other, commit):
+    branch = prepare(client)
+    with open_session(cluster.url) as waiter, ThreadPoolExecutor() as pool:
+        doubled = pool.submit(waiter.execute, "UPDATE t SET n = n * 2 WHERE id = 1")
+        assert not other.decide(secrets.token_hex(16))
+        assert (other.prepared(), other.query(READ)) == ([branch], [(0,)])
+        resolve(other, branch, commit=commit)
+        doubled.result()
+    client.resolve(branch, commit=commit)
+    assert (other.prepared(), other.query(READ)) == ([], [(2 * commit,)])
+
+
+def test_prepared_transaction_without_changes_can_be_committed(client, other):
+    resolve(other, prepare(client, "UPDATE t SET n = 1 WHERE id = -1"), commit=True)
+    assert other.prepared() == []
+
+
+@pytest.mark.parametrize(
+    "fault", ["kill", *(pytest.param(f, marks=pytest.mark.soak) for f in ("freeze", "switchover"))]
+)
+def test_prepared_transaction_survives_failover_and_rejoin(cluster, client, other, fault):
+    branch, old = prepare(client), cluster.primary
+    getattr(cluster, fault)()
+    assert (other.prepared(), other.query(READ)) == ([branch], [(0,)])
+    with pytest.raises(LockTimeout):
+        other.raise_fence(other.fence() + 1, wait_s=0.05)
+    resolve(other, branch, commit=True)
+    cluster.heal(wait=False)
+    cluster.start()
+    cluster.switchover(old)
+    assert (client.prepared(), client.query(READ)) == ([], [(1,)])
