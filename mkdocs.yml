@@ -36,6 +36,7 @@ nav:
       - guides/containers.md
       - guides/adopting.md
       - guides/haproxy.md
+      - guides/multi-primary.md
       - guides/cascading.md
   - Engines:
       - engines/sqlite.md

@@ -205,3 +205,30 @@ groups:
         annotations:
           summary: "a certificate of {{ $labels.node }} expires within 30 days"
           runbook: docs/runbooks/PrimacyCertificateExpires.md
+      - alert: PrimacyLinkStopped
+        expr: >-
+          primacy_link_state{state="stopped"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "the link from {{ $labels.link }} has stopped"
+          runbook: docs/runbooks/PrimacyLinkStopped.md
+      - alert: PrimacyLinkDown
+        expr: >-
+          sum by (cluster, link) (primacy_link_state{state=~"connecting|unreachable|paused|unknown"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the link from {{ $labels.link }} is down or paused"
+          runbook: docs/runbooks/PrimacyLinkDown.md
+      - alert: PrimacyLinkLags
+        expr: >-
+          primacy_link_lag_seconds > 60 and ignoring (state) primacy_link_state{state="running"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the link from {{ $labels.link }} is more than a minute behind"
+          runbook: docs/runbooks/PrimacyLinkLags.md

@@ -38,6 +38,7 @@ SECTIONS = {
         "service": "service",
         "config": "config",
         "node": "node",
+        "link": "link",
         "certs": "certs",
         "user": "user",
     },

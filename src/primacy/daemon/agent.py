@@ -126,7 +126,7 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
         keeper = RouterSupervisor(parts)
         nodes.on_change.append(lambda: tasks.create_task(keeper.check_adopted()))
         tasks.create_task(keeper.run(), name="router-keeper")
-        tasks.create_task(supervise_services(parts), name="services")
+        tasks.create_task(supervise_services(parts, store), name="services")
         if parts.node in parts.config.data_nodes:
             await _finish_adoption(parts, store)
             await restored.load_keys(parts, store)

@@ -14,11 +14,12 @@ from contextlib import closing
 
 from primacy.config.changes import digest
 from primacy.config.loader import environment
+from primacy.coordination.api import Store
 from primacy.daemon.components import Components
 from primacy.daemon.router_supervisor import SOURCES
 from primacy.daemon.services import PROGRAM, SERVICES, Service
 from primacy.errors import PrimacyError
-from primacy.model import Address
+from primacy.model import Address, Revision
 from primacy.net.network import BACKLOG
 from primacy.runtime.processes import ProcessName, arguments_of, find_processes, reap, watch
 from primacy.runtime.spawn import Launch, launch
@@ -29,14 +30,14 @@ RESTART_MAX_S = 30.0
 STOP_WITHIN_S = 10.0
 
 
-async def supervise_services(parts: Components) -> None:
-    """Supervise all services of this node until cancelled."""
+async def supervise_services(parts: Components, store: Store | None = None) -> None:
+    """Supervise all services of this node until cancelled. Those with a `key` need `store`."""
     prefix = _command(parts)[1:]
     found = await asyncio.to_thread(find_processes, lambda words: words[1:-2] == prefix)
     async with asyncio.TaskGroup() as tasks:
         for name, service in SERVICES.items():
             running = [each for each in found if arguments_of(each.pid)[-2:-1] == [name]]
-            tasks.create_task(_Supervisor(parts, name, service).run(running), name=name)
+            tasks.create_task(_Supervisor(parts, name, service).run(running, store), name=name)
 
 
 def _command(parts: Components) -> list[str]:
@@ -49,18 +50,23 @@ class _Supervisor:
         config, node = parts.config, parts.config.node(parts.node)
         self._is_enabled = service.is_enabled(config, parts.node)
         self._is_on_demand = service.is_on_demand
+        self._key = service.key
         self._address = None
         if self._is_enabled and service.port is not None:
             self._address = Address(node.listen or node.host, service.port(config, parts.node))
         settings = config.model_dump_json(include={"tls", *service.sections})
         self._digest = digest(f"{config.cluster.id}{self._address}{settings}")
 
-    async def run(self, running: list[ProcessName]) -> None:
+    async def run(self, running: list[ProcessName], store: Store | None) -> None:
         for process in running:
             is_current = self._is_enabled and arguments_of(process.pid)[-1:] == [self._digest]
             await self._wait(process.pid, started=process.started, stop=not is_current)
         clock, delay_s, reported = self._parts.clock, RESTART_MIN_S, ""
         while self._is_enabled:
+            if self._key:
+                if store is None:
+                    return
+                await self._wait_for_key(store)
             began_s = clock.now_s()
             try:
                 await self._wait(await self._start())
@@ -74,6 +80,19 @@ class _Supervisor:
                 delay_s = RESTART_MIN_S
             await clock.sleep(delay_s)
             delay_s = min(2 * delay_s, RESTART_MAX_S)
+
+    async def _wait_for_key(self, store: Store) -> None:
+        while True:
+            try:
+                if (found := await store.range(self._key)).items:
+                    return
+                following = Revision(found.revision + 1)
+                async with store.watch(self._key, from_revision=following) as batches:
+                    async for batch in batches:
+                        if batch.changes:
+                            break
+            except PrimacyError:  # Other tasks report the store.
+                await self._parts.clock.sleep(RESTART_MIN_S)
 
     async def _start(self) -> int:
         if self._address is None:

@@ -23,6 +23,7 @@ from primacy.daemon.config_sync import adopted_node_changes
 from primacy.daemon.lifecycle import event_sink, until_signal
 from primacy.errors import PrimacyError
 from primacy.model import NodeId
+from primacy.replication.records import SITE_KEY
 from primacy.runtime import loops
 from primacy.telemetry import Event
 
@@ -43,6 +44,8 @@ class Service:
     then gets the listening socket; otherwise it gets None and is started at once."""
     is_on_demand: bool = True
     """If false, a service with a port starts without waiting for a connection."""
+    key: str = ""
+    """If set, the process is not started until this key exists in the store."""
 
 
 SERVICES: dict[str, Service] = {
@@ -65,6 +68,12 @@ SERVICES: dict[str, Service] = {
         is_enabled=lambda config, _: config.serves_http,
         sections=("sqlite",),
         port=lambda config, node: config.node(node).http_port,
+    ),
+    "links": Service(
+        module="primacy.daemon.links.service",
+        is_enabled=lambda config, node: node in config.data_nodes,
+        sections=("conflicts",),
+        key=SITE_KEY,
     ),
 }
 

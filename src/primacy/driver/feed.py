@@ -4,7 +4,7 @@ import re
 import time
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from typing import Any, Literal, Self, assert_never
+from typing import Any, Literal, Self, assert_never, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -20,13 +20,26 @@ from primacy.driver.exceptions import (
 from primacy.engines.sqlite.storage import images
 from primacy.engines.sqlite.storage.images import TableMap, Value
 from primacy.errors import Rejected
-from primacy.sqlwire.feed import NOW, OLDEST, READ, Gap, Page, Piece, Request, parse_position
+from primacy.sqlwire.feed import (
+    NOW,
+    OLDEST,
+    READ,
+    Batch,
+    Blocked,
+    Gap,
+    Page,
+    Piece,
+    Request,
+    parse_position,
+)
 
 WAIT_S = 1.0
 RETRY_PAUSE_S = 0.2
 
 _INTERNAL_SQL = re.compile(r'(?:[A-Z]+ )+"?_primacy_')
-_ANSWERS: "msgspec.msgpack.Decoder[Page | Gap]" = msgspec.msgpack.Decoder(Page | Gap)
+_ANSWERS: "msgspec.msgpack.Decoder[Page | Batch | Blocked | Gap]" = msgspec.msgpack.Decoder(
+    Page | Batch | Blocked | Gap
+)
 
 
 class PositionPurged(Conflict):
@@ -170,7 +183,12 @@ def changes(
 
 
 def read_page(connection: Connection, request: Request) -> Page:
-    """Fetch one page of undecoded changes. The connection must not be in a transaction."""
+    """Fetch one page of undecoded changes, for a request that names no site."""
+    return cast("Page", ask_feed(connection, request))
+
+
+def ask_feed(connection: Connection, request: Request) -> Page | Batch | Blocked:
+    """The connection must not be in a transaction."""
     connection.token = ""  # The request's position is checked instead.
     try:
         (answer,) = connection.execute(READ, (images.encode(request),)).fetchone()
@@ -180,7 +198,7 @@ def read_page(connection: Connection, request: Request) -> Page:
         what = "the server's release has no change feed"
         raise NotSupportedError(what, hint="Upgrade the cluster.") from None
     page = _ANSWERS.decode(answer)
-    if isinstance(page, Page):
+    if not isinstance(page, Gap):
         return page
     again = "Copy the data again and continue from the position of the copy."
     if page.is_purged:

@@ -161,6 +161,8 @@ class Group:
         if url := settings.get("backup", {}).get("url"):
             options = replace(options, backup=below(url, name))
         source = None if self.members else options.source
+        if self.record.members and hasattr(self.kind, "member_source"):  # Sites start as copies.
+            source = self.kind.member_source(self, name)
         wanted = replace(options, nodes=self.record.nodes, source=source, settings=settings)
         engine = planned_config(self.directory / name, wanted).cluster.engine
         return self.kind.member_options(name, replace(wanted, engine=engine))

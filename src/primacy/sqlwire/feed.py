@@ -16,6 +16,9 @@ READ = "SELECT primacy_changes(?)"
 OLDEST, NOW = "oldest", "now"
 WAIT_MAX_S = 10.0
 
+BLOCKED_FILE = "blocked-sites"
+"""In the state directory of a linked site's nodes: the sites whose links are paused or removed."""
+
 _POSITION = re.compile(r"([^@:\s]{1,100}@\d{1,18}:(\d{1,18}))(?:-([0-9a-f]{8}))?(?:\+(\d{1,9}))?")
 
 
@@ -44,8 +47,10 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     after: str
     wait_s: Annotated[float, msgspec.Meta(ge=0, le=WAIT_MAX_S)] = 0.0
     """How long the server may wait if nothing follows `after` yet."""
-    internal: bool = False
-    """Include the rows of primacy's own tables. Read-only users may not ask for them."""
+    site: str = ""
+    """The name of a linked site that asks. It gets a `Batch` or `Blocked` instead of a page."""
+    known: Annotated[dict[int, int], msgspec.Meta(max_length=4096)] = {}
+    """That site's position for each origin. Messages up to these are left out."""
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -65,6 +70,23 @@ class Page(msgspec.Struct, frozen=True, array_like=True, tag="page"):
     """Where the next page begins. It also advances over records without changes."""
     newest: str
     """The end of the feed when the page was read."""
+
+
+class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
+    """The part of a page that another site needs."""
+
+    messages: list[tuple[int, bytes]]
+    """Each with its stamp."""
+    position: str
+    is_newest: bool
+    is_whole: bool
+    """False if it ends inside a large transaction."""
+    time_us: int
+    """The commit time of the record at `position`."""
+
+
+class Blocked(msgspec.Struct, frozen=True, array_like=True, tag="blocked"):
+    """The link to the site that asked is paused or removed."""
 
 
 class Gap(msgspec.Struct, frozen=True, array_like=True, tag="gap"):

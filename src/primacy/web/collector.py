@@ -11,6 +11,7 @@ from primacy.coordination.api import Store, StoreStatus
 from primacy.engines.api import PositionUnit
 from primacy.errors import OutcomeUnknown, Unavailable
 from primacy.model import NodeId
+from primacy.multiprimary.status import SiteStatus, site_status
 from primacy.routing.status_socket import heard
 from primacy.runtime.page import PageReader, PageState, boottime_ns
 from primacy.runtime.processes import boot_id
@@ -89,7 +90,15 @@ class FactCollector:
         return replace(self.facts(), router=await heard(self._node.router))
 
     async def all_facts(self) -> Facts:
-        return replace(await self.facts_with_router(), store=await self._status())
+        facts = replace(await self.facts_with_router(), store=await self._status())
+        return replace(facts, site=await self._site()) if facts.is_primary else facts
+
+    async def _site(self) -> SiteStatus | None:
+        try:
+            async with asyncio.timeout(MEMBER_WITHIN_S):
+                return await site_status(self._member, self._clock.wall_s(), is_serializable=True)
+        except (Unavailable, OutcomeUnknown, TimeoutError):
+            return None
 
     async def _status(self) -> StoreStatus | None:
         try:

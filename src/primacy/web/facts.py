@@ -11,6 +11,7 @@ from primacy.cluster.snapshot import AgentSnapshot
 from primacy.coordination.api import StoreStatus
 from primacy.engines.api import BYTES_PER_TRANSACTION, PositionUnit, ServerState
 from primacy.model import NodeId, Role
+from primacy.multiprimary.status import SiteStatus
 from primacy.replication.records import NodeStatus
 from primacy.routing.router import RouterStatus
 
@@ -66,6 +67,8 @@ class Facts:
     process: ProcessFacts = field(default_factory=ProcessFacts)
     router: RouterStatus | None = None
     """Of this host; None where it was not asked, or did not answer."""
+    site: SiteStatus | None = None
+    """The links to other sites. Only the primary has it."""
 
     @property
     def is_primary(self) -> bool:

@@ -14,6 +14,8 @@ from prometheus_client.registry import Collector
 from primacy.cluster.view import View
 from primacy.engines.api import ServerState
 from primacy.model import Role
+from primacy.multiprimary.records import STATES
+from primacy.multiprimary.status import SiteStatus
 from primacy.replication.records import HistoryRecord
 from primacy.routing.router import RouterStatus
 from primacy.web.facts import Facts
@@ -47,6 +49,7 @@ def families(facts: Facts) -> Iterator[Metric]:
     yield from _of_node(make, facts)
     yield from _of_process(make, facts)
     yield from _of_router(make, facts.router)
+    yield from _of_links(make, facts.site or SiteStatus())
     if facts.shown is None:
         return
     view = facts.shown.view
@@ -343,6 +346,28 @@ def _of_database(make: _Maker, facts: Facts, view: View) -> Iterator[Metric]:
         "Time since a heartbeat from the primary was applied here.",
         facts.heartbeat_age_s,
     )
+
+
+def _of_links(make: _Maker, site: SiteStatus) -> Iterator[Metric]:
+    yield make.gauges(
+        "link_state",
+        "1 for the state of the link from another site.",
+        ("link", "state"),
+        [((each.name, state), each.state == state) for each in site.links for state in STATES],
+    )
+    yield make.gauges(
+        "link_lag_seconds",
+        "For how long the other site's changes may be missing here.",
+        ("link",),
+        [((each.name,), each.lag_s) for each in site.links if each.lag_s is not None],
+    )
+    yield make.counters(
+        "link_applied_changes",
+        "Changes applied through the link.",
+        ("link",),
+        [((each.name,), each.applied) for each in site.links],
+    )
+    yield make.gauge("site_conflicts", "Conflicts recorded at this site.", site.conflicts)
 
 
 def _of_history(make: _Maker, history: Sequence[HistoryRecord]) -> Iterator[Metric]:

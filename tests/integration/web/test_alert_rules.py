@@ -14,6 +14,8 @@ from tests.unit.web.given import A, B, C
 from primacy.cluster.view import StoreView
 from primacy.engines.api import Replication, ServerState
 from primacy.model import Member
+from primacy.multiprimary.records import LinkStatus
+from primacy.multiprimary.status import SiteStatus
 from primacy.replication.records import Pause
 from primacy.web.facts import ProcessFacts
 from primacy.web.metrics import families
@@ -39,6 +41,10 @@ def node(name, *, history=(), records=(), view=(), **facts):
 
 def with_replica(**engine):
     return [node(A), node(B, view={"engine": given.observation(**engine)})]
+
+
+def with_link(**link):
+    return [node(A, site=SiteStatus(links=[LinkStatus(name="west", **link)]))]
 
 
 def with_process(**counts):
@@ -92,6 +98,9 @@ FAULTS = {  # The expected alerts, and the nodes' facts in minute n of the fault
     "LoopStalls": lambda n: with_process(loop_stalls=10 * n),
     "CertificateExpires": lambda n: with_process(certificates={"node": 29 * 86400}),
     "StoreDiskSlow": lambda n: with_process(log_writes=n, log_write_total_s=n),
+    "LinkStopped": lambda n: with_link(state="stopped", lag_s=99),
+    "LinkDown": lambda n: with_link(state=("unreachable", "connecting")[n % 2]),
+    "LinkLags": lambda n: with_link(state="running", lag_s=99),
     "RouterDown": lambda n: [node(A, router=None)],
     "RouterRefuses": lambda n: [node(A, router=given.router(refused=5 * n))],
 }

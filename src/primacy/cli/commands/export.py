@@ -1,6 +1,5 @@
 """`primacy export`: write the cluster's database to a plain SQLite file."""
 
-import os
 from pathlib import Path
 from typing import Annotated
 
@@ -10,7 +9,7 @@ from primacy.cli.format import say, say_json
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.cli.progress import progress_printer
 from primacy.config import Config
-from primacy.daemon.adapters.sqlite import sqlite_settings
+from primacy.daemon.adapters.sqlite import node_on_this_host, sqlite_settings
 from primacy.daemon.store_access import store_of
 from primacy.engines.api import Progress
 from primacy.engines.sqlite.export import check_target, export_database
@@ -44,7 +43,7 @@ def export(
             hint="Use that database's own dump program.",
         )
     check_target(file, may_replace=force)
-    settings = sqlite_settings(found, _local_node(found))
+    settings = sqlite_settings(found, node_on_this_host(found))
     donor = NodeId(node) if node else run_to_end(_primary(found))
     settings.check_peer(donor)
     show = progress_printer()
@@ -58,15 +57,6 @@ def export(
         say_json({"file": str(file.resolve()), "size_bytes": size, "node": donor, "gtids": gtids})
     else:
         say(f"Wrote {file} ({size:,} bytes) from node {donor}.")
-
-
-def _local_node(config: Config) -> NodeId:
-    """A node whose credentials are on this host."""
-    for node in config.members:
-        tls = config.network(node).tls
-        if tls is None or os.access(tls.key_file or tls.cert_file, os.R_OK):
-            return node
-    raise Rejected("an export needs a node's certificate", hint="Run it on a node's host.")
 
 
 async def _primary(config: Config) -> NodeId:

@@ -23,16 +23,18 @@ from primacy.clock import SystemClock
 from primacy.cluster.control.requests import SWITCHOVER_WITHIN_S
 from primacy.config import CONFIG_VARIABLE, DEFAULT_ENGINE, ENGINES, path_of
 from primacy.config.loader import LOCAL_DIRECTORY
+from primacy.daemon.links.engines import check_engine
 from primacy.errors import Rejected
 from primacy.local.backups import wait_for_archive
 from primacy.local.cluster import TIMEOUT_S, Cluster
 from primacy.local.engines import local_engine
 from primacy.local.external_store import check_store
-from primacy.local.group import read_group
+from primacy.local.group import group_record, read_group
 from primacy.local.options import ClusterOptions, merged, nested
 from primacy.local.processes import kill_all
 from primacy.local.setup import existing, is_local, orphans, prepared
 from primacy.local.shutdown import hand_over
+from primacy.multiprimary.records import Topology
 from primacy.runtime.files import lock_directory
 
 ARCHIVE_WITHIN_S = 8.0
@@ -54,6 +56,12 @@ NodesOption = Annotated[
     int | None,
     typer.Option(help="Number of nodes. An existing cluster grows or shrinks.", show_default="3"),
 ]
+SitesOption = Annotated[
+    int | None, typer.Option(min=2, help="Start this many linked clusters that all accept writes.")
+]
+TopologyOption = Annotated[
+    Topology | None, typer.Option(help="How the sites are linked.", show_default="mesh")
+]
 SetOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -71,6 +79,8 @@ def up(
     *,
     engine: EngineOption = None,
     nodes: NodesOption = None,
+    sites: SitesOption = None,
+    topology: TopologyOption = None,
     source: SourceOption = None,
     backup: BackupOption = None,
     consensus: ConsensusOption = None,
@@ -104,7 +114,14 @@ def up(
     if store is not None:
         run_to_end(check_store(store))
     root = _directory(directory)
-    if record := read_group(root):
+    if topology and not sites and not read_group(root):
+        raise Rejected("--topology needs --sites", hint="For example: --sites 3 --topology ring.")
+    if sites or topology:
+        check_engine(engine or DEFAULT_ENGINE)
+        topology = topology or (None if read_group(root) else "mesh")
+        linked = group_record(root, "sites", {"topology": topology} if topology else {})
+        up_group(root, linked, sites, options, timeout_s=timeout_s, as_json=as_json)
+    elif record := read_group(root):
         up_group(root, record, None, options, timeout_s=timeout_s, as_json=as_json)
     else:
         _up_cluster(root, options, timeout_s=timeout_s, as_json=as_json)

@@ -29,6 +29,7 @@ from primacy.replication.records import (
     POLICY_KEY,
     PREFIX,
     PRIMARY_KEY,
+    SITE_KEY,
     DurabilityPolicy,
     DurabilityRecord,
     NodeStatus,
@@ -91,10 +92,16 @@ async def set_policy(
     standing, configured = await read_standing(desk.store), _configured(desk)
     record = merged(standing.policy or configured, wish, wall_s=desk.clock.wall_s())
     problems = policy_problems(record, capabilities, desk.roster.voting_data_nodes)
+    if record.acks == 0 and await _is_site_with_replicas(desk):
+        problems.append("acks = 0: a linked site with replicas needs acks >= 1")
     if problems:
         raise Rejected("; ".join(problems), hint="Nothing was changed.")
     await _write(desk.store, standing, Put(POLICY_KEY, encoded(record)))
     return await wait_until_in_force(desk, within_s=within_s, tell=tell)
+
+
+async def _is_site_with_replicas(desk: ControlContext) -> bool:
+    return len(desk.roster.voting_data_nodes) > 1 and bool((await desk.store.range(SITE_KEY)).items)
 
 
 async def reset_policy(

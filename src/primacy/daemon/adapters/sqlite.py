@@ -6,6 +6,7 @@ import stat
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from urllib.parse import quote, urlencode
 
@@ -27,6 +28,7 @@ from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
 from primacy.engines.sqlite.users import users_in
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.multiprimary.lineage import prepare_epoch
 from primacy.routing.refusals import Refusal
 from primacy.routing.sqlprotocol import failure_frame
 from primacy.telemetry import Event
@@ -58,6 +60,10 @@ class SqliteAdapter:
 
         settings = replace(sqlite_settings(config, node), launcher=around.launcher)
         engine = SqliteEngine(settings, around.clock, around.events)
+        if around.store is not None:
+            engine.before_epoch = partial(
+                prepare_epoch, around.store, config.cluster.id, node, settings.state_dir
+            )
         if os.geteuid() == 0 and settings.account is None:
             around.events(Event("server-runs-as-root", {"node": node, "setting": "sqlite.user"}))
         async with engine.serve(), AsyncExitStack() as stack:
@@ -123,6 +129,15 @@ class SqliteAdapter:
         except (OSError, Rejected):
             return set()  # Not a file of users: the server has not started with it either.
         return {str(verifier) for verifier in users.values()}
+
+
+def node_on_this_host(config: Config) -> NodeId:
+    """A node whose credentials are on this host."""
+    for node in config.members:
+        tls = config.network(node).tls
+        if tls is None or os.access(tls.key_file or tls.cert_file, os.R_OK):
+            return node
+    raise Rejected("an export needs a node's certificate", hint="Run it on a node's host.")
 
 
 def sqlite_settings(config: Config, node: NodeId) -> SqliteSettings:

@@ -6,7 +6,7 @@ that the logs agree. `observe` returns within the health deadline even if the se
 Call one command at a time; `observe`, `beat`, `write_marker` and `kill` may be called at any time.
 """
 
-from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 
@@ -67,6 +67,7 @@ class SqliteEngine:
         self._timing = settings.timing
         self._clock = clock
         self._events = events
+        self.before_epoch: Callable[[Epoch], Awaitable[None]] | None = None
         self._directory = Directory(
             settings.layout,
             cluster=settings.cluster,
@@ -291,6 +292,8 @@ class SqliteEngine:
             raise Conflict(
                 f"the log has records of epoch {shown.durable.epoch}", hint="Win a later epoch."
             )
+        if self.before_epoch is not None:
+            await self.before_epoch(epoch)
         if shown.role is RoleNow.FOLLOWING:
             await self._server.rest()
         self._promises.lead(epoch)

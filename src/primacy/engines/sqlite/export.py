@@ -7,6 +7,7 @@ import os
 import tempfile
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import apsw
@@ -17,7 +18,7 @@ from primacy.engines.sqlite.clone_download import Download, receive_copy
 from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.engines.sqlite.storage.connection import open_copy
 from primacy.engines.sqlite.storage.images import quoted
-from primacy.engines.sqlite.storage.schema import OWN
+from primacy.engines.sqlite.storage.schema import OWN, SITE
 from primacy.engines.sqlite.storage.wal_sync import sync_in_steps
 from primacy.errors import Rejected, Unavailable
 from primacy.model import NodeId
@@ -26,7 +27,12 @@ from primacy.runtime.threads import to_its_end
 
 
 async def export_database(
-    settings: SqliteSettings, donor: NodeId, target: Path, progress: ProgressSink
+    settings: SqliteSettings,
+    donor: NodeId,
+    target: Path,
+    progress: ProgressSink,
+    *,
+    keep_site: bool = False,
 ) -> str:
     """Replace `target` atomically, and return the GTID set that the copy contains."""
     with tempfile.TemporaryDirectory(prefix=".export-", dir=target.parent) as scratch:
@@ -34,7 +40,7 @@ async def export_database(
         with closing(Download(copy, donor)) as download:
             download.begin(None)
             await receive_copy(replace(settings, node=EXPORTER), donor, download, progress)
-        await to_its_end(make_plain, copy)
+        await to_its_end(partial(make_plain, copy, keep_site=keep_site))
         copy.replace(target)
     sync_directory(target.parent)
     return download.offer.gtids if download.offer else ""
@@ -55,14 +61,18 @@ def check_target(target: Path, *, may_replace: bool) -> None:
             )
 
 
-def make_plain(path: Path) -> None:
-    """Remove primacy's tables from a copy and take it out of WAL mode, durably."""
+def make_plain(path: Path, *, keep_site: bool = False) -> None:
+    """Remove primacy's tables from a copy and take it out of WAL mode, durably.
+
+    `keep_site` keeps those that the copy needs in order to join linked sites.
+    """
     own = f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{OWN}*'"
     try:
         with closing(open_copy(path)) as copy:
             copy.pragma("secure_delete", "on")
             for (name,) in list(copy.execute(own)):
-                copy.execute(f"DROP TABLE {quoted(name)}")
+                if not (keep_site and name.startswith(SITE)):
+                    copy.execute(f"DROP TABLE {quoted(name)}")
     except apsw.Error as error:
         raise Unavailable(f"the copy cannot be written: {error}", hint="Check the disk.") from error
     sync_in_steps(path)

@@ -15,6 +15,7 @@ from primacy.cluster.control.requests import ControlContext
 from primacy.coordination.api import KeyValue, Store
 from primacy.coordination.jobs import RECORDS_PREFIX, Job
 from primacy.coordination.pagination import read_all
+from primacy.multiprimary.status import site_status
 
 ROWS_MAX = 200
 VALUE_BYTES_MAX = 200
@@ -105,7 +106,33 @@ async def jobs(context: ControlContext) -> list[Table]:
     return [Table(title="Jobs", columns=columns, rows=rows, empty="No job has run.", note=note)]
 
 
+async def links(context: ControlContext) -> list[Table]:
+    site = await site_status(context.store, context.clock.wall_s())
+    tones: dict[str, Tone] = {"running": "ok", "standby": "neutral", "stopped": "bad"}
+    rows: list[list[Cell]] = []
+    for link in site.links:
+        state = Badge(link.state, tones.get(link.state, "warn"))
+        lag = "" if link.lag_s is None else f"{link.lag_s:g} s"
+        rows.append([link.name, state, lag, link.applied, link.error])
+    return [
+        Table(
+            title=f"Links of {site.site} ({site.topology})" if site.site else "Links",
+            columns=("Site", "State", "Lag", "Applied", "Problem"),
+            rows=rows,
+            empty="This cluster is not linked to other sites.",
+        ),
+        Table(
+            title=f"Conflicts ({site.conflicts})" if site.conflicts else "Conflicts",
+            columns=("Time", "Table", "Kind"),
+            rows=[[Time(each.wall_s), each.table, each.kind] for each in site.recent_conflicts],
+            empty="No conflict has been recorded.",
+            note="`primacy conflicts list` shows the rows and their losing versions.",
+        ),
+    ]
+
+
 PANELS = (
     Panel("locks", "Locks", locks),
     Panel("jobs", "Jobs", jobs),
+    Panel("links", "Links", links),
 )

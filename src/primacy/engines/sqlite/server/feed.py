@@ -7,25 +7,45 @@ position. The server keeps no state for a reader.
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
 from primacy.clock import Clock
 from primacy.engines.sqlite.server.state import ServerState
 from primacy.engines.sqlite.storage import images
+from primacy.engines.sqlite.storage.merge.stamps import Positions, has_seen
 from primacy.engines.sqlite.storage.schema import OWN
 from primacy.errors import Rejected, Unavailable
 from primacy.replication.log.reader import LogReader, Purged
 from primacy.replication.log.record import PART_PREFIX, Header, Kind
 from primacy.replication.log.transactions import record_at, records, transactions
-from primacy.sqlwire.feed import NOW, OLDEST, READ, Gap, Page, Piece, Request, parse_position
+from primacy.sqlwire.feed import (
+    BLOCKED_FILE,
+    NOW,
+    OLDEST,
+    READ,
+    Batch,
+    Blocked,
+    Gap,
+    Page,
+    Piece,
+    Request,
+    parse_position,
+)
 from primacy.sqlwire.protocol import Run
 from primacy.sqlwire.tokens import token_prefix
 
 PAGE_BYTES = 256 << 10
 """A page ends with the record that takes it past this size."""
 
+BATCH_BYTES = 512 << 10
+
 _OWN_BYTES = OWN.encode()
+_PUBLISHED_TAG = images.Published.__struct_config__.tag
+"""The second byte of such a step. Comparing it saves decoding the rows of the others."""
+_raw_steps = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_published = msgspec.msgpack.Decoder(images.Published).decode
 
 
 def is_feed_request(run: Run) -> bool:
@@ -35,25 +55,31 @@ def is_feed_request(run: Run) -> bool:
 class FeedServer:
     """Answers requests for pages. Call it from the event loop, on a primary that accepts writes."""
 
-    def __init__(self, log: LogReader, state: ServerState, clock: Clock) -> None:
-        self._log, self._state, self._clock = log, state, clock
+    def __init__(
+        self, log: LogReader, state: ServerState, clock: Clock, state_dir: Path | None
+    ) -> None:
+        self._log, self._state, self._clock, self._state_dir = log, state, clock, state_dir
 
-    async def answer(self, run: Run, *, is_read_only: bool) -> bytes:
+    async def answer(self, run: Run) -> bytes:
         request, state = _request_in(run), self._state
-        if request.internal and is_read_only:
-            raise Rejected("this user is read-only", hint="Connect as a user that may write.")
         epoch, until = state.epoch, state.applied.index
-        page = await asyncio.to_thread(read_page, self._log, request, until)
-        if request.wait_s and isinstance(page, Page) and request.after == page.newest:
+        if request.wait_s and _is_at(request.after, _before_markers(self._log, until)):
             with suppress(Unavailable):
                 following = f"{token_prefix(state.node, epoch)}{until + 1}"
                 await state.wait_for(following, deadline_s=self._clock.now_s() + request.wait_s)
             if state.epoch == epoch:
-                page = await asyncio.to_thread(read_page, self._log, request, state.applied.index)
-        return images.encode(page)
+                until = state.applied.index
+        return await asyncio.to_thread(self._read, request, until)
+
+    def _read(self, request: Request, until: int) -> bytes:
+        if request.site and self._state_dir is not None:
+            with suppress(FileNotFoundError):
+                if request.site in (self._state_dir / BLOCKED_FILE).read_text().split():
+                    return images.encode(Blocked())
+        return images.encode(read_page(self._log, request, until))
 
 
-def read_page(log: LogReader, request: Request, until: int) -> Page | Gap:
+def read_page(log: LogReader, request: Request, until: int) -> Page | Batch | Gap:
     """The changes after the request's position, up to the record with index `until`."""
     try:
         after = _start(log, request.after, until)
@@ -61,7 +87,8 @@ def read_page(log: LogReader, request: Request, until: int) -> Page | Gap:
             what = f"position {request.after} is not in the history of this cluster"
             return Gap(is_purged=False, what=what)
         end = _before_markers(log, until)
-        return _page(log, request, min(after, end), end)
+        after = min(after, end)
+        return _batch(log, request.known, after, end) if request.site else _page(log, after, end)
     except Purged:
         what = f"the changes after position {request.after} have been purged from the log"
         return Gap(is_purged=True, what=what)
@@ -75,6 +102,13 @@ def _request_in(run: Run) -> Request:
         case _:
             pass
     raise Rejected("invalid request for the change feed", hint="Use primacy.changes().")
+
+
+def _is_at(text: str, index: int) -> bool:
+    if text in (OLDEST, NOW):
+        return False
+    position = parse_position(text)
+    return position.record == index and not position.delivered
 
 
 def _start(log: LogReader, text: str, until: int) -> int | None:
@@ -107,7 +141,7 @@ def _position_at(log: LogReader, index: int) -> str:
     return f"{log.gtid_of(index)}-{point.chain >> 32:08x}"
 
 
-def _page(log: LogReader, request: Request, after: int, until: int) -> Page:
+def _page(log: LogReader, after: int, until: int) -> Page:
     pieces: list[Piece] = []
     size_bytes, epoch, prefix = 0, 0, ""
     for header, last, payload in _records(log, after, until):
@@ -120,13 +154,29 @@ def _page(log: LogReader, request: Request, after: int, until: int) -> Page:
                     f"{prefix}:{last.index}",
                     last.commit_time_us,
                     header.index == last.index,
-                    payload if request.internal else _without_internal(payload),
+                    _without_internal(payload),
                 )
             )
         after, size_bytes = header.index, size_bytes + header.length
         if size_bytes > PAGE_BYTES:
             break
     return Page(pieces, _position_at(log, after), _position_at(log, until))
+
+
+def _batch(log: LogReader, known: Positions, after: int, until: int) -> Batch:
+    messages: list[tuple[int, bytes]] = []
+    size_bytes, time_us, is_whole = 0, 0, True
+    for header, last, payload in _records(log, after, until):
+        for step in _raw_steps(payload) if payload else ():
+            if memoryview(step)[1] == _PUBLISHED_TAG:
+                found = _published(step)
+                pairs = zip(found.stamps, found.messages, strict=True)
+                messages += [pair for pair in pairs if not has_seen(known, pair[0])]
+        after, time_us, is_whole = header.index, header.commit_time_us, header.index == last.index
+        size_bytes += header.length
+        if size_bytes > BATCH_BYTES or header is not last:  # Each part is a batch of its own.
+            break
+    return Batch(messages, _position_at(log, after), after == until, is_whole, time_us)
 
 
 def _records(log: LogReader, after: int, until: int) -> Iterator[tuple[Header, Header, bytes]]:

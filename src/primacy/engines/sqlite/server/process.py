@@ -138,7 +138,7 @@ class SqliteServer:
             limits=spec.limits,
             clock=self._clock,
             spawn=self._tasks.create_task,
-            feed=FeedServer(log, state, self._clock),
+            feed=FeedServer(log, state, self._clock, spec.storage.state_dir),
         )
         self._door = SqlListener(
             spec, self._users(), around, nonce=secrets.token_bytes, events=self._events

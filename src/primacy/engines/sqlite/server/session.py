@@ -411,7 +411,7 @@ class Session:
         if self._around.state.pipeline is None:
             self._answer(self._not_primary(run.number))
             return
-        page = await feed.answer(run, is_read_only=self._is_read_only)
+        page = await feed.answer(run)
         self._give_page(run.number, Page([(page,)], columns=["page"]), "")
 
     def _end_read(self, number: int) -> None:

@@ -81,7 +81,7 @@ def _copy(source: Path, target: Path, settings: StorageSettings, report: Report)
 
 def _problems(copy: apsw.Connection, rules: Authorizer, report: Report) -> Iterator[str]:
     objects = list(copy.execute(_OBJECTS))
-    is_from_cluster = copy.table_exists("main", schema.LOCAL)
+    is_from_cluster = any(copy.table_exists("main", each) for each in (schema.LOCAL, schema.SITE))
     for kind, name, root_page in objects:
         if name.lower().startswith(schema.OWN):
             if not is_from_cluster:

@@ -1,0 +1,1 @@
+"""Links between sites: the operations behind `primacy link`, and their side process."""

@@ -1,0 +1,125 @@
+"""Links between SQLite sites."""
+
+import threading
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+from primacy.clock import SystemClock
+from primacy.config import Config
+from primacy.daemon.adapter import adapter_for
+from primacy.daemon.adapters.sqlite import node_on_this_host, sqlite_settings
+from primacy.driver.connection import Connection, connect
+from primacy.engines.api import ProgressSink
+from primacy.engines.sqlite.export import check_target, export_database
+from primacy.errors import Rejected
+from primacy.model import NodeId
+from primacy.multiprimary.api import Fingerprint, LinkRun, LinkStopped, Summary
+from primacy.multiprimary.lineage import LINEAGE_FILE
+from primacy.multiprimary.receiver import Receiver, check_peer_state, state_of
+from primacy.multiprimary.records import RecentConflict
+from primacy.multiprimary.site import Site
+from primacy.runtime.files import replace_file
+from primacy.sqlwire.feed import BLOCKED_FILE
+
+RECENT_CONFLICTS = 10
+PEER_TIMEOUTS_S = {"connect_timeout_s": 4.0, "timeout_s": 8.0}
+"""After this long a peer counts as unreachable, unless its URL says otherwise."""
+
+
+class SqliteSite:
+    """Implements `SiteEngine`."""
+
+    def __init__(self, config: Callable[[], Config], url: str) -> None:
+        self._config = config
+        self.url = url or adapter_for(config()).url(config(), user="", is_read=False)
+        self._lacks_login = not url and config().users_path and not config().admin_tls()
+        self._turn = threading.Lock()
+        self._summary = Summary()
+
+    def join(self, name: str, lineage: str, number: int | None) -> bool:
+        if self._lacks_login:
+            raise Rejected(
+                f"site {name} has SQL users but no TLS, so its links cannot log in to it",
+                hint="Give its URL, with a user that may write, as --own-url. Or enable TLS.",
+            )
+        with _site(self.url) as site:
+            is_new = site.state() is None
+            site.enable(name, origin=number, lineage=lineage)
+            return is_new
+
+    def leave(self) -> None:
+        with _site(self.url) as site:
+            site.disable()
+
+    def check_peer(self, name: str, url: str) -> None:
+        with _site(self.url) as own, _site(url) as peer:
+            try:
+                if (state := peer.state()) is not None:
+                    check_peer_state(state_of(own), state, name)
+            except LinkStopped as error:
+                raise Rejected(error.what, hint=error.hint) from None
+
+    def block(self, node: NodeId, sites: Collection[str] | None) -> None:
+        directory = self._config().state_dir(node)
+        if sites is None:
+            (directory / BLOCKED_FILE).unlink(missing_ok=True)
+            (directory / LINEAGE_FILE).unlink(missing_ok=True)
+        else:
+            replace_file(directory / BLOCKED_FILE, ["\n".join(sites).encode()], mode=0o644)
+
+    def begin_epoch(self, name: str, lineage: str) -> None:
+        with _site(self.url) as site:
+            if state_of(site).lineage != lineage:
+                site.enable(name, lineage=lineage)
+
+    def run_link(self, run: LinkRun, node: NodeId) -> None:
+        config = self._config()
+        timeouts = {
+            key: value
+            for key, value in PEER_TIMEOUTS_S.items()
+            if f"&{key}=" not in run.url.replace("?", "&")
+        }
+        with _connection(run.url, **timeouts) as peer, _connection(self.url) as own:
+            rules = config.conflicts
+            site = Site(
+                own,
+                callbacks=rules.callbacks,
+                directory=config.directory,
+                max_skew_s=rules.max_clock_skew_s,
+            )
+            scratch = config.state_dir(node)
+            Receiver(run, site, peer, turn=self._turn, scratch=scratch, clock=SystemClock()).run()
+
+    def summary(self) -> Summary:
+        with _site(self.url) as site:
+            state = state_of(site)
+            if (state.origin, state.conflicts) != self._summary[:2]:
+                found = site.conflicts(limit=RECENT_CONFLICTS)
+                recent = tuple(RecentConflict(it.time_s, it.table[:200], it.kind) for it in found)
+                self._summary = Summary(state.origin, state.conflicts, recent)
+        return self._summary
+
+    def positions(self, url: str) -> Mapping[int, int]:
+        with _site(url) as site:
+            return state_of(site, "it").positions
+
+    def fingerprint(self, url: str) -> Fingerprint:
+        with _site(url) as site:
+            return Fingerprint(*site.checksums())
+
+    async def copy(self, donor: NodeId, target: Path, progress: ProgressSink) -> None:
+        check_target(target, may_replace=True)
+        settings = sqlite_settings(self._config(), node_on_this_host(self._config()))
+        await export_database(settings, donor, target, progress, keep_site=True)
+
+
+def _connection(url: str, **options: Any) -> "closing[Connection]":
+    return closing(connect(url, isolation_level=None, target="primary", local="", **options))
+
+
+@contextmanager
+def _site(url: str) -> Iterator[Site]:
+    with _connection(url) as connection:
+        yield Site(connection)

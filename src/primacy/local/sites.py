@@ -1,0 +1,88 @@
+"""Linked sites on one machine, for `primacy up --sites`. Implements `GroupKind`."""
+
+from contextlib import AsyncExitStack, ExitStack
+from itertools import permutations
+from pathlib import Path
+from typing import Any, cast
+
+from primacy.daemon.links.control import check_site, site_control
+from primacy.local.cluster import Cluster, run_blocking
+from primacy.local.group import Group
+from primacy.local.options import ClusterOptions
+from primacy.local.setup import existing, is_local, planned_config
+from primacy.multiprimary.records import Topology
+
+NEXT_STEPS = {
+    "primacy sql": "open a SQL shell at site1; use --config for another site",
+    "primacy link status": "show the links and their lag",
+    "primacy link pause": "cut site1 off, to try conflicting writes",
+    "primacy link resume": "connect it again",
+    "primacy link verify": "compare the sites",
+}
+
+COPY_NAME = "site-copy"
+
+
+def member_name(index: int) -> str:
+    return f"site{index + 1}"
+
+
+def member_options(name: str, options: ClusterOptions) -> ClusterOptions:
+    check_site(planned_config(Path(name), options))
+    return options
+
+
+def member_source(group: Group, name: str) -> Path | None:
+    """Copy an existing site for a new one, unless all sites are starting empty."""
+    record = group.record
+    record.joined = [each for each in record.joined if each != name]  # Its directory was deleted.
+    donors = [each for each in record.joined or record.members if is_local(group.directory / each)]
+    if not donors:
+        return None
+    donor = Cluster(existing(group.directory / donors[0]), timeout_s=group.timeout_s)
+    if not record.joined and donor.config.seed_path is None:
+        return None
+    target = group.directory / COPY_NAME
+
+    async def copy() -> None:
+        async with site_control(donor.config) as control, control.joining(donors[0]):
+            await control.copy(target, lambda step: group.progress(step.label))
+
+    with ExitStack() as on_failure:
+        if not any(map(donor.processes.all_of, donor.processes.nodes)):
+            on_failure.callback(donor.close)
+        donor.start()
+        run_blocking(copy())
+        on_failure.pop_all()
+    return target
+
+
+def join(group: Group, new: list[str]) -> None:
+    (group.directory / COPY_NAME).unlink(missing_ok=True)
+    run_blocking(_link(group, new))
+
+
+def describe(group: Group) -> dict[str, Any]:
+    return {"topology": group.record.parameters.get("topology", "mesh")}
+
+
+async def _link(group: Group, new: list[str]) -> None:
+    """Every site knows every other, and the topology chooses the links that carry changes."""
+    topology = cast("Topology", describe(group)["topology"])
+    are_empty = all(each.config.seed_path is None for each in group.members.values())
+    async with AsyncExitStack() as stack:
+        sites = {
+            name: await stack.enter_async_context(site_control(member.config))
+            for name, member in group.members.items()
+        }
+        for number, name in enumerate(new, 1):
+            async with sites[name].joining(name, number if are_empty else None):
+                group.progress(f"linking {name}")
+        for name, peer in permutations(sites, 2):
+            if name in new or peer in new:
+                await sites[name].add(peer, sites[peer].credentials)
+        for name in new:
+            await sites[name].set_topology(topology, member_name(0) if topology == "star" else "")
+        for site in sites.values():
+            states = () if group.record.joined else ("running", "standby")
+            await site.wait_for_effect(group.timeout_s, states=states)

@@ -1,0 +1,97 @@
+"""What an engine implements to support links. The records, topologies and commands are shared."""
+
+import threading
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+from primacy.engines.api import ProgressSink
+from primacy.errors import Conflict, Unavailable
+from primacy.model import NodeId
+from primacy.multiprimary.records import RecentConflict, State
+
+
+class LinkStopped(Conflict):
+    """A change cannot be applied. The link is retried, and nothing is skipped."""
+
+    def __init__(self, reason: str, what: str, *, hint: str) -> None:
+        super().__init__(what, hint=hint)
+        self.reason = reason
+
+
+class PausedByPeer(Unavailable):
+    """The other site has paused or removed the link."""
+
+
+@dataclass(slots=True, kw_only=True)
+class LinkRun:
+    """The state that a running link shares with its supervisor, which is in another thread."""
+
+    peer: str
+    url: str = field(repr=False)
+    stop: threading.Event = field(default_factory=threading.Event)
+    is_standby: bool = False
+    """Set by the supervisor while the link must apply nothing, but may be needed soon."""
+    state: State = "connecting"
+    error: Exception | None = None
+    applied: int = 0
+    complete_until_s: float | None = None
+    """Everything that the peer had at this wall-clock time has been applied."""
+    is_caught_up: bool = False
+
+
+class Summary(NamedTuple):
+    origin: int | None = None
+    conflicts: int | None = None
+    recent_conflicts: tuple[RecentConflict, ...] = ()
+
+
+class Fingerprint(NamedTuple):
+    """One snapshot of a site."""
+
+    positions: Mapping[int, int]
+    """Sites with equal positions have applied the same changes."""
+    tables: Mapping[str, tuple[int, str]]
+    """The row count and checksum of each table."""
+
+
+class SiteEngine(Protocol):
+    """The database of one site. Methods block, may run in any thread, and raise `PrimacyError`."""
+
+    url: str
+    """How this site's own processes, and by default other sites, connect."""
+
+    def join(self, name: str, lineage: str, number: int | None) -> bool:
+        """Prepare the database for links. Return False if it was prepared before.
+
+        `number` is unique among the sites if it is given. Raises `Rejected` with a remedy.
+        """
+        ...
+
+    def leave(self) -> None:
+        """Undo `join`."""
+
+    def check_peer(self, name: str, url: str) -> None:
+        """Raise unless the site at `url` can be linked under this name."""
+
+    def block(self, node: NodeId, sites: Collection[str] | None) -> None:
+        """Make a node send nothing to these sites. None means that the site has left."""
+
+    def begin_epoch(self, name: str, lineage: str) -> None:
+        """Prepare a new primary, before its links run."""
+
+    def run_link(self, run: LinkRun, node: NodeId) -> None:
+        """Receive changes and keep `run` current until `run.stop` is set.
+
+        It is called again after an error, which is typically `LinkStopped` or `Unavailable`.
+        """
+
+    def summary(self) -> Summary: ...
+
+    def positions(self, url: str) -> Mapping[int, int]: ...
+
+    def fingerprint(self, url: str) -> Fingerprint: ...
+
+    async def copy(self, donor: NodeId, target: Path, progress: ProgressSink) -> None:
+        """Write a copy from which `primacy init --from` can start a new site."""

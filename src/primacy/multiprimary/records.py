@@ -1,0 +1,89 @@
+"""The store records that describe a site's links. Each site has its own, in its own store."""
+
+from typing import Literal, TypeVar, get_args
+
+import msgspec
+
+from primacy.coordination.api import Store
+from primacy.model import Revision
+from primacy.replication.records import decoded
+
+R = TypeVar("R")
+
+CREDENTIALS_PREFIX = "cluster/links/credentials/"
+REPORT_KEY = "cluster/links/report"
+LOSS_KEY = "cluster/links/loss"
+"""The latest epoch that may have begun without some acknowledged writes."""
+
+REPORT_EVERY_S = 5.0
+
+Topology = Literal["mesh", "ring", "star"]
+State = Literal["connecting", "running", "standby", "paused", "unreachable", "stopped", "unknown"]
+STATES: tuple[State, ...] = get_args(State)
+
+
+class Link(msgspec.Struct, frozen=True, kw_only=True):
+    address: str
+    """For display. The URL with its credentials is in an encrypted record."""
+    id: str
+    """Changes when the link is added again, so that new credentials take effect."""
+    is_paused: bool = False
+
+
+class SiteRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """What the operator has configured, stored at `SITE_KEY`."""
+
+    name: str
+    topology: Topology = "mesh"
+    hub: str = ""
+    links: dict[str, Link] = {}
+    """By the name of the other site."""
+    removed: frozenset[str] = frozenset()
+
+    @property
+    def blocked(self) -> frozenset[str]:
+        """The sites to which this one sends nothing."""
+        return self.removed | {name for name, link in self.links.items() if link.is_paused}
+
+
+class LinkStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """How this site receives from another one."""
+
+    name: str
+    address: str = ""
+    state: State = "connecting"
+    lag_s: float | None = None
+    """For how long the other site's changes may be missing here."""
+    applied: int = 0
+    """Changes applied through this link since the primary began to run it."""
+    reason: str = ""
+    """One word for why a link has stopped, such as `callback` or `expired`."""
+    error: str = ""
+
+
+class RecentConflict(msgspec.Struct, frozen=True):
+    """It has no key or values, because the store's readers need not be SQL users."""
+
+    wall_s: float
+    table: str
+    kind: str
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """What the link process on the primary publishes."""
+
+    revision: int
+    """The revision of the `SiteRecord` that is in effect."""
+    links: list[LinkStatus]
+    origin: int | None = None
+    conflicts: int | None = None
+    recent_conflicts: tuple[RecentConflict, ...] = ()
+    wall_s: float = 0.0
+
+
+async def read(
+    store: Store, key: str, kind: type[R], *, is_serializable: bool = False
+) -> tuple[R | None, Revision]:
+    """Return the record, if there is one, and the revision that wrote it."""
+    items = (await store.range(key, is_serializable=is_serializable)).items
+    return (decoded(kind, items[0].value), items[0].mod) if items else (None, Revision(0))

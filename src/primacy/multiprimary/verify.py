@@ -1,0 +1,78 @@
+"""Compares sites by checksum, once they have applied the same changes."""
+
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+import msgspec
+
+from primacy.clock import Clock
+from primacy.errors import PrimacyError, Unavailable
+from primacy.multiprimary.api import Fingerprint, SiteEngine
+
+T = TypeVar("T")
+
+POLL_S = 0.2
+
+
+class TableChecksum(msgspec.Struct, frozen=True):
+    rows: int
+    checksum: str
+
+
+class Comparison(msgspec.Struct, frozen=True, kw_only=True):
+    is_identical: bool
+    is_drained: bool
+    """Whether all sites had applied the same changes. If not, differences may be temporary."""
+    different: list[str]
+    sites: dict[str, dict[str, TableChecksum]]
+
+
+def compare(prints: Mapping[str, Fingerprint]) -> Comparison:
+    first, *others = prints.values()
+    names = sorted({name for each in prints.values() for name in each.tables})
+    different = [
+        name for name in names if any(o.tables.get(name) != first.tables.get(name) for o in others)
+    ]
+    return Comparison(
+        is_identical=not different,
+        is_drained=all(each.positions == first.positions for each in others),
+        different=different,
+        sites={
+            site: {name: TableChecksum(*found) for name, found in each.tables.items()}
+            for site, each in prints.items()
+        },
+    )
+
+
+async def verify(
+    engine: SiteEngine,
+    urls: Mapping[str, str],
+    *,
+    within_s: float,
+    clock: Clock,
+    progress: Callable[[str], None],
+) -> Comparison:
+    """Wait up to `within_s` for the links to drain, then compare. Blocks the event loop."""
+    deadline_s = clock.now_s() + within_s
+    while True:
+        is_late = clock.now_s() >= deadline_s
+        first, *others = _at_each(urls, engine.positions).values()
+        if is_late or all(each == first for each in others):
+            progress("computing checksums")
+            comparison = compare(_at_each(urls, engine.fingerprint))
+            if is_late or comparison.is_drained:
+                return comparison
+        progress("waiting for the sites to apply the same changes")
+        await clock.sleep(POLL_S)
+
+
+def _at_each(urls: Mapping[str, str], read: Callable[[str], T]) -> dict[str, T]:
+    def named(site: str) -> T:
+        try:
+            return read(urls[site])
+        except PrimacyError as error:
+            raise Unavailable(f"cannot read site {site}: {error.what}", hint=error.hint) from error
+
+    with ThreadPoolExecutor(len(urls)) as threads:
+        return dict(zip(urls, threads.map(named, urls), strict=True))
