@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from primacy.coordination.api import Store
+from primacy.sharding.sessions.base import ShardSession
 
 T = TypeVar("T")
 Row = tuple[Any, ...]
@@ -45,14 +46,11 @@ class Shards(Protocol):
     def atomic(self) -> AbstractContextManager[object]:
         """Make the enclosed requests take effect together or not at all."""
 
-    def join_ddl(self) -> bool:
-        """Whether DDL can be part of an open transaction. If not, commit that transaction."""
-
-    def autocommit(self, request: Request) -> Result:
-        """Run a statement outside any transaction and without the fence check."""
+    def ddl_sessions(self) -> dict[str, ShardSession]:
+        """Commit any open transaction, and return the sessions of all shards in map order."""
 
     def schema_changed(self) -> None:
-        """Raise the map version, after the commit if a transaction is open."""
+        """Record the schema in the map, and raise its version and the fences."""
 
     def with_store(self, action: Callable[[Store], Awaitable[T]]) -> T:
         """Run `action` on the store that holds the map, under the database's key prefix."""

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from primacy.driver.exceptions import StatementRefused
@@ -127,6 +128,16 @@ def words(sql: str, engine: str) -> set[str]:
     """All names and keywords, in lower case."""
     names = (token for token in tokens(sql, engine) if token.kind in ("word", "quoted"))
     return {identifier(token, engine).lower() for token in names}
+
+
+def calls(sql: str, engine: str) -> set[str]:
+    """The names that are called as functions, in lower case."""
+    found, before = set(), ""
+    for name, after in pairwise(tokens(sql, engine)):
+        if after.text == "(" and name.kind in ("word", "quoted") and before != "INTO":
+            found.add(identifier(name, engine).lower())
+        before = name.keyword
+    return found
 
 
 def fold_ascii(name: str) -> str:

@@ -20,7 +20,7 @@ QUERIES = (exp.Select, exp.SetOperation)
 _DIALECTS = {"sqlite": "sqlite", "postgresql": "postgres", "mariadb": "mysql", "mysql": "mysql"}
 _RECORDED_RULES = (
     "expression assignment disjunction conjunction equality comparison bitwise term unary "
-    "column function primary table from join where group having named_window order ordered "
+    "lambda column function primary table from join where group having named_window order ordered "
     "limit offset with returning update_assignment"
 )
 _CLAUSES = (

@@ -1,1 +1,1 @@
-"""Routes INSERT, UPDATE, DELETE and DDL."""
+"""Routes INSERT, UPDATE and DELETE."""

@@ -1,0 +1,1 @@
+"""Determines what a statement refers to and which shards can contribute to it."""

@@ -1,0 +1,59 @@
+"""Recognizes the expressions whose value is known without asking a server."""
+
+import re
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+from primacy.sharding.map.keys import KeyType
+from primacy.sharding.query.sql.lexer import NUMBER
+from primacy.sharding.query.sql.parameters import MARKER, Sql, Values
+
+_NUMBER = re.compile(rf"[+-]?{NUMBER}")
+_STRING = re.compile(r"'((?:[^'\\\0]++|'')*+)'")
+_CASTS = [
+    re.compile(pattern, re.IGNORECASE)
+    for pattern in (
+        r"(?P<value>'[^']*'|-?[\d.]+)\s*::\s*(?P<type>[\w ]+)",
+        r"CAST\s*\(\s*(?P<value>'[^']*'|-?[\d.]+)\s+AS\s+(?P<type>[\w ]+)\)",
+        r"(?P<type>[\w ]+?)\s*(?P<value>'[^']*')",
+    )
+]
+# The casts that leave a valid key of each kind unchanged.
+_HARMLESS_CASTS = {
+    "number": "(small|big)?int(eger|[248])?",
+    "text": "text|varchar|character varying",
+    "bytes": "bytea",
+    "uuid": "uuid",
+    "date": "date",
+    "time": "timestamp( without time zone)?",
+    "instant": "timestamptz|timestamp with time zone",
+}
+_UNKNOWN = object()
+
+
+class Constant(NamedTuple):
+    marker: str = ""
+    literal: Any = None
+
+    def value(self, values: Values) -> Any:
+        found = values[self.marker] if self.marker else self.literal
+        return _UNKNOWN if isinstance(found, Sql) else found
+
+
+def constant_of(text: str, engine: str, key: KeyType | None = None) -> Constant | None:
+    if found := MARKER.fullmatch(text):
+        return Constant(found[1])
+    if found := _STRING.fullmatch(text):
+        return Constant(literal=found[1].replace("''", "'"))
+    if len(text) < 100 and _NUMBER.fullmatch(text):
+        if text.lstrip("+-").isdigit() and -(2**63) <= int(text) < 2**63:
+            return Constant(literal=int(text))
+        is_float = engine == "sqlite" or "e" in text.lower()
+        return Constant(literal=float(text) if is_float else Decimal(text))
+    if text.upper() == "NULL":
+        return Constant()
+    if key and engine != "sqlite" and (key.kind != "number" or key.scale == 0):
+        for found in filter(None, (each.fullmatch(text) for each in _CASTS)):
+            if re.fullmatch(_HARMLESS_CASTS[key.kind], found["type"].strip().lower()):
+                return constant_of(found["value"], engine)
+    return None

@@ -1,0 +1,87 @@
+"""Rewrites views and CTEs as derived tables, so that the planner sees the tables behind them."""
+
+from sqlglot import exp
+
+from primacy.sharding.query.analysis.names import Names, Source
+from primacy.sharding.query.context import Context
+from primacy.sharding.query.refusal import refused
+from primacy.sharding.query.sql.lexer import find, top_level, words
+from primacy.sharding.query.sql.syntax import Editor, Span, clauses, is_within, span
+
+EXPANSIONS_MAX = 32
+ADDED_CHARS_MAX = 100_000
+
+
+def expanded(context: Context, text: str) -> Names:
+    limit = len(text) + ADDED_CHARS_MAX
+    for _ in range(EXPANSIONS_MAX):
+        names, editor = Names(context, text), Editor(text)
+        if not _inline_ctes(names, editor):
+            _expand_views(names, editor)
+        if not editor.edits:
+            return names
+        if len(text := str(editor)) > limit:
+            break
+    raise refused("the views and CTEs are nested too deeply", "Simplify the query.")
+
+
+def source_span(source: Source) -> Span:
+    """The text of a FROM item without the joins that sqlglot may attach to it."""
+    start, end = span(source.node)
+    joins = clauses(source.node, "joins")
+    return start, span(joins[0])[0] if joins else end
+
+
+def replace_source(names: Names, editor: Editor, source: Source, query: str) -> None:
+    renamed = [
+        each for alias in clauses(source.node, "alias") for each in clauses(alias, "columns")
+    ]
+    quote = names.context.quote
+    columns = f"({', '.join(quote(names.name(each)) for each in renamed)})" if renamed else ""
+    editor.edits[source_span(source)] = f"({query}) AS {quote(source.alias)}{columns} "
+    for column in names.tree.find_all(exp.Column):
+        if column.db and (reference := names.resolve(column)) and reference[0] is source:
+            editor.replace(column, names.sql_of(reference))
+
+
+def _expand_views(names: Names, editor: Editor) -> None:
+    ctes = {each.alias.lower() for each in names.tree.find_all(exp.CTE)} - {"_view"}
+    for source in names.sources:
+        if not source.relation or not (query := source.relation.view):
+            continue
+        name = source.relation.name
+        if query.isspace():
+            raise refused(f"the view {name} cannot be read", "Grant SHOW VIEW to this user.")
+        if all(each.scheme == "unsharded" for each in names.context.mentioned(query)):
+            continue
+        if isinstance(source.node.parent, exp.DML) and source.node.arg_key == "this":
+            raise refused(f"the view {name} cannot be written", "Write to its tables.")
+        if ctes & words(query, names.engine):
+            raise refused(f"a CTE has a name that the view {name} uses", "Rename the CTE.")
+        replace_source(names, editor, source, query)
+
+
+def _inline_ctes(names: Names, editor: Editor) -> bool:
+    """Inline the statement's WITH clause, unless evaluating a CTE twice could change the result."""
+    found = list(names.tree.find_all(exp.With))
+    if len(found) != 1 or found[0].parent is not names.tree:
+        return False
+    ctes, (start, end) = found[0].expressions, span(found[0])
+    tokens = top_level(names.text[start:end], names.engine)
+    bodies = [each for each in tokens if each.kind == "group"]
+    if len(bodies) != len(ctes) or find(tokens, "SEARCH", "CYCLE") < len(tokens):
+        return False
+    trial = Editor(names.text)
+    for index, (cte, body) in enumerate(zip(ctes, bodies, strict=True)):
+        uses = [each for each in names.sources if each.cte is cte]
+        is_recursive = any(is_within(use.node, each) for use in uses for each in ctes[: index + 1])
+        is_arbitrary = cte.find(exp.Limit, exp.Fetch, exp.Window) and len(uses) > 1
+        query = trial.between(start + body.start + 1, start + body.end - 1)
+        if is_recursive or is_arbitrary or names.is_volatile(cte) or cte.find(exp.DML):
+            return False
+        if len(query) * len(uses) > ADDED_CHARS_MAX // 10:
+            return False
+        for use in uses:
+            replace_source(names, trial, use, query)
+    editor.edits |= trial.edits | {(start, end): ""}
+    return True

@@ -1,0 +1,343 @@
+"""Resolves the table and column names of a parsed statement."""
+
+from dataclasses import dataclass, field
+
+from sqlglot import exp
+
+from primacy.sharding.map.model import Column, Table
+from primacy.sharding.query.catalog.model import Relation
+from primacy.sharding.query.context import Context
+from primacy.sharding.query.sql.lexer import fold_ascii, name_key
+from primacy.sharding.query.sql.parameters import displayed
+from primacy.sharding.query.sql.syntax import (
+    QUERIES,
+    Node,
+    clauses,
+    function_name,
+    has_span,
+    is_within,
+    own_nodes,
+    parse,
+    span,
+    unwrapped,
+)
+
+SCOPES = (exp.Select, exp.Update, exp.Delete)
+
+
+@dataclass(eq=False)
+class Source:
+    """An item of a FROM clause."""
+
+    node: Node
+    alias: str
+    join: exp.Join | None
+    relation: Relation | None = None
+    table: Table | None = None
+    """None unless it is a stored table."""
+    query: Node | None = None
+    """The body of a derived table or CTE."""
+    cte: exp.CTE | None = None
+    columns: list[str] | None = None
+    """None if they are unknown."""
+    is_nullable: bool = False
+    """Whether an outer join can replace its row with NULLs."""
+    using: list[str] = field(default_factory=list)
+
+    @property
+    def side(self) -> str:
+        return self.join.side if self.join else ""
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether it is a table of which a shard may lack rows."""
+        return self.table is not None and self.table.scheme != "reference"
+
+
+Reference = tuple[Source, str]
+
+
+@dataclass
+class Output:
+    """A result column: an item of the select list, or one of the columns of a star."""
+
+    name: str
+    node: Node | None
+    reference: Reference | None
+
+
+@dataclass(eq=False)
+class Scope:
+    node: Node
+    sources: list[Source] = field(default_factory=list)
+    is_irregular: bool = False
+    """Whether its joins are something other than a chain from left to right."""
+
+
+class Names:
+    def __init__(self, context: Context, text: str) -> None:
+        self.context, self.text, self.engine = context, text, context.engine
+        self.tree = parse(text, self.engine)
+        self._scopes: dict[int, Scope] = {}
+        self.scopes = [self.scope(each) for each in self.tree.find_all(*SCOPES)]
+        self.sources = [source for scope in self.scopes for source in scope.sources]
+
+    def text_of(self, node: Node) -> str:
+        return self.text[slice(*span(node))]
+
+    def name(self, node: Node | None) -> str:
+        if node is None:
+            return ""
+        if isinstance(node, exp.Column | exp.TableAlias):
+            return self.name(node.this)
+        is_folded = self.engine == "postgresql" and not node.args.get("quoted")
+        return fold_ascii(node.name) if is_folded else node.name
+
+    def same(self, one: str, other: str) -> bool:
+        return name_key(one, self.engine) == name_key(other, self.engine)
+
+    def sql_of(self, reference: Reference) -> str:
+        return ".".join(map(self.context.quote, filter(None, (reference[0].alias, reference[1]))))
+
+    def scope(self, node: Node) -> Scope:
+        if id(node) not in self._scopes:
+            self._scopes[id(node)] = scope = Scope(node)
+            for item in clauses(node, "this", "using", "from_"):
+                self._add(scope, item.this if isinstance(item, exp.From) else item, None)
+            self._add_joins(scope, node)
+            for index, source in enumerate(scope.sources):
+                later = (each.side in ("RIGHT", "FULL") for each in scope.sources[index + 1 :])
+                source.is_nullable = (
+                    scope.is_irregular or source.side in ("LEFT", "FULL") or any(later)
+                )
+        return self._scopes[id(node)]
+
+    def _add_joins(self, scope: Scope, node: Node) -> None:
+        for join in node.args.get("joins") or ():
+            # A comma binds less tightly than JOIN, which matters to these joins.
+            if join.side in ("RIGHT", "FULL") or join.method or join.args.get("using"):
+                scope.is_irregular |= any(
+                    not each.join or self.text_of(each.join).startswith(",")
+                    for each in scope.sources[1:]
+                )
+            self._add(scope, join.this, join)
+
+    def _add(self, scope: Scope, node: Node, join: exp.Join | None) -> None:
+        if _is_nested_join(node):
+            scope.is_irregular |= bool(scope.sources or node.alias)
+            self._add(scope, node.this, join)
+        else:
+            source = self._source(node, join)
+            if join and join.method:
+                scope.is_irregular |= any(s.columns is None for s in (*scope.sources, source))
+                earlier = [name for each in scope.sources for name in each.columns or ()]
+                source.using = [
+                    name for name in dict.fromkeys(earlier) if self.column_in(source, name)
+                ]
+            elif join:
+                source.using = [self.name(each) for each in clauses(join, "using")]
+            scope.sources.append(source)
+        self._add_joins(scope, node)
+
+    def _source(self, node: Node, join: exp.Join | None) -> Source:
+        alias = node.args.get("alias")
+        source = Source(node, self.name(alias), join)
+        renamed = clauses(alias, "columns") if alias else []
+        if isinstance(node, exp.Table) and isinstance(node.this, exp.Identifier):
+            schema, name = self.name(node.args.get("db")), self.name(node.this)
+            source.alias = source.alias or name
+            if not schema and (cte := self._cte(node, name)):
+                source.cte, source.query = cte, cte.this
+                renamed = renamed or clauses(cte.args["alias"], "columns")
+            else:
+                source.relation = self.context.catalog.find(schema, name)
+                source.table = self.context.table_of(source.relation)
+        elif isinstance(node, exp.Subquery) or isinstance(node.this, exp.Subquery):
+            source.query = node.this.this if isinstance(node, exp.Lateral) else node.this
+        if source.relation:
+            source.columns = [each.name for each in source.relation.visible_columns]
+        elif source.query and (outputs := self.outputs(source.query)):
+            source.columns = [each.name for each in outputs]
+        if source.columns:
+            source.columns[: len(renamed)] = map(self.name, renamed)
+        return source
+
+    def _cte(self, table: Node, name: str) -> exp.CTE | None:
+        if isinstance(table.parent, exp.DML) and table.arg_key == "this":
+            return None
+        node = table.parent
+        while node is not None:
+            for definitions in clauses(node, "with_"):
+                sees_all = definitions.args.get("recursive") or self.engine == "sqlite"
+                for cte in definitions.expressions:
+                    if not sees_all and is_within(table, cte):
+                        break
+                    if isinstance(cte, exp.CTE) and self.same(self.name(cte.args["alias"]), name):
+                        return cte
+            node = node.parent
+        return None
+
+    def column_in(self, source: Source, name: str) -> Reference | None:
+        known = [*(source.columns or ()), *(source.relation.invisible if source.relation else ())]
+        return next(((source, each) for each in known if self.same(each, name)), None)
+
+    def outputs(self, query: Node) -> list[Output] | None:
+        """The result columns, or None if a star cannot be expanded."""
+        while isinstance(query, exp.SetOperation | exp.Subquery):
+            query = query.this
+        if not isinstance(query, exp.Select):
+            return None
+        found, scope = [], self.scope(query)
+        for item in query.expressions:
+            if not is_star(item):
+                reference = self._in_scope(scope, unwrapped(item))
+                found.append(Output(self._output_name(item, reference), item, reference))
+            elif references := self._expand(scope, self.name(item.args.get("table"))):
+                found += [Output(each[1], None, each) for each in references]
+            else:
+                return None
+        return found
+
+    def _expand(self, scope: Scope, qualifier: str) -> list[Reference] | None:
+        found: list[Reference] = []
+        for source in scope.sources:
+            if qualifier and not self.same(qualifier, source.alias):
+                continue
+            using = [] if qualifier else [name_key(each, self.engine) for each in source.using]
+            names = source.columns
+            if not names or len(set(filter(None, names))) < len(names) or scope.is_irregular:
+                return None
+            if using and source.side in ("RIGHT", "FULL"):
+                return None
+            if self.engine != "sqlite":  # The common columns come first.
+                rank = {name: 0 if self.context.is_mysql else n for n, name in enumerate(using)}
+                found.sort(key=lambda each: rank.get(name_key(each[1], self.engine), len(rank)))
+            found += [(source, name) for name in names if name_key(name, self.engine) not in using]
+        return found
+
+    def _output_name(self, item: Node, reference: Reference | None) -> str:
+        if isinstance(item, exp.Alias):
+            return self.name(item.args["alias"])
+        node = unwrapped(item)
+        if self.engine == "postgresql":
+            while isinstance(node, exp.Cast | exp.Collate | exp.Paren | exp.Bracket):
+                node = node.this
+            return self.name(node) if isinstance(node, exp.Column) else function_name(node)
+        if isinstance(node, exp.Column):
+            return reference[1] if reference and self.engine == "sqlite" else node.name
+        if self.context.is_mysql and node.is_string and "\0" not in node.name:
+            return node.name
+        return displayed(self.text_of(item)) if has_span(item) else ""
+
+    def resolve(self, node: Node) -> Reference | None:
+        """The column that an expression is, if it is just a column of a FROM clause."""
+        node = unwrapped(node)
+        if not isinstance(node, exp.Column) or self.alias_target(node):
+            return None
+        owner = node.find_ancestor(*SCOPES, exp.SetOperation)
+        while isinstance(owner, SCOPES):
+            scope = self.scope(owner)
+            is_hidden = any(is_within(node, each) for each in clauses(owner, "with_")) or any(
+                isinstance(each.node, exp.Subquery) and is_within(node, each.node.this)
+                for each in scope.sources
+            )
+            if not is_hidden and self._candidates(scope, node):
+                return self._in_scope(scope, node)
+            owner = owner.find_ancestor(*SCOPES)
+        return None
+
+    def _candidates(self, scope: Scope, column: exp.Column) -> list[Reference]:
+        name, qualifier = self.name(column), self.name(column.args.get("table"))
+        if qualifier:
+            named = (each for each in scope.sources if self.same(each.alias, qualifier))
+            return [self.column_in(each, name) or (each, name) for each in named]
+        found = [match for each in scope.sources if (match := self.column_in(each, name))]
+        return found or [(each, name) for each in scope.sources if each.columns is None]
+
+    def _in_scope(self, scope: Scope, node: Node) -> Reference | None:
+        found = self._candidates(scope, node) if isinstance(node, exp.Column) else []
+        for source, name in found[1:]:
+            is_merged = any(self.same(name, each) for each in source.using)
+            if not is_merged or source.side in ("RIGHT", "FULL") or scope.is_irregular:
+                return None
+        return found[0] if found else None
+
+    def alias_target(self, column: Node) -> Node | None:
+        """The select list item that a name such as the one in `ORDER BY total` refers to."""
+        select = column.find_ancestor(*QUERIES)
+        if not isinstance(column, exp.Column) or column.table or not isinstance(select, exp.Select):
+            return None
+        clause: Node = column
+        while clause.parent is not None and clause.parent is not select:
+            clause = clause.parent
+        if clause.arg_key in ("expressions", "from_", "with_"):
+            return None
+        for item in clauses(select, "expressions"):
+            if not is_star(item) and self.same(self._output_name(item, None), self.name(column)):
+                return item if self._prefers_alias(select, clause, column) else None
+        return None
+
+    def _prefers_alias(self, select: Node, clause: Node, column: exp.Column) -> bool:
+        term: Node = column
+        wrappers = (exp.Paren, exp.Collate) if self.engine == "sqlite" else (exp.Paren,)
+        while isinstance(term.parent, wrappers):
+            term = term.parent
+        if clause.arg_key in ("order", "distinct") and term.parent and term.parent.parent is clause:
+            return True
+        if self.context.is_mysql and clause.arg_key == "having":
+            grouped = (each for group in clauses(select, "group") for each in group.expressions)
+            if any(is_within(column, each) for each in self.aggregates(clause)):
+                return False
+            if not any(self.same(each.name, column.name) for each in grouped):
+                return True
+        if self.engine != "sqlite" and clause.arg_key in ("where", "joins"):
+            return False
+        return not self._candidates(self.scope(select), column)
+
+    def stored_column(self, reference: Reference | None) -> Column | None:
+        """The definition of a column, also through derived tables."""
+        if reference is None:
+            return None
+        source, name = reference
+        if name not in (columns := source.columns or []):
+            return None
+        if source.relation:
+            return source.relation.visible_columns[columns.index(name)]
+        outputs = self.outputs(source.query) if isinstance(source.query, exp.Select) else None
+        return self.stored_column(outputs[columns.index(name)].reference) if outputs else None
+
+    def aggregates(self, *roots: Node) -> list[Node]:
+        """The aggregate calls in the expressions, leaving out window functions and subqueries."""
+        return [
+            each
+            for each in own_nodes(*roots)
+            if function_name(each) in self.context.catalog.aggregates
+            and not isinstance(each, exp.Window)
+            and not (function_name(each) in ("min", "max") and len(each.expressions) > 1)
+        ]
+
+    def is_volatile(self, node: Node) -> bool:
+        return any(function_name(each) in self.context.catalog.volatile for each in node.walk())
+
+    def is_self_contained(self, query: Node) -> bool:
+        """Whether the query refers to no outer column and to no CTE outside its own text."""
+        for source in self.sources:
+            if source.cte and is_within(source.node, query):
+                owner = source.cte.find_ancestor(exp.Query, *SCOPES)
+                if owner is query or not is_within(owner, query):
+                    return False
+        references = filter(None, map(self.resolve, query.find_all(exp.Column)))
+        return all(is_within(source.node, query) for source, _ in references)
+
+
+def is_star(item: Node) -> bool:
+    return isinstance(item.this if isinstance(item, exp.Column) else item, exp.Star)
+
+
+def _is_nested_join(node: Node) -> bool:
+    if not isinstance(node, exp.Subquery):
+        return False
+    inner = node.this
+    if isinstance(inner, exp.Subquery):
+        return bool(inner.alias or inner.args.get("joins")) or _is_nested_join(inner)
+    return isinstance(inner, exp.Table)

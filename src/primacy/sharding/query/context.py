@@ -1,0 +1,181 @@
+"""The state that plans share, and the state of one execution."""
+
+from abc import ABC, abstractmethod
+from collections import OrderedDict
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import cached_property
+from sys import getsizeof
+from typing import Any, Generic, TypeVar
+
+import apsw
+
+from primacy.sharding.map.model import ShardMap, Table
+from primacy.sharding.query.api import Request, Result, Row, Shards
+from primacy.sharding.query.catalog.model import Catalog, Relation
+from primacy.sharding.query.catalog.sqlite import empty_copy
+from primacy.sharding.query.ids import IdAllocator
+from primacy.sharding.query.refusal import refused
+from primacy.sharding.query.sql.lexer import quote, words
+from primacy.sharding.query.sql.parameters import Values, marker, render
+
+T = TypeVar("T")
+
+CACHED_CHARS_MAX = 200_000
+
+
+class Cache(Generic[T]):
+    """Keeps plans until their statements' total length reaches a limit; the oldest go first."""
+
+    def __init__(self) -> None:
+        self._items: dict[Hashable, T] = {}
+        self._sizes: OrderedDict[Hashable, int] = OrderedDict()
+        self._total = 0
+        self.get = self._items.get
+
+    def put(self, key: Hashable, item: T, size: int) -> T:
+        if size <= CACHED_CHARS_MAX // 4:
+            self._total += size - self._sizes.get(key, 0)
+            self._items[key], self._sizes[key] = item, size
+        while self._total > CACHED_CHARS_MAX:
+            oldest, freed = self._sizes.popitem(last=False)
+            self._total -= freed
+            del self._items[oldest]
+        return item
+
+
+class Plan(ABC):
+    """How to run one statement. It stays valid when ranges move, but not if the schema changes."""
+
+    writes = False
+    pin: tuple[Table, str] | None = None
+    """A table and the marker of its key, if that value alone decides the shard."""
+
+    @abstractmethod
+    def single_shard(self, values: Values, /) -> str | None:
+        """The shard that can run the statement unchanged, if there is one."""
+
+    def execute(self, run: "Run") -> Result:
+        """Run the statement when there is no such shard."""
+        raise NotImplementedError
+
+    def explain(self, run: "Run") -> "list[Step]":
+        """Describe what `execute` would do."""
+        raise NotImplementedError
+
+
+@dataclass(frozen=True)
+class Step:
+    """One line of an explained plan."""
+
+    action: str
+    shards: list[str] = field(default_factory=list)
+    """Empty if the step runs in the client."""
+    sql: str = ""
+
+
+@dataclass
+class Context:
+    catalog: Catalog
+    map: ShardMap
+    memory_bytes: int
+    ids: IdAllocator
+    planner: Callable[["Context", str], Plan]
+    is_outdated: bool = False
+    _plans: Cache[Plan] = field(default_factory=Cache)
+
+    @property
+    def engine(self) -> str:
+        return self.catalog.engine
+
+    @property
+    def is_mysql(self) -> bool:
+        return self.engine in ("mariadb", "mysql")
+
+    @cached_property
+    def empty_sqlite(self) -> apsw.Connection:
+        return empty_copy(self.catalog)
+
+    def plan(self, text: str) -> Plan:
+        return self._plans.get(text) or self._plans.put(text, self.planner(self, text), len(text))
+
+    def quote(self, name: str) -> str:
+        return quote(name, self.engine)
+
+    def table_of(self, relation: Relation | None) -> Table:
+        """System tables and unknown ones count as unsharded."""
+        return (relation and self.map.table(relation.parent or relation.name)) or Table(name="")
+
+    def mentioned(self, text: str) -> list[Table]:
+        """The tables whose names occur in the text, or in the views and routines that it names."""
+        relations = [
+            (r.name.rpartition(".")[2].lower(), r) for r in self.catalog.relations.values()
+        ]
+        code = self.catalog.routines | {name: each.view for name, each in relations if each.view}
+        seen: set[str] = set()
+        pending = words(text, self.engine)
+        while pending:
+            seen |= pending
+            pending = {w for name in pending for w in words(code.get(name, ""), self.engine)} - seen
+        return [self.table_of(each) for name, each in relations if name in seen and not each.view]
+
+
+class Run:
+    """One execution of a statement: its values, and the memory that it may still use."""
+
+    def __init__(self, context: Context, shards: Shards, values: Values) -> None:
+        self.context, self.shards, self.values = context, shards, values
+        self.coordinator = context.map.first_shard
+        """The shard that describes intermediate results and combines them."""
+        self._bytes_left = context.memory_bytes
+
+    def bind(self, value: Any) -> str:
+        """Return a new marker for the value."""
+        self.values[name := f"v{len(self.values)}"] = value
+        return marker(name)
+
+    def request(self, shard: str, text: str) -> Request:
+        return Request(shard, *render(text, self.values, self.context.engine))
+
+    def on_coordinator(self, text: str, *, stream: bool = False) -> Result:
+        return self.shards.read([self.request(self.coordinator, text)], stream=stream)[0]
+
+    def execute(self, text: str, plan: Plan | None = None) -> Result:
+        """Run a statement wherever it belongs."""
+        plan = plan or self.context.plan(text)
+        if (shard := plan.single_shard(self.values)) is None:
+            return plan.execute(self)
+        requests = [self.request(shard, text)]
+        return (
+            self.shards.write(requests) if plan.writes else self.shards.read(requests, stream=True)
+        )[0]
+
+    def explain(self, text: str) -> list[Step]:
+        plan = self.context.plan(text)
+        shard = plan.single_shard(self.values)
+        return [Step("pass through", [shard], text)] if shard else plan.explain(self)
+
+    def collect(self, results: list[Result]) -> Iterator[Row]:
+        """Yield all rows, and charge them to the memory budget."""
+        try:
+            for result in results:
+                for row in result.rows:
+                    self._bytes_left -= sum(map(getsizeof, row), getsizeof(row))
+                    if self._bytes_left < 0:
+                        raise self.over_budget()
+                    yield row
+        finally:
+            close_all(results)
+
+    def over_budget(self) -> Exception:
+        return refused(
+            "the rows that this statement gathers from the shards exceed the memory budget of "
+            f"{self.context.memory_bytes / 2**20:g} MB",
+            "Add a filter, join on the shard key, or raise query_memory_mb.",
+        )
+
+
+def close_all(results: Iterable[Result]) -> None:
+    for result in results:
+        if isinstance(result.rows, Generator):
+            result.rows.close()

@@ -1,0 +1,172 @@
+"""Runs one schema change on all shards, and resumes one that was interrupted.
+
+Where DDL is transactional, no shard commits until all have accepted the change. Otherwise the
+first shard goes first, so that most mistakes change nothing.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, contextmanager
+from typing import TypeVar
+
+from primacy.driver.exceptions import NotSupportedError, OutcomeUnknown
+from primacy.errors import PrimacyError, Rejected
+from primacy.sharding.map.model import ShardMap
+from primacy.sharding.map.storage import read_map
+from primacy.sharding.query.api import Shards
+from primacy.sharding.query.catalog import Catalog, load_catalog
+from primacy.sharding.query.ddl.journal import Journal, Pending, read_pending
+from primacy.sharding.query.ddl.validation import check_result
+from primacy.sharding.query.drift import fingerprint
+from primacy.sharding.query.sql.lexer import quote, words
+from primacy.sharding.sessions.base import ShardSession
+
+T = TypeVar("T")
+
+
+def is_transactional(sql: str, engine: str) -> bool:
+    return engine == "sqlite" or (
+        engine == "postgresql" and "concurrently" not in words(sql, engine)
+    )
+
+
+@contextmanager
+def schema_lock(shards: Shards, engine: str) -> Iterator["SchemaChanger"]:
+    sessions = shards.ddl_sessions()
+    journal = shards.with_store(Journal.acquire)
+    try:
+        yield SchemaChanger(shards, engine, sessions, journal)
+    finally:
+        shards.with_store(journal.release)
+
+
+class SchemaChanger:
+    def __init__(
+        self, shards: Shards, engine: str, sessions: dict[str, ShardSession], journal: Journal
+    ) -> None:
+        self._shards, self._engine, self._sessions, self._journal = (
+            shards,
+            engine,
+            sessions,
+            journal,
+        )
+        self._may_have_changed = False
+
+    def apply(self, sql: str) -> None:
+        if self.resume() == sql:
+            return
+        catalogs = self._on_each(self._sessions, self._catalog)
+        before = {name: fingerprint(each) for name, each in catalogs.items()}
+        pending = Pending(sql, before, self._search_path())
+        self._finish(
+            sql,
+            self._shards.with_store(lambda store: self._journal.record(store, pending)),
+            catalogs,
+        )
+
+    def resume(self) -> str | None:
+        """Finish an interrupted change, and return its statement."""
+        if (pending := self._shards.with_store(read_pending)) is None:
+            return None
+        with self._using_search_path(pending.search_path):
+            catalogs = self._on_each(self._sessions, self._catalog)
+            lacking = {
+                name: each
+                for name, each in catalogs.items()
+                if fingerprint(each) == pending.before.get(name)
+            }
+            self._finish(pending.sql, self._shards.with_store(read_map), lacking)
+        return pending.sql
+
+    def abandon(self) -> None:
+        """Accept the schemas as they are."""
+        self._shards.schema_changed()
+        self._shards.with_store(self._journal.clear)
+
+    def _finish(self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]) -> None:
+        self._may_have_changed = len(lacking) < len(self._sessions)
+        try:
+            if lacking and is_transactional(sql, self._engine):
+                self._in_transactions(sql, shard_map, lacking)
+            elif lacking:
+                self._one_then_all(sql, shard_map, lacking)
+        except PrimacyError as error:
+            if not self._may_have_changed:
+                self._shards.with_store(self._journal.clear)
+                raise
+            raise OutcomeUnknown(
+                f"the schema change `{sql[:80]}` has not reached every shard: {error.what}",
+                hint="Remove the cause, then run it again or use `primacy shard schema --resume`.",
+            ) from error
+        self.abandon()
+
+    def _in_transactions(self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]) -> None:
+        first = next(iter(lacking))
+        with ExitStack() as transactions:
+            for name in lacking:
+                transactions.enter_context(self._sessions[name].transaction())
+            self._on_each(lacking, lambda name: self._sessions[name].execute(sql), keeps_alive=True)
+            check_result(shard_map, lacking[first], self._catalog(first))
+            self._shards.with_store(self._journal.confirm)
+            self._may_have_changed = True
+
+    def _one_then_all(self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]) -> None:
+        first, *others = lacking
+        had_changed, self._may_have_changed = self._may_have_changed, True
+        try:
+            self._on_each([first], lambda name: self._sessions[name].execute(sql))
+            self._check_new_tables(first, shard_map, lacking[first])
+        except Rejected:
+            self._may_have_changed = had_changed
+            raise
+        self._shards.with_store(self._journal.confirm)
+        self._on_each(others, lambda name: self._sessions[name].execute(sql))
+
+    def _check_new_tables(self, shard: str, shard_map: ShardMap, before: Catalog) -> None:
+        """A new table is still empty, so dropping it undoes the change."""
+        after = self._catalog(shard)
+        if after.relations.keys() > before.relations.keys():
+            try:
+                check_result(shard_map, before, after)
+            except NotSupportedError:
+                for name in (
+                    after.relations.keys() - before.relations.keys()
+                ) & shard_map.tables.keys():
+                    self._sessions[shard].execute(f"DROP TABLE {quote(name, self._engine)}")
+                raise
+
+    def _catalog(self, shard: str) -> Catalog:
+        return load_catalog(self._engine, self._sessions[shard].query)
+
+    def _search_path(self) -> str:
+        first = next(iter(self._sessions.values()))
+        return str(first.query("SHOW search_path")[0][0]) if self._engine == "postgresql" else ""
+
+    @contextmanager
+    def _using_search_path(self, wanted: str) -> Iterator[None]:
+        own, sql = self._search_path(), "SELECT set_config('search_path', %s, false)"
+        with ExitStack() as restore:
+            for session in self._sessions.values() if own != wanted else ():
+                session.query(sql, (wanted,))
+                restore.callback(session.query, sql, (own,))
+            yield
+
+    def _on_each(
+        self, names: Iterable[str], action: Callable[[str], T], *, keeps_alive: bool = False
+    ) -> dict[str, T]:
+        """Run in parallel. With `keeps_alive`, a finished shard's transaction is not left idle."""
+        self._shards.with_store(self._journal.renew)
+        with ThreadPoolExecutor(len(self._sessions)) as pool:
+            futures = {name: pool.submit(action, name) for name in names}
+            try:
+                while wait(futures.values(), timeout=1).not_done:
+                    self._shards.with_store(self._journal.renew)
+                    for name, future in futures.items():
+                        if keeps_alive and future.done():
+                            future.result()
+                            self._sessions[name].query("SELECT 1")
+            finally:
+                for name, future in futures.items():
+                    if not future.done():
+                        self._sessions[name].interrupt()
+        return {name: future.result() for name, future in futures.items()}

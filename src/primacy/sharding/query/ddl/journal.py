@@ -1,0 +1,106 @@
+"""Records the schema change in progress, so that any client can finish it."""
+
+import asyncio
+from contextlib import suppress
+
+import msgspec
+
+from primacy.coordination.api import (
+    Delete,
+    LeaseId,
+    Op,
+    Put,
+    Store,
+    Txn,
+    absent,
+    holds_value,
+    unchanged,
+)
+from primacy.driver.exceptions import Conflict
+from primacy.errors import LeaseLost, OutcomeUnknown, Unavailable
+from primacy.model import Revision
+from primacy.sharding.map.model import ShardMap
+from primacy.sharding.map.storage import MAP_KEY, PREFIX, read_for_swap
+
+PENDING_KEY = f"{PREFIX}ddl/pending"
+_OWNER_KEY = f"{PREFIX}ddl/owner"
+LEASE_S = 15.0
+WAIT_S = 60.0
+
+
+class Pending(msgspec.Struct, frozen=True):
+    sql: str
+    before: dict[str, str]
+    """The fingerprint of each shard's schema. A shard that still has it lacks the change."""
+    search_path: str = ""
+
+
+async def read_pending(store: Store) -> Pending | None:
+    items = (await store.range(PENDING_KEY)).items
+    return msgspec.json.decode(items[0].value, type=Pending) if items else None
+
+
+class Journal:
+    """Held by one client at a time, under a lease."""
+
+    def __init__(self, lease: LeaseId) -> None:
+        self._lease, self._owner = lease, str(lease).encode()
+
+    @classmethod
+    async def acquire(cls, store: Store) -> "Journal":
+        try:
+            async with asyncio.timeout(WAIT_S):
+                while True:
+                    lease = (await store.grant(LEASE_S)).lease
+                    result = await store.txn(
+                        Txn((absent(_OWNER_KEY),), (Put(_OWNER_KEY, str(lease).encode(), lease),))
+                    )
+                    if result.is_success:
+                        return cls(lease)
+                    await store.revoke(lease)
+                    async with store.watch(
+                        _OWNER_KEY, from_revision=Revision(result.revision + 1)
+                    ) as batches:
+                        while not (await anext(batches)).changes:
+                            pass
+        except TimeoutError:
+            raise Conflict(
+                "another schema change is running", hint="See `primacy shard schema`."
+            ) from None
+
+    async def renew(self, store: Store) -> None:
+        with suppress(Unavailable, OutcomeUnknown, LeaseLost):  # `confirm` decides.
+            await store.renew(self._lease)
+
+    async def release(self, store: Store) -> None:
+        with suppress(Unavailable, OutcomeUnknown):
+            await store.revoke(self._lease)
+
+    async def record(self, store: Store, pending: Pending) -> ShardMap:
+        """Start a change, and return the map that it applies to."""
+        while True:
+            current, revision = await read_for_swap(store)
+            if current.job:
+                raise Conflict(
+                    f"the schema cannot change while job {current.job} moves rows",
+                    hint="Wait for the job, or cancel it.",
+                )
+            if current.shards.keys() != pending.before.keys():
+                raise Conflict("the set of shards has changed", hint="Run the statement again.")
+            conditions = (holds_value(_OWNER_KEY, self._owner), unchanged(MAP_KEY, revision))
+            if (
+                await store.txn(Txn(conditions, (Put(PENDING_KEY, msgspec.json.encode(pending)),)))
+            ).is_success:
+                return current
+            await self.confirm(store)
+
+    async def clear(self, store: Store) -> None:
+        await self.confirm(store, Delete(PENDING_KEY))
+
+    async def confirm(self, store: Store, *operations: Op) -> None:
+        if not (
+            await store.txn(Txn((holds_value(_OWNER_KEY, self._owner),), operations))
+        ).is_success:
+            raise Conflict(
+                "this client has lost its lock on the schema", hint="See `primacy shard schema`."
+            )

@@ -1,0 +1,82 @@
+"""What differs between the engines when results are combined."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
+from typing import Any
+
+from primacy.sharding.query.api import Result, Row
+from primacy.sharding.query.context import Run
+from primacy.sharding.query.sql.parameters import Sql
+
+EXACT = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN, traps=[])
+
+
+@dataclass(frozen=True)
+class ColumnType:
+    name: str
+    collation: str = ""
+    sort_key: Callable[[Any], Any] | None = None
+    """Orders and equates values other than NULL as the engine does. None if only it can."""
+    is_number: bool = False
+
+
+@dataclass
+class Gathered:
+    """Rows that take the place of a marker in `SELECT marker`."""
+
+    marker: str
+    names: list[str]
+    types: list[ColumnType]
+    rows: Iterable[Row]
+
+
+class Transport(ABC):
+    sum_for_average = "sum({})"
+    count_type = "bigint"
+
+    @abstractmethod
+    def probe(self, run: Run, query: str, width: int) -> list[ColumnType]:
+        """Find the types of a query's columns without running it."""
+
+    @abstractmethod
+    def inline(self, run: Run, gathered: Gathered) -> str:
+        """A select list and FROM clause that produce the rows from bound parameters."""
+
+    @abstractmethod
+    def average(self, total: Any, count: int) -> Any: ...
+
+    def exported(self, query: str, _types: list[ColumnType]) -> str:
+        """The query, changed so that the driver returns its values without loss."""
+        return query
+
+    def typed(self, sql: str, _type: ColumnType) -> str:
+        """Give an exported value, or a sum of sums, its original type."""
+        return sql
+
+    def combine(self, run: Run, query: str, inputs: Iterable[Gathered]) -> Result:
+        """Run the last step of a query over the gathered rows."""
+        for each in inputs:
+            run.values[each.marker] = Sql(self.inline(run, each))
+        return run.on_coordinator(query, stream=True)
+
+
+def column_names(width: int) -> list[str]:
+    return [f"_c{index}" for index in range(width)]
+
+
+def unchanged(value: Any) -> Any:
+    return value
+
+
+def scale_of(value: Decimal) -> int:
+    return max(0, -int(value.as_tuple().exponent))
+
+
+def divide(total: Decimal, count: int, scale: int) -> Decimal:
+    """Divide to `scale` fractional digits, rounding halves away from zero."""
+    numerator, denominator = total.as_integer_ratio()
+    denominator *= count
+    digits = (2 * abs(numerator) * 10**scale + denominator) // (2 * denominator)
+    return Decimal(digits if numerator >= 0 else -digits).scaleb(-scale, EXACT)

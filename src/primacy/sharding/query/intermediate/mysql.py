@@ -1,0 +1,133 @@
+"""Intermediate results on MariaDB and MySQL. Rows travel as one document for JSON_TABLE."""
+
+import json
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+from primacy.sharding.query.context import Run
+from primacy.sharding.query.intermediate.base import (
+    ColumnType,
+    Gathered,
+    Transport,
+    column_names,
+    divide,
+    scale_of,
+    unchanged,
+)
+from primacy.sharding.query.refusal import refused
+
+GATHERED_BYTES_MAX = 15 << 20
+"""MariaDB's default max_allowed_packet is 16 MB."""
+_VARCHAR_MAX = 500
+_AVERAGE_DIGITS = 4
+_NUMERIC_COERCIBILITY = 5
+
+# By the type codes of the client protocol.
+_NUMBERS = {
+    **dict.fromkeys((1, 2, 3, 8, 9, 13), "BIGINT"),
+    4: "FLOAT",
+    5: "DOUBLE",
+    246: "DECIMAL(65,{})",
+}
+_DATES = {7: "DATETIME({})", 12: "DATETIME({})", 10: "DATE"}
+_OTHERS = {16: "BIT", 245: "JSON", 255: "GEOMETRY"}
+_TIME, _CHAR = 11, 254
+
+
+class MysqlTransport(Transport):
+    count_type = "SIGNED"
+
+    def probe(self, run: Run, query: str, width: int) -> list[ColumnType]:
+        names = column_names(width)
+        facts = ", ".join(f"{n}, COLLATION({n}), COERCIBILITY({n})" for n in names)
+        result = run.on_coordinator(
+            f"WITH _q({', '.join(names)}) AS ({query}) SELECT {facts} "
+            "FROM (SELECT 1) _one LEFT JOIN (SELECT * FROM _q LIMIT 0) _empty ON true"
+        )
+        [row] = result.rows
+        return list(map(_column_type, (result.description or ())[::3], row[1::3], row[2::3]))
+
+    def inline(self, run: Run, gathered: Gathered) -> str:
+        rows = list(gathered.rows)
+        document = json.dumps(rows, default=_as_text, ensure_ascii=False, separators=(",", ":"))
+        bound = run.bind(document)
+        texts = (each for each in run.values.values() if isinstance(each, str))
+        if (
+            sum(len(each.encode()) + sum(map(each.count, "\"'\\")) for each in texts)
+            > GATHERED_BYTES_MAX
+        ):
+            raise refused(
+                f"the rows that this statement gathers exceed {GATHERED_BYTES_MAX >> 20} MB",
+                "Add a filter or a LIMIT, or join on the shard key.",
+            )
+        columns, items = [], []
+        for index, (name, kind) in enumerate(zip(gathered.names, gathered.types, strict=True)):
+            declared, conversion = _declaration(kind, [row[index] for row in rows if row[index]])
+            columns.append(f"_c{index} {declared} PATH '$[{index}]'")
+            items.append(f"{conversion.format(f'_c{index}')} AS {name}")
+        table = f"JSON_TABLE({bound}, '$[*]' COLUMNS ({', '.join(columns)})) _rows"
+        # The LIMIT makes the server store the rows once and index them for joins.
+        return f"{', '.join(items)} FROM {table} LIMIT {len(rows) + 1}"
+
+    def average(self, total: Any, count: int) -> Any:
+        if isinstance(total, float):
+            return total / count
+        return divide(total, count, scale_of(total) + _AVERAGE_DIGITS)
+
+
+def _column_type(described: Sequence[Any], collation: str, coercibility: int) -> ColumnType:
+    code, scale = described[1], described[5]
+    if code in _NUMBERS:
+        return ColumnType(
+            _NUMBERS[code].format(scale), "", unchanged, is_number=code == 5 or scale <= 26
+        )
+    if code in _DATES:  # The driver returns a zero date as a string.
+        return ColumnType(_DATES[code].format(min(scale, 6)), "", str)
+    if code == _TIME:
+        return ColumnType(f"TIME({min(scale, 6)})", "", unchanged)
+    if code in _OTHERS:
+        return ColumnType(_OTHERS[code])
+    if collation == "binary":
+        return ColumnType("BINARY", "", unchanged)
+    if code == _CHAR and coercibility >= _NUMERIC_COERCIBILITY:
+        return ColumnType("UUID or INET")
+    return ColumnType("TEXT", collation)
+
+
+def _declaration(kind: ColumnType, values: list[Any]) -> tuple[str, str]:
+    """The column's type in JSON_TABLE, and the expression that restores its value."""
+    match kind.name:
+        case "TEXT":
+            length = max(map(len, values), default=1)
+            name = f"VARCHAR({length})" if length <= _VARCHAR_MAX else "LONGTEXT"
+            return (
+                f"{name} CHARACTER SET {kind.collation.partition('_')[0]} COLLATE {kind.collation}",
+                "{}",
+            )
+        case "BINARY":
+            return "LONGTEXT", "UNHEX({})"
+        case "JSON":
+            return "LONGTEXT CHARACTER SET utf8mb4", "CAST({} AS JSON)"
+        case "UUID or INET":
+            sample = values[0] if values else "-"
+            name = "UUID" if "-" in sample else "INET6" if ":" in sample else "INET4"
+            return "VARCHAR(64)", f"CAST({{}} AS {name})"
+        case "BIT" | "GEOMETRY":
+            raise refused(
+                f"{kind.name} values cannot be sent between shards",
+                "Cast the column in a subquery.",
+            )
+        case "BIGINT" if max(values, default=0) >= 2**63:
+            return "BIGINT UNSIGNED", "{}"
+        case _:
+            return kind.name, "{}"
+
+
+def _as_text(value: object) -> str:
+    if isinstance(value, timedelta):
+        size = abs(value)
+        minutes, seconds = divmod(size.days * 86400 + size.seconds, 60)
+        sign = "" if size == value else "-"
+        return f"{sign}{minutes // 60}:{minutes % 60:02}:{seconds:02}.{size.microseconds:06}"
+    return value.hex() if isinstance(value, bytes) else str(value)

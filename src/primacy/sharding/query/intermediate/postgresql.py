@@ -1,0 +1,112 @@
+"""Intermediate results on PostgreSQL. Values travel as text and are cast back to their types."""
+
+from collections.abc import Callable
+from datetime import UTC
+from decimal import Decimal
+from typing import Any
+
+from primacy.sharding.query.context import Run
+from primacy.sharding.query.intermediate.base import (
+    EXACT,
+    ColumnType,
+    Gathered,
+    Transport,
+    column_names,
+    divide,
+    scale_of,
+    unchanged,
+)
+from primacy.sharding.query.refusal import refused
+
+_INTEGERS = ("smallint", "integer", "bigint")
+_FRACTIONS = ("numeric", "real", "double precision")
+_TEXTS = ("text", "character varying", "name", "bpchar")
+_PLAIN = (
+    "boolean",
+    "date",
+    "timestamp without time zone",
+    "time without time zone",
+    "uuid",
+    "bytea",
+)
+_CODE_POINT_ORDER = ("c", "posix", "c.utf-8", "c.utf8", "ucs_basic", "pg_c_utf8")
+_SORT_KEYS: dict[str, Callable[[Any], Any]] = {
+    **dict.fromkeys((*_INTEGERS, *_TEXTS, *_PLAIN), unchanged),
+    **dict.fromkeys(_FRACTIONS, lambda value: (0, value) if value == value else (1,)),  # NaN
+    "bpchar": lambda value: value.rstrip(" "),
+    "timestamp with time zone": lambda value: value.astimezone(UTC),
+}
+
+
+class PostgresTransport(Transport):
+    sum_for_average = "sum(({}) * 1)"  # Widens real to double precision, as avg() does.
+
+    def probe(self, run: Run, query: str, width: int) -> list[ColumnType]:
+        names = column_names(width)
+        facts = ", ".join(
+            f"format_type(pg_typeof({n}), -1), pg_collation_for({n}::text)" for n in names
+        )
+        empty = f"SELECT * FROM ({query}) _q({', '.join(names)}) LIMIT 0"
+        [row] = run.on_coordinator(
+            f"SELECT {facts} FROM (SELECT) _one LEFT JOIN ({empty}) _q ON true"
+        ).rows
+        found = []
+        for name, collation in zip(row[::2], row[1::2], strict=True):
+            explicit = "" if collation in (None, '"default"') else collation
+            effective = explicit.strip('"') or run.context.catalog.default_collation
+            is_known = name not in _TEXTS or effective.lower() in _CODE_POINT_ORDER
+            is_number = name in (*_INTEGERS, "numeric", "double precision")
+            found.append(
+                ColumnType(name, explicit, _SORT_KEYS.get(name) if is_known else None, is_number)
+            )
+        return found
+
+    def exported(self, query: str, types: list[ColumnType]) -> str:
+        if any(each.name in ("record", "record[]") for each in types):
+            raise refused("anonymous records cannot be sent between shards", "Select their fields.")
+        names = column_names(len(types))
+        is_exact = [each.name in (*_TEXTS, *_INTEGERS) for each in types]
+        items = [
+            name if exact else f"{name}::text" for name, exact in zip(names, is_exact, strict=True)
+        ]
+        return (
+            query
+            if all(is_exact)
+            else f"SELECT {', '.join(items)} FROM ({query}) _q({', '.join(names)})"
+        )
+
+    def typed(self, sql: str, _type: ColumnType) -> str:
+        return f"CAST({sql} AS {_type.name})"
+
+    def inline(self, run: Run, gathered: Gathered) -> str:
+        names = column_names(len(gathered.types))
+        columns = list(zip(*gathered.rows, strict=True)) or [()] * len(names)
+        arrays = (
+            run.bind("{" + ",".join(map(_element, each)) + "}") + "::text[]" for each in columns
+        )
+        items = (
+            f"{self.typed(column, kind)}{kind.collation and ' COLLATE ' + kind.collation} AS {name}"
+            for column, kind, name in zip(names, gathered.types, gathered.names, strict=True)
+        )
+        rows = f"SELECT {', '.join(items)} FROM unnest({', '.join(arrays)}) _u({', '.join(names)})"
+        return f"* FROM (WITH _rows AS MATERIALIZED ({rows}) SELECT * FROM _rows) _rows"
+
+    def average(self, total: Any, count: int) -> Any:
+        """A numeric quotient has at least 16 significant digits, estimated in base 10000."""
+        if isinstance(total, float) or not (total := Decimal(total)).is_finite():
+            return total / count
+        (weight, digit), (count_weight, count_digit) = _leading(total), _leading(Decimal(count))
+        quotient_weight = weight - count_weight - (digit <= count_digit)
+        return divide(total, count, min(max(16 - 4 * quotient_weight, scale_of(total)), 1000))
+
+
+def _leading(value: Decimal) -> tuple[int, int]:
+    """The position and value of the first digit in base 10000."""
+    weight = value.adjusted() // 4 if value else 0
+    return weight, abs(int(value.scaleb(-4 * weight, EXACT)))
+
+
+def _element(value: object) -> str:
+    if isinstance(value, str):
+        return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
+    return "NULL" if value is None else str(value)

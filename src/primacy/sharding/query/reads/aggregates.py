@@ -1,0 +1,219 @@
+"""Splits a grouped SELECT into partial aggregates on the shards and their combination."""
+
+from dataclasses import dataclass
+from decimal import Decimal
+from functools import cached_property, partial, reduce
+from typing import Any
+
+from sqlglot import exp
+
+from primacy.driver.exceptions import StatementRefused
+from primacy.sharding.query.analysis.names import Reference
+from primacy.sharding.query.api import Row
+from primacy.sharding.query.intermediate.base import EXACT, ColumnType, Transport
+from primacy.sharding.query.reads.inputs import CannotSplit, Input, Page
+from primacy.sharding.query.reads.merge import Merge, Reducer, SortTerm, completed, order_by
+from primacy.sharding.query.reads.projection import ProjectionSplit
+from primacy.sharding.query.reads.select import SelectParts
+from primacy.sharding.query.sql.syntax import (
+    Node,
+    clauses,
+    function_name,
+    has_span,
+    span,
+    subqueries,
+    unwrapped,
+)
+
+_SELF_COMBINING = (
+    "sum",
+    "total",
+    "min",
+    "max",
+    "bool_and",
+    "bool_or",
+    "every",
+    "bit_and",
+    "bit_or",
+    "bit_xor",
+)
+
+
+@dataclass
+class _Call:
+    function: str
+    column: int
+    """Where the shards return the partial result, or the argument of a DISTINCT aggregate."""
+    count_column: int = 0
+    is_distinct: bool = False
+
+
+class AggregateSplit(ProjectionSplit):
+    def __init__(self, select: SelectParts) -> None:
+        super().__init__(select)
+        placement, node = select.placement, select.node
+        terms, calls = placement.group_terms(node), select.names.aggregates(*self.parts)
+        if terms is None or not (terms or calls) or placement.has_outer_aggregate(node):
+            raise CannotSplit
+        if subqueries(*terms, *calls) or select.names.aggregates(*terms):
+            raise CannotSplit
+        for term in terms:
+            self.add(select.signature(term), select.standalone(term))
+        for reference in select.dependent_columns():
+            super().column(reference)
+        self._groups = dict(self.positions)
+        self._probed: dict[int, str] = {}
+        self._calls = {id(each): self._split(each) for each in calls}
+
+    def _split(self, node: Node) -> _Call:
+        select, function = self.select, function_name(node)
+        call = node.this if isinstance(node, exp.Filter) else node
+        if function not in ("count", "avg", *_SELF_COMBINING) or not isinstance(
+            call, exp.Anonymous
+        ):
+            raise CannotSplit
+        arguments, prefix = call.expressions, ""
+        if arguments and isinstance(arguments[0], exp.Distinct):
+            arguments, prefix = arguments[0].expressions, "DISTINCT "
+        # MySQL adds quotients with more digits than it returns.
+        is_rounded = select.names.context.is_mysql and call.find(exp.Div)
+        if len(arguments) != 1 or not has_span(node) or call.find(exp.Order) or is_rounded:
+            raise CannotSplit
+        argument = select.standalone(arguments[0])
+        condition = (
+            "" if call is node else f" FILTER (WHERE {select.standalone(node.expression.this)})"
+        )
+        if prefix and not (
+            function == "count" and select.placement.includes_key(select.node, arguments)
+        ):
+            if condition:
+                raise CannotSplit
+            return _Call(
+                function, self.add(select.signature(arguments[0]), argument), is_distinct=True
+            )
+
+        def add(pattern: str) -> int:
+            sql = pattern.format(prefix + argument) + condition
+            return self.add(sql, sql)
+
+        if function == "avg":
+            return _Call(function, add(select.transport.sum_for_average), add("count({})"))
+        column = add(function + "({})")
+        if function in ("min", "max") and select.engine == "sqlite":
+            self._probed[column] = f"+({argument})"  # The result loses the argument's collation.
+        return _Call(function, column)
+
+    def _query(self, columns: list[str]) -> str:
+        keys = {
+            *self._groups.values(),
+            *(each.column for each in self._calls.values() if each.is_distinct),
+        }
+        group = ", ".join(str(each + 1) for each in sorted(keys))
+        return (
+            f"SELECT {', '.join(columns)} {self.select.rows_sql()}{group and ' GROUP BY ' + group}"
+        )
+
+    @cached_property
+    def _types(self) -> list[ColumnType]:
+        columns = [self._probed.get(index, each) for index, each in enumerate(self.columns)]
+        return self.select.transport.probe(self.select.run, self._query(columns), len(columns))
+
+    def input(self) -> Input:
+        return self.select.input(self._query(self.columns), self._types)
+
+    def column(self, reference: Reference) -> str:
+        if reference not in self._groups:
+            raise CannotSplit
+        return self.name(self._groups[reference])
+
+    def redirect(self, node: Node) -> None:
+        is_expression = has_span(node) and not isinstance(node, exp.Alias | exp.Paren | exp.Ordered)
+        is_own = (
+            is_expression
+            and node.parent_select is self.select.node
+            and node.parent
+            and (node.parent is not self.select.node or node.arg_key == "expressions")
+        )
+        if call := self._calls.get(id(node)):
+            self.editor.replace(node, self._combination(call))
+        elif is_own and (position := self._groups.get(self.select.signature(node))) is not None:
+            self.editor.replace(node, self.name(position))
+        else:
+            super().redirect(node)
+
+    def _combination(self, call: _Call) -> str:
+        column, transport = self.name(call.column), self.select.transport
+        if call.is_distinct:
+            return f"{call.function}(DISTINCT {column})"
+        match call.function:
+            case "count":
+                return f"coalesce(CAST(sum({column}) AS {transport.count_type}), 0)"
+            case "avg":
+                return f"(sum({column}) / sum({self.name(call.count_column)}))"
+            case "sum":
+                return transport.typed(f"sum({column})", self._types[call.column])
+            case _:
+                return f"{call.function}({column})"
+
+    def merge(self) -> Merge:
+        """Plan the whole statement as a merge of streams that are sorted by group."""
+        select, outputs = self.select, self.select.outputs
+        if clauses(select.node, "having", "distinct") or any(
+            each.is_distinct for each in self._calls.values()
+        ):
+            raise CannotSplit
+        reducers = [self._reducer(each.node) for each in outputs]
+        terms = []
+        for ordered in select.order:
+            position = select.position(ordered.this)
+            column = self._group_of(ordered.this if position is None else outputs[position].node)
+            terms.append(
+                SortTerm(column, bool(ordered.args.get("desc")), ordered.args["nulls_first"])
+            )
+        terms, page = (
+            completed(terms, len(self._groups), select.engine),
+            Page.of(select.names, select.node),
+        )
+        text = self._query(self.columns) + order_by(terms, select.engine) + page.pushed
+        merge = Merge(select.input(text, self._types, page), terms, reducers=reducers)
+        end = span(clauses(select.node, "from_", "joins", "where", "group")[-1])[1]
+        original = select.names.text[span(select.node)[0] : end]
+        merge.description = select.run.on_coordinator(f"{original} LIMIT 0").description
+        return merge
+
+    def _group_of(self, node: Node | None) -> int:
+        if node is None or (column := self._groups.get(self.select.signature(node))) is None:
+            raise CannotSplit
+        return column
+
+    def _reducer(self, item: Node | None) -> Reducer:
+        if item is None or (call := self._calls.get(id(unwrapped(item)))) is None:
+            column = self._group_of(item)
+            return lambda rows: rows[0][column]
+        kind, column = self._types[call.column], call.column
+        if call.function in ("min", "max") and (key := kind.sort_key):
+            choose = min if call.function == "min" else max
+            return lambda rows: choose(_present(column, rows), key=key, default=None)
+        if call.function in ("count", "sum", "total") and kind.is_number:
+            return partial(_sum, column)
+        if call.function == "avg" and kind.is_number:
+            return partial(_average, self.select.transport, call)
+        raise CannotSplit
+
+
+def _present(column: int, rows: list[Row]) -> list[Any]:
+    return [row[column] for row in rows if row[column] is not None]
+
+
+def _sum(column: int, rows: list[Row]) -> Any:
+    if not (values := _present(column, rows)):
+        return None
+    total = reduce(EXACT.add, values) if isinstance(values[0], Decimal) else sum(values)
+    if isinstance(total, int) and not -(2**63) <= total < 2**63:
+        raise StatementRefused("integer overflow", hint="Cast the values to a wider type.")
+    return total
+
+
+def _average(transport: Transport, call: _Call, rows: list[Row]) -> Any:
+    count = _sum(call.count_column, rows)
+    return transport.average(_sum(call.column, rows), count) if count else None

@@ -1,0 +1,149 @@
+"""Rewrites a statement to read gathered rows, leaving as much work as possible to the shards."""
+
+from contextlib import suppress
+
+from sqlglot import exp
+
+from primacy.sharding.query.analysis.expansion import replace_source, source_span
+from primacy.sharding.query.analysis.names import Scope, Source, is_star
+from primacy.sharding.query.analysis.placement import Placement
+from primacy.sharding.query.api import Description, Result
+from primacy.sharding.query.context import Run, Step
+from primacy.sharding.query.intermediate import TRANSPORTS
+from primacy.sharding.query.reads.aggregates import AggregateSplit
+from primacy.sharding.query.reads.inputs import CannotSplit, Input
+from primacy.sharding.query.reads.projection import ProjectionSplit
+from primacy.sharding.query.reads.rows import RowSplit
+from primacy.sharding.query.reads.select import SelectParts
+from primacy.sharding.query.refusal import refused
+from primacy.sharding.query.sql.lexer import words
+from primacy.sharding.query.sql.syntax import Editor, Node, has_span, subqueries
+
+
+class Rewriter:
+    def __init__(self, run: Run, placement: Placement, *, present: tuple[str, ...]) -> None:
+        """`present` names the schemes whose tables are complete where the last step runs."""
+        self._run, self._placement, self._names = run, placement, placement.names
+        self._present = present
+        self.inputs: list[Input] = []
+
+    def rewrite(self, node: Node, editor: Editor) -> None:
+        if isinstance(node, exp.Select) and (split := self._split(node)):
+            self.inputs.append(split[0])
+            editor.replace(node, split[1])
+            if definitions := node.args.get("with_"):  # Nothing refers to them.
+                editor.replace(definitions, "")
+            return
+        for query in subqueries(*node.iter_expressions()):
+            self.rewrite(query, editor)
+        if isinstance(node, exp.Select):
+            scope = self._names.scope(node)
+            for source in scope.sources:
+                self.gather_table(scope, source, editor)
+            self._repair(SelectParts(self._run, self._placement, node), editor)
+
+    def _split(self, node: exp.Select) -> tuple[Input, str] | None:
+        select = SelectParts(self._run, self._placement, node)
+        if not has_span(node) or not self._names.is_self_contained(node):
+            return None
+        if not self._placement.has_partitioned_rows(select.scope):
+            return None
+        with suppress(CannotSplit):
+            return RowSplit(select).gather()
+        for split in (AggregateSplit, ProjectionSplit):
+            with suppress(CannotSplit):
+                return split(select).gather(self.rewrite)
+        return None
+
+    def _repair(self, select: SelectParts, editor: Editor) -> None:
+        """Keep the column names and the grouping of a SELECT whose tables have been replaced."""
+        for output in self._names.outputs(select.node) or ():
+            item = output.node
+            if item and not isinstance(item, exp.Alias) and subqueries(item):
+                editor.replace(item, select.named(editor.of(item), output))
+        if dependent := select.dependent_columns():
+            group = select.node.args["group"]
+            editor.replace(
+                group, ", ".join([editor.of(group), *map(self._names.sql_of, dependent)])
+            )
+
+    def gather_table(self, scope: Scope, source: Source, editor: Editor) -> None:
+        if source.table is None or source.table.scheme in self._present:
+            return
+        names = self._names
+        table = names.text[slice(*source_span(source))]
+        if source.columns is None:
+            self._run.on_coordinator(f"SELECT 1 FROM {table} LIMIT 0")  # It may not exist at all.
+            raise refused(f"{table} cannot be combined with sharded tables", "Query it separately.")
+        columns = [names.context.quote(each) for each in self._needed(scope, source)]
+        filters = " AND ".join(f"({names.text_of(each)})" for each in self._filters(scope, source))
+        text = f"SELECT {', '.join(columns)} FROM {table}{filters and ' WHERE ' + filters}"
+        types = TRANSPORTS[names.engine].probe(self._run, text, len(columns))
+        self.inputs.append(
+            Input(self._placement, self._placement.tables_of(source), text, columns, types)
+        )
+        replace_source(names, editor, source, self.inputs[-1].placeholder)
+
+    def _needed(self, scope: Scope, source: Source) -> list[str]:
+        names, columns = self._names, source.columns or []
+        uses_all = any(
+            names.same(each.table if is_star(each) else each.name, source.alias)
+            for each in scope.node.find_all(exp.Column)
+        )
+        has_star = any(isinstance(each, exp.Star) for each in scope.node.expressions)
+        if uses_all or has_star or scope.is_irregular or scope.node.args.get("returning"):
+            return columns
+        used = words(names.text, names.engine) | {
+            name.lower() for s in scope.sources for name in s.using
+        }
+        return [each for each in columns if each.lower() in used] or columns[:1]
+
+    def _filters(self, scope: Scope, source: Source) -> list[Node]:
+        """The conditions that involve only this table and can be applied before the joins."""
+        names, found = self._names, []
+        for condition, joined in self._placement.conditions(scope, source):
+            if (source.is_nullable and joined is not source) or not has_span(condition):
+                continue
+            references = map(names.resolve, condition.find_all(exp.Column))
+            is_own = all(each and each[0] is source for each in references)
+            if is_own and not subqueries(condition) and not names.is_volatile(condition):
+                found.append(condition)
+        return found
+
+
+def explain_inputs(run: Run, inputs: list[Input], last: Step) -> list[Step]:
+    steps, text = [], last.sql
+    for number, each in enumerate(inputs, 1):
+        steps.append(each.explain(run, f"gather input{number}"))
+        text = text.replace(f"({each.placeholder})", f"input{number}")
+    return [*steps, Step(last.action, last.shards, text)]
+
+
+class Gather:
+    """Collects rows from the shards, and runs the rest of the query over them in one place."""
+
+    def __init__(self, run: Run, placement: Placement) -> None:
+        names = placement.names
+        rewriter = Rewriter(
+            run, placement, present=() if names.engine == "sqlite" else ("reference", "unsharded")
+        )
+        self._description: Description | None = None
+        if names.engine == "postgresql":
+            self._description = run.on_coordinator(
+                f"SELECT * FROM ({names.text}) _q LIMIT 0"
+            ).description
+        rewriter.rewrite(names.tree, editor := Editor(names.text))
+        self._inputs, self._text = rewriter.inputs, str(editor)
+
+    def execute(self, run: Run) -> Result:
+        gathered = (each.gather(run) for each in self._inputs)
+        result = TRANSPORTS[run.context.engine].combine(run, self._text, gathered)
+        return Result(self._description or result.description, result.rows)
+
+    def explain(self, run: Run) -> list[Step]:
+        budget = f"(memory budget {run.context.memory_bytes / 2**20:g} MB)"
+        if run.context.engine == "sqlite":
+            last = Step(f"combine in embedded SQLite {budget}", [], self._text)
+        else:
+            last = Step(f"combine {budget}", [run.coordinator], self._text)
+        return explain_inputs(run, self._inputs, last)

@@ -1,0 +1,122 @@
+"""The part of a query that is sent to the shards."""
+
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import count
+
+from sqlglot import exp
+
+from primacy.driver.exceptions import DataError
+from primacy.sharding.query.analysis.constants import Constant, constant_of
+from primacy.sharding.query.analysis.names import Names, Source
+from primacy.sharding.query.analysis.ownership import ShardStatement
+from primacy.sharding.query.analysis.placement import Placement
+from primacy.sharding.query.context import Run, Step
+from primacy.sharding.query.intermediate import TRANSPORTS
+from primacy.sharding.query.intermediate.base import ColumnType, Gathered
+from primacy.sharding.query.sql.parameters import marker
+from primacy.sharding.query.sql.syntax import Node, has_span
+
+NO_LIMIT = 2**63 - 1
+
+_serials = count()
+
+
+class CannotSplit(Exception):
+    """This way of dividing the work does not apply, and a more general one must be tried."""
+
+
+def new_marker() -> str:
+    return f"m{next(_serials)}"
+
+
+@dataclass
+class Page:
+    """LIMIT and OFFSET. Each shard must return as many rows as both together."""
+
+    limit: Constant | None = None
+    offset: Constant | None = None
+    marker: str = field(default_factory=new_marker)
+
+    @classmethod
+    def of(cls, names: Names, select: Node) -> "Page":
+        found: dict[str, Constant] = {}
+        for name in ("limit", "offset"):
+            if (clause := select.args.get(name)) is None:
+                continue
+            value = clause.args.get("count") or clause.expression
+            options = clause.find(exp.LimitOptions)
+            if not value or not has_span(value) or (options and options.args.get("with_ties")):
+                raise CannotSplit
+            text = names.text_of(value).removesuffix("::INTEGER")
+            if (
+                constant := constant_of("NULL" if text.upper() == "ALL" else text, names.engine)
+            ) is None:
+                raise CannotSplit
+            found[name] = constant
+        return cls(found.get("limit"), found.get("offset"))
+
+    @property
+    def pushed(self) -> str:
+        return f" LIMIT {marker(self.marker)}" if self.limit else ""
+
+    def bind(self, run: Run) -> tuple[int, int]:
+        """Set the shards' limit, and return the positions at which the result starts and stops."""
+        start = _row_count(run, self.offset, 0)
+        run.values[self.marker] = stop = min(
+            start + _row_count(run, self.limit, NO_LIMIT), NO_LIMIT
+        )
+        return start, stop
+
+
+def _row_count(run: Run, constant: Constant | None, default: int) -> int:
+    if constant is None or (value := constant.value(run.values)) is None:
+        return default
+    text = str(value).strip().removesuffix(".0")
+    if text.isdecimal():
+        return min(int(text), NO_LIMIT)
+    if run.context.engine == "sqlite" and text.removeprefix("-").isdecimal():
+        return default
+    raise DataError(
+        f"{text[:40]!r} is not a valid LIMIT or OFFSET", hint="Use a whole number of rows."
+    )
+
+
+@dataclass
+class Input:
+    placement: Placement
+    sources: list[Source]
+    text: str
+    names: list[str] = field(default_factory=list)
+    types: list[ColumnType] = field(default_factory=list)
+    page: Page = field(default_factory=Page)
+    marker: str = field(default_factory=new_marker)
+
+    @property
+    def placeholder(self) -> str:
+        """The query that represents the gathered rows in a later step."""
+        return f"SELECT {marker(self.marker)}"
+
+    @cached_property
+    def statement(self) -> ShardStatement:
+        return ShardStatement(self.text)
+
+    @cached_property
+    def _exported(self) -> ShardStatement:
+        return ShardStatement(
+            TRANSPORTS[self.placement.names.engine].exported(self.text, self.types)
+        )
+
+    def shards(self, run: Run) -> list[str]:
+        return (
+            self.placement.shards(run.values, self.sources) if self.sources else [run.coordinator]
+        )
+
+    def gather(self, run: Run) -> Gathered:
+        self.page.bind(run)
+        results = run.shards.read(self._exported.requests(run, self.shards(run)), stream=True)
+        return Gathered(self.marker, self.names, self.types, run.collect(results))
+
+    def explain(self, run: Run, action: str) -> Step:
+        limit = str(self.page.bind(run)[1])
+        return Step(action, self.shards(run), self.text.replace(marker(self.page.marker), limit))

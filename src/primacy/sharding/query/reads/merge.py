@@ -1,0 +1,131 @@
+"""Merges the sorted results of the shards, holding only a batch of rows from each."""
+
+import heapq
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, groupby, islice
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+from primacy.sharding.query.api import Description, Result, Row
+from primacy.sharding.query.context import Run, Step, close_all
+from primacy.sharding.query.intermediate.base import ColumnType
+from primacy.sharding.query.reads.inputs import CannotSplit, Input
+
+Reducer = Callable[[list[Row]], Any]
+"""Computes a column of the result from the rows that the shards returned for one group."""
+
+UNSTREAMED_ROWS_MAX = 1000
+
+
+class SortTerm(NamedTuple):
+    column: int
+    is_descending: bool
+    nulls_first: bool
+
+    def sql(self, expression: str, engine: str) -> str:
+        text = f"{expression} DESC" if self.is_descending else expression
+        if self.nulls_first == (self.is_descending == (engine == "postgresql")):
+            return text
+        return f"{text} NULLS {'FIRST' if self.nulls_first else 'LAST'}"
+
+
+def completed(terms: list[SortTerm], width: int, engine: str) -> list[SortTerm]:
+    """Extend an order to the first `width` columns, so that equal rows become adjacent."""
+    missing = sorted(set(range(width)) - {each.column for each in terms})
+    return terms + [
+        SortTerm(each, is_descending=False, nulls_first=engine != "postgresql") for each in missing
+    ]
+
+
+def order_by(terms: list[SortTerm], engine: str) -> str:
+    items = ", ".join(each.sql(str(each.column + 1), engine) for each in terms)
+    return items and f" ORDER BY {items}"
+
+
+@dataclass(slots=True)
+class _Reversed:
+    key: Any
+
+    def __lt__(self, other: "_Reversed") -> bool:
+        return bool(other.key < self.key)
+
+
+def _term_key(term: SortTerm, kind: ColumnType, *, is_reversed: bool) -> Callable[[Row], Any]:
+    if (convert := kind.sort_key) is None:
+        raise CannotSplit
+    column, null = term.column, (0 if term.nulls_first != term.is_descending else 2,)
+
+    def key(row: Row) -> Any:
+        return null if (value := row[column]) is None else (1, convert(value))
+
+    return (lambda row: _Reversed(key(row))) if is_reversed else key
+
+
+@dataclass
+class Merge:
+    """Raises `CannotSplit` if only the engine can compare the values of a sort column."""
+
+    source: Input
+    terms: list[SortTerm]
+    width: int | None = None
+    """The number of result columns, if the shards return further ones for sorting."""
+    is_distinct: bool = False
+    reducers: Sequence[Reducer] = ()
+    description: Description | None = None
+    locks: bool = False
+    _key: Callable[[Row], Any] = field(init=False)
+
+    def __post_init__(self) -> None:
+        keys = [
+            _term_key(
+                each,
+                self.source.types[each.column],
+                is_reversed=each.is_descending != self.terms[0].is_descending,
+            )
+            for each in self.terms
+        ]
+        self._key = keys[0] if len(keys) == 1 else lambda row: [key(row) for key in keys]
+
+    def execute(self, run: Run) -> Result:
+        start, stop = self.source.page.bind(run)
+        requests = self.source.statement.requests(run, self.source.shards(run))
+        is_small = stop <= UNSTREAMED_ROWS_MAX or bool(self.reducers and not self.terms)
+        if self.locks:
+            with run.shards.atomic():
+                results = run.shards.write(requests)
+        else:
+            results = run.shards.read(requests, stream=not is_small)
+        description = self.description or (results[0].description or ())[: self.width]
+        rows = self._rows(results, start, stop)
+        return Result(description, list(rows) if is_small else rows)
+
+    def _rows(self, results: list[Result], start: int, stop: int) -> Iterator[Row]:
+        streams = [each.rows for each in results]
+        rows: Iterable[Row] = chain(*streams)
+        if self.terms:
+            rows = heapq.merge(*streams, key=self._key, reverse=self.terms[0].is_descending)
+        if self.reducers:
+            groups = (list(group) for _, group in groupby(rows, self._key))
+            rows = (tuple([reduce(group) for reduce in self.reducers]) for group in groups)
+        elif self.is_distinct:
+            rows = (next(group) for _, group in groupby(rows, self._key))
+        elif self.width is not None:
+            rows = map(itemgetter(slice(self.width)), rows)
+        try:
+            yield from islice(rows, start, stop)
+        finally:
+            close_all(results)
+
+    def explain(self, run: Run) -> list[Step]:
+        page = self.source.page
+        actions = {
+            "merge sorted streams" if self.terms else "concatenate streams": True,
+            "combine partial aggregates": self.reducers,
+            "remove duplicates": self.is_distinct,
+            "apply OFFSET and LIMIT": page.limit or page.offset,
+        }
+        return [
+            self.source.explain(run, "scatter"),
+            *(Step(name) for name, applies in actions.items() if applies),
+        ]

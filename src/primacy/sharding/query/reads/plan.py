@@ -1,0 +1,89 @@
+"""Chooses how to run a query: on one shard, as a merge of streams, or over gathered rows."""
+
+from collections.abc import Hashable
+from contextlib import suppress
+from decimal import Decimal
+
+from sqlglot import exp
+
+from primacy.sharding.query.analysis.names import Names
+from primacy.sharding.query.analysis.placement import Placement
+from primacy.sharding.query.api import Result
+from primacy.sharding.query.context import Cache, Plan, Run, Step
+from primacy.sharding.query.reads.aggregates import AggregateSplit
+from primacy.sharding.query.reads.gather import Gather
+from primacy.sharding.query.reads.inputs import CannotSplit, Input
+from primacy.sharding.query.reads.merge import Merge
+from primacy.sharding.query.reads.preparation import check_distributable, with_enum_order
+from primacy.sharding.query.reads.rows import RowSplit
+from primacy.sharding.query.reads.select import SelectParts
+from primacy.sharding.query.refusal import refused
+from primacy.sharding.query.sql.parameters import MARKER, Values
+from primacy.sharding.query.sql.syntax import Node, clauses
+
+
+class ReadPlan(Plan):
+    def __init__(self, names: Names) -> None:
+        self._names, self._placement = names, Placement(names)
+        self.writes = bool(names.tree.find(exp.Lock))
+        self.pin = self._placement.pin()
+        self._markers = MARKER.findall(names.text)
+        self._strategies: Cache[Merge | Gather] = Cache()
+
+    def single_shard(self, values: Values) -> str | None:
+        shards = self._placement.shards(values)
+        return shards[0] if len(shards) == 1 else None
+
+    def execute(self, run: Run) -> Result:
+        return self._strategy(run).execute(run)
+
+    def explain(self, run: Run) -> list[Step]:
+        return self._strategy(run).explain(run)
+
+    def _strategy(self, run: Run) -> Merge | Gather:
+        """The types of the result depend on those of the parameters, and so does the strategy."""
+        shards, first = self._placement.shards(run.values), run.context.map.first_shard
+        run.coordinator = first if first in shards else shards[0]
+        key = tuple([type_signature(run.values[name]) for name in self._markers])
+        return self._strategies.get(key) or self._strategies.put(key, self._choose(run), 10_000)
+
+    def _choose(self, run: Run) -> Merge | Gather:
+        check_distributable(self._names)
+        names = with_enum_order(self._names)
+        placement = self._placement if names is self._names else Placement(names)
+        tree = names.tree
+        if _is_concatenation(placement, tree) and not self.writes:
+            return Merge(Input(placement, placement.tables, names.text), [])
+        if isinstance(tree, exp.Select) and names.is_self_contained(tree):
+            select = SelectParts(run, placement, tree)
+            with suppress(CannotSplit):
+                return RowSplit(select).merge(locks=self.writes)
+            if not self.writes and placement.has_partitioned_rows(select.scope):
+                with suppress(CannotSplit):
+                    return AggregateSplit(select).merge()
+        if self.writes:
+            raise refused("rows cannot be locked by a query that gathers them from several shards")
+        return Gather(run, placement)
+
+
+def _is_concatenation(placement: Placement, query: Node) -> bool:
+    if isinstance(query, exp.Union) and not any(
+        map(query.args.get, ("distinct", "order", "limit", "offset"))
+    ):
+        return all(
+            _is_concatenation(placement, arm) for arm in clauses(query, "this", "expression")
+        )
+    return placement.is_partitioned(query) and all(
+        each.table and each.table.is_sharded for each in placement.tables
+    )
+
+
+def type_signature(value: object) -> Hashable:
+    """Drivers choose a parameter's SQL type by its class, and for numbers also by its size."""
+    if type(value) is int:
+        return value.bit_length() // 16
+    if isinstance(value, Decimal):
+        return Decimal, value.as_tuple().exponent
+    if isinstance(value, list | tuple):
+        return frozenset(map(type_signature, value))
+    return type(value), getattr(value, "tzinfo", None) is None

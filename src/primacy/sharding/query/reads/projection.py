@@ -1,0 +1,81 @@
+"""Splits a SELECT after FROM and WHERE: the shards join and filter, and return plain columns."""
+
+from collections.abc import Callable, Hashable
+
+from sqlglot import exp
+
+from primacy.sharding.query.analysis.names import Reference, is_star
+from primacy.sharding.query.analysis.placement import RESULT_CLAUSES
+from primacy.sharding.query.reads.inputs import CannotSplit, Input
+from primacy.sharding.query.reads.select import SelectParts
+from primacy.sharding.query.sql.syntax import Editor, Node, clauses, has_span, subqueries, unwrapped
+
+Rewrite = Callable[[Node, Editor], None]
+"""Replaces the tables of a subquery with gathered rows."""
+
+
+class ProjectionSplit:
+    def __init__(self, select: SelectParts) -> None:
+        self.select, self.editor = select, Editor(select.names.text)
+        self.columns: list[str] = []
+        """The select list for the shards."""
+        self.positions: dict[Hashable, int] = {}
+        self.alias = f"_input{select.node.depth or ''}"
+        self.parts = clauses(select.node, *RESULT_CLAUSES)
+
+    def add(self, key: Hashable, sql: str) -> int:
+        if key not in self.positions:
+            self.positions[key] = len(self.columns)
+            self.columns.append(sql)
+        return self.positions[key]
+
+    def name(self, position: int) -> str:
+        return f"{self.alias}._c{position}"
+
+    def column(self, reference: Reference) -> str:
+        return self.name(self.add(reference, self.select.names.sql_of(reference)))
+
+    def redirect(self, node: Node) -> None:
+        """Make an expression read from the gathered rows."""
+        names = self.select.names
+        if not isinstance(node, exp.Column):
+            for child in node.iter_expressions():
+                if not (isinstance(node, exp.Collate) and child is node.expression):
+                    self.redirect(child)
+        elif not names.alias_target(node) and not (
+            is_star(node) and node.parent is self.select.node
+        ):
+            if (reference := names.resolve(node)) is None or not has_span(node):
+                raise CannotSplit
+            if reference[0] in self.select.scope.sources:
+                if is_star(node) or not names.column_in(*reference):
+                    raise CannotSplit
+                self.editor.replace(node, self.column(reference))
+
+    def input(self) -> Input:
+        select, columns = self.select, self.columns or ["1"]
+        text = f"SELECT {', '.join(columns)} {select.rows_sql()}"
+        return select.input(text, select.transport.probe(select.run, text, len(columns)))
+
+    def gather(self, rewrite: Rewrite) -> tuple[Input, str]:
+        """Return the shards' query, and the one that finishes the SELECT."""
+        select, editor, outputs = self.select, self.editor, self.select.outputs
+        for part in self.parts:
+            self.redirect(part)
+        starred = [
+            self.column(each.reference) if each.reference and not each.node else ""
+            for each in outputs
+        ]
+        dependent = "".join(f", {self.column(each)}" for each in select.dependent_columns())
+        source = self.input()
+        for query in subqueries(*self.parts, *clauses(select.node, "limit", "offset")):
+            rewrite(query, editor)
+        items = [
+            select.named(editor.of(unwrapped(each.node)) if each.node else column, each)
+            for each, column in zip(outputs, starred, strict=True)
+        ]
+        return source, (
+            f"{select.head(editor)} {', '.join(items)} FROM ({source.placeholder}) AS {self.alias}"
+            f"{select.clauses(editor, 'group')}{dependent}"
+            f"{select.clauses(editor, 'having', 'windows', 'order', 'limit', 'offset')}"
+        )

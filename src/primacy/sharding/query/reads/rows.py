@@ -1,0 +1,74 @@
+"""Splits a SELECT whose rows the shards compute, leaving DISTINCT, ORDER BY and LIMIT."""
+
+from functools import cached_property
+
+from sqlglot import exp
+
+from primacy.sharding.query.intermediate.base import ColumnType
+from primacy.sharding.query.reads.inputs import CannotSplit, Input, Page
+from primacy.sharding.query.reads.merge import Merge, SortTerm, completed, order_by
+from primacy.sharding.query.reads.select import SelectParts
+from primacy.sharding.query.sql.syntax import Editor, clauses, span, unwrapped
+
+
+class RowSplit:
+    def __init__(self, select: SelectParts) -> None:
+        if not select.placement.has_partitioned_result(select.node):
+            raise CannotSplit
+        self._select, self._editor = select, Editor(select.names.text)
+        self._page = Page.of(select.names, select.node)
+        self._is_distinct = select.placement.has_duplicates_across_shards(select.node)
+        self._hidden: list[str] = []
+        self._terms = [self._sort_term(each) for each in select.order]
+        items = ", ".join([*map(self._editor.of, select.node.expressions), *self._hidden])
+        rest = select.clauses(self._editor, "from_", "joins", "where", "group", "having", "windows")
+        self._body = f"{select.head(self._editor)} {items}{rest}"
+
+    def _sort_term(self, ordered: exp.Ordered) -> SortTerm:
+        select = self._select
+        if (column := select.position(ordered.this)) is None:
+            if any(not each.args.get("on") for each in clauses(select.node, "distinct")):
+                raise CannotSplit
+            column = len(select.outputs) + len(self._hidden)
+            self._hidden.append(f"{select.standalone(ordered.this)} AS _sort{column}")
+        return SortTerm(column, bool(ordered.args.get("desc")), ordered.args["nulls_first"])
+
+    @cached_property
+    def _types(self) -> list[ColumnType]:
+        select = self._select
+        return select.transport.probe(
+            select.run, self._body, len(select.outputs) + len(self._hidden)
+        )
+
+    def merge(self, *, locks: bool) -> Merge:
+        """Plan the whole statement as a merge of streams."""
+        select, terms = self._select, self._terms
+        if self._is_distinct:
+            terms = completed(terms, len(select.outputs), select.engine)
+        tail = select.names.text[span(select.node)[1] :] if select.node.args.get("locks") else ""
+        text = self._body + order_by(terms, select.engine) + self._page.pushed + tail
+        source = select.input(text, self._types if terms else [], self._page)
+        width = len(select.outputs) if self._hidden else None
+        return Merge(source, terms, width, self._is_distinct, locks=locks)
+
+    def gather(self) -> tuple[Input, str]:
+        """Return the shards' query, and the one that finishes the SELECT."""
+        select = self._select
+        text = self._body + order_by(self._terms, select.engine) + self._page.pushed
+        source = select.input(text, self._types, self._page)
+        items = []
+        for name, output in zip(source.names, select.outputs, strict=False):
+            value = output.node and unwrapped(output.node)
+            # A literal takes its type from where it is used, for example from the rest of a UNION.
+            is_literal = isinstance(value, exp.Literal | exp.Null) and not self._is_distinct
+            items.append(
+                select.named(self._editor.of(value) if value and is_literal else name, output)
+            )
+        order = ", ".join(
+            each.sql(source.names[each.column], select.engine) for each in self._terms
+        )
+        return source, (
+            f"SELECT {'DISTINCT ' * self._is_distinct}{', '.join(items)} "
+            f"FROM ({source.placeholder}) AS _input"
+            f"{order and ' ORDER BY ' + order}{select.clauses(self._editor, 'limit', 'offset')}"
+        )

@@ -1,0 +1,124 @@
+"""The pieces of one SELECT, from which the statements for the shards are assembled."""
+
+from collections.abc import Hashable
+
+from sqlglot import exp
+
+from primacy.sharding.query.analysis.names import Output, Reference
+from primacy.sharding.query.analysis.placement import RESULT_CLAUSES, Placement
+from primacy.sharding.query.context import Run
+from primacy.sharding.query.intermediate import TRANSPORTS
+from primacy.sharding.query.intermediate.base import ColumnType, column_names
+from primacy.sharding.query.reads.inputs import CannotSplit, Input, Page
+from primacy.sharding.query.sql.lexer import tokens
+from primacy.sharding.query.sql.syntax import (
+    Editor,
+    Node,
+    clauses,
+    has_span,
+    is_within,
+    span,
+    unwrapped,
+)
+
+_MYSQL_ALIAS_MAX = 255
+
+
+class SelectParts:
+    def __init__(self, run: Run, placement: Placement, node: Node) -> None:
+        self.run, self.placement, self.node = run, placement, node
+        self.names, self.engine = placement.names, placement.names.engine
+        self.scope = self.names.scope(node)
+        self.transport = TRANSPORTS[self.engine]
+
+    @property
+    def outputs(self) -> list[Output]:
+        if (found := self.names.outputs(self.node)) is None:
+            raise CannotSplit
+        return found
+
+    @property
+    def order(self) -> list[exp.Ordered]:
+        return [each for order in clauses(self.node, "order") for each in order.expressions]
+
+    def head(self, editor: Editor) -> str:
+        """The text before the select list."""
+        return editor.between(span(self.node)[0], span(self.node.expressions[0])[0]).rstrip()
+
+    def clauses(self, editor: Editor, *names: str) -> str:
+        found = sorted(filter(has_span, clauses(self.node, *names)), key=span)
+        return "".join(f" {editor.of(each)}" for each in found)
+
+    def standalone(self, *nodes: Node) -> str:
+        """The text of expressions, with aliases of the select list written out."""
+        editor = Editor(self.names.text)
+        for column in (each for node in nodes for each in node.find_all(exp.Column)):
+            if (target := self.names.alias_target(column)) and target.parent is self.node:
+                if self.names.is_volatile(target):
+                    raise CannotSplit
+                editor.replace(column, f"({self.names.text_of(unwrapped(target))})")
+        return editor.of(*nodes)
+
+    def rows_sql(self) -> str:
+        return self.standalone(*clauses(self.node, "from_", "joins", "where"))
+
+    def signature(self, node: Node) -> Hashable:
+        """A value that is equal for two spellings of the same expression."""
+        node = unwrapped(self.names.alias_target(unwrapped(node)) or node)
+        if reference := self.names.resolve(node):
+            return reference
+        if not has_span(node):
+            return id(node)
+        editor = Editor(self.names.text)
+        for column in node.find_all(exp.Column):
+            if has_span(column) and (reference := self.names.resolve(column)):
+                editor.replace(column, self.names.sql_of(reference))
+        return tuple(each.keyword or each.text for each in tokens(editor.of(node), self.engine))
+
+    def position(self, term: Node) -> int | None:
+        """The result column that an ORDER BY term denotes, if any."""
+        term, outputs = unwrapped(term), self.outputs
+        if term.is_int and 0 < int(term.to_py()) <= len(outputs):
+            return int(term.to_py()) - 1
+        if isinstance(
+            term.this if isinstance(term, exp.Collate | exp.Unary) else term, exp.Literal
+        ):
+            raise CannotSplit
+        wanted = self.signature(term)
+        found = (self.signature(each.node) if each.node else each.reference for each in outputs)
+        return next((index for index, each in enumerate(found) if each == wanted), None)
+
+    def named(self, sql: str, output: Output) -> str:
+        name = output.name[:_MYSQL_ALIAS_MAX] if self.names.context.is_mysql else output.name
+        return f"{sql} AS {self.names.context.quote(name)}" if name else sql
+
+    def dependent_columns(self) -> list[Reference]:
+        """The ungrouped columns of tables that are grouped by their primary key.
+
+        Gathered rows have no primary key, so these columns must be added to GROUP BY.
+        """
+        names, parts = self.names, clauses(self.node, *RESULT_CLAUSES)
+        grouped = set(map(names.resolve, self.placement.group_terms(self.node) or ()))
+        determined = [
+            source
+            for source in self.scope.sources
+            if source.relation
+            and source.relation.primary_key
+            and all((source, name) in grouped for name in source.relation.primary_key)
+        ]
+        calls = names.aggregates(*parts)
+        used = [each.reference for each in names.outputs(self.node) or ()] + [
+            names.resolve(column)
+            for part in parts
+            for column in part.find_all(exp.Column)
+            if not column.is_star and not any(is_within(column, call) for call in calls)
+        ]
+        return [
+            each
+            for each in dict.fromkeys(used)
+            if each and each[0] in determined and each not in grouped
+        ]
+
+    def input(self, text: str, types: list[ColumnType], page: Page | None = None) -> Input:
+        sources = [table for each in self.scope.sources for table in self.placement.tables_of(each)]
+        return Input(self.placement, sources, text, column_names(len(types)), types, page or Page())

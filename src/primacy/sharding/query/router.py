@@ -1,0 +1,178 @@
+"""The entry point of the query layer: plans statements for one connection and caches the plans."""
+
+import re
+from collections.abc import Iterable
+from dataclasses import replace
+from itertools import islice
+from typing import Any
+
+from primacy.driver.exceptions import Unavailable
+from primacy.sharding.map.keys import InvalidKey
+from primacy.sharding.map.model import ShardMap
+from primacy.sharding.query.api import Parameters, Request, Result, Shards
+from primacy.sharding.query.catalog import Catalog, load_catalog
+from primacy.sharding.query.context import Cache, Context, Plan, Run, Step
+from primacy.sharding.query.ids import IdAllocator
+from primacy.sharding.query.planner import plan_statement
+from primacy.sharding.query.refusal import refused
+from primacy.sharding.query.sql.parameters import Template, Values, displayed, marker, template_of
+from primacy.sharding.query.writes.insert import InsertPlan
+
+MEMORY_BYTES = 64 << 20
+STATEMENT_CHARS_MAX = 16_000_000
+_BATCH_ROWS = 2000
+_COMPARED_LITERAL = re.compile(
+    r"""=\s*(?:([0-9]{1,18})|'([^']*)')(?=\s*(?:[,);]|$)|\s+(?i:AND|OR|WHERE|ORDER|GROUP|LIMIT|FOR)\b)"""
+    r"""|'[^']*'|"[^"]*"|`[^`]*`"""
+)
+_SIMPLE_STATEMENT = re.compile(
+    r"\s*(?i:SELECT|UPDATE|DELETE)\b(?:[^-/\\#$\[\0]++|-(?!-)|/(?!\*))*+"
+)
+
+
+class Statement:
+    """An application's statement with its plan."""
+
+    def __init__(
+        self, context: Context, template: Template, plan: Plan, literals: Values | None = None
+    ) -> None:
+        self.context, self.template, self.plan = context, template, plan
+        self.writes = plan.writes
+        self._literals = literals
+        self._pin = None
+        if plan.pin and template.is_native and not literals:
+            table, name = plan.pin
+            # MySQL compares text with a number numerically, so that many keys are equal to it.
+            takes_any_type = not (
+                context.is_mysql and table.key_type and table.key_type.kind == "text"
+            )
+            self._pin = table, template.slots[name], takes_any_type
+
+    def route(self, parameters: Any) -> str | None:
+        """The shard that can run the statement unchanged. If there is none, call `run`."""
+        if pin := self._pin:
+            try:
+                key = parameters[pin[1]]
+                if pin[2] or type(key) is str:
+                    return self.context.map.shard_for(pin[0], key)
+            except (LookupError, TypeError, InvalidKey):
+                pass  # The general path handles or reports it.
+        if not self.template.is_native:
+            return None
+        return self.plan.single_shard(self._literals or self.template.values(parameters))
+
+    def run(self, parameters: Parameters, shards: Shards) -> Result:
+        run = Run(self.context, shards, self.template.values(parameters))
+        try:
+            return run.execute(self.template.text, None if self._literals else self.plan)
+        except RecursionError:
+            raise refused("the statement is nested too deeply", "Simplify it.") from None
+
+
+class Router:
+    """Not thread-safe."""
+
+    def __init__(self, engine: str, *, memory_bytes: int = MEMORY_BYTES) -> None:
+        self._engine, self._memory_bytes = engine, memory_bytes
+        self._ids = IdAllocator()
+        self._context: Context | None = None
+        self._statements: Cache[Statement] = Cache()
+
+    def plan(
+        self, sql: str, parameters: Parameters, shard_map: ShardMap, shards: Shards
+    ) -> Statement:
+        context = self._context
+        if context is None or context.map is not shard_map or context.is_outdated:
+            context = self._refresh(shard_map, shards)
+        key = sql, type(parameters), not parameters
+        return self._statements.get(key) or self._statements.put(
+            key, _prepare(context, sql, parameters), len(sql)
+        )
+
+    def run_many(
+        self, sql: str, rows: Iterable[Parameters], shard_map: ShardMap, shards: Shards
+    ) -> Result:
+        """Execute a statement once for each row, atomically. Plain INSERTs are sent in batches."""
+        count, remaining = 0, iter(rows)
+        with shards.atomic():
+            while batch := list(islice(remaining, _BATCH_ROWS)):
+                statement = self.plan(sql, batch[0], shard_map, shards)
+                if isinstance(plan := statement.plan, InsertPlan) and plan.can_batch:
+                    executions = list(map(statement.template.values, batch))
+                    count += plan.execute_many(
+                        Run(statement.context, shards, {}), executions
+                    ).rowcount
+                else:
+                    count += sum(max(statement.run(each, shards).rowcount, 0) for each in batch)
+        return Result(rowcount=count)
+
+    def explain(
+        self, sql: str, parameters: Parameters, shard_map: ShardMap, shards: Shards
+    ) -> list[Step]:
+        statement = self.plan(sql, parameters, shard_map, shards)
+        run = Run(statement.context, shards, statement.template.values(parameters))
+        return [
+            replace(each, sql=displayed(each.sql).strip())
+            for each in run.explain(statement.template.text)
+        ]
+
+    def next_id(self, shards: Shards) -> int:
+        """An integer that no other call returns, on any connection to this database."""
+        return self._ids.take(shards, "global", 1)[0]
+
+    def forget(self) -> None:
+        """Read the schema again before the next statement."""
+        self._context = None
+
+    def _refresh(self, shard_map: ShardMap, shards: Shards) -> Context:
+        old = self._context
+        if (
+            old
+            and not old.is_outdated
+            and (old.map.schema_version, old.map.tables)
+            == (shard_map.schema_version, shard_map.tables)
+        ):
+            old.map = shard_map
+            return old
+        catalog = self._load_catalog(shard_map, shards)
+        self._context = Context(catalog, shard_map, self._memory_bytes, self._ids, plan_statement)
+        self._statements = Cache()
+        return self._context
+
+    def _load_catalog(self, shard_map: ShardMap, shards: Shards) -> Catalog:
+        def load(shard: str) -> Catalog:
+            return load_catalog(
+                self._engine, lambda sql: list(shards.read([Request(shard, sql)])[0].rows)
+            )
+
+        try:
+            return load(shard_map.first_shard)
+        except Unavailable:
+            if len(shard_map.shards) == 1:
+                raise
+            return load(list(shard_map.shards)[1])
+
+
+def _prepare(context: Context, sql: str, parameters: Parameters) -> Statement:
+    if len(sql) > STATEMENT_CHARS_MAX:
+        raise refused(
+            f"a statement can have {STATEMENT_CHARS_MAX} characters", "Use executemany()."
+        )
+    template = template_of(sql, parameters, context.engine)
+    text, literals = _generalized(template.text)
+    return Statement(context, template, context.plan(text), literals)
+
+
+def _generalized(text: str) -> tuple[str, Values]:
+    """Take out the literals after `=`, so that statements that differ in them are parsed once."""
+    literals: Values = {}
+
+    def extract(found: re.Match[str]) -> str:
+        if found.lastindex is None:
+            return found[0]
+        literals[name := f"l{len(literals)}"] = int(found[1]) if found[1] else found[2]
+        return f"= {marker(name)}"
+
+    return _COMPARED_LITERAL.sub(extract, text) if _SIMPLE_STATEMENT.fullmatch(
+        text
+    ) else text, literals

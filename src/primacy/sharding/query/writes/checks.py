@@ -1,0 +1,41 @@
+"""Refuses writes whose triggers or foreign keys would reach rows on other shards."""
+
+from primacy.sharding.map.model import Table
+from primacy.sharding.query.catalog.model import Relation
+from primacy.sharding.query.context import Context
+from primacy.sharding.query.refusal import refused
+from primacy.sharding.query.sql.lexer import qualified_name, tokens
+from primacy.sharding.query.writes.determinism import is_nondeterministic
+
+
+def check_writable(context: Context, relation: Relation) -> None:
+    table = context.table_of(relation)
+    for key in relation.foreign_keys:
+        parent = context.map.table(key.parent)
+        if table.scheme == "unsharded" and parent and parent.is_sharded:
+            raise refused(
+                f"{relation.name} is not sharded, but refers to the sharded table {parent.name}",
+                f"Declare it with `primacy shard table {relation.name} --key COLUMN`.",
+            )
+    for name, code in relation.triggers.items():
+        if problem := _trigger_problem(context, table, code):
+            raise refused(
+                f"the trigger {name} on {relation.name} {problem}",
+                "A trigger runs on one shard. Co-locate the tables, or drop the trigger.",
+            )
+
+
+def _trigger_problem(context: Context, table: Table, code: str) -> str:
+    if table.scheme == "reference" and is_nondeterministic(context, code):
+        return "would compute a different value on each shard"
+    found = [each for each in tokens(code, context.engine) if each.kind != "comment"]
+    for index, token in enumerate(found[:-1]):
+        if token.keyword not in ("INTO", "UPDATE", "FROM", "JOIN"):
+            continue
+        if relation := context.catalog.find(*qualified_name(found, index + 1, context.engine)[:2]):
+            other = context.table_of(relation)
+            writes = token.keyword in ("INTO", "UPDATE") or found[index - 1].keyword == "DELETE"
+            is_alike = (other.scheme, other.keyspace) == (table.scheme, table.keyspace)
+            if not is_alike and (writes or other.scheme != "reference"):
+                return f"uses {relation.name}, which is distributed differently"
+    return ""

@@ -1,0 +1,319 @@
+"""Routes each row of an INSERT to its shard, after filling in ids and computed keys."""
+
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import nullcontext
+
+from primacy.driver.exceptions import DataError, IntegrityError, StatementRefused
+from primacy.sharding.map.keys import InvalidKey
+from primacy.sharding.map.model import Column
+from primacy.sharding.query.analysis.constants import Constant, constant_of
+from primacy.sharding.query.api import Result
+from primacy.sharding.query.catalog.model import Relation
+from primacy.sharding.query.context import Context, Plan, Run, Step
+from primacy.sharding.query.reads.values import Value, evaluate, fetch_values
+from primacy.sharding.query.refusal import refused
+from primacy.sharding.query.sql.lexer import syntax_error, words
+from primacy.sharding.query.sql.parameters import MARKER, Values
+from primacy.sharding.query.writes.checks import check_writable
+from primacy.sharding.query.writes.determinism import (
+    Hoisted,
+    clock_reads,
+    implicit_assignments,
+    is_nondeterministic,
+    volatile_calls,
+)
+from primacy.sharding.query.writes.dispatch import total, write_all
+from primacy.sharding.query.writes.insert_syntax import Insert, conflict_assignments
+
+Cell = str | Value
+"""An expression, or the value that the router has computed for it."""
+
+BATCH_VALUES = 10_000
+BATCH_BYTES = 2 << 20
+_DEFAULT = "DEFAULT"
+
+
+class InsertPlan(Plan):
+    writes = True
+
+    def __init__(self, context: Context, insert: Insert, relation: Relation) -> None:
+        check_writable(context, relation)
+        self._context, self._insert, self._relation = context, insert, relation
+        self._table = table = context.table_of(relation)
+        self._is_reference = table.scheme == "reference"
+        given = self._given_columns()
+        self._width = len(given)
+        self._columns = given + [
+            c for c in relation.columns if c not in given and self._supplies(c)
+        ]
+        self._key = next((n for n, each in enumerate(self._columns) if each.name == table.key), -1)
+        self._autos = [
+            n for n, each in enumerate(self._columns) if each.is_auto and self._supplies(each)
+        ]
+        self._conflict = self._checked_conflict()
+        self._rows = [self._with_defaults(row) for row in insert.rows or ()]
+        self._computed = [
+            (number, index)
+            for number, row in enumerate(self._rows)
+            for index, cell in enumerate(row)
+            if self._is_computed(index, str(cell), is_alone=len(self._rows) == 1)
+        ]
+        self._keys = (
+            [self._constant(row[self._key]) for row in self._rows] if table.is_sharded else []
+        )
+        self._can_pass = bool(self._rows) and not self._computed and not self._is_reference
+        if (
+            self._can_pass
+            and not self._autos
+            and len(self._keys) == 1
+            and self._keys[0]
+            and self._keys[0].marker
+        ):
+            self.pin = table, self._keys[0].marker
+
+    @property
+    def can_batch(self) -> bool:
+        """Whether several executions have the same effect as one with all their rows."""
+        insert = self._insert
+        has_subquery = any("select" in cell.lower() for row in insert.rows or () for cell in row)
+        return len(self._rows) == 1 and not (insert.conflict or insert.returning or has_subquery)
+
+    def _given_columns(self) -> list[Column]:
+        context, insert = self._context, self._insert
+        if insert.columns is None:
+            found = self._relation.visible_columns
+            if context.engine == "sqlite":
+                return [each for each in found if not each.is_generated]
+            return found[: len(insert.rows[0])] if insert.rows and not context.is_mysql else found
+        found = []
+        for name in insert.columns:
+            if (column := context.catalog.column(self._relation, name)) is None:
+                raise StatementRefused(
+                    f"table {insert.table} has no column named {name}", hint="Check the statement."
+                )
+            found.append(column)
+        return found
+
+    def _supplies(self, column: Column) -> bool:
+        """Whether the router has to provide the column's default."""
+        if self._table.scheme == "unsharded" or column.is_generated:
+            return False
+        default = column.default or ""
+        if column.is_auto or column.name == self._table.key or "nextval(" in default:
+            return True
+        return self._is_reference and is_nondeterministic(self._context, default)
+
+    def _with_defaults(self, given: Iterable[Cell]) -> list[Cell]:
+        if len(row := list(given)) != self._width:
+            raise syntax_error(f"{len(row)} values for {self._width} columns")
+        row += [_DEFAULT] * (len(self._columns) - len(row))
+        for index, (cell, column) in enumerate(zip(row, self._columns, strict=True)):
+            if isinstance(cell, str) and cell.upper() == _DEFAULT:
+                is_supplied = not column.is_auto and self._supplies(column)
+                row[index] = (column.default or "NULL") if is_supplied else _DEFAULT
+        return row
+
+    def _constant(self, cell: Cell) -> Constant | None:
+        if isinstance(cell, Value):
+            return Constant(literal=cell.value)
+        return constant_of(cell, self._context.engine, self._table.key_type)
+
+    def _is_computed(self, index: int, cell: str, *, is_alone: bool) -> bool:
+        """Whether the expression has to be evaluated before the row is sent."""
+        context = self._context
+        if cell == _DEFAULT or self._constant(cell):
+            return False
+        if index == self._key or index in self._autos:
+            return True
+        if re.search(r"select|nextval", cell, re.IGNORECASE):
+            return True
+        if self._is_reference:
+            return is_nondeterministic(context, cell)
+        return not is_alone and bool(clock_reads(cell, context.engine))
+
+    def _checked_conflict(self) -> Hoisted:
+        context, table, conflict = self._context, self._table, self._insert.conflict
+        tail = f"{conflict} {self._insert.returning}"
+        if "select" in words(tail, context.engine):
+            used = context.mentioned(f"{self._insert.ctes} {tail}")
+            if any(
+                each.is_sharded or each.scheme not in ("reference", table.scheme) for each in used
+            ):
+                raise refused(
+                    "a subquery in an upsert or RETURNING clause can read only reference tables",
+                    "Run it first.",
+                )
+        if "USER" in self._insert.overriding and self._autos:
+            raise refused("OVERRIDING USER VALUE is not supported", "Leave the column out.")
+        assigned = {
+            name.lower(): value for name, value in conflict_assignments(conflict, context.engine)
+        }
+        if (value := assigned.get(key := table.key.lower())) is not None:
+            plain, name = re.sub(r'["`\s]', "", value.lower()), re.escape(key)
+            if not re.fullmatch(rf"(\w+\.)?{name}|values?\({name}\)", plain):
+                raise refused(f"an upsert cannot change the shard key {table.key}", "Use UPDATE.")
+        places = {}
+        if self._is_reference and assigned:
+            conflict += implicit_assignments(context, self._relation, assigned)
+            if (places := volatile_calls(context, conflict)) and len(self._insert.rows or ()) != 1:
+                raise refused(
+                    "each copy of a reference table would get other random values",
+                    "Upsert one row at a time.",
+                )
+        return Hoisted(conflict, places | clock_reads(conflict, context.engine))
+
+    def single_shard(self, values: Values) -> str | None:
+        if not self._can_pass or any(
+            self._needs_id(row, n, values) for n in self._autos for row in self._rows
+        ):
+            return None
+        shards = {self._shard_of(each, values) for each in self._keys} or {
+            self._context.map.first_shard
+        }
+        return shards.pop() if len(shards) == 1 else None
+
+    def _shard_of(self, key: Constant | None, values: Values) -> str:
+        value = key and key.value(values)
+        try:
+            return self._context.map.shard_for(self._table, value)
+        except InvalidKey as error:
+            kind = IntegrityError if value is None else DataError
+            raise kind(
+                f"{self._table.name}.{self._table.key}: {error.what}", hint=error.hint
+            ) from None
+
+    def _needs_id(self, row: list[Cell], index: int, values: Values) -> bool:
+        if (constant := self._constant(row[index])) is None:
+            return True
+        context, value = self._context, constant.value(values)
+        if type(value) is int:
+            context.ids.skip(f"{self._table.name}.{self._columns[index].name}", value)
+        return (value is None and context.engine != "postgresql") or (
+            context.is_mysql and value in (0, "0")
+        )
+
+    def execute(self, run: Run) -> Result:
+        if self._insert.query:
+            with run.shards.atomic():
+                return self.insert_values(run, fetch_values(run, self._insert.query, self._width))
+        with (
+            nullcontext()
+            if len(self._rows) == 1 and not self._is_reference
+            else run.shards.atomic()
+        ):
+            return self._store(run, [list(row) for row in self._rows], self._computed)
+
+    def insert_values(self, run: Run, given: list[list[Value]]) -> Result:
+        rows = [self._with_defaults(row) for row in given]
+        added = [n for n in range(self._width, len(self._columns)) if n not in self._autos]
+        return self._store(run, rows, [(number, n) for number in range(len(rows)) for n in added])
+
+    def execute_many(self, run: Run, executions: list[Values]) -> Result:
+        def rebound(values: Values) -> list[Cell]:
+            return [
+                MARKER.sub(lambda found: run.bind(values[found[1]]), str(each))
+                for each in self._rows[0]
+            ]
+
+        computed = [
+            (number, index) for number in range(len(executions)) for _, index in self._computed
+        ]
+        return self._store(run, list(map(rebound, executions)), computed)
+
+    def _store(self, run: Run, rows: list[list[Cell]], computed: list[tuple[int, int]]) -> Result:
+        ctes = self._insert.ctes
+        expressions = [
+            f"({ctes} SELECT {rows[r][c]})" if ctes else str(rows[r][c]) for r, c in computed
+        ]
+        for (number, index), value in zip(computed, evaluate(run, expressions), strict=True):
+            rows[number][index] = value
+        self._conflict.bind(run)
+        ids = [self._fill_ids(run, rows, index) for index in self._autos]
+        overriding = self._insert.overriding
+        if any(ids) and self._context.engine == "postgresql":
+            overriding = "OVERRIDING SYSTEM VALUE"
+        names = ", ".join(self._context.quote(each.name) for each in self._columns)
+        head = f"{self._insert.head} ({names}) {overriding}"
+        if not rows:
+            query = f"SELECT {names} FROM {self._insert.name_sql} WHERE 1 = 0"
+            nothing = f"{head} {query} {self._insert.returning}"
+            return total(run.shards.write([run.request(run.coordinator, nothing)]))
+        result = total([self._send(run, head, batch) for batch in _batches(rows, run.values)])
+        if ids and ids[0] and self._context.is_mysql and not self._insert.conflict:
+            result.lastrowid = ids[0][0]
+        return result
+
+    def _fill_ids(self, run: Run, rows: list[list[Cell]], index: int) -> range:
+        name = self._columns[index].name
+        missing = [row for row in rows if self._needs_id(row, index, run.values)]
+        query = f"SELECT max({self._context.quote(name)}) FROM {self._insert.name_sql}"
+        ids = self._context.ids.take(
+            run.shards,
+            f"{self._table.name}.{name}",
+            len(missing),
+            lambda: int(next(iter(run.execute(query).rows))[0] or 0),
+            is_cheap=self._relation.primary_key[:1] == (name,),
+        )
+        for row, value in zip(missing, ids, strict=True):
+            row[index] = Value(value)
+        return ids
+
+    def _send(self, run: Run, head: str, rows: list[list[Cell]]) -> Result:
+        tuples = [
+            f"({', '.join(c if isinstance(c, str) else c.sql(run) for c in row)})" for row in rows
+        ]
+        by_shard: dict[str, list[str]] = {}
+        if self._table.is_sharded:
+            owners = [self._shard_of(self._constant(row[self._key]), run.values) for row in rows]
+            by_shard = {each: [] for each in sorted(set(owners))}
+            for owner, text in zip(owners, tuples, strict=True):
+                by_shard[owner].append(text)
+        else:
+            by_shard = dict.fromkeys(self._context.map.shards_of(self._table), tuples)
+            owners = [self._context.map.first_shard] * len(rows)
+        tail = f"{self._conflict.text} {self._insert.returning}"
+        requests = [
+            run.request(shard, f"{head} VALUES {', '.join(part)} {tail}")
+            for shard, part in by_shard.items()
+        ]
+        results = dict(zip(by_shard, write_all(run, self._table, requests), strict=False))
+        result = total(list(results.values()))
+        result.lastrowid = results[owners[-1]].lastrowid
+        if len(returned := list(result.rows)) == len(rows):  # Restore the order of the VALUES list.
+            numbers = sorted(range(len(rows)), key=owners.__getitem__)
+            result.rows = [row for _, row in sorted(zip(numbers, returned, strict=True))]
+        return result
+
+    def explain(self, run: Run) -> list[Step]:
+        steps = run.explain(self._insert.query) if self._insert.query else []
+        steps += [Step("evaluate once", sql=str(self._rows[r][c])) for r, c in self._computed]
+        shards = list(self._context.map.shards_of(self._table))
+        if any(
+            n >= self._width or any(self._needs_id(row, n, run.values) for row in self._rows)
+            for n in self._autos
+        ):
+            steps.append(Step("generate ids"))
+        elif self._keys and all(self._keys):
+            shards = sorted({self._shard_of(each, run.values) for each in self._keys})
+        action = "write every copy" if self._is_reference else "insert each row on its shard"
+        return [*steps, Step(action, shards, self._insert.head)]
+
+
+def _batches(rows: list[list[Cell]], values: Values) -> Iterator[list[list[Cell]]]:
+    """Divide rows so that no statement exceeds the servers' limits on parameters and size."""
+    batch: list[list[Cell]] = []
+    size = 0
+    for row in rows:
+        if size > BATCH_BYTES or len(batch) * len(row) > BATCH_VALUES:
+            yield batch
+            batch, size = [], 0
+        batch.append(row)
+        for cell in row:
+            parts = (
+                [cell, *map(values.get, MARKER.findall(cell))]
+                if isinstance(cell, str)
+                else [cell.value]
+            )
+            size += sum(len(each) for each in parts if isinstance(each, str | bytes))
+    yield batch

@@ -1,0 +1,127 @@
+"""Takes an INSERT or REPLACE apart. Long VALUES lists need no syntax tree, which is far faster."""
+
+from dataclasses import dataclass
+
+from primacy.sharding.query.sql.lexer import (
+    Token,
+    find,
+    qualified_name,
+    split_list,
+    syntax_error,
+    top_level,
+)
+from primacy.sqlwire.keywords import first_word
+
+_MODIFIERS = ("LOW_PRIORITY", "HIGH_PRIORITY", "DELAYED", "IGNORE")
+_TAILS = ("ON CONFLICT", "ON DUPLICATE KEY", "RETURNING")
+
+
+@dataclass
+class Insert:
+    ctes: str
+    head: str
+    """From INSERT to the table's name or alias."""
+    schema: str
+    table: str
+    name_sql: str
+    columns: list[str] | None = None
+    overriding: str = ""
+    rows: list[list[str]] | None = None
+    query: str = ""
+    conflict: str = ""
+    returning: str = ""
+
+
+def parse_insert(text: str, found: list[Token], engine: str) -> Insert:
+    verb = find(found, "INSERT", "REPLACE")
+    index = find(found[: verb + 5], "INTO", start=verb) + 1
+    if found[min(index, len(found)) - 1].keyword != "INTO":  # MySQL does not require it.
+        index = verb + 1 + sum(each.keyword in _MODIFIERS for each in found[verb : verb + 3])
+    schema, table, end = qualified_name(found, index, engine)
+    name_sql, index = text[found[index].start : found[end - 1].end], end
+    offsets = [each.start for each in found] + [len(text)] * 4
+    if index < len(found) and found[index].keyword in ("AS", "PARTITION"):
+        index += 2
+    insert = Insert(
+        text[: offsets[verb]],
+        text[offsets[verb] : offsets[index]].rstrip(),
+        schema,
+        table,
+        name_sql,
+    )
+    tail, returning = find(found, *_TAILS, start=index), find(found, "RETURNING", start=index)
+    insert.conflict, insert.returning = (
+        text[offsets[tail] : offsets[returning]],
+        text[offsets[returning] :],
+    )
+    body = found[index:tail]
+    if (
+        len(body) > 1
+        and body[0].kind == "group"
+        and first_word(body[0].text.lstrip("( ")) not in ("SELECT", "WITH")
+    ):
+        insert.columns = [
+            column_name(each, engine) for each in split_list(body.pop(0).text[1:-1], engine)
+        ]
+    if body and body[0].keyword == "OVERRIDING":
+        insert.overriding, body = " ".join(each.keyword for each in body[:3]), body[3:]
+    if not body:
+        raise syntax_error("the INSERT has no values")
+    _read_body(insert, text, body, engine)
+    return insert
+
+
+def _read_body(insert: Insert, text: str, body: list[Token], engine: str) -> None:
+    keyword = body[0].keyword
+    if (
+        keyword in ("VALUES", "VALUE", "SET")
+        and engine == "mysql"
+        and (alias := find(body, "AS")) < len(body)
+    ):
+        insert.conflict = f"{text[body[alias].start : body[-1].end]} {insert.conflict}"
+        body = body[:alias]
+    rest = [each for each in body[1:] if each.keyword != "ROW"]
+    is_list = len(rest) % 2 and all(
+        e.text == "," if n % 2 else e.kind == "group" for n, e in enumerate(rest)
+    )
+    if [each.keyword for each in body[:3]] == ["DEFAULT", "VALUES"]:
+        insert.columns, insert.rows = [], [[]]
+    elif keyword == "SET":
+        pairs = assignments(text[body[0].end : body[-1].end], engine)
+        insert.columns, insert.rows = [name for name, _ in pairs], [[value for _, value in pairs]]
+    elif keyword in ("VALUES", "VALUE") and is_list:
+        insert.rows = [split_list(each.text[1:-1], engine) for each in rest[::2]]
+        insert.columns = insert.columns if insert.rows[0] else []
+    else:
+        insert.query = insert.ctes + text[body[0].start : body[-1].end]
+
+
+def column_name(text: str, engine: str) -> str:
+    return qualified_name(top_level(text, engine), 0, engine)[1]
+
+
+def assignments(text: str, engine: str) -> list[tuple[str, str]]:
+    """The columns and values of a SET list. A value is empty if a subquery gives several."""
+    pairs: list[tuple[str, str]] = []
+    for item in split_list(text, engine):
+        found = top_level(item, engine)
+        if (equals := next((each for each in found if each.text == "="), None)) is None:
+            raise syntax_error("an assignment has no =")
+        value = item[equals.end :].strip()
+        if found[0].kind != "group":
+            pairs.append((column_name(item[: equals.start], engine), value))
+            continue
+        names, inner = split_list(found[0].text[1:-1], engine), found[-1].text[1:-1]
+        values = [] if first_word(inner) in ("SELECT", "WITH") else split_list(inner, engine)
+        pairs += zip(
+            [column_name(each, engine) for each in names], values + [""] * len(names), strict=False
+        )
+    return pairs
+
+
+def conflict_assignments(conflict: str, engine: str) -> list[tuple[str, str]]:
+    found, pairs, index = top_level(conflict, engine), [], 0
+    while (index := find(found, "UPDATE SET", "KEY UPDATE", start=index) + 2) < len(found):
+        end = find(found, "WHERE", "ON CONFLICT", start=index)
+        pairs += assignments(conflict[found[index].start : found[end - 1].end], engine)
+    return pairs

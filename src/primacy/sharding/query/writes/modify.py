@@ -1,0 +1,180 @@
+"""Routes UPDATE and DELETE."""
+
+from functools import cached_property
+
+from sqlglot import exp
+
+from primacy.sharding.map.model import Table
+from primacy.sharding.query.analysis.constants import constant_of
+from primacy.sharding.query.analysis.names import Names, Source
+from primacy.sharding.query.analysis.ownership import ShardStatement
+from primacy.sharding.query.analysis.placement import Placement
+from primacy.sharding.query.api import Result
+from primacy.sharding.query.context import Plan, Run, Step
+from primacy.sharding.query.intermediate import TRANSPORTS
+from primacy.sharding.query.reads.gather import Rewriter, explain_inputs
+from primacy.sharding.query.reads.inputs import Input
+from primacy.sharding.query.reads.preparation import check_distributable
+from primacy.sharding.query.refusal import refused
+from primacy.sharding.query.sql.parameters import Sql, Values
+from primacy.sharding.query.sql.syntax import (
+    Editor,
+    clauses,
+    conjuncts,
+    is_within,
+    subqueries,
+)
+from primacy.sharding.query.writes.checks import check_writable
+from primacy.sharding.query.writes.determinism import (
+    Hoisted,
+    clock_reads,
+    implicit_assignments,
+    volatile_calls,
+)
+from primacy.sharding.query.writes.dispatch import total, write_all
+from primacy.sharding.query.writes.insert_syntax import assignments
+from primacy.sharding.query.writes.key_change import KeyChange
+
+
+class ModifyPlan(Plan):
+    writes = True
+
+    def __init__(self, names: Names) -> None:
+        self._names, self._context, self._tree = names, names.context, names.tree
+        self._placement, self._scope = Placement(names), names.scope(names.tree)
+        self._target = self._find_target()
+        self._table = table = self._target.table or Table(name="")
+        if self._target.relation:
+            check_writable(self._context, self._target.relation)
+        set_list = ", ".join(map(names.text_of, self._tree.expressions))
+        self._assigned = {
+            name.lower(): value for name, value in assignments(set_list, names.engine)
+        }
+        self._new_key = self._assigned.get(table.key.lower())
+        if table.is_sharded and self._new_key is None:
+            self.pin = self._placement.pin()
+
+    def _find_target(self) -> Source:
+        names, sources = self._names, self._scope.sources
+        if not self._context.is_mysql or len(sources) == 1:
+            return sources[0]
+        listed = [each.name for each in clauses(self._tree, "tables")]
+        references = filter(None, (names.resolve(each.this) for each in self._tree.expressions))
+        targets = {each[0] for each in references} | {
+            each for each in sources if each.alias in listed
+        }
+        if len(targets) != 1:
+            raise refused(
+                "a statement must change exactly one table",
+                "Write UPDATE t JOIN ... or DELETE t FROM ... for each table.",
+            )
+        return targets.pop()
+
+    def _shards(self, values: Values) -> list[str]:
+        if self._table.scheme == "reference":
+            return list(self._context.map.shards)
+        return self._placement.shards(values, [self._target])
+
+    def _moves_rows(self, values: Values) -> bool:
+        if self._new_key is None:
+            return False
+        constant = constant_of(self._new_key, self._names.engine, self._table.key_type)
+        if constant is None or constant.value(values) is None:
+            return True
+        after = self._context.map.shards_equal(self._table, constant.value(values))
+        return len({*after, *self._shards(values)}) > 1
+
+    def single_shard(self, values: Values) -> str | None:
+        shards = {*self._placement.shards(values), *self._shards(values)}
+        return shards.pop() if len(shards) == 1 and not self._moves_rows(values) else None
+
+    @cached_property
+    def _key_change(self) -> KeyChange:
+        return KeyChange(self._names, self._target, self._assigned)
+
+    def execute(self, run: Run) -> Result:
+        if self._moves_rows(run.values):
+            return self._key_change.execute(run)
+        inputs, hoisted = self._prepare(run)
+        with run.shards.atomic():
+            for each in inputs:
+                run.values[each.marker] = Sql(
+                    TRANSPORTS[self._names.engine].inline(run, each.gather(run))
+                )
+            hoisted.bind(run)
+            requests = ShardStatement(hoisted.text).requests(run, self._shards(run.values))
+            return total(write_all(run, self._table, requests))
+
+    def explain(self, run: Run) -> list[Step]:
+        if self._moves_rows(run.values):
+            return self._key_change.explain(run)
+        inputs, hoisted = self._prepare(run)
+        once = [Step("evaluate once", sql=each) for each in hoisted.expressions.values()]
+        return once + explain_inputs(
+            run, inputs, Step("write atomically", self._shards(run.values), hoisted.text)
+        )
+
+    def _prepare(self, run: Run) -> tuple[list[Input], Hoisted]:
+        context, tree = self._context, self._tree
+        check_distributable(self._names)
+        if tree.args.get("limit") and len(self._shards(run.values)) > 1:
+            raise refused(
+                "LIMIT would apply to each shard separately",
+                "Select the rows' keys in a subquery with LIMIT.",
+            )
+        editor = Editor(self._names.text)
+        inputs = self._gather_other_tables(run, editor)
+        places = {}
+        if self._table.scheme == "reference" and (relation := self._target.relation):
+            for last in tree.expressions[-1:]:
+                editor.replace(
+                    last, editor.of(last) + implicit_assignments(context, relation, self._assigned)
+                )
+            if (places := volatile_calls(context, str(editor))) and not self._is_one_row():
+                raise refused(
+                    "each copy of a reference table would get other random values",
+                    "Pass the values as parameters, or select one row by its primary key.",
+                )
+        return inputs, Hoisted(str(editor), places | clock_reads(str(editor), context.engine))
+
+    def _gather_other_tables(self, run: Run, editor: Editor) -> list[Input]:
+        """Replace whatever a shard cannot read locally with rows gathered beforehand."""
+        placement, scope = self._placement, self._scope
+        rewriter = Rewriter(run, placement, present=("reference",))
+        is_joined = self._target.is_partial and placement.has_partitioned_rows(scope)
+        local = scope.sources if is_joined else [self._target]
+        for query in subqueries(*self._tree.iter_expressions()):
+            if any(each.query is query for each in local):
+                continue
+            is_derived = any(each.query and is_within(query, each.query) for each in scope.sources)
+            if is_derived or not placement.is_local(query, local):
+                self._check_repeatable(query)
+                rewriter.rewrite(query, editor)
+        for source in scope.sources:
+            if source not in local:
+                rewriter.gather_table(scope, source, editor)
+        return rewriter.inputs
+
+    def _check_repeatable(self, query: exp.Expr) -> None:
+        """Every shard evaluates the subquery over the same rows and must get the same answer."""
+        if query.find(exp.Lock) or self._names.is_volatile(query):
+            raise refused(
+                "a write to several shards cannot have a subquery with locks or random values",
+                "Run the subquery first, in the same transaction.",
+            )
+
+    def _is_one_row(self) -> bool:
+        names = self._names
+        fixed = {
+            names.resolve(each.this)
+            for each in conjuncts(self._tree.args.get("where"))
+            if isinstance(each, exp.EQ)
+            and not each.expression.find(exp.Column)
+            and not names.is_volatile(each)
+        }
+        key = self._table.primary_key
+        return (
+            bool(key)
+            and all((self._target, name) in fixed for name in key)
+            and not subqueries(self._tree)
+        )
