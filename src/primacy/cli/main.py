@@ -65,6 +65,7 @@ SECTIONS = {
         "durability": "durability",
         "diverged": "diverged",
         "conflicts": "conflicts",
+        "shard": "shard",
     },
     "Locks and coordination": {
         "lock": "lock",

@@ -25,6 +25,7 @@ from primacy.errors import PrimacyError
 from primacy.model import NodeId
 from primacy.replication.records import SITE_KEY
 from primacy.runtime import loops
+from primacy.sharding import MAP_KEY
 from primacy.telemetry import Event
 
 PROGRAM = "primacy.daemon.services"
@@ -75,6 +76,7 @@ SERVICES: dict[str, Service] = {
         sections=("conflicts",),
         key=SITE_KEY,
     ),
+    "shards": Service(module="primacy.daemon.sharding", is_enabled=lambda *_: True, key=MAP_KEY),
 }
 
 

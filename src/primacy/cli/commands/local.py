@@ -81,6 +81,9 @@ def up(
     nodes: NodesOption = None,
     sites: SitesOption = None,
     topology: TopologyOption = None,
+    shards: Annotated[
+        int | None, typer.Option(help="Start a sharded database of this many clusters.")
+    ] = None,
     source: SourceOption = None,
     backup: BackupOption = None,
     consensus: ConsensusOption = None,
@@ -116,11 +119,16 @@ def up(
     root = _directory(directory)
     if topology and not sites and not read_group(root):
         raise Rejected("--topology needs --sites", hint="For example: --sites 3 --topology ring.")
+    if shards is not None and (sites or topology):
+        raise Rejected("--shards and --sites cannot be combined", hint="Choose one of them.")
     if sites or topology:
         check_engine(engine or DEFAULT_ENGINE)
         topology = topology or (None if read_group(root) else "mesh")
         linked = group_record(root, "sites", {"topology": topology} if topology else {})
         up_group(root, linked, sites, options, timeout_s=timeout_s, as_json=as_json)
+    elif shards is not None:
+        sharded = group_record(root, "shards", {})
+        up_group(root, sharded, shards, options, timeout_s=timeout_s, as_json=as_json)
     elif record := read_group(root):
         up_group(root, record, None, options, timeout_s=timeout_s, as_json=as_json)
     else:
@@ -155,7 +163,12 @@ def _up_cluster(root: Path, options: ClusterOptions, *, timeout_s: float, as_jso
 def down(
     *,
     directory: DirectoryOption = None,
-    node: Annotated[str | None, typer.Option("--node", "-n", help="Stop only this node.")] = None,
+    node: Annotated[
+        str | None,
+        typer.Option(
+            "--node", "-n", help="Stop only this node; with shards or sites, NAME or NAME/NODE."
+        ),
+    ] = None,
     kill: Annotated[
         bool, typer.Option("--kill", help="Crash instead of shutting down, to try a failover.")
     ] = False,

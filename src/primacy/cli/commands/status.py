@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 from rich.console import Group
 from rich.live import Live
@@ -17,6 +18,7 @@ from primacy.cli.options import (
     TokenFileOption,
     run_to_end,
 )
+from primacy.cli.shard_status import drawn_shards, stored_shard_status
 from primacy.clock import SystemClock
 from primacy.cluster.control.answers import ClusterAnswer, HopAnswer, NodeAnswer, as_json
 from primacy.cluster.control.display import seconds, when
@@ -56,10 +58,12 @@ async def _once(
 ) -> bool:
     async with way_of(config, api, token_file) as way:
         answer = await way.status()
+        shards = await stored_shard_status(way) if answer.store.has_majority else None
     if is_json:
-        say_json(as_json(answer))
+        extra = {"sharding": msgspec.to_builtins(shards)} if shards else {}
+        say_json(as_json(answer) | extra)
     else:
-        console().print(drawn(answer))
+        console().print(drawn(answer), *(["", drawn_shards(shards)] if shards else []))
     return not answer.problems
 
 

@@ -8,7 +8,9 @@ from primacy.errors import Unavailable
 from primacy.local.engines import DATABASE, password, reset_imported_password, user
 from primacy.local.forwarder import stable_address
 
-SETTINGS = {"mariadb": {"innodb_buffer_pool_mb": 32}}
+ALLOW_TRIGGERS = {"log_bin_trust_function_creators": 1}
+"""Lets the application's user create triggers, which moving rows between shards needs."""
+SETTINGS = {"mariadb": {"innodb_buffer_pool_mb": 32, "settings": ALLOW_TRIGGERS}}
 TIMEOUT_S = 10
 
 

@@ -62,6 +62,9 @@ def prepare(config: Config, primary: str) -> None:
         if not admin.execute("SELECT FROM pg_roles WHERE rolname = %s", [user(config)]).rowcount:
             create = SQL("CREATE ROLE {} LOGIN CREATEDB PASSWORD {}")
             admin.execute(create.format(Identifier(user(config)), password(config)))
+            if admin.info.server_version >= 150_000:  # For moving rows between shards.
+                grant = SQL("GRANT SET ON PARAMETER session_replication_role TO {}")
+                admin.execute(grant.format(Identifier(user(config))))
         if not admin.execute("SELECT FROM pg_database WHERE datname = %s", [DATABASE]).rowcount:
             admin.execute(f"CREATE DATABASE {DATABASE} OWNER {user(config)}")
 

@@ -14,6 +14,10 @@ from primacy.errors import Rejected
 Folding = Literal["exact", "padded", "ascii", "general", "unicode"]
 
 _SQLITE: dict[str, Folding] = {"": "exact", "binary": "exact", "rtrim": "padded", "nocase": "ascii"}
+_POSTGRESQL = re.compile(
+    r"|default|C(\..*)?|POSIX|ucs_basic|unicode|pg_\w+|.*-x-icu|[a-z]{2,3}_[A-Z]{2}([.@].*)?"
+)
+"""The predefined collations, under which only identical strings are equal."""
 _MYSQL: dict[str, Folding] = {
     r".*_bin": "padded",
     r"(ascii|utf8(mb[34])?)_general(_nopad)?_ci": "general",
@@ -47,7 +51,7 @@ def folding_of(engine: str, type_name: str, collation: str) -> Folding:
         found = _SQLITE.get(name)
     elif engine != "postgresql":
         found = next((f for pattern, f in _MYSQL.items() if re.fullmatch(pattern, name)), None)
-    else:
+    elif _POSTGRESQL.fullmatch(collation):
         found = "unicode" if type_name == "citext" else "padded"
     if found is None:
         raise Rejected(

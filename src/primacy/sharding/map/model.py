@@ -28,6 +28,8 @@ class Shard(msgspec.Struct, frozen=True, kw_only=True):
     url: str
     """The cluster's URL without a password. `ShardedUrl.shard_url` completes it."""
     sealed_password: bytes = b""
+    is_single_node: bool = False
+    """The cluster has no replica, so no failover can lose a commit."""
 
 
 class Column(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -121,6 +123,8 @@ class ShardMap(msgspec.Struct, frozen=True, kw_only=True):
     """By shard and table, the result of `hidden_keys`."""
     job: str = ""
     """The job that is moving rows. The schema must not change until it has finished."""
+    cutovers: int = 0
+    """How many of that job's moves this map contains."""
 
     @property
     def first_shard(self) -> str:

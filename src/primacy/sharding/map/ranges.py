@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from primacy.errors import Rejected
-from primacy.sharding.map.model import HASH_BYTES, KeyRange, Keyspace
+from primacy.sharding.map.model import HASH_BYTES, KeyRange, Keyspace, ShardMap
 
 RANGES_MAX = 4096
 HASHES = 1 << 8 * HASH_BYTES
@@ -23,6 +23,12 @@ class Span(msgspec.Struct, frozen=True):
     @property
     def is_single_key(self) -> bool:
         return self.end == self.start + b"\0"
+
+    def __contains__(self, position: bytes) -> bool:
+        return self.start <= position and (self.end is None or position < self.end)
+
+    def overlaps(self, other: "Span") -> bool:
+        return other.start in self or self.start in other
 
     def __str__(self) -> str:
         if self.is_single_key:
@@ -47,6 +53,14 @@ def spans(keyspace: Keyspace) -> Iterator[Span]:
         yield Span(each.start, after.start, each.shard, each.label, after.label)
     last = keyspace.ranges[-1]
     yield Span(last.start, None, last.shard, last.label)
+
+
+def dedicated_shards(current: ShardMap) -> set[str]:
+    """The shards that hold only individually placed keys of some keyspace."""
+    found: set[str] = set()
+    for keyspace in current.keyspaces.values():
+        found |= set(keyspace.shards) - {s.shard for s in spans(keyspace) if not s.is_single_key}
+    return found if len(found) < len(current.shards) else set()
 
 
 def assign(keyspace: Keyspace, span: Span) -> Keyspace:

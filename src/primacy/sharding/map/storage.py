@@ -6,12 +6,12 @@ import msgspec
 from msgspec.structs import replace
 
 from primacy.coordination.api import Compare, Put, Store, Txn, unchanged
-from primacy.errors import Compacted, Corrupt, NotFound, Rejected
+from primacy.errors import Compacted, Corrupt, LeaseLost, NotFound, Rejected
 from primacy.model import Revision
+from primacy.sharding import MAP_KEY as MAP_KEY
 from primacy.sharding.map.model import FORMAT, ShardMap
 
 PREFIX = "sharding/"
-MAP_KEY = f"{PREFIX}map"
 MAP_BYTES_MAX = 500_000
 
 
@@ -42,14 +42,18 @@ async def swap_map(
     return changed if (await store.txn(txn)).is_success else None
 
 
-async def update_map(store: Store, change: Callable[[ShardMap], ShardMap]) -> ShardMap:
+async def update_map(
+    store: Store, change: Callable[[ShardMap], ShardMap], *conditions: Compare
+) -> ShardMap:
     """Apply `change`, again if another writer came first. An equal result is not written."""
     while True:
         current, revision = await read_for_swap(store)
         if (changed := change(current)) == current:
             return current
-        if stored := await swap_map(store, changed, revision):
+        if stored := await swap_map(store, changed, revision, *conditions):
             return stored
+        if conditions and not (await store.txn(Txn(conditions))).is_success:
+            raise LeaseLost("another process has taken over the job", hint="See `primacy jobs`.")
 
 
 async def reopen(store: Store, version: int) -> ShardMap:

@@ -68,15 +68,15 @@ class ShardedUrl:
             password = self._unseal(shard)
         return _join(scheme, user, password, place, options | dict(self.options))
 
-    def new_shard(self, name: str, url: str) -> Shard:
+    def new_shard(self, name: str, url: str, password: str | None = None) -> Shard:
         """Describe the cluster at `url` for the map, with its password encrypted."""
-        scheme, user, password, place, options = _split(url)
+        scheme, user, given, place, options = _split(url)
         if scheme not in (allowed := SHARD_SCHEMES[self.engine]):
             raise Rejected(
                 f"a {scheme}:// URL cannot be a shard of this {self.engine} database",
                 hint=f"All shards run the same engine. Give a {allowed[0]}:// URL.",
             )
-        password = options.pop("password", password)
+        password = options.pop("password", given) or password
         public, sealed = _join(allowed[0], user, "", place, options), b""
         if password:
             nonce = secrets.token_bytes(_NONCE_BYTES)

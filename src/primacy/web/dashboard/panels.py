@@ -15,6 +15,7 @@ from primacy.cluster.control.requests import ControlContext
 from primacy.coordination.api import KeyValue, Store
 from primacy.coordination.jobs import RECORDS_PREFIX, Job
 from primacy.coordination.pagination import read_all
+from primacy.errors import NotFound
 from primacy.multiprimary.status import site_status
 
 ROWS_MAX = 200
@@ -131,8 +132,28 @@ async def links(context: ControlContext) -> list[Table]:
     ]
 
 
+async def shards(context: ControlContext) -> list[Table]:
+    from primacy.sharding.status import read_status
+
+    try:
+        sections = (await read_status(context.store)).sections()
+    except NotFound:
+        return [Table(title="Shards", columns=(), rows=(), empty="This store has no shard map.")]
+    return [
+        Table(
+            title=each.title,
+            columns=[name.capitalize() for name in each.columns],
+            rows=each.rows[:ROWS_MAX],
+            empty="None.",
+            note="See `primacy shard status` for the rest." if each.rows[ROWS_MAX:] else "",
+        )
+        for each in sections
+    ]
+
+
 PANELS = (
     Panel("locks", "Locks", locks),
     Panel("jobs", "Jobs", jobs),
     Panel("links", "Links", links),
+    Panel("shards", "Shards", shards),
 )

@@ -1,0 +1,19 @@
+"""`primacy shard`: manage a database that is spread over several clusters."""
+
+import typer
+
+from primacy.cli.commands.shard import layout, moves, status
+
+app = typer.Typer(help="Spread one database over several clusters.", no_args_is_help=True)
+
+app.command()(layout.add)
+app.command()(layout.remove)
+app.command()(layout.table)
+app.command("url")(layout.print_url)
+app.command()(status.status)
+
+app.command()(moves.split)
+app.command()(moves.move)
+app.command()(moves.merge)
+app.command()(moves.rebalance)
+app.command()(moves.isolate)

@@ -1,0 +1,190 @@
+"""`primacy shard add`, `remove`, `table` and `url`."""
+
+import dataclasses
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+from msgspec.structs import replace
+
+from primacy.cli.commands.shard.options import UrlOption, database_url, reporter, with_store
+from primacy.cli.format import printable, say, say_json
+from primacy.cli.options import ConfigOption, JsonOption, loaded
+from primacy.config import CONFIG_NAME
+from primacy.errors import Rejected
+from primacy.local.engines import local_engine
+from primacy.local.setup import is_local
+from primacy.sharding.admin.shards import add_shard, remove_shard
+from primacy.sharding.admin.tables import TableRequest, declare_table
+from primacy.sharding.control import operate
+from primacy.sharding.map.model import Scheme
+from primacy.sharding.map.storage import read_map
+from primacy.textfile import read_first_line
+
+ShardName = Annotated[str, typer.Argument(help="The shard's name.")]
+
+
+def add(
+    name: ShardName,
+    cluster: Annotated[
+        str | None,
+        typer.Argument(
+            help="The cluster's URL for writes. A local or SQLite cluster can also be given by its"
+            " configuration file.",
+            show_default="the cluster of --config",
+        ),
+    ] = None,
+    *,
+    password_file: Annotated[
+        Path | None, typer.Option(help="File with the password, if the cluster's URL has none.")
+    ] = None,
+    single_node: Annotated[
+        bool,
+        typer.Option("--single-node", help="The cluster has no replicas, so it cannot fail over."),
+    ] = False,
+    url: UrlOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Register a cluster as a shard, or record a shard's new URL.
+
+    The first shard keeps its data. Later ones receive the schema and the reference tables.
+    """
+    database = database_url(url, config)
+    if database.user:
+        raise Rejected("adding a shard needs the map's key", hint="Use --config instead of --url.")
+    if cluster is None or "://" not in cluster:
+        cluster, single_node = _configured(Path(cluster) if cluster else config)
+    password = read_first_line(password_file) if password_file else None
+    shard = database.new_shard(name, cluster, password)
+    shard, report = replace(shard, is_single_node=single_node), reporter(as_json=as_json)
+    current = with_store(database, lambda store: add_shard(store, database, shard, report))
+    if as_json:
+        say_json({"shard": name, "version": current.version, "url": database.render()})
+    elif len(current.shards) == 1:
+        say(f"{name} is the first shard. Connect applications to:\n  {database.render()}")
+    else:
+        say(f"{name} is a shard. `primacy shard rebalance` gives it a share of the rows.")
+
+
+def _configured(path: Path | None) -> tuple[str, bool]:
+    """Return the URL of a configured cluster, and whether it has a single data node."""
+    config = loaded(path / CONFIG_NAME if path and path.is_dir() else path)
+    engine = config.cluster.engine
+    if not config.data_nodes or (engine != "sqlite" and not is_local(config.directory)):
+        raise Rejected(
+            "the configuration does not name a database and a user",
+            hint="Give the URL with which applications connect to the cluster.",
+        )
+    return local_engine(engine).url(config, is_read=False), len(config.data_nodes) == 1
+
+
+def remove(
+    name: ShardName,
+    *,
+    url: UrlOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Take a shard that owns no ranges out of the map. Its cluster keeps running."""
+    database, work = database_url(url, config), partial(remove_shard, name)
+    current = with_store(database, lambda store: operate(store, database, work))
+    if as_json:
+        say_json({"shard": name, "version": current.version})
+    else:
+        say(f"{name} is no longer a shard. Its cluster can be stopped.")
+
+
+def table(
+    name: Annotated[str, typer.Argument(help="The table, which need not exist yet.")],
+    *,
+    key: Annotated[str, typer.Option(metavar="COLUMN", help="The shard key.")] = "",
+    by: Annotated[
+        Literal["hash", "range", "time", "region", "tenant"] | None,
+        typer.Option(help="How keys are assigned to shards.", show_default="hash"),
+    ] = None,
+    reference: Annotated[
+        bool, typer.Option("--reference", help="Keep a full copy on every shard.")
+    ] = False,
+    unsharded: Annotated[
+        bool, typer.Option("--unsharded", help="Withdraw the declaration of an empty table.")
+    ] = False,
+    bounds: Annotated[
+        str, typer.Option(metavar="KEY,...", help="Where ranges start, for range and time.")
+    ] = "",
+    place: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY=SHARD",
+            help="Put this key, or the range that starts at it, on a shard. May be repeated.",
+        ),
+    ] = None,
+    colocate_with: Annotated[
+        str | None, typer.Option(metavar="TABLE", help="Use the ranges of this table.")
+    ] = None,
+    url: UrlOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Declare how a table is distributed. Rows that it already has are moved online."""
+    if bool(key) + reference + unsharded != 1 or (
+        not key and (by or bounds or place or colocate_with)
+    ):
+        raise Rejected(
+            "the options do not describe one way to distribute the table",
+            hint="Give either --key COLUMN with --by SCHEME, or --reference alone.",
+        )
+    scheme: Scheme = "reference" if reference else "unsharded" if unsharded else by or "hash"
+    starts = [each.strip() for each in bounds.split(",") if each.strip()]
+    places = list(map(_placement, place or []))
+    request = TableRequest(name, scheme, key, starts, places, colocate_with)
+    database, report = database_url(url, config), reporter(as_json=as_json)
+    done = with_store(database, lambda store: declare_table(store, database, request, report))
+    current = with_store(database, read_map)
+    shards = current.shards_of(done)
+    if as_json:
+        say_json(
+            {
+                "table": done.name,
+                "scheme": scheme,
+                "key": done.key,
+                "exists": bool(done.columns),
+                "shards": list(shards),
+                "version": current.version,
+            }
+        )
+        return
+    how = f"sharded by {scheme} of {done.key}" if key else "copied" if reference else "unsharded"
+    if not done.columns:
+        say(printable(f"{done.name} does not exist yet. Once created, it will be {how}."))
+        return
+    say(printable(f"{done.name} is {how}, on {', '.join(shards)}."))
+    if key and len(shards) < len(current.shards):
+        say("To use the other shards, run `primacy shard split` or `primacy shard rebalance`.")
+
+
+def _placement(text: str) -> tuple[str, str]:
+    key, equals, shard = text.rpartition("=")
+    if not equals:
+        raise Rejected(f"--place {text!r} is not KEY=SHARD", hint="For example: --place eu=s1.")
+    return key.strip(), shard.strip()
+
+
+def print_url(
+    *,
+    user: Annotated[
+        str, typer.Option(help="Print a URL for this database user, without the map's key.")
+    ] = "",
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Print the URL for `primacy.connect`. Treat it as a password."""
+    database = database_url(None, config)
+    with_store(database, read_map)
+    if user:
+        database = dataclasses.replace(database, user=user, secret="PASSWORD")
+    if as_json:
+        say_json({"url": database.render()})
+    else:
+        say(database.render())

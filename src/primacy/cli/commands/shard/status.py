@@ -1,0 +1,40 @@
+"""`primacy shard status`."""
+
+from functools import partial
+from typing import Annotated
+
+import msgspec
+import typer
+
+from primacy.cli.commands.shard.options import UrlOption, database_url, with_store
+from primacy.cli.format import console, say_json
+from primacy.cli.options import ConfigOption, JsonOption
+from primacy.cli.shard_status import drawn_shards
+from primacy.coordination.api import Store
+from primacy.sharding.admin.monitor import observe
+from primacy.sharding.control import operate
+from primacy.sharding.status import Status, read_status
+
+
+def status(
+    *,
+    counts: Annotated[bool, typer.Option(help="Count the rows, which reads every table.")] = True,
+    url: UrlOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Show the shards, tables, ranges, jobs and in-doubt transactions.
+
+    Exits with 1 if a shard is down, a job has failed or the schemas differ.
+    """
+    database, work = database_url(url, config), partial(observe, count_rows=counts, drift=True)
+
+    async def read(store: Store) -> Status:
+        return await read_status(store, await operate(store, database, work))
+
+    found = with_store(database, read)
+    if as_json:
+        say_json(msgspec.to_builtins(found))
+    else:
+        console().print(drawn_shards(found))
+    raise typer.Exit(1 if found.problems else 0)

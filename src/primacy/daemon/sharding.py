@@ -1,0 +1,32 @@
+"""Connects a sharded database to the cluster whose store holds its map."""
+
+import asyncio
+import socket
+
+from primacy.config import Config
+from primacy.coordination.guarantees import DeclaredStore
+from primacy.coordination.jobs import Job, Step
+from primacy.daemon.components import Components
+from primacy.daemon.store_access import store_of, store_url
+from primacy.sharding.map.url import ShardedUrl, map_key
+
+
+def sharded_url(config: Config) -> ShardedUrl:
+    return ShardedUrl(
+        config.cluster.engine, store_url(config), secret=map_key(config.base_secret())
+    )
+
+
+def job_steps(config: Config, store: DeclaredStore, job: Job) -> list[Step]:
+    from primacy.sharding.moves.job import MoveJobs
+
+    return MoveJobs(store, sharded_url(config)).steps(job)
+
+
+async def serve(parts: Components, _listener: socket.socket | None) -> None:
+    """The `shards` service, which the agents start once the store holds a shard map."""
+    from primacy.sharding.admin.monitor import monitor
+
+    url = sharded_url(parts.config)
+    async with store_of(parts.config) as store, asyncio.TaskGroup() as tasks:
+        tasks.create_task(monitor(store, url, parts.clock))

@@ -1,0 +1,62 @@
+"""A sharded database on this machine: several clusters, with the map in the first one's store."""
+
+from contextlib import AbstractContextManager
+from typing import Any
+
+from msgspec.structs import replace
+
+from primacy.daemon.sharding import sharded_url
+from primacy.daemon.store_access import store_of
+from primacy.errors import Rejected
+from primacy.local.cluster import run_blocking
+from primacy.local.group import Group, local_group
+from primacy.local.options import ClusterOptions
+
+NEXT_STEPS = {
+    "primacy shard table accounts --key id --by hash": "declare a sharded table",
+    "primacy shard status": "show shards, tables and ranges",
+}
+
+
+def local_shards(shards: int = 2, **options: Any) -> AbstractContextManager[Group]:
+    """Run a sharded database for a `with` block, with the options of `local_cluster`.
+
+    The result has the `url` for `primacy.connect`, and `members`, the clusters by name.
+    """
+    return local_group("shards", shards, **options)
+
+
+def member_name(index: int) -> str:
+    return f"s{index + 1}"
+
+
+def member_options(_name: str, options: ClusterOptions) -> ClusterOptions:
+    if options.store_only:
+        raise Rejected("shards need a database", hint="Leave --store-only out.")
+    return options
+
+
+def join(group: Group, new: list[str]) -> None:
+    from primacy.sharding.admin.shards import add_shard
+
+    async def add_all() -> None:
+        url = sharded_url(group.first.config)
+        async with store_of(group.first.config) as store:
+            for name in new:
+                member = group.members[name]
+                shard = url.new_shard(name, member.url)
+                shard = replace(shard, is_single_node=len(member.nodes) == 1)
+                await add_shard(store, url, shard, group.progress)
+
+    run_blocking(add_all())
+
+
+def describe(group: Group) -> dict[str, Any]:
+    first = group.first
+    return {
+        "url": sharded_url(first.config).render(),
+        "store_url": first.store_url,
+        "config": str(first.config_path),
+        "dashboard_url": first.dashboard_url,
+        "engine": first.config.cluster.engine,
+    }

@@ -1,0 +1,1 @@
+"""Operations on a sharded database: its shards, its tables and its status."""

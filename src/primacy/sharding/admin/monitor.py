@@ -1,0 +1,85 @@
+"""Observes the shards, and reopens one that a dead mover left closed."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import msgspec
+
+from primacy.clock import Clock
+from primacy.coordination.api import Put, Txn
+from primacy.coordination.guarantees import DeclaredStore
+from primacy.coordination.lock import Claim
+from primacy.errors import PrimacyError
+from primacy.sharding.control import Control, operate
+from primacy.sharding.map.model import Shard
+from primacy.sharding.map.storage import PREFIX, reopen
+from primacy.sharding.map.url import ShardedUrl
+from primacy.sharding.moves.engines import rows_of
+from primacy.sharding.query.catalog import Catalog
+from primacy.sharding.query.drift import find_drift
+from primacy.sharding.status import OBSERVATIONS_KEY, InDoubt, Observations, ShardState
+
+OBSERVE_EVERY_S = 5.0
+ANSWER_WITHIN_S = 5.0
+LOCK_TTL_S = 15.0
+THREADS_MAX = 16
+IN_DOUBT_SHOWN_MAX = 500
+
+
+def observe(control: Control, *, count_rows: bool = False, drift: bool = False) -> Observations:
+    """Ask all shards at once. A shard that fails is reported with its error."""
+    current, in_doubt = control.map, list[InDoubt]()
+    catalogs: dict[str, Catalog] = {}
+
+    def one(shard: Shard) -> ShardState:
+        state, name = ShardState(url=shard.url.partition("?")[0]), shard.name
+        try:
+            rows = rows_of(session := control.connect(shard, ANSWER_WITHIN_S))
+            state.fence, state.size_bytes = session.fence(), rows.size_bytes()
+            in_doubt.extend(InDoubt(b.id, name, b.decider, b.started_s) for b in session.prepared())
+            if drift:
+                catalogs[name] = control.catalog(name)
+            if count_rows:
+                session.close()
+                rows = rows_of(control.connect(shard))
+                with suppress(PrimacyError):  # A move has just ended, or the schema has drifted.
+                    state.rows = {
+                        table.name: rows.count(table, current.hidden_keys(name, table))
+                        if name in current.shards_of(table)
+                        else 0
+                        for table in current.tables.values()
+                        if table.columns
+                    }
+        except PrimacyError as error:
+            state.error = error.what
+        return state
+
+    with ThreadPoolExecutor(THREADS_MAX) as pool:
+        states = dict(zip(current.shards, pool.map(one, current.shards.values()), strict=True))
+    oldest = sorted(in_doubt, key=lambda each: (each.id, each.shard))[:IN_DOUBT_SHOWN_MAX]
+    return Observations(states, oldest, find_drift(dict(sorted(catalogs.items()))))
+
+
+async def monitor(store: DeclaredStore, url: ShardedUrl, clock: Clock) -> None:
+    """Keep the stored observations current until cancelled. One process at a time does so."""
+    while True:
+        with suppress(PrimacyError):
+            claim = Claim(store, f"{PREFIX}monitor/", clock=clock, ttl_s=LOCK_TTL_S, value=b"")
+            await claim.take()
+            try:
+                async with claim.keeper.guarding():
+                    await _publish(store, url, clock, claim)
+            finally:
+                await claim.give_up()
+        await clock.sleep(OBSERVE_EVERY_S)
+
+
+async def _publish(store: DeclaredStore, url: ShardedUrl, clock: Clock, claim: Claim) -> None:
+    published = None
+    while True:
+        if (seen := await operate(store, url, observe)) != published:
+            put = Put(OBSERVATIONS_KEY, msgspec.json.encode(seen), claim.keeper.lease)
+            await store.txn(Txn(then=(put,)))
+            published = seen
+        await clock.sleep(OBSERVE_EVERY_S)
+        await reopen(store, max(each.fence or 0 for each in seen.shards.values()))

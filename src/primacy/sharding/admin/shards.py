@@ -1,0 +1,106 @@
+"""Adds clusters to a sharded database and removes them."""
+
+import re
+import secrets
+from functools import partial
+
+from msgspec.structs import replace
+
+from primacy.coordination.guarantees import DeclaredStore
+from primacy.coordination.jobs import Report
+from primacy.errors import Conflict, NotFound, Rejected, Unavailable
+from primacy.model import Revision
+from primacy.sharding.admin.schema import publish_schema
+from primacy.sharding.control import Control, operate, require_idle
+from primacy.sharding.map.model import Shard, ShardMap
+from primacy.sharding.map.storage import read_map, swap_map
+from primacy.sharding.map.url import ShardedUrl
+from primacy.sharding.moves.job import MoveJobs
+from primacy.sharding.moves.move import Addition
+
+SHARDS_MAX = 256
+CONNECT_WITHIN_S = 15.0
+
+
+async def add_shard(
+    store: DeclaredStore, url: ShardedUrl, shard: Shard, report: Report = lambda _: None
+) -> ShardMap:
+    """Register a cluster. The first keeps its data; a later one must be empty. Safe to repeat."""
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,31}", shard.name):
+        hint = "Use up to 32 letters, digits, hyphens and underscores."
+        raise Rejected("the shard's name is not valid", hint=hint)
+    try:
+        current = await read_map(store)
+    except NotFound:
+        current = ShardMap(id=secrets.token_hex(8), engine=url.engine)
+    jobs, title = MoveJobs(store, url), f"Add shard {shard.name}"
+    if job := await jobs.unfinished(title):
+        await jobs.run(job, report)
+    elif shard.name in current.shards:
+        await operate(store, url, partial(_update, shard))
+    else:
+        await operate(store, url, partial(_install, shard), current)
+        if current.shards:
+            await jobs.run(await jobs.create(title, [Addition(current.first_shard, shard)]), report)
+        elif not await swap_map(store, replace(current, shards={shard.name: shard}), Revision(0)):
+            raise Conflict("another first shard was added meanwhile", hint="Try again.")
+    current = await read_map(store)
+    return current if current.schema_version else await publish_schema(store, url)
+
+
+def _install(shard: Shard, control: Control) -> None:
+    require_idle(control.map)
+    if len(control.map.shards) >= SHARDS_MAX:
+        raise Rejected(f"a database can have {SHARDS_MAX} shards", hint="Remove one first.")
+    session = control.connect(shard, CONNECT_WITHIN_S)
+    if session.engine == "mysql":
+        engine = "mariadb" if "MariaDB" in session.query("SELECT version()")[0][0] else "mysql"
+        if engine != control.map.engine:
+            raise Rejected(f"that cluster runs {engine}", hint="All shards run the same engine.")
+    session.install()
+    if session.fence():
+        raise Rejected("that database is or was a shard already", hint="Add a new, empty one.")
+    table = _identity_table(control)
+    session.execute(f"CREATE TABLE IF NOT EXISTS {table} (name varchar(64) PRIMARY KEY)")
+    with session.transaction():
+        session.execute(f"DELETE FROM {table}")
+        session.execute(f"INSERT INTO {table} VALUES ('{control.map.id}/{shard.name}')")
+
+
+def _update(shard: Shard, control: Control) -> None:
+    """Record a new address or password, after checking that it leads to the same database."""
+    session = control.connect(shard, CONNECT_WITHIN_S)
+    session.query("SELECT 1")
+    try:
+        found = session.query(f"SELECT name FROM {_identity_table(control)}")
+    except Rejected:
+        found = []
+    if found != [(f"{control.map.id}/{shard.name}",)]:
+        raise Rejected(f"another database is the shard {shard.name}", hint="Choose another name.")
+    control.publish(lambda old: replace(old, shards=old.shards | {shard.name: shard}), [shard.name])
+
+
+def _identity_table(control: Control) -> str:
+    is_postgresql = control.map.engine == "postgresql"
+    return "primacy_shard.identity" if is_postgresql else "_primacy_shard_identity"
+
+
+def remove_shard(name: str, control: Control) -> ShardMap:
+    """Take a shard that owns no range out of the map. Its cluster is left running."""
+
+    def without(old: ShardMap) -> ShardMap:
+        require_idle(old)
+        if old.shard(name).name == old.first_shard:
+            raise Rejected("the first shard cannot be removed", hint="It holds unsharded tables.")
+        for each in old.keyspaces.values():
+            if name in each.shards or any(name == shard for _, shard in each.pending):
+                hint = f"Move them first with `primacy shard merge {name}`."
+                raise Rejected(f"{name} still owns ranges", hint=hint)
+        if any(b.decider == name for each in old.shards for b in control.session(each).prepared()):
+            raise Unavailable(f"{name} decides a transaction that is in doubt", hint="Try again.")
+        return replace(old, shards={k: shard for k, shard in old.shards.items() if k != name})
+
+    control.retry(lambda: without(control.map))
+    control.retry(lambda: control.switch([name], without))
+    control.publish(lambda old: old, control.map.shards)
+    return control.map

@@ -1,0 +1,1 @@
+"""Moves rows between shards while the database is in use."""

@@ -1,0 +1,101 @@
+"""Finds the rows that have changed on the source of a move.
+
+Only identities are reported. The mover reads the current rows itself, so neither the order of the
+changes nor a repetition matters.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+
+from primacy.driver import feed
+from primacy.errors import Rejected
+from primacy.sharding.map.model import Table
+from primacy.sharding.moves.engines.base import BATCH_ROWS, Row, ShardRows, identity
+
+Identities = Mapping[str, list[Row]]
+"""By table name."""
+
+
+@dataclass
+class Batch:
+    identities: dict[str, list[Row]] = field(default_factory=lambda: defaultdict(list))
+    deletions: list[str] = field(default_factory=list)
+    """Statements that remove these changes from the source's logs."""
+    position: str = ""
+    """The position in the change feed after these changes."""
+
+
+class TriggerLog:
+    """Changes in tables that triggers fill. They are replicated, and so survive a failover."""
+
+    def __init__(self, source: ShardRows, logs: Mapping[str, Table]) -> None:
+        self._source, self._logs = source, logs
+
+    def pending(self, _position: str) -> Iterator[Batch]:
+        # Numbers are not assigned in commit order, so every pass starts from zero and exactly the
+        # entries that were read are deleted.
+        cursors = dict.fromkeys(self._logs, 0)
+        while cursors:
+            batch = Batch()
+            for log in list(cursors):
+                table = self._logs[log]
+                rows = self._source.session.query(
+                    f"SELECT _primacy_n, {self._source.outputs(identity(table))} FROM {log} AS t"
+                    f" WHERE _primacy_n > {cursors.pop(log)} ORDER BY 1 LIMIT {BATCH_ROWS}",
+                    (),
+                )
+                if rows:
+                    batch.identities[table.name] = [row[1:] for row in rows]
+                    numbers = ", ".join(str(row[0]) for row in rows)
+                    batch.deletions.append(f"DELETE FROM {log} WHERE _primacy_n IN ({numbers})")
+                if len(rows) == BATCH_ROWS:
+                    cursors[log] = rows[-1][0]
+            yield batch
+
+    def close(self) -> None:
+        """The session belongs to the caller."""
+
+
+class FeedLog:
+    """Changes in the change feed of a SQLite cluster."""
+
+    def __init__(self, url: str, tables: Mapping[str, Table]) -> None:
+        self._url, self._tables = url, tables
+        self._feed: feed.ChangeFeed | None = None
+
+    def pending(self, position: str) -> Iterator[Batch]:
+        # A feed that an earlier pass left unfinished would stop at that pass's end.
+        if self._feed is not None and self._feed.position != position:
+            self.close()
+        reader = self._feed or feed.changes(self._url, position or "now", tables=self._tables)
+        self._feed, count = None, BATCH_ROWS
+        try:
+            while count == BATCH_ROWS:
+                batch, count = Batch(), 0
+                while count < BATCH_ROWS and (change := next(reader, None)):
+                    self._add(batch, change)
+                    count += 1
+                batch.position = reader.position
+                yield batch
+            self._feed = reader
+        except (feed.PositionPurged, feed.PositionLost) as error:
+            raise Rejected(error.what, hint="Cancel the job and start the move again.") from error
+        finally:
+            if self._feed is None:
+                reader.close()
+
+    def _add(self, batch: Batch, change: feed.Change) -> None:
+        if change.table is None:
+            raise Rejected(
+                "the source logged a schema change or a statement without its rows",
+                hint='A move needs sqlite.logging = "row" and no virtual tables or columns.',
+            )
+        columns = identity(self._tables[change.table])
+        images = filter(None, (change.old, change.new))
+        batch.identities[change.table] += {tuple(row[c.name] for c in columns) for row in images}
+
+    def close(self) -> None:
+        if self._feed is not None:
+            self._feed.close()
+            self._feed = None

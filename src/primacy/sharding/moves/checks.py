@@ -1,0 +1,63 @@
+"""What must be true before rows are moved."""
+
+from collections.abc import Collection, Iterable
+
+from primacy.errors import Rejected
+from primacy.sharding.control import Control
+from primacy.sharding.map.model import ShardMap, Table
+from primacy.sharding.moves.engines import rows_of
+from primacy.sharding.moves.engines.base import identity, unmovable
+from primacy.sharding.moves.move import Move, Reassignment
+from primacy.sharding.query.catalog import Catalog
+from primacy.sharding.query.constraints import check_table
+from primacy.sharding.query.drift import find_drift
+
+
+def check_move(control: Control, move: Move, tables: list[Table], targets: list[str]) -> None:
+    after = move.apply(control.map)
+    catalog = check_schemas(control, [move.source, *targets], tables)
+    for table in tables:
+        check_table(catalog, after, table.name)
+        if not (table.primary_key or table.key) or any(c.is_generated for c in identity(table)):
+            raise unmovable(table.name, "it has no primary key of ordinary columns", "Add one.")
+        if not isinstance(move, Reassignment):
+            check_empty(control, targets, table)
+        elif children := unsharded_children(catalog, after, table):
+            why = f"the unsharded table {children[0]} has a foreign key to it"
+            raise unmovable(table.name, why, "Declare that table with `primacy shard table`.")
+    for shard in (move.source, *targets):
+        rows_of(control.session(shard)).bypass_checks(catalog, tables)
+
+
+def check_schemas(control: Control, shards: list[str], tables: Collection[Table]) -> Catalog:
+    """Return the schema, which the shards and the map must agree on."""
+    catalogs = {name: control.catalog(name) for name in shards}
+    if drift := find_drift(catalogs):
+        raise Rejected(
+            f"the schemas of the shards differ: {'; '.join(drift[:5])}",
+            hint="Make them equal first. See `primacy shard schema`.",
+        )
+    actual = {t.name: (t.columns, t.primary_key) for t in catalogs[shards[0]].map_tables()}
+    for table in tables:
+        if actual.get(table.name) != (table.columns, table.primary_key):
+            raise unmovable(table.name, "it was altered meanwhile", "Start the move again.")
+    return catalogs[shards[0]]
+
+
+def check_empty(control: Control, shards: Iterable[str], table: Table) -> None:
+    for shard in shards:
+        if rows_of(control.session(shard)).has_rows(table):
+            raise Rejected(
+                f"{table.name} already has rows on {shard}, where the map expects none",
+                hint="Export and delete them there, then insert them through the sharded URL.",
+            )
+
+
+def unsharded_children(catalog: Catalog, current: ShardMap, table: Table) -> list[str]:
+    """The unsharded tables that have a foreign key to `table`."""
+    return [
+        name
+        for name, relation in catalog.relations.items()
+        if (child := current.table(name)) and child.scheme == "unsharded"
+        if any(current.table(key.parent) == table for key in relation.foreign_keys)
+    ]

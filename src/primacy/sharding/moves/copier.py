@@ -1,0 +1,214 @@
+"""Makes the moving rows on the targets equal to those on the source.
+
+Copying, following changes and repairing are one operation: delete some identities on the target and
+insert what the source has for them now. It can be repeated at any time before the cutover.
+"""
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+
+from primacy.driver.exceptions import IntegrityError
+from primacy.errors import Corrupt, Unavailable
+from primacy.sharding.map.model import Table
+from primacy.sharding.moves.changes import Batch, FeedLog, Identities, TriggerLog
+from primacy.sharding.moves.engines.base import (
+    BATCH_ROWS,
+    Row,
+    TriggerRows,
+    identity,
+    stored,
+    unmovable,
+)
+from primacy.sharding.moves.move import Move
+from primacy.sharding.moves.workspace import Workspace
+
+BATCH_BYTES = 1 << 20
+FOLLOW_EVERY_S = 1.0
+CONFLICTS_MAX = 20
+
+
+class Copier:
+    """Valid only while the map does not contain the move."""
+
+    def __init__(self, space: Workspace, move: Move) -> None:
+        self._space, self._control, self._source = space, space.control, move.source
+        self._after = move.apply(self._control.map)
+        self.targets = sorted(move.targets(self._after))
+        moved = sorted(move.tables(self._after), key=lambda table: table.name)
+        self.tables = {each.name: each for each in moved if each.columns and self.targets}
+        numbered = list(enumerate(self.tables.values()))
+        self.key_lists = {
+            table.name: space.name(move.source, f"keys{n}")
+            for n, table in numbered
+            if table.is_sharded
+        }
+        self.logs = {space.name(move.source, f"log{n}"): table for n, table in numbered}
+        self._position: str = space.run.job.data.get("position", "")
+        self._followed_s = self._control.clock.now_s()
+        self._log: TriggerLog | FeedLog = TriggerLog(space.rows(move.source), self.logs)
+        if self.tables and not isinstance(space.rows(move.source), TriggerRows):
+            url = self._control.url.shard_url(self._after.shards[move.source])
+            self._log = FeedLog(url, self.tables)
+
+    def close(self) -> None:
+        self._log.close()
+
+    def copy(self, table: Table, *, only_differences: bool = False) -> None:
+        """Copy the table's moving rows, or compare them and repair those that differ."""
+        source, done = self._space.rows(self._source), 0
+        total = source.count(table)
+        for page in source.scan(table):
+            wanted = self._differing(table, page) if only_differences else page
+            self._apply(Batch({table.name: wanted}), read_back=only_differences)
+            done += len(page)
+            self._advance(f"{table.name}: {done:,} of {total:,} rows", done / max(done, total))
+
+    def remove_extra(self, table: Table) -> None:
+        """Delete copies of rows that the source does not have."""
+        source = self._space.rows(self._source)
+        for target in self.targets:
+            for page in self._space.rows(target).scan(table, self.key_lists.get(table.name)):
+                extra = set(page).difference(source.read(table, page, identity(table)))
+                self._apply(Batch({table.name: list(extra)}))
+                self._advance(f"{table.name}: looking for extra rows on {target}")
+
+    def follow(self, deadline_s: float = math.inf) -> int:
+        """Apply the changes that are pending now, and return their number."""
+        count = 0
+        for batch in self._log.pending(self._position):
+            self._control.check_running()
+            self._apply(batch)
+            self._position = batch.position
+            count += sum(map(len, batch.identities.values()))
+            if count > BATCH_ROWS and deadline_s == math.inf:
+                self._space.report(f"applied {count:,} changes")
+            if self._control.clock.now_s() > deadline_s:
+                raise Unavailable(
+                    "the last changes could not be applied within the pause budget",
+                    hint="Resume the job under less load, or cancel it and raise --max-pause.",
+                )
+        self._followed_s = self._control.clock.now_s()
+        return count
+
+    def checkpoint(self) -> None:
+        self.follow()
+        self._control.call(self._space.run.save(position=self._position))
+
+    def _advance(self, text: str, fraction: float | None = None) -> None:
+        self._control.made_progress()
+        self._space.report(text, fraction)
+        if self._control.clock.now_s() - self._followed_s > FOLLOW_EVERY_S:
+            self.checkpoint()
+
+    def _route(self, identities: Identities) -> dict[str, dict[str, list[Row]]]:
+        """Group identities by target and table, without those that stay on the source."""
+        routed: dict[str, dict[str, list[Row]]] = defaultdict(lambda: defaultdict(list))
+        for name, rows in identities.items():
+            table, targets = self.tables[name], self.targets
+            for row in dict.fromkeys(rows):
+                if None in row:
+                    raise unmovable(name, "a row has NULL in its key", "Correct or delete the row.")
+                if table.is_sharded:
+                    targets = [self._new_owner(table, _key(table, row))]
+                for target in targets:
+                    if target != self._source:
+                        routed[target][name].append(row)
+        return routed
+
+    def _new_owner(self, table: Table, key: object) -> str:
+        before, position = self._control.map, table.position(key)
+        old = before.tables[table.name]
+        if old == table and before.keyspaces[old.keyspace].owner(position) != self._source:
+            raise unmovable(
+                table.name,
+                f"{self._source} has a row with the key {key!r}, which belongs to another shard",
+                "It was not written through the sharded URL. Delete it and insert it again.",
+            )
+        return self._after.keyspaces[table.keyspace].owner(position)
+
+    def _apply(self, batch: Batch, *, read_back: bool = False) -> None:
+        routed = self._route(batch.identities)
+        for target, identities in routed.items():
+            for attempts_left in reversed(range(CONFLICTS_MAX)):
+                try:
+                    self._replace(target, identities, read_back=read_back)
+                    break
+                except IntegrityError:
+                    if not attempts_left:
+                        raise
+                    self._delete_outdated(target)
+        if batch.deletions or (routed and self.key_lists):
+            with self._space.writing(self._source) as source:
+                for identities in routed.values():
+                    self._list_keys(self._source, identities)
+                for sql in batch.deletions:
+                    source.session.execute(sql)
+
+    def _replace(self, shard: str, identities: Identities, *, read_back: bool) -> None:
+        source = self._space.rows(self._source)
+        for name, wanted in identities.items():
+            table, written = self.tables[name], Counter[Row]()
+            chunks = _chunks(source.read(table, wanted, stored(table)))
+            first = list(islice(chunks, 1))  # Read before the target is locked.
+            with self._space.writing(shard) as target:
+                self._list_keys(shard, {name: wanted})
+                target.delete(table, wanted)
+                for chunk in chain(first, chunks):
+                    target.insert(table, chunk)
+                    if read_back:
+                        written.update(_checksums(table, chunk))
+                if read_back and written != self._read_checksums(shard, table, wanted):
+                    raise Corrupt(
+                        f"rows of {name} change when they are written to {shard}",
+                        hint="Compare the settings and triggers of the two shards.",
+                    )
+
+    def _list_keys(self, shard: str, identities: Identities) -> None:
+        for name in identities.keys() & self.key_lists.keys():
+            keys = dict.fromkeys(_key(self.tables[name], row) for row in identities[name])
+            self._space.rows(shard).list_keys(self.key_lists[name], self.tables[name], keys)
+
+    def _delete_outdated(self, shard: str) -> None:
+        """Free unique values that outdated copies still hold. Their changes stay pending."""
+        for batch in self._log.pending(self._position):
+            with self._space.writing(shard) as target:
+                for name, outdated in self._route(batch.identities)[shard].items():
+                    target.delete(self.tables[name], outdated)
+        self._log.close()
+
+    def _differing(self, table: Table, page: list[Row]) -> list[Row]:
+        found: list[Row] = []
+        for target, identities in self._route({table.name: page}).items():
+            ours = self._read_checksums(self._source, table, identities[table.name])
+            theirs = self._read_checksums(target, table, identities[table.name])
+            found += [row for row, _ in ours.items() ^ theirs.items()]
+        return found
+
+    def _read_checksums(self, shard: str, table: Table, wanted: list[Row]) -> Counter[Row]:
+        return _checksums(table, self._space.rows(shard).read(table, wanted, stored(table)))
+
+
+def _key(table: Table, row: Row) -> object:
+    return row[table.primary_key.index(table.key) if table.primary_key else 0]
+
+
+def _checksums(table: Table, rows: Iterable[Row]) -> Counter[Row]:
+    """A checksum for each identity, comparable within this process."""
+    width, sums = len(identity(table)), Counter[Row]()
+    for row in rows:
+        sums[row[:width]] += hash(repr(row))
+    return sums
+
+
+def _chunks(rows: Iterable[Row]) -> Iterator[list[Row]]:
+    chunk, size = [], 0
+    for row in rows:
+        chunk.append(row)
+        size += 100 + sum(len(value) if isinstance(value, str | bytes) else 8 for value in row)
+        if size >= BATCH_BYTES:
+            yield chunk
+            chunk, size = [], 0
+    if chunk:
+        yield chunk

@@ -1,0 +1,168 @@
+"""Moving rows on MariaDB and MySQL."""
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from primacy.sharding.map.model import Column, Table
+from primacy.sharding.moves.engines.base import (
+    IDLE_LIMIT_S,
+    MOVE_PREFIX,
+    Row,
+    TriggerRows,
+    column,
+    identity,
+    unmovable,
+)
+from primacy.sharding.query.catalog import Catalog
+from primacy.sharding.query.catalog.model import ForeignKey, is_internal
+
+_OBJECTS = """
+SELECT IF(table_type IN ('VIEW', 'SEQUENCE'), table_type, 'TABLE'), table_name, 0
+FROM information_schema.tables WHERE table_schema = database() UNION ALL
+SELECT routine_type, routine_name, 0 FROM information_schema.routines
+WHERE routine_schema = database() UNION ALL
+SELECT 'TRIGGER', trigger_name, action_order FROM information_schema.triggers
+WHERE trigger_schema = database() ORDER BY 1, 3"""
+_FIRED_TRIGGERS = """
+SELECT event_object_table, trigger_name FROM information_schema.triggers
+WHERE trigger_schema = database() AND event_manipulation <> 'UPDATE'"""
+_CASCADES = """
+SELECT table_name, referenced_table_name FROM information_schema.referential_constraints
+WHERE constraint_schema = database() AND concat(update_rule, delete_rule) REGEXP 'CASCADE|SET'"""
+
+
+class MySqlRows(TriggerRows):
+    _settings = (
+        (
+            "SET time_zone = '+00:00', foreign_key_checks = 0, innodb_lock_wait_timeout = 2,"
+            f" sql_mode = 'NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES',"
+            f" wait_timeout = {IDLE_LIMIT_S}"
+        ),
+        "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
+    )
+    _random = "rand()"
+    _size = (
+        "SELECT /*+ SET_VAR(information_schema_stats_expiry=0) */ sum(data_length + index_length)"
+        " FROM information_schema.tables WHERE table_schema = database()"
+    )
+    _insert_new = "INSERT IGNORE INTO {} {}"
+
+    def _output(self, name: str, _type: str) -> str:
+        if _type.startswith(("date", "time")):
+            return f"CAST({name} AS CHAR)"
+        if _type.startswith(("bit", "enum", "set")):  # These sort by their numbers.
+            return f"CAST({name} AS UNSIGNED)"
+        return f"CAST({name} AS DOUBLE)" if _type.startswith("float") else name
+
+    def _among(self, columns: Sequence[Column], rows: Sequence[Row]) -> tuple[str, list[Any]]:
+        # A DELETE uses no index for a list of row constructors.
+        one = " AND ".join(f"{self.quote(each.name)} = %s" for each in columns)
+        return " OR ".join([one] * len(rows)), [value for row in rows for value in row]
+
+    def _after(self, columns: Sequence[Column], last: Row) -> tuple[str, Row]:
+        name = self._inputs(columns[:1])
+        if len(columns) == 1:
+            return f"{name} > %s", last
+        rest, values = self._after(columns[1:], last[1:])
+        return f"({name} > %s OR {name} = %s AND {rest})", (last[0], last[0], *values)
+
+    def bypass_checks(self, catalog: Catalog, tables: Sequence[Table]) -> None:  # noqa: ARG002 - it lacks the triggers' events.
+        for table, name in self.session.query(_FIRED_TRIGGERS):
+            if not is_internal(name) and any(each.name == table for each in tables):
+                why = f"that would fire the trigger {name}"
+                raise unmovable(table, why, "Drop the trigger for the time of the move.")
+
+    def create_key_list(self, name: str, table: Table) -> None:
+        key = column(table, table.key)
+        is_long = re.search(r"text|\(([7-9]\d\d|\d{4,})\)", key.type)
+        index = "id serial PRIMARY KEY, KEY (k(60))" if is_long else "PRIMARY KEY (k)"
+        sql = f"CREATE TABLE IF NOT EXISTS {name} (k {_definition(key)} NOT NULL, {index})"
+        self.session.execute(sql, ())
+
+    def capture(self, log: str, table: Table, catalog: Catalog) -> list[str]:
+        columns, name = identity(table), self.name(table)
+        definitions = ", ".join(f"{self.quote(c.name)} {_definition(c)} NULL" for c in columns)
+        insert = f"INSERT INTO {log} ({self._inputs(columns, '')})"
+        old, new = self._inputs(columns, "OLD."), self._inputs(columns, "NEW.")
+        triggers = [
+            f"AFTER INSERT ON {name} FOR EACH ROW {insert} VALUES ({new})",
+            f"AFTER UPDATE ON {name} FOR EACH ROW {insert} VALUES ({old}), ({new})",
+            f"AFTER DELETE ON {name} FOR EACH ROW {insert} VALUES ({old})",
+        ]
+        cascades = set(self.session.query(_CASCADES))
+        for path in _cascade_paths(catalog, cascades, table, ()):
+            triggers += self._cascade_triggers(insert, table, path)
+        return [
+            f"CREATE TABLE IF NOT EXISTS {log}"
+            f" ({definitions}, _primacy_n bigint AUTO_INCREMENT PRIMARY KEY) ENGINE=InnoDB",
+            *(f"CREATE TRIGGER IF NOT EXISTS {log}_{n} {sql}" for n, sql in enumerate(triggers)),
+        ]
+
+    def _cascade_triggers(self, insert: str, table: Table, path: Sequence[ForeignKey]) -> list[str]:
+        """Referential actions fire no triggers, so the ancestor records the rows it will change."""
+        names = [self.name(table), *(self.quote(key.parent) for key in path)]
+        aliases = [*names[:-1], "OLD"]
+        where = " AND ".join(
+            f"{aliases[n]}.{self.quote(ours)} = {aliases[n + 1]}.{self.quote(theirs)}"
+            for n, key in enumerate(path)
+            for ours, theirs in zip(key.columns, key.parent_columns, strict=True)
+        )
+        record = (
+            f"{insert} SELECT {self._inputs(identity(table), f'{names[0]}.')}"
+            f" FROM {', '.join(names[:-1])} WHERE {where} LOCK IN SHARE MODE"
+        )
+        same = " AND ".join(
+            f"BINARY OLD.{each} <=> BINARY NEW.{each}"
+            for each in map(self.quote, path[-1].parent_columns)
+        )
+        return [
+            f"BEFORE DELETE ON {names[-1]} FOR EACH ROW {record}",
+            f"BEFORE UPDATE ON {names[-1]} FOR EACH ROW IF NOT ({same}) THEN {record}; END IF",
+        ]
+
+    def leftovers(self) -> list[str]:
+        return [
+            f"DROP {kind} IF EXISTS {self.quote(name)}"
+            for kind, name, _ in reversed(self.session.query(_OBJECTS))
+            if name.startswith(MOVE_PREFIX)
+        ]
+
+    def dump_schema(self, url: str) -> list[str]:  # noqa: ARG002 - the session is enough.
+        statements, views = [], {}
+        for kind, name, _ in self.session.query(_OBJECTS):
+            if is_internal(name):
+                continue
+            [row] = self.session.query(f"SHOW CREATE {kind} {self.quote(name)}", ())
+            mode, sql = ("", row[1]) if kind in ("TABLE", "VIEW", "SEQUENCE") else row[1:3]
+            sql = re.sub(r"^(CREATE (ALGORITHM=\w+ )?)DEFINER=\S+ ", r"\1", sql)
+            if kind == "VIEW":
+                views[self.session.quote(name)] = sql.replace("CREATE", "CREATE OR REPLACE", 1)
+            else:  # DDL is not transactional, so each statement must be repeatable.
+                sql = re.sub(f"(?i){kind}( IF NOT EXISTS)?", f"{kind} IF NOT EXISTS", sql, count=1)
+                statements += [f"SET sql_mode = '{mode}'", sql]
+        while views:  # A view comes after those that it mentions.
+            name = min(views, key=lambda view: sum(other in views[view] for other in views))
+            statements.append(views.pop(name))
+        return statements
+
+
+def _definition(column: Column) -> str:
+    collation = f" COLLATE {column.collation}" if column.collation else ""
+    return column.type.replace("%", "%%") + collation
+
+
+def _cascade_paths(
+    catalog: Catalog, cascades: set[Row], table: Table, path: tuple[ForeignKey, ...]
+) -> Iterator[tuple[ForeignKey, ...]]:
+    """Yield each chain of foreign keys along which a change can reach `table`."""
+    visited = [table.name, *(key.parent for key in path)]
+    for key in catalog.relations[visited[-1]].foreign_keys:
+        if (visited[-1], key.parent) not in cascades:
+            continue
+        renames = key.changes_child and set(key.columns) & set(table.primary_key) - {table.key}
+        if key.parent in visited or (renames and not path):
+            why = "a referential action is circular or can change the primary key"
+            raise unmovable(table.name, why, f"Remove it from the foreign key to {key.parent}.")
+        yield (*path, key)
+        yield from _cascade_paths(catalog, cascades, table, (*path, key))

@@ -1,0 +1,154 @@
+"""Moving rows on PostgreSQL. Values travel as text, which every type can read back."""
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Sequence
+from typing import Any
+
+from primacy.errors import Rejected
+from primacy.sharding.map.model import Column, Table
+from primacy.sharding.moves.engines.base import (
+    IDLE_LIMIT_S,
+    MOVE_PREFIX,
+    Row,
+    TriggerRows,
+    identity,
+    stored,
+    unmovable,
+)
+from primacy.sharding.query.catalog import Catalog
+
+_AS_REPLICA = "SET session_replication_role = replica"
+_DUMP_OPTIONS = (
+    "--schema-only --no-owner --no-password --no-tablespaces --no-publications --no-subscriptions"
+    " --encoding=UTF8 --lock-wait-timeout=60s -N primacy -N primacy_shard -T *._primacy_*"
+)
+
+
+class PostgresRows(TriggerRows):
+    schema = "primacy_shard."
+    _settings = (
+        (
+            "SET TimeZone = UTC; SET DateStyle = ISO; SET IntervalStyle = postgres;"
+            " SET extra_float_digits = 3; SET row_security = off; SET statement_timeout = 0;"
+            " SET lock_timeout = '2s'; SET default_transaction_isolation = 'read committed';"
+            " SET jit = off; SET random_page_cost = 1;"
+            f" SET idle_in_transaction_session_timeout = '{IDLE_LIMIT_S}s'"
+        ),
+    )
+    _random = "random()"
+    _size = "SELECT pg_database_size(current_database())"
+    _insert_new = "INSERT INTO {} {} ON CONFLICT DO NOTHING"
+
+    def name(self, table: Table) -> str:
+        parts = table.name.split(".", 1) if "." in table.name else ["public", table.name]
+        return ".".join(map(self.quote, parts))
+
+    def insert(self, table: Table, rows: Sequence[Row]) -> None:
+        columns = stored(table)
+        source, values = self._values(columns, rows)
+        into = f"{self.name(table)} ({self._inputs(columns, '')})"
+        self.session.execute(f"INSERT INTO {into} OVERRIDING SYSTEM VALUE {source}", values)
+
+    def _output(self, name: str, _type: str) -> str:
+        return f"{name}::{_carrier(_type)}"
+
+    def _marks(self, columns: Sequence[Column]) -> str:
+        return f"({', '.join(_cast('%s', each) for each in columns)})"
+
+    def _values(self, columns: Sequence[Column], rows: Sequence[Row]) -> tuple[str, list[Any]]:
+        names = [f"c{n}" for n in range(len(columns))]
+        arrays = ", ".join(f"%s::{_carrier(each.type)}[]" for each in columns)
+        casts = ", ".join(map(_cast, names, columns))
+        sql = f"SELECT {casts} FROM unnest({arrays}) AS u ({', '.join(names)})"
+        return sql, [list(each) for each in zip(*rows, strict=True)]
+
+    def bypass_checks(self, catalog: Catalog, tables: Sequence[Table]) -> None:
+        names = {each.name for each in tables}
+        affected = [
+            each.name
+            for each in catalog.relations.values()
+            if ((each.parent or each.name) in names and (each.triggers or each.foreign_keys))
+            or any(key.parent in names for key in each.foreign_keys)
+        ]
+        try:
+            self.session.query(_AS_REPLICA)
+        except Rejected as error:
+            if affected:
+                raise unmovable(
+                    affected[0],
+                    f"its foreign keys and triggers cannot be suspended: {error.what}",
+                    "On each shard, run GRANT SET ON PARAMETER session_replication_role TO the"
+                    " user in the shard's URL.",
+                ) from error
+        else:
+            self._configure(_AS_REPLICA)
+
+    def create_key_list(self, name: str, table: Table) -> None:
+        self.session.execute(
+            f"CREATE TABLE IF NOT EXISTS {name} AS SELECT {self.quote(table.key)} AS k"
+            f" FROM {self.name(table)} WITH NO DATA; GRANT SELECT ON {name} TO PUBLIC;"
+            f" CREATE UNIQUE INDEX IF NOT EXISTS {name.removeprefix(self.schema)}_k ON {name} (k)",
+            (),
+        )
+
+    def capture(self, log: str, table: Table, catalog: Catalog) -> list[str]:  # noqa: ARG002 - cascades fire triggers.
+        columns, trigger = identity(table), log.removeprefix(self.schema)
+        old, new = self._inputs(columns, "OLD."), self._inputs(columns, "NEW.")
+        return [
+            f"""CREATE TABLE IF NOT EXISTS {log} AS
+                SELECT {self._inputs(columns)} FROM {self.name(table)} AS t WITH NO DATA;
+            ALTER TABLE {log} ADD IF NOT EXISTS _primacy_n bigserial PRIMARY KEY;
+            CREATE OR REPLACE FUNCTION {log}() RETURNS trigger LANGUAGE plpgsql
+            SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS ${trigger}$ BEGIN
+                IF TG_OP = 'TRUNCATE' THEN RAISE 'rows of this table are being moved'; END IF;
+                IF TG_OP <> 'INSERT' THEN INSERT INTO {log} VALUES ({old}); END IF;
+                IF TG_OP <> 'DELETE' AND ROW({new})::text <> ROW({old})::text THEN
+                    INSERT INTO {log} VALUES ({new});
+                END IF;
+                RETURN NULL;
+            END ${trigger}$;
+            CREATE OR REPLACE TRIGGER {trigger} AFTER INSERT OR UPDATE OR DELETE
+                ON {self.name(table)} FOR EACH ROW EXECUTE FUNCTION {log}();
+            CREATE OR REPLACE TRIGGER {trigger}_t BEFORE TRUNCATE
+                ON {self.name(table)} EXECUTE FUNCTION {log}();
+            ALTER TABLE {self.name(table)} ENABLE ALWAYS TRIGGER {trigger}"""
+        ]
+
+    def leftovers(self) -> list[str]:
+        rows = self.session.query(
+            "SELECT 'DROP FUNCTION IF EXISTS ' || oid::regprocedure || ' CASCADE' FROM pg_proc"
+            f" WHERE starts_with(proname, '{MOVE_PREFIX}') UNION ALL"
+            " SELECT 'DROP TABLE IF EXISTS ' || oid::regclass FROM pg_class"
+            f" WHERE starts_with(relname, '{MOVE_PREFIX}') AND relkind = 'r' ORDER BY 1"
+        )
+        return [sql for (sql,) in rows]
+
+    def dump_schema(self, url: str) -> list[str]:
+        from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+        from primacy.engines.postgresql.programs import find_bin_dir
+
+        options: dict[str, Any] = conninfo_to_dict(url)
+        environment = dict(os.environ)  # noqa: TID251 - passed on, as psycopg sees it too.
+        if "password" in options:
+            environment["PGPASSWORD"] = options.pop("password")
+        program = shutil.which("pg_dump") or str(find_bin_dir() / "pg_dump")
+        command = [program, *_DUMP_OPTIONS.split(), "--dbname", make_conninfo(**options)]
+        done = subprocess.run(command, env=environment, capture_output=True, check=False)
+        if done.returncode:
+            raise Rejected(
+                f"pg_dump failed: {done.stderr.decode(errors='replace').strip()}",
+                hint="Correct that, or create the same schema on the new shard yourself.",
+            )
+        return [re.sub(r"(?m)^\\(un)?restrict \w+$", "", done.stdout.decode())]
+
+
+def _carrier(declared: str) -> str:
+    return "bytea" if declared == "bytea" else "text"
+
+
+def _cast(value: str, column: Column) -> str:
+    return f"{value}::{column.type.replace('%', '%%')}"

@@ -1,0 +1,59 @@
+"""Moving rows on SQLite."""
+
+import re
+from collections.abc import Sequence
+
+from primacy.sharding.map.model import Table
+from primacy.sharding.moves.engines.base import MOVE_PREFIX, ShardRows, column, unmovable
+from primacy.sharding.query.catalog import Catalog
+from primacy.sharding.query.sql.lexer import find, top_level
+
+_VIRTUAL_COLUMN = 2
+
+
+class SqliteRows(ShardRows):
+    _settings = ("PRAGMA foreign_keys = OFF", "PRAGMA time_limit_s = 600")
+    _random = "(random() & 0xffffffff) / 4294967296.0"
+    _size = (
+        "SELECT (page_count - freelist_count) * page_size"
+        " FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
+    )
+    _insert = "INSERT OR ABORT"
+    _insert_new = "INSERT OR IGNORE INTO {} {}"
+
+    def quote(self, name: str) -> str:
+        return self.session.quote(name)
+
+    def bypass_checks(self, catalog: Catalog, tables: Sequence[Table]) -> None:
+        for table in tables:
+            columns = self.session.query(f"PRAGMA table_xinfo({self.name(table)})")
+            is_virtual = re.match("CREATE VIRTUAL", catalog.definitions[f"table {table.name}"])
+            if is_virtual or any(row[-1] == _VIRTUAL_COLUMN for row in columns):
+                why = "the change feed omits virtual tables and tables with virtual columns"
+                raise unmovable(table.name, why, "Use an ordinary table with STORED columns.")
+            for name in catalog.relations[table.name].triggers:
+                words = top_level(catalog.definitions[f"trigger {name}"], "sqlite")
+                if find(words, "INSERT", "DELETE", "UPDATE") != find(words, "UPDATE"):
+                    why = f"that would fire the trigger {name}"
+                    raise unmovable(table.name, why, "Drop the trigger for the time of the move.")
+
+    def create_key_list(self, name: str, table: Table) -> None:
+        key = column(table, table.key)
+        declared = "" if key.type.upper() in ("", "ANY") else self.quote(key.type)
+        self.session.execute(
+            f"CREATE TABLE IF NOT EXISTS {name}"
+            f" (k {declared} COLLATE {key.collation} NOT NULL PRIMARY KEY) WITHOUT ROWID"
+        )
+
+    def leftovers(self) -> list[str]:
+        sql = f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{MOVE_PREFIX}*'"
+        return [f"DROP TABLE IF EXISTS {self.quote(name)}" for (name,) in self.session.query(sql)]
+
+    def dump_schema(self, url: str) -> list[str]:  # noqa: ARG002 - the session is enough.
+        shadows = {row[1] for row in self.session.query("PRAGMA table_list") if row[2] == "shadow"}
+        objects = self.session.query(
+            "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL"
+            " AND tbl_name NOT GLOB '_primacy_*' AND name NOT GLOB 'sqlite_*'"
+            " ORDER BY type <> 'table', rowid"
+        )
+        return [sql for name, sql in objects if name not in shadows]

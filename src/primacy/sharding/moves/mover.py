@@ -1,0 +1,162 @@
+"""The steps of one move. Each can be repeated, by this process or by another.
+
+The swap of the map is the only commit point. Before it, the map hides the copies on the targets;
+after it, the originals on the source. Finishing and cancelling both delete what the map hides.
+"""
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+from msgspec.structs import replace
+
+from primacy.coordination.jobs import JobRun
+from primacy.sharding.control import Control
+from primacy.sharding.map.model import ShardMap
+from primacy.sharding.map.tables import with_schema
+from primacy.sharding.moves.checks import check_empty, check_move, check_schemas
+from primacy.sharding.moves.copier import Copier
+from primacy.sharding.moves.engines.base import TriggerRows
+from primacy.sharding.moves.move import Addition, Move
+from primacy.sharding.moves.workspace import Workspace
+
+CATCH_UP_ROUNDS = 10
+
+
+class Mover:
+    def __init__(self, control: Control, run: JobRun, move: Move, index: int) -> None:
+        self._control, self._run, self._move, self._index = control, run, move, index
+        self.space = Workspace(control, run, index)
+        control.conditions = (run.fence,)
+        if isinstance(move, Addition):
+            control.connect(move.shard)
+
+    def check(self) -> None:
+        control, move = self._control, self._move
+        tables = control.catalog(move.source).map_tables()
+        control.publish(
+            lambda old: replace(
+                with_schema(old, tables), job=self._run.job.id, cutovers=self._index
+            )
+        )
+        control.require_no_ddl()  # New DDL is refused now that the map names the job.
+        if isinstance(move, Addition):
+            self._create_schema(move)
+        copier = Copier(self.space, move)
+        check_move(control, move, list(copier.tables.values()), copier.targets)
+        self._save(targets=copier.targets, position="", copied=[], started=None)
+
+    def _create_schema(self, move: Addition) -> None:
+        control, session = self._control, self.space.rows(move.shard.name).session
+        if self._run.job.data.get("creates_schema") is None:
+            self._save(creates_schema=not control.catalog(move.shard.name).relations)
+        existing = control.catalog(move.shard.name)
+        for table in existing.map_tables():
+            check_empty(control, [move.shard.name], table)
+        is_same = existing.definitions == control.catalog(move.source).definitions
+        if self._run.job.data["creates_schema"] and not is_same:
+            url = control.url.shard_url(control.map.shards[move.source])
+            with session, session.transaction():  # Closing it discards the dump's settings.
+                for sql in self.space.rows(move.source).dump_schema(url):
+                    session.execute(sql)
+
+    def prepare(self) -> None:
+        """Record the source's changes from now on, and make all routers skip the copies."""
+        source, copier = self._move.source, Copier(self.space, self._move)
+        for shard in (source, *copier.targets):
+            rows = self.space.rows(shard)
+            rows.create_token(self.space.name(shard, "token"))
+            for key, name in copier.key_lists.items():
+                rows.create_key_list(name, copier.tables[key])
+        if isinstance(rows := self.space.rows(source), TriggerRows):
+            catalog = self._control.catalog(source)
+            for log, table in copier.logs.items():
+                self.space.alter(source, rows.capture(log, table, catalog))
+        hidden = {shard: copier.key_lists for shard in copier.targets if copier.key_lists}
+        self._control.publish(lambda old: replace(old, hidden=hidden), [source, *hidden])
+        self._save(started=self._index)
+
+    def copy(self) -> None:
+        with self._copier() as copier:
+            copier.checkpoint()
+            for name, table in copier.tables.items():
+                if name not in (copied := self._run.job.data["copied"]):
+                    is_resumed = self._run.job.data.get("copying") == [self._index, name]
+                    self._save(copying=[self._index, name])
+                    copier.copy(table, only_differences=is_resumed)
+                    self._save(copied=[*copied, name])
+
+    def follow(self) -> None:
+        with self._copier() as copier:
+            copier.checkpoint()
+
+    def verify(self) -> None:
+        with self._copier() as copier:
+            for table in copier.tables.values():
+                copier.remove_extra(table)
+                copier.copy(table, only_differences=True)
+            copier.checkpoint()
+
+    def cut_over(self) -> None:
+        control, source = self._control, self._move.source
+        budget_s: float = self._run.job.params["max_pause_s"]
+
+        def finish(old: ShardMap) -> ShardMap:
+            copier.follow(deadline_s)
+            hidden = {source: copier.key_lists} if copier.key_lists else {}
+            return replace(self._move.apply(old), hidden=hidden, cutovers=self._index + 1)
+
+        # A swap whose answer was lost must not arrive while rows are being copied again.
+        control.switch([], lambda old: old)
+        if control.map.cutovers > self._index:
+            return
+        with self._copier() as copier:
+            check_schemas(control, [source, *copier.targets], copier.tables.values())
+            copier.checkpoint()
+            backlog = copier.follow()
+            for _ in range(CATCH_UP_ROUNDS):
+                if backlog <= (backlog := copier.follow()):
+                    break
+            deadline_s = control.clock.now_s() + budget_s
+            pause_s = control.switch([source], finish, budget_s / 2)
+        self._save(pauses_s=[*self._run.job.data.get("pauses_s", []), pause_s])
+
+    def clean_up(self) -> None:
+        """Delete the rows that their shard does not own, and drop the temporary objects."""
+        control, current = self._control, self._control.refresh()
+        if current.job != self._run.job.id:
+            return
+        shards = [self._move.source, *self._run.job.data.get("targets", [])]
+        self.space.sweep(self._move.source, only_triggers=True)
+        if self._run.job.data.get("started") == self._index:
+            self._purge(current)
+            self._save(started=None)
+        members = [each for each in shards if each in current.shards]
+        control.publish(lambda old: replace(old, hidden={}), members)
+        for shard in shards:
+            self.space.sweep(shard)
+
+    def _purge(self, current: ShardMap) -> None:
+        if current.cutovers > self._index:
+            lists = current.hidden.get(self._move.source, {})
+            shards, tables = [self._move.source], [current.tables[name] for name in lists]
+        else:
+            copier = Copier(self.space, self._move)
+            shards, tables, lists = copier.targets, list(copier.tables.values()), copier.key_lists
+        for shard in shards:
+            self.space.claim(shard, tables)
+            for table in tables:
+                self.space.purge(shard, table, lists.get(table.name))
+
+    def finish_job(self) -> None:
+        self.clean_up()
+        self._control.publish(lambda old: replace(old, job="", cutovers=0))
+
+    @contextmanager
+    def _copier(self) -> Iterator[Copier]:
+        with closing(Copier(self.space, self._move)) as copier:
+            for shard in (self._move.source, *copier.targets):
+                self.space.claim(shard, list(copier.tables.values()))
+            yield copier
+
+    def _save(self, **values: object) -> None:
+        self._control.call(self._run.save(**values))

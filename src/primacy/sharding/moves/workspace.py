@@ -1,0 +1,75 @@
+"""The temporary objects of one move, and the token that keeps a former mover from writing."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from primacy.coordination.jobs import JobRun
+from primacy.errors import LeaseLost
+from primacy.sharding.control import LOCK_WAIT_S, Control
+from primacy.sharding.map.model import Table
+from primacy.sharding.moves.engines import rows_of
+from primacy.sharding.moves.engines.base import MOVE_PREFIX, ShardRows
+
+
+class Workspace:
+    def __init__(self, control: Control, run: JobRun, index: int) -> None:
+        self.control, self.run = control, run
+        self._prefix = f"{MOVE_PREFIX}{run.job.id}_{index}_"
+
+    def rows(self, shard: str) -> ShardRows:
+        return rows_of(self.control.session(shard))
+
+    def name(self, shard: str, suffix: str) -> str:
+        """The qualified name of a temporary table. No other move uses it."""
+        return f"{self.rows(shard).schema}{self._prefix}{suffix}"
+
+    def report(self, text: str, fraction: float | None = None) -> None:
+        self.control.check_running()
+        self.control.call(self.run.progress(text, fraction))
+
+    def claim(self, shard: str, tables: list[Table]) -> None:
+        """Get ready to write to `tables`. From now on the shard refuses earlier movers."""
+        self.rows(shard).bypass_checks(self.control.catalog(shard), tables)
+        with self.writing(shard):
+            pass
+
+    @contextmanager
+    def writing(self, shard: str) -> Iterator[ShardRows]:
+        """A transaction that fails if a later mover has claimed the shard."""
+        rows, token = self.rows(shard), self.run.token
+        sql = f"UPDATE {self.name(shard, 'token')} SET token = {token} WHERE token <= {token}"
+        with rows.session.transaction():
+            if rows.session.execute(sql).rowcount != 1:
+                raise LeaseLost(
+                    "another process has taken over the job", hint="See `primacy jobs`."
+                )
+            yield rows
+
+    def alter(self, shard: str, statements: Iterable[str]) -> None:
+        """Run DDL without letting the application queue behind it for long."""
+
+        def attempt(sql: str) -> None:
+            with self.control.locking(shard) as session, session.transaction():
+                session.lock_timeout_s = LOCK_WAIT_S
+                session.execute(sql, ())
+
+        for sql in statements:
+            self.control.retry(partial(attempt, sql), self.report)
+
+    def purge(self, shard: str, table: Table, listed_in: str | None) -> None:
+        """Delete the rows whose keys are listed, or all rows."""
+        count = 0
+        for page in self.rows(shard).scan(table, listed_in):
+            with self.writing(shard) as rows:
+                rows.delete(table, page)
+            count += len(page)
+            self.control.made_progress()
+            self.report(f"{table.name}: deleted {count:,} rows from {shard}")
+
+    def sweep(self, shard: str, *, only_triggers: bool = False) -> None:
+        """Drop the temporary objects of this move and of any earlier one."""
+        statements = self.rows(shard).leftovers()
+        # If the job is still ours after the listing, none of them belongs to a later move.
+        self.control.call(self.run.update())
+        self.alter(shard, [s for s in statements if not (only_triggers and "DROP TABLE" in s)])

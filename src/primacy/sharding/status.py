@@ -1,0 +1,159 @@
+"""The status of a sharded database, as `status` and the dashboard show it.
+
+Reading it needs only the store, where `admin/monitor.py` keeps its latest observations.
+"""
+
+import msgspec
+
+from primacy.clock import SystemClock
+from primacy.coordination.api import Store
+from primacy.coordination.jobs import ACTIVE_PREFIX, LOCKS_PREFIX, RECORDS_PREFIX, Job
+from primacy.sharding.map.model import ShardMap
+from primacy.sharding.map.ranges import spans
+from primacy.sharding.map.storage import PREFIX, read_map
+
+OBSERVATIONS_KEY = f"{PREFIX}observations"
+
+
+class InDoubt(msgspec.Struct, frozen=True):
+    id: str
+    shard: str
+    decider: str
+    started_at_s: float
+
+
+class ShardState(msgspec.Struct, kw_only=True):
+    url: str
+    error: str = ""
+    size_bytes: int | None = None
+    rows: dict[str, int] | None = None
+    """By table, if they were counted."""
+    fence: int | None = None
+
+
+class Observations(msgspec.Struct):
+    shards: dict[str, ShardState] = {}
+    in_doubt: list[InDoubt] = []
+    drift: list[str] = []
+
+
+class TableState(msgspec.Struct, frozen=True):
+    scheme: str
+    key: str
+    keyspace: str
+    exists: bool
+
+
+class RangeState(msgspec.Struct, frozen=True):
+    keyspace: str
+    number: int
+    keys: str
+    shard: str
+
+
+class JobState(msgspec.Struct, frozen=True):
+    id: str
+    title: str
+    state: str
+    step: str
+    detail: str
+
+
+class Section(msgspec.Struct, frozen=True):
+    title: str
+    columns: tuple[str, ...]
+    rows: list[list[str]]
+
+
+class Status(msgspec.Struct, frozen=True, kw_only=True):
+    engine: str
+    version: int
+    shards: dict[str, ShardState]
+    tables: dict[str, TableState]
+    ranges: list[RangeState]
+    jobs: list[JobState]
+    in_doubt: list[InDoubt]
+    drift: list[str]
+    problems: list[str]
+
+    def sections(self) -> list[Section]:
+        """The same facts as tables of text."""
+        now_s = SystemClock().wall_s()
+        shards = [
+            [name, each.error or "ok", f"{each.size_bytes / 1e6:,.1f} MB", each.url]
+            if each.size_bytes is not None
+            else [name, each.error or "not checked yet", "-", each.url]
+            for name, each in self.shards.items()
+        ]
+        counts = {name: each.rows for name, each in self.shards.items() if each.rows is not None}
+        tables = [
+            [
+                name if each.exists else f"{name} (not created)",
+                each.key,
+                each.keyspace or each.scheme,
+            ]
+            + [f"{rows.get(name, 0):,}" for rows in counts.values()]
+            for name, each in self.tables.items()
+        ]
+        ranges = [[r.keyspace, str(r.number), r.keys, r.shard] for r in self.ranges]
+        jobs = [[j.id, j.title, j.state, j.step, j.detail] for j in self.jobs]
+        in_doubt = [
+            [t.id, t.shard, t.decider, f"{now_s - t.started_at_s:.0f} s"] for t in self.in_doubt
+        ]
+        return [
+            Section("Shards", ("shard", "state", "size", "url"), shards),
+            Section("Tables", ("table", "key", "by", *(f"rows on {s}" for s in counts)), tables),
+            Section("Ranges", ("keyspace", "range", "keys", "shard"), ranges),
+            Section("Jobs", ("id", "job", "state", "step", "detail"), jobs),
+            Section("In-doubt transactions", ("id", "shard", "decided on", "age"), in_doubt),
+        ]
+
+
+async def read_status(store: Store, seen: Observations | None = None) -> Status:
+    """Combine the map with `seen`, or with the stored observations. Raises `NotFound`."""
+    current, jobs = await read_map(store), await _jobs(store)
+    if seen is None:
+        items = (await store.range(OBSERVATIONS_KEY)).items
+        seen = msgspec.json.decode(items[0].value if items else b"{}", type=Observations)
+    shards = {
+        name: seen.shards.get(name) or ShardState(url=shard.url.partition("?")[0])
+        for name, shard in current.shards.items()
+    }
+    return Status(
+        engine=current.engine,
+        version=current.version,
+        shards=shards,
+        tables={
+            name: TableState(table.scheme, table.key, table.keyspace, bool(table.columns))
+            for name, table in sorted(current.tables.items())
+        },
+        ranges=_ranges(current),
+        jobs=jobs,
+        in_doubt=seen.in_doubt,
+        drift=seen.drift,
+        problems=[
+            *(f"shard {name}: {each.error}" for name, each in shards.items() if each.error),
+            *(f"job {job.id} failed: {job.detail}" for job in jobs if job.state == "failed"),
+            *(f"schema drift: {each}" for each in seen.drift),
+        ],
+    )
+
+
+def _ranges(current: ShardMap) -> list[RangeState]:
+    return [
+        RangeState(name, number, str(span), span.shard)
+        for name, keyspace in current.keyspaces.items()
+        for number, span in enumerate(spans(keyspace), 1)
+    ]
+
+
+async def _jobs(store: Store) -> list[JobState]:
+    found = []
+    for active in (await store.range(f"{ACTIVE_PREFIX}shard", is_prefix=True)).items:
+        for item in (await store.range(RECORDS_PREFIX + active.value.decode())).items:
+            job = msgspec.json.decode(item.value, type=Job)
+            runners = (await store.range(f"{LOCKS_PREFIX}{job.id}/", is_prefix=True)).items
+            state = "interrupted" if job.state == "running" and not runners else job.state
+            step = "".join(job.steps[job.steps_done :][:1])
+            found.append(JobState(job.id, job.title, state, step, job.error or job.progress))
+    return found
