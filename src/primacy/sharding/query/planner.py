@@ -119,7 +119,7 @@ def _check_single(found: list[Token]) -> None:
         )
 
 
-def _plan_data_access(context: Context, text: str, found: list[Token], verb: str) -> Plan:
+def _check_calls(context: Context, text: str) -> None:
     called = calls(text, context.engine)
     if used := called & _SESSION_FUNCTIONS:
         raise refused(
@@ -132,6 +132,25 @@ def _plan_data_access(context: Context, text: str, found: list[Token], verb: str
             f"a stored routine would see only one shard's rows of {tables[0]}",
             "Write its query into the statement.",
         )
+    code = " ".join(
+        context.catalog.routines[each] for each in called & context.catalog.routines.keys()
+    )
+    is_copied = any(each.scheme == "reference" for each in context.mentioned(routines))
+    if is_copied and words(code, context.engine) & {
+        "insert",
+        "update",
+        "delete",
+        "merge",
+        "truncate",
+    }:
+        raise refused(
+            "a stored routine may change only one copy of a reference table",
+            "Send its statements directly.",
+        )
+
+
+def _plan_data_access(context: Context, text: str, found: list[Token], verb: str) -> Plan:
+    _check_calls(context, text)
     is_query = verb in ("SELECT", "VALUES")
     try:
         if verb in ("INSERT", "REPLACE"):

@@ -192,7 +192,9 @@ class Placement:
         anchors = {self.key_of((each, name)) for each in sources for name in each.columns or ()}
         tables = self.tables_in(query)
         if not tables:
-            return not self.names.is_volatile(query)
+            # Copies of a table may be stored in different orders.
+            is_arbitrary = query.args.get("limit") and not query.args.get("order")
+            return not is_arbitrary and not self.names.is_volatile(query)
         return all(self._leaders(each) & anchors for each in tables)
 
     def are_local(self, scope: Scope, *parts: str) -> bool:

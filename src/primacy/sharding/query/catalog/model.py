@@ -62,7 +62,6 @@ class Catalog:
     aggregates: set[str] = field(default_factory=set)
     volatile: set[str] = field(default_factory=set)
     """The functions that may return another value on every call."""
-    set_returning: set[str] = field(default_factory=set)
     routines: dict[str, str] = field(default_factory=dict)
     """The code of the application's functions and procedures."""
     default_collation: str = ""

@@ -54,7 +54,6 @@ FROM pg_trigger t JOIN pg_proc p ON p.oid = tgfoid WHERE NOT tgisinternal"""
 _FUNCTIONS = """
 SELECT array_agg(lower(proname)) FILTER (WHERE prokind = 'a'),
   array_agg(lower(proname)) FILTER (WHERE provolatile = 'v'),
-  array_agg(lower(proname)) FILTER (WHERE proretset),
   (SELECT CASE WHEN to_jsonb(d) ->> 'datlocprovider' = 'i' THEN 'icu' ELSE datcollate END
     FROM pg_database d WHERE datname = current_database())
 FROM pg_proc"""
@@ -83,7 +82,7 @@ def load(catalog: Catalog, fetch: Fetch) -> None:
             relation.triggers[name] = code
             catalog.definitions[f"trigger {relation.name}.{name}"] = definition
     [(*functions, catalog.default_collation)] = fetch(_FUNCTIONS)
-    catalog.aggregates, catalog.volatile, catalog.set_returning = map(set, functions)
+    catalog.aggregates, catalog.volatile = map(set, functions)
     for kind, name, label, definition in fetch(_OTHER_OBJECTS):
         if not is_internal(name):
             catalog.definitions[f"{kind} {label}"] = definition

@@ -9,6 +9,7 @@ from primacy.sharding.query.ddl.change import is_transactional, schema_lock
 from primacy.sharding.query.ddl.validation import check_text
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.parameters import Values
+from primacy.sqlwire.keywords import first_word
 
 DDL_BYTES_MAX = 200_000
 
@@ -25,6 +26,8 @@ class Broadcast(Plan):
         return None
 
     def execute(self, run: Run) -> Result:
+        if run.context.map.job and first_word(self.text) == "TRUNCATE":
+            raise refused("TRUNCATE cannot run while rows are being moved", "Wait, or use DELETE.")
         with run.shards.atomic():
             run.shards.write([run.request(each, self.text) for each in run.context.map.shards])
         return Result()

@@ -106,7 +106,8 @@ def _declaration(kind: ColumnType, values: list[Any]) -> tuple[str, str]:
                 "{}",
             )
         case "BINARY":
-            return "LONGTEXT", "UNHEX({})"
+            # MariaDB stores UNHEX of a LONGTEXT in a column of length zero.
+            return "MEDIUMTEXT CHARACTER SET ascii", "UNHEX({})"
         case "JSON":
             return "LONGTEXT CHARACTER SET utf8mb4", "CAST({} AS JSON)"
         case "UUID or INET":

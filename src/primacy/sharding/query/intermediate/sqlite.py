@@ -14,7 +14,7 @@ from primacy.sharding.query.api import Result, Row
 from primacy.sharding.query.catalog.sqlite import open_embedded
 from primacy.sharding.query.context import Run
 from primacy.sharding.query.intermediate.base import ColumnType, Gathered, Transport, column_names
-from primacy.sharding.query.sql.parameters import MARKER, Sql, render
+from primacy.sharding.query.sql.parameters import Sql, render
 
 STEPS_MAX = 2_000_000_000
 """The instructions after which the embedded engine gives up, which takes about a minute."""
@@ -38,15 +38,16 @@ class SqliteTransport(Transport):
 
     def probe(self, run: Run, query: str, width: int) -> list[ColumnType]:
         database, names = run.context.empty_sqlite, column_names(width)
-        head = f"WITH _q({', '.join(names)}) AS ({MARKER.sub('(0 + 0)', query)})"
+        sql, given = render(query, run.values, "sqlite")
+        head, nulls = f"WITH _q({', '.join(names)}) AS ({sql})", (None,) * len(given or ())
         with _translated(run):
-            database.execute(f"CREATE TEMP TABLE _probe AS {head} SELECT * FROM _q LIMIT 0")
+            database.execute(f"CREATE TEMP TABLE _probe AS {head} SELECT * FROM _q LIMIT 0", nulls)
             affinities = [row[2] for row in database.execute("PRAGMA temp.table_info(_probe)")]
             database.execute("DROP TABLE temp._probe")
             found = []
             for name, affinity in zip(names, affinities, strict=True):
                 distinct = database.execute(
-                    f"{head} SELECT {name} FROM _q WHERE 0 UNION {_SAMPLES}"
+                    f"{head} SELECT {name} FROM _q WHERE 0 UNION {_SAMPLES}", nulls
                 )
                 collation, fold = _COLLATIONS[len(distinct.fetchall())]
                 found.append(

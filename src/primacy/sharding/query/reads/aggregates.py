@@ -77,7 +77,8 @@ class AggregateSplit(ProjectionSplit):
             arguments, prefix = arguments[0].expressions, "DISTINCT "
         # MySQL adds quotients with more digits than it returns.
         is_rounded = select.names.context.is_mysql and call.find(exp.Div)
-        if len(arguments) != 1 or not has_span(node) or call.find(exp.Order) or is_rounded:
+        is_qualified = isinstance(node.parent, exp.Dot) or not has_span(node)
+        if len(arguments) != 1 or is_qualified or call.find(exp.Order) or is_rounded:
             raise CannotSplit
         argument = select.standalone(arguments[0])
         condition = (
@@ -119,7 +120,11 @@ class AggregateSplit(ProjectionSplit):
         return self.select.transport.probe(self.select.run, self._query(columns), len(columns))
 
     def input(self) -> Input:
-        return self.select.input(self._query(self.columns), self._types)
+        source = self.select.input(self._query(self.columns), self._types)
+        source.is_one_row = not self._groups and not any(
+            each.is_distinct for each in self._calls.values()
+        )
+        return source
 
     def column(self, reference: Reference) -> str:
         if reference not in self._groups:

@@ -1,6 +1,7 @@
 """Rewrites a statement to read gathered rows, leaving as much work as possible to the shards."""
 
 from contextlib import suppress
+from dataclasses import replace
 
 from sqlglot import exp
 
@@ -17,7 +18,7 @@ from primacy.sharding.query.reads.rows import RowSplit
 from primacy.sharding.query.reads.select import SelectParts
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import words
-from primacy.sharding.query.sql.syntax import Editor, Node, has_span, subqueries
+from primacy.sharding.query.sql.syntax import Editor, Node, clauses, has_span, subqueries
 
 
 class Rewriter:
@@ -111,12 +112,51 @@ class Rewriter:
         return found
 
 
-def explain_inputs(run: Run, inputs: list[Input], last: Step) -> list[Step]:
-    steps, text = [], last.sql
+def explain_inputs(
+    run: Run, inputs: list[Input], later: list[Step], label: str = "input"
+) -> list[Step]:
+    steps = []
     for number, each in enumerate(inputs, 1):
-        steps.append(each.explain(run, f"gather input{number}"))
-        text = text.replace(f"({each.placeholder})", f"input{number}")
-    return [*steps, Step(last.action, last.shards, text)]
+        steps.append(each.explain(run, f"gather {label}{number}"))
+        later = [
+            replace(s, sql=s.sql.replace(f"({each.placeholder})", f"{label}{number}"))
+            for s in later
+        ]
+    return steps + later
+
+
+class SubqueriesFirst:
+    """Sends the shards the partial results of subqueries like `WHERE n > (SELECT avg(n) ...)`.
+
+    They can then apply the condition themselves.
+    """
+
+    def __init__(self, run: Run, placement: Placement) -> None:
+        names, editor = placement.names, Editor(placement.names.text)
+        self._inputs: list[Input] = []
+        for query in subqueries(*clauses(names.tree, "where")):
+            if placement.is_grouped(query) and not names.is_volatile(query):
+                rewriter, trial = (
+                    Rewriter(run, placement, present=("reference",)),
+                    Editor(names.text),
+                )
+                rewriter.rewrite(query, trial)
+                if all(each.is_one_row for each in rewriter.inputs):
+                    self._inputs += rewriter.inputs
+                    editor.edits |= trial.edits
+        if not self._inputs:
+            raise CannotSplit
+        self._text = str(editor)
+
+    def execute(self, run: Run) -> Result:
+        for each in self._inputs:
+            each.inline(run)
+        return run.execute(self._text)
+
+    def explain(self, run: Run) -> list[Step]:
+        for each in self._inputs:
+            each.inline(run, is_dry_run=True)
+        return explain_inputs(run, self._inputs, run.explain(self._text), "subquery")
 
 
 class Gather:
@@ -146,4 +186,4 @@ class Gather:
             last = Step(f"combine in embedded SQLite {budget}", [], self._text)
         else:
             last = Step(f"combine {budget}", [run.coordinator], self._text)
-        return explain_inputs(run, self._inputs, last)
+        return explain_inputs(run, self._inputs, [last])

@@ -14,7 +14,7 @@ from primacy.sharding.query.analysis.placement import Placement
 from primacy.sharding.query.context import Run, Step
 from primacy.sharding.query.intermediate import TRANSPORTS
 from primacy.sharding.query.intermediate.base import ColumnType, Gathered
-from primacy.sharding.query.sql.parameters import marker
+from primacy.sharding.query.sql.parameters import Sql, marker
 from primacy.sharding.query.sql.syntax import Node, has_span
 
 NO_LIMIT = 2**63 - 1
@@ -91,6 +91,8 @@ class Input:
     types: list[ColumnType] = field(default_factory=list)
     page: Page = field(default_factory=Page)
     marker: str = field(default_factory=new_marker)
+    is_one_row: bool = False
+    """Whether each shard returns a single row."""
 
     @property
     def placeholder(self) -> str:
@@ -116,6 +118,13 @@ class Input:
         self.page.bind(run)
         results = run.shards.read(self._exported.requests(run, self.shards(run)), stream=True)
         return Gathered(self.marker, self.names, self.types, run.collect(results))
+
+    def inline(self, run: Run, *, is_dry_run: bool = False) -> None:
+        """Make the placeholder usable in statements for the shards."""
+        gathered = (
+            Gathered(self.marker, self.names, self.types, ()) if is_dry_run else self.gather(run)
+        )
+        run.values[self.marker] = Sql(TRANSPORTS[run.context.engine].inline(run, gathered))
 
     def explain(self, run: Run, action: str) -> Step:
         limit = str(self.page.bind(run)[1])

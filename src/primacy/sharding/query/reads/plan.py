@@ -11,7 +11,7 @@ from primacy.sharding.query.analysis.placement import Placement
 from primacy.sharding.query.api import Result
 from primacy.sharding.query.context import Cache, Plan, Run, Step
 from primacy.sharding.query.reads.aggregates import AggregateSplit
-from primacy.sharding.query.reads.gather import Gather
+from primacy.sharding.query.reads.gather import Gather, SubqueriesFirst
 from primacy.sharding.query.reads.inputs import CannotSplit, Input
 from primacy.sharding.query.reads.merge import Merge
 from primacy.sharding.query.reads.preparation import check_distributable, with_enum_order
@@ -21,6 +21,8 @@ from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.parameters import MARKER, Values
 from primacy.sharding.query.sql.syntax import Node, clauses
 
+Strategy = Merge | SubqueriesFirst | Gather
+
 
 class ReadPlan(Plan):
     def __init__(self, names: Names) -> None:
@@ -28,7 +30,7 @@ class ReadPlan(Plan):
         self.writes = bool(names.tree.find(exp.Lock))
         self.pin = self._placement.pin()
         self._markers = MARKER.findall(names.text)
-        self._strategies: Cache[Merge | Gather] = Cache()
+        self._strategies: Cache[Strategy] = Cache()
 
     def single_shard(self, values: Values) -> str | None:
         shards = self._placement.shards(values)
@@ -40,14 +42,14 @@ class ReadPlan(Plan):
     def explain(self, run: Run) -> list[Step]:
         return self._strategy(run).explain(run)
 
-    def _strategy(self, run: Run) -> Merge | Gather:
+    def _strategy(self, run: Run) -> Strategy:
         """The types of the result depend on those of the parameters, and so does the strategy."""
         shards, first = self._placement.shards(run.values), run.context.map.first_shard
         run.coordinator = first if first in shards else shards[0]
-        key = tuple([type_signature(run.values[name]) for name in self._markers])
+        key = tuple([_type_signature(run.values[name]) for name in self._markers])
         return self._strategies.get(key) or self._strategies.put(key, self._choose(run), 10_000)
 
-    def _choose(self, run: Run) -> Merge | Gather:
+    def _choose(self, run: Run) -> Strategy:
         check_distributable(self._names)
         names = with_enum_order(self._names)
         placement = self._placement if names is self._names else Placement(names)
@@ -61,6 +63,8 @@ class ReadPlan(Plan):
             if not self.writes and placement.has_partitioned_rows(select.scope):
                 with suppress(CannotSplit):
                     return AggregateSplit(select).merge()
+            with suppress(CannotSplit):
+                return SubqueriesFirst(run, placement)
         if self.writes:
             raise refused("rows cannot be locked by a query that gathers them from several shards")
         return Gather(run, placement)
@@ -78,12 +82,12 @@ def _is_concatenation(placement: Placement, query: Node) -> bool:
     )
 
 
-def type_signature(value: object) -> Hashable:
+def _type_signature(value: object) -> Hashable:
     """Drivers choose a parameter's SQL type by its class, and for numbers also by its size."""
     if type(value) is int:
         return value.bit_length() // 16
     if isinstance(value, Decimal):
         return Decimal, value.as_tuple().exponent
     if isinstance(value, list | tuple):
-        return frozenset(map(type_signature, value))
+        return frozenset(map(_type_signature, value))
     return type(value), getattr(value, "tzinfo", None) is None

@@ -47,7 +47,9 @@ class SelectParts:
 
     def clauses(self, editor: Editor, *names: str) -> str:
         found = sorted(filter(has_span, clauses(self.node, *names)), key=span)
-        return "".join(f" {editor.of(each)}" for each in found)
+        windows = clauses(self.node, "windows")
+        prefixes = {id(each): "," if index else " WINDOW" for index, each in enumerate(windows)}
+        return "".join(f"{prefixes.get(id(each), '')} {editor.of(each)}" for each in found)
 
     def standalone(self, *nodes: Node) -> str:
         """The text of expressions, with aliases of the select list written out."""

@@ -32,6 +32,7 @@ Cell = str | Value
 BATCH_VALUES = 10_000
 BATCH_BYTES = 2 << 20
 _DEFAULT = "DEFAULT"
+_CASTABLE_KEYS = {"sqlite": (), "postgresql": ("number", "date", "time", "instant")}
 
 
 class InsertPlan(Plan):
@@ -168,9 +169,12 @@ class InsertPlan(Plan):
             self._needs_id(row, n, values) for n in self._autos for row in self._rows
         ):
             return None
-        shards = {self._shard_of(each, values) for each in self._keys} or {
-            self._context.map.first_shard
-        }
+        try:
+            shards = {self._shard_of(each, values) for each in self._keys} or {
+                self._context.map.first_shard
+            }
+        except DataError:
+            return None
         return shards.pop() if len(shards) == 1 else None
 
     def _shard_of(self, key: Constant | None, values: Values) -> str:
@@ -196,7 +200,8 @@ class InsertPlan(Plan):
     def execute(self, run: Run) -> Result:
         if self._insert.query:
             with run.shards.atomic():
-                return self.insert_values(run, fetch_values(run, self._insert.query, self._width))
+                rows = fetch_values(run, self._insert.query, self._width, is_kept=False)
+                return self.insert_values(run, rows)
         with (
             nullcontext()
             if len(self._rows) == 1 and not self._is_reference
@@ -204,10 +209,15 @@ class InsertPlan(Plan):
         ):
             return self._store(run, [list(row) for row in self._rows], self._computed)
 
-    def insert_values(self, run: Run, given: list[list[Value]]) -> Result:
-        rows = [self._with_defaults(row) for row in given]
+    def insert_values(self, run: Run, given: Iterable[list[Value]]) -> Result:
         added = [n for n in range(self._width, len(self._columns)) if n not in self._autos]
-        return self._store(run, rows, [(number, n) for number in range(len(rows)) for n in added])
+        results = []
+        for rows in _batches(map(self._with_defaults, given), {}):
+            computed = [(number, n) for number in range(len(rows)) for n in added]
+            results.append(
+                self._store(Run(run.context, run.shards, dict(run.values)), rows, computed)
+            )
+        return total(results)
 
     def execute_many(self, run: Run, executions: list[Values]) -> Result:
         def rebound(values: Values) -> list[Cell]:
@@ -259,19 +269,33 @@ class InsertPlan(Plan):
             row[index] = Value(value)
         return ids
 
+    def _owners(self, run: Run, rows: list[list[Cell]]) -> list[str]:
+        """The shard of each row. Keys that the column would round are first cast by a server."""
+        context, key, kind = self._context, self._key, self._table.key_type
+        if not self._table.is_sharded:
+            return [context.map.first_shard] * len(rows)
+        try:
+            return [self._shard_of(self._constant(row[key]), run.values) for row in rows]
+        except DataError:
+            if kind is None or kind.kind not in _CASTABLE_KEYS.get(
+                context.engine, ("date", "time")
+            ):
+                raise
+        casts = [f"CAST({_sql(run, row[key])} AS {self._columns[key].type})" for row in rows]
+        for row, value in zip(rows, evaluate(run, casts), strict=True):
+            row[key] = value
+        return [self._shard_of(self._constant(row[key]), run.values) for row in rows]
+
     def _send(self, run: Run, head: str, rows: list[list[Cell]]) -> Result:
-        tuples = [
-            f"({', '.join(c if isinstance(c, str) else c.sql(run) for c in row)})" for row in rows
-        ]
+        owners = self._owners(run, rows)
+        tuples = [f"({', '.join(_sql(run, each) for each in row)})" for row in rows]
         by_shard: dict[str, list[str]] = {}
         if self._table.is_sharded:
-            owners = [self._shard_of(self._constant(row[self._key]), run.values) for row in rows]
             by_shard = {each: [] for each in sorted(set(owners))}
             for owner, text in zip(owners, tuples, strict=True):
                 by_shard[owner].append(text)
         else:
             by_shard = dict.fromkeys(self._context.map.shards_of(self._table), tuples)
-            owners = [self._context.map.first_shard] * len(rows)
         tail = f"{self._conflict.text} {self._insert.returning}"
         requests = [
             run.request(shard, f"{head} VALUES {', '.join(part)} {tail}")
@@ -300,7 +324,11 @@ class InsertPlan(Plan):
         return [*steps, Step(action, shards, self._insert.head)]
 
 
-def _batches(rows: list[list[Cell]], values: Values) -> Iterator[list[list[Cell]]]:
+def _sql(run: Run, cell: Cell) -> str:
+    return cell if isinstance(cell, str) else cell.sql(run)
+
+
+def _batches(rows: Iterable[list[Cell]], values: Values) -> Iterator[list[list[Cell]]]:
     """Divide rows so that no statement exceeds the servers' limits on parameters and size."""
     batch: list[list[Cell]] = []
     size = 0

@@ -11,12 +11,11 @@ from primacy.sharding.query.analysis.ownership import ShardStatement
 from primacy.sharding.query.analysis.placement import Placement
 from primacy.sharding.query.api import Result
 from primacy.sharding.query.context import Plan, Run, Step
-from primacy.sharding.query.intermediate import TRANSPORTS
 from primacy.sharding.query.reads.gather import Rewriter, explain_inputs
 from primacy.sharding.query.reads.inputs import Input
 from primacy.sharding.query.reads.preparation import check_distributable
 from primacy.sharding.query.refusal import refused
-from primacy.sharding.query.sql.parameters import Sql, Values
+from primacy.sharding.query.sql.parameters import Values
 from primacy.sharding.query.sql.syntax import (
     Editor,
     clauses,
@@ -98,9 +97,7 @@ class ModifyPlan(Plan):
         inputs, hoisted = self._prepare(run)
         with run.shards.atomic():
             for each in inputs:
-                run.values[each.marker] = Sql(
-                    TRANSPORTS[self._names.engine].inline(run, each.gather(run))
-                )
+                each.inline(run)
             hoisted.bind(run)
             requests = ShardStatement(hoisted.text).requests(run, self._shards(run.values))
             return total(write_all(run, self._table, requests))
@@ -111,7 +108,7 @@ class ModifyPlan(Plan):
         inputs, hoisted = self._prepare(run)
         once = [Step("evaluate once", sql=each) for each in hoisted.expressions.values()]
         return once + explain_inputs(
-            run, inputs, Step("write atomically", self._shards(run.values), hoisted.text)
+            run, inputs, [Step("write atomically", self._shards(run.values), hoisted.text)]
         )
 
     def _prepare(self, run: Run) -> tuple[list[Input], Hoisted]:

@@ -1,0 +1,54 @@
+from contextlib import ExitStack
+from urllib.parse import urlsplit
+
+import pymysql
+import pytest
+from tests import servers
+from tests.integration.sharding.queries import dataset
+from tests.integration.sharding.queries.harness import SHARDS, MemorySession, Pair
+
+import primacy
+from primacy.engines.mariadb.accounts import agent_user
+from primacy.sharding.sessions import open_session
+
+ENGINES = [
+    "sqlite",
+    pytest.param("postgresql", marks=pytest.mark.servers),
+    pytest.param("mariadb", marks=pytest.mark.servers),
+    pytest.param("mysql", marks=[pytest.mark.servers, pytest.mark.soak]),
+]
+
+
+@pytest.fixture(scope="module", params=ENGINES)
+def pair(request):
+    engine, names = request.param, [*SHARDS, "whole"]
+    with ExitStack() as stack:
+        if engine == "sqlite":
+            sessions = {name: MemorySession() for name in names}
+        else:
+            sessions = _databases(stack, engine, names)
+        made = Pair(engine, sessions, sessions.pop("whole"))
+        made.create(dataset.schema(engine), dataset.TABLES, dataset.KEYSPACES)
+        dataset.fill(made)
+        yield made
+
+
+def _databases(stack, engine, names):
+    settings = {"cluster": {"lease_ttl_s": 30}}
+    if engine == "mysql":
+        settings["mysql"] = {"server": servers.program("mysql", "mysqld")}
+    cluster = stack.enter_context(
+        primacy.local_cluster(engine=engine, nodes=1, settings=settings, partitions=False)
+    )
+    url = urlsplit(cluster.url)
+    if engine != "postgresql":
+        socket = cluster.config.state_dir(next(iter(cluster.config.nodes))) / "run" / "db.sock"
+        with pymysql.connect(unix_socket=str(socket), user=agent_user()) as admin:
+            for name in names:
+                admin.query(f"GRANT ALL ON {name}.* TO '{url.username}'@'127.%'")
+    with open_session(cluster.url) as session:
+        for name in names:
+            session.execute(f"CREATE DATABASE {name}")
+    return {
+        name: stack.enter_context(open_session(url._replace(path=name).geturl())) for name in names
+    }

@@ -1,0 +1,142 @@
+"""A small schema with NULLs, collations, decimals, an empty shard and rows that are being moved."""
+
+from contextlib import contextmanager
+from random import Random
+
+from msgspec.structs import replace
+from tests.integration.sharding.queries.harness import SHARDS
+
+from primacy.sharding.map.model import KeyRange, Keyspace, Table
+from primacy.sharding.map.ranges import even_keyspace
+
+TABLES = [
+    Table(name="customers", scheme="hash", key="id", keyspace="hash"),
+    Table(name="orders", scheme="hash", key="customer", keyspace="hash"),
+    Table(name="events", scheme="range", key="id", keyspace="range"),
+    Table(name="regions", scheme="reference"),
+    Table(name="tickets", scheme="hash", key="id", keyspace="hash"),
+    Table(name="tokens", scheme="reference"),
+    Table(name="samples", scheme="hash", key="id", keyspace="hash"),
+]
+KEYSPACES = {
+    "hash": even_keyspace(SHARDS),
+    "range": Keyspace((KeyRange(b"", "s1"),), pending=(("10", "s2"), ("1000", "s3"))),
+}
+FILLED = ("customers", "orders", "events", "regions", "notes")
+WORDS = ["ann", "Ann", "bob", "BOB", "Zoe", "émile", "_x", "", "o'hara", '100% "a\\b"', "NULL", "7"]
+SAMPLES = {
+    "sqlite": {
+        "": ["1", "'1'", "x'01'", "1.5"],
+        "text COLLATE RTRIM": ["'a '", "'a!'", "'B'"],
+        "real": ["1", "1e300"],
+    },
+    "postgresql": {
+        "numeric": ["'NaN'", "1e-30", "123456789012345678901234567890123.50"],
+        "real": ["0.1", "'Infinity'", "'NaN'"],
+        "char(4)": ["'a'", "'a!'"],
+        "interval": ["'1 month'", "'29 days 1 second'"],
+        "timestamptz": ["'2024-01-01 10:00+02'", "'2024-01-01 09:00+00'"],
+        "jsonb": ["'null'", "'{\"a\": [1]}'"],
+        "int[]": ["'{1,NULL}'", "'{}'"],
+        "bytea": ["'\\x00ff'", "''"],
+        "mood": ["'sad'", "'glad'"],
+        "boolean": ["true", "false"],
+    },
+    "mysql": {
+        "enum('sad','glad')": ["'sad'", "'glad'"],
+        "bigint unsigned": ["18446744073709551615", "0"],
+        "time(3)": ["'-30:00:00.5'", "'01:02:03'"],
+        "datetime(6)": ["'2024-01-01 10:00:00.000001'", "'2024-01-01 10:00:00'"],
+        "blob": ["x'00'", "repeat(x'ff', 700)"],
+        "varbinary(9)": ["x'00ff'", "''"],
+        "text": ["'😀'", "repeat('x', 700)"],
+        "varchar(9) CHARACTER SET latin1": ["'å'", "'z'"],
+        "double": ["0.1", "1e300"],
+        "json": ["'[1]'", "'3'"],
+    },
+}
+SAMPLES["mariadb"] = SAMPLES["mysql"] | {
+    "uuid": ["'00000002-0000-1000-8000-000000000001'", "'00000001-0000-1000-8000-000000000002'"]
+}
+
+
+def schema(engine):
+    collation, serial, random = {
+        "sqlite": ("NOCASE", "integer PRIMARY KEY", "random()"),
+        "postgresql": ('"und-x-icu"', "int GENERATED ALWAYS AS IDENTITY PRIMARY KEY", "random()"),
+    }.get(engine, ("utf8mb4_unicode_ci", "int AUTO_INCREMENT PRIMARY KEY", "uuid()"))
+    plain = "varchar(20) COLLATE utf8mb4_bin" if engine.startswith("m") else "text"
+    rest = (
+        f"n int, amount decimal(10,2), name varchar(20) COLLATE {collation}, tag {plain}, day date"
+    )
+    samples = ", ".join(f"v{n} {each}" for n, each in enumerate(SAMPLES[engine]))
+    return [
+        *["CREATE TYPE mood AS ENUM ('sad', 'glad')"] * (engine == "postgresql"),
+        *(
+            f"CREATE TABLE {each} (id int PRIMARY KEY, customer int, {rest})"
+            for each in FILLED
+            if each != "orders"
+        ),
+        f"CREATE TABLE orders (id int, customer int, {rest}, PRIMARY KEY (customer, id))",
+        f"CREATE TABLE tickets (id {serial}, title text)",
+        f"CREATE TABLE tokens (id {serial}, n int, "
+        f"secret varchar(40) DEFAULT ({random}), seen varchar(40))",
+        f"CREATE TABLE samples (id int PRIMARY KEY, {samples})",
+        "CREATE TABLE _primacy_shard_hidden (k int PRIMARY KEY)",
+        "CREATE VIEW spending AS SELECT c.id, c.name, sum(o.amount) AS total "
+        "FROM customers c JOIN orders o ON o.customer = c.id GROUP BY c.id",
+    ]
+
+
+def _insert(pair, table):
+    return (
+        f"INSERT INTO {table} VALUES ({', '.join(['?' if pair.engine == 'sqlite' else '%s'] * 7)})"
+    )
+
+
+def fill(pair):
+    random = Random(1)
+    with pair.atomic(), pair.whole.transaction():
+        for table, count in zip(FILLED, (14, 36, 18, 5, 4), strict=True):
+            rows = [_row(random, number) for number in range(1, count + 1)]
+            pair.execute(f"DELETE FROM {table}")
+            pair.router.run_many(_insert(pair, table), rows, pair.map, pair)
+            pair.whole.execute(f"DELETE FROM {table}")
+            for row in rows:
+                pair.whole.execute(_insert(pair, table), row)
+
+
+def _row(random, number):
+    values = (
+        random.randint(-2, 6),
+        str(random.randint(-20, 400) / 4),
+        random.choice(WORDS),
+        random.choice(WORDS),
+        f"2024-0{random.randint(1, 3)}-1{random.randint(0, 2)}",
+    )
+    return number, random.randint(3, 17), *(None if random.random() < 0.2 else v for v in values)
+
+
+@contextmanager
+def rows_in_transit(pair):
+    """Copy the customers and orders of s1 to s2, as a move does before its cutover."""
+    source, target, before = pair.sessions["s1"], pair.sessions["s2"], pair.map
+    keys = source.query("SELECT id FROM customers UNION SELECT customer FROM orders")
+    hidden = dict.fromkeys(("customers", "orders"), "_primacy_shard_hidden")
+    with target.transaction():
+        target.execute(
+            f"INSERT INTO _primacy_shard_hidden VALUES {', '.join(f'({k})' for (k,) in keys)}"
+        )
+        for table in hidden:
+            for row in source.query(f"SELECT * FROM {table}"):
+                target.execute(_insert(pair, table), row)
+    pair.map = replace(before, hidden={"s2": hidden})
+    try:
+        yield
+    finally:
+        pair.map = before
+        for table, key in (("customers", "id"), ("orders", "customer")):
+            target.execute(
+                f"DELETE FROM {table} WHERE {key} IN (SELECT k FROM _primacy_shard_hidden)"
+            )
+        target.execute("DELETE FROM _primacy_shard_hidden")

@@ -1,0 +1,142 @@
+"""Statements of the kinds that applications send. A prefix such as "sp:" names the engines."""
+
+_LETTERS = {"sqlite": "s", "postgresql": "p", "mariadb": "a", "mysql": "y"}
+
+QUERIES = """
+SELECT * FROM orders ORDER BY amount DESC, id LIMIT 7 OFFSET 2;
+select/* a; comment */name from customers order by day, -id;
+SELECT COUNT( * ), SUM(amount), AVG(amount), avg(n), MIN(name), max(name) FROM orders;
+SELECT count(*), sum(n), avg(n), min(n), count(DISTINCT n) FROM orders WHERE n > 99;
+SELECT count(*), sum(n), avg(n) FROM orders WHERE n > 99;
+SELECT n, count(*), avg(amount) FROM orders GROUP BY n ORDER BY n DESC LIMIT 3 OFFSET 1;
+SELECT n, count(*) AS c FROM orders GROUP BY 1 ORDER BY c DESC, n;
+SELECT n + 1 AS m, round(avg(amount), 1), min(name) FROM orders GROUP BY m;
+SELECT n, sum(amount) AS amount FROM orders GROUP BY n HAVING sum(amount) > 99 ORDER BY amount;
+SELECT -id AS id FROM orders ORDER BY id LIMIT 3;
+SELECT 1, 'x', NULL FROM orders LIMIT 0;
+SELECT 'all', count(*) FROM orders;
+SELECT * FROM orders JOIN customers USING (id);
+SELECT * FROM orders a JOIN orders b USING (n, customer) ORDER BY a.id, b.id;
+SELECT customer, count(*) FROM orders a LEFT JOIN orders b USING (customer) GROUP BY customer;
+SELECT count(*) FROM orders NATURAL JOIN (SELECT id AS customer FROM customers) c;
+SELECT o.*, r.name FROM orders o, regions r, customers c WHERE r.id = c.n AND c.id = o.customer;
+SELECT count(*) FROM customers CROSS JOIN events;
+SELECT c.id, o.id FROM customers c LEFT JOIN (orders o JOIN regions r ON r.id = o.n)
+  ON o.customer = c.id;
+SELECT c.*, count(e.id) FROM customers c LEFT JOIN events e ON e.customer = c.id GROUP BY c.id;
+SELECT r.name, count(*) FROM regions r JOIN orders o ON o.n = r.id GROUP BY r.id;
+SELECT id, (SELECT count(*) FROM events e WHERE e.customer = c.id) FROM customers c;
+SELECT id, (SELECT max(n) FROM orders WHERE customer = c.id) FROM customers c ORDER BY id;
+SELECT (SELECT count(*) FROM orders), (SELECT sum(n) FROM events);
+SELECT EXISTS (SELECT 1 FROM orders WHERE n = 3) AS found;
+SELECT * FROM orders WHERE amount = (SELECT max(amount) FROM orders);
+SELECT n, sum(id) * 100 / (SELECT sum(id) FROM orders) FROM orders GROUP BY n;
+SELECT n, rank() OVER (ORDER BY sum(id)), sum(count(*)) OVER () FROM orders GROUP BY n;
+SELECT id, lag(n) OVER w, row_number() OVER w FROM orders WINDOW w AS (ORDER BY id);
+SELECT * FROM (SELECT id, row_number() OVER (PARTITION BY customer ORDER BY id) r FROM orders) x
+  WHERE r = 1;
+SELECT avg(c) FROM (SELECT count(*) c FROM orders GROUP BY customer) x;
+SELECT count(*) FROM (SELECT DISTINCT name FROM orders) x;
+SELECT * FROM spending ORDER BY total, id;
+SELECT total FROM spending WHERE id = 5;
+WITH a AS (SELECT n, sum(id) s FROM orders GROUP BY n), b AS (SELECT max(s) m FROM a)
+  SELECT a.* FROM a, b WHERE s < m;
+WITH a(x, y) AS (SELECT id, n FROM orders) SELECT y, count(x) FROM a GROUP BY y;
+WITH events AS (SELECT * FROM orders) SELECT count(*) FROM events WHERE id = 20;
+WITH RECURSIVE up(id, hops) AS (SELECT id, 0 FROM customers WHERE id = 3 UNION ALL
+  SELECT c.customer, hops + 1 FROM up JOIN customers c ON c.id = up.id WHERE hops < 5)
+  SELECT * FROM up;
+SELECT id, NULL AS x FROM orders UNION ALL SELECT id, n FROM events ORDER BY id, x LIMIT 9;
+SELECT id FROM regions UNION ALL SELECT id FROM orders UNION ALL SELECT 1;
+SELECT id FROM orders WHERE (customer, n) IN ((3, 1), (9, 2)) OR tag LIKE '%\\%%';
+SELECT id FROM customers WHERE id = 5.0 OR id = '7' OR id = 2.5;
+pay: (SELECT id FROM orders ORDER BY id LIMIT 2) UNION (SELECT id FROM events ORDER BY id LIMIT 3);
+pay: SELECT id FROM orders WHERE n >= ALL (SELECT n FROM events WHERE n < 4);
+pay: SELECT extract(month FROM day), stddev(n) FROM orders GROUP BY extract(month FROM day);
+pay: SELECT id FROM customers WHERE id IN (1, 2, 3, 4) ORDER BY id FOR UPDATE;
+say: SELECT id FROM orders ORDER BY id LIMIT 3, 4;
+say: SELECT n, count(*) c FROM orders GROUP BY n HAVING c > 3 ORDER BY c, n;
+ay: SELECT id FROM customers WHERE id = 1 AND n = 9 || n = 2;
+ay: SELECT id FROM customers WHERE id = 1 AND n = 9 XOR n = 2;
+SELECT id FROM customers WHERE id = 1 IS NOT NULL;
+SELECT id FROM customers WHERE id IN (1) = false;
+say: SELECT n, group_concat(id ORDER BY id) FROM orders GROUP BY n;
+sp: SELECT count(*) FILTER (WHERE n > 1), avg(id) FILTER (WHERE n < 3) FROM orders;
+sp: SELECT string_agg(tag, ',' ORDER BY id) FROM orders;
+sp: SELECT id, count(*) FROM customers FULL JOIN events USING (id) GROUP BY id;
+sp: SELECT (SELECT sum(o.n)) FROM orders o;
+sp: WITH v(k) AS (VALUES (3), (4), (99)) SELECT k, id FROM v LEFT JOIN customers ON id = k;
+s: SELECT tag, max(id) FROM orders;
+s: SELECT max(n, 0x02), CAST(amount AS NUMERIC), total(n) FROM main.orders GROUP BY 1, 2;
+s: SELECT id FROM orders ORDER BY tag COLLATE NOCASE, id LIMIT -1 OFFSET 30;
+s: SELECT n * 2 AS d, count(*) FROM ORDERS WHERE d > 2 GROUP BY d;
+s: SELECT strftime('%Y-%m', day), count(*) FROM orders GROUP BY 1;
+s: SELECT o.id, j.value FROM orders o, json_each(json_array(o.n, 1)) j ORDER BY 1, 2;
+s: SELECT o.id FROM orders o JOIN events e ON e.id = o.tag;
+p: SELECT DISTINCT ON (n) n, id FROM orders ORDER BY n, id DESC;
+p: SELECT DISTINCT ON (customer) id FROM orders ORDER BY customer, id DESC;
+p: SELECT n, tag, count(*), grouping(n) FROM orders GROUP BY ROLLUP (n, tag);
+p: SELECT percentile_cont(0.5) WITHIN GROUP (ORDER BY n), array_agg(id ORDER BY id) FROM orders;
+p: SELECT date_trunc('month', day)::date, sum(n)::int, bool_or(n > 4) FROM public.orders GROUP BY 1;
+p: SELECT pg_catalog.count(*) FROM orders;
+p: SELECT avg(amount::real), avg(n * interval '1 day'), sum(n::bigint) FROM orders;
+p: SELECT c.id, o.id FROM customers c LEFT JOIN LATERAL
+  (SELECT id FROM orders WHERE customer = c.id ORDER BY id LIMIT 1) o ON true;
+p: SELECT g, count(o.id) FROM generate_series(1, 9) g LEFT JOIN orders o ON o.n = g GROUP BY g;
+p: SELECT json_agg(c ORDER BY id) FROM customers c;
+p: SELECT n FROM orders ORDER BY n FETCH FIRST 2 ROWS WITH TIES;
+p: SELECT id FROM orders ORDER BY name COLLATE "C", id OFFSET 30;
+p: TABLE customers;
+ay: SELECT n, sum(amount) FROM orders GROUP BY n WITH ROLLUP;
+ay: SELECT date_format(day, '%Y-%m') m, count(DISTINCT n, tag), sum(IF(n, 1, 0)) FROM orders
+  GROUP BY m;
+"""
+
+WRITES = """
+INSERT INTO customers (name, id) VALUES ('a,b)', 101), ('c', '102'), (NULL, 100 + 3), ('d', -104);
+spa: INSERT INTO customers (id) VALUES (111), (112), (113), (114) RETURNING id, id + 1 AS next;
+INSERT INTO orders (id, customer) VALUES ((SELECT max(id) + 100 FROM events), 3);
+INSERT INTO events SELECT id + 990, customer, n, amount / 2, name, tag, day FROM orders;
+INSERT INTO regions (id, amount, day) SELECT n + 50, sum(amount), '2024-05-05' FROM orders
+  WHERE n > 0 GROUP BY n;
+INSERT INTO notes (id, name) SELECT id + 200, name FROM customers;
+spa: INSERT INTO customers (id) SELECT id FROM orders WHERE id < 0 RETURNING id;
+sp: WITH x AS (SELECT max(id) m FROM orders) INSERT INTO customers (id) SELECT m + 300 FROM x;
+sp: INSERT INTO customers AS c (id, n) VALUES (1, 1), (2, 2), (120, 3)
+  ON CONFLICT (id) DO UPDATE SET n = c.n + excluded.n, id = excluded.id RETURNING n;
+sp: INSERT INTO regions (id) VALUES (1), (70) ON CONFLICT DO NOTHING;
+ay: INSERT INTO customers (id, n) VALUES (1, 9), (2, 9), (120, 3)
+  ON DUPLICATE KEY UPDATE n = VALUES(n);
+ay: INSERT IGNORE customers SET id = 60 * 3, n = 1;
+y: INSERT INTO customers (id, n) VALUES (1, 8), (2, 8), (3, 8) AS new
+  ON DUPLICATE KEY UPDATE n = new.n;
+say: REPLACE INTO customers (id, n) VALUES (3, 1), (4, 1), (130, 1);
+p: INSERT INTO customers (id) VALUES (140.6);
+UPDATE orders SET n = n + 1;
+UPDATE orders SET tag = 'x' WHERE customer IN (3, 4, 5, 6) OR n = 2;
+UPDATE customers SET n = (SELECT count(*) FROM orders WHERE orders.customer = customers.id);
+UPDATE customers SET amount = (SELECT sum(n) FROM events e WHERE e.name = customers.name);
+UPDATE regions SET n = (SELECT count(*) FROM orders WHERE orders.n = regions.id);
+UPDATE notes SET n = (SELECT count(*) FROM orders);
+UPDATE customers SET n = (SELECT count(*) FROM orders) WHERE id = 4;
+sp: UPDATE orders SET tag = c.tag FROM customers c WHERE c.id = orders.customer;
+sp: UPDATE orders SET day = e.day FROM events e WHERE e.id = orders.id RETURNING orders.id;
+ay: UPDATE orders o JOIN events e ON e.id = o.id SET o.day = e.day;
+UPDATE orders SET customer = customer + 20, n = 0 WHERE id < 9;
+UPDATE events SET id = 5000 WHERE id = 1;
+sp: UPDATE customers SET id = id + 500 WHERE id > 110 RETURNING *;
+DELETE FROM orders WHERE id IN (SELECT id FROM events WHERE n = 1);
+sp: DELETE FROM orders WHERE id IN (SELECT id FROM orders ORDER BY id DESC LIMIT 2);
+sp: DELETE FROM events WHERE amount > (SELECT avg(amount) FROM events) RETURNING id;
+p: DELETE FROM orders o USING events e, regions r WHERE e.id = o.id AND r.id = e.n;
+ay: DELETE o FROM orders o LEFT JOIN customers c ON c.id = o.customer WHERE c.id IS NULL;
+DELETE FROM regions WHERE id NOT IN (SELECT customer FROM orders);
+DELETE FROM orders;
+"""
+
+
+def for_engine(statements, engine):
+    for each in statements.split(";\n")[:-1]:
+        prefix, _, sql = " ".join(each.split()).partition(": ")
+        if not sql or _LETTERS[engine] in prefix:
+            yield sql or prefix

@@ -1,0 +1,209 @@
+"""A sharded database answers as an unsharded one does, on each engine."""
+
+import re
+from contextlib import nullcontext
+
+import pytest
+from tests.integration.sharding.queries import dataset
+from tests.integration.sharding.queries.generator import Generator
+from tests.integration.sharding.queries.statements import QUERIES, WRITES, for_engine
+
+from primacy.driver.exceptions import DataError, IntegrityError, NotSupportedError, ProgrammingError
+from primacy.sharding.query.router import Router
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(params=["settled", "moving"])
+def either(request, pair):
+    dataset.fill(pair)
+    with dataset.rows_in_transit(pair) if request.param == "moving" else nullcontext():
+        yield pair
+    dataset.fill(pair)
+
+
+def assert_none(differences):
+    if found := list(filter(None, differences)):
+        pytest.fail(
+            f"{len(found)} differ:\n" + "\n".join(sorted(found, key=len)[:12]), pytrace=False
+        )
+
+
+def test_ordinary_queries(either):
+    assert_none(
+        either.difference(sql, is_ordered=bool(re.search(r"(?i)order by [^)]*$", sql)))
+        for sql in for_engine(QUERIES, either.engine)
+    )
+
+
+@pytest.mark.parametrize("count", [100, pytest.param(1000, marks=pytest.mark.soak)])
+def test_generated_queries(either, count):
+    first = count * (2 if either.map.hidden else 1)
+    queries = (Generator(seed, either.engine).query() for seed in range(first, first + count))
+    assert_none(either.difference(sql, is_ordered=is_ordered) for sql, is_ordered in queries)
+
+
+def test_writes(either):
+    for sql in for_engine(WRITES, either.engine):
+        assert_none([either.difference(sql, is_ordered=sql.startswith("INSERT"), is_write=True)])
+        assert_none(either.difference(f"SELECT * FROM {each}") and sql for each in dataset.FILLED)
+        assert len(copies(either, "regions")) == 1, sql
+    for table in ("customers", "events"):
+        for row in either.whole.query(f"SELECT id FROM {table}"):
+            assert either.query(f"SELECT id FROM {table} WHERE id = ?", row) == [row]
+
+
+def copies(pair, table):
+    return {
+        tuple(each.query(f"SELECT * FROM {table} ORDER BY id")) for each in pair.sessions.values()
+    }
+
+
+def test_values_keep_their_types_and_order(pair):
+    columns = [[*each, "NULL"] for each in dataset.SAMPLES[pair.engine].values()]
+    rows = (f"({n}, {', '.join(each[n % len(each)] for each in columns)})" for n in range(12))
+    others = ", ".join(f"v{n}" for n in range(len(columns)))
+    statements = [
+        f"INSERT INTO samples VALUES {', '.join(rows)}",
+        f"INSERT INTO samples SELECT id + 20, {others} FROM samples",
+    ]
+    for n in range(len(columns)):
+        statements += [
+            f"SELECT v{n}, id FROM samples ORDER BY v{n} DESC, id",
+            f"SELECT v{n}, count(*) FROM samples GROUP BY v{n} ORDER BY 1",
+            f"SELECT a.v{n}, b.id FROM samples a JOIN samples b ON a.v{n} = b.v{n} ORDER BY 1, 2",
+        ]
+    assert_none(pair.difference(each, is_ordered=True) for each in statements)
+
+
+@pytest.mark.parametrize(
+    ("marks", "parameters"),
+    [
+        (("?", "?", "?"), ("o'hara", 1, 3)),
+        (("%s", "%s", "%s"), ["o'hara", 1, 3]),
+        (("?2", "?3", "?1"), (3, "o'hara", 1)),
+        (("$1", "$2", "$3"), ("o'hara", 1, 3)),
+        ((":a", ":b", ":c"), {"a": "o'hara", "b": 1, "c": 3, "unused": 0}),
+        (("%(a)s", "%(b)s", "%(c)s"), {"a": "o'hara", "b": 1, "c": 3}),
+    ],
+)
+def test_parameter_styles(pair, marks, parameters):
+    for sql in (
+        "SELECT n, ':a ?' FROM orders WHERE tag <> {} GROUP BY n "
+        "HAVING count(*) > {} ORDER BY n LIMIT {}",
+        "SELECT id FROM orders WHERE tag <> {} AND n > {} ORDER BY id LIMIT {}",
+        "SELECT {}, id + {} FROM customers WHERE id = {}",
+    ):
+        assert pair.query(sql.format(*marks), parameters) == pair.whole.query(
+            sql.format("'o''hara'", 1, 3)
+        )
+
+
+@pytest.mark.parametrize(
+    ("condition", "shards"),
+    [
+        ("id = 12", ["s2"]),
+        ("id = '12' AND n = 1", ["s2"]),
+        ("id < 10", ["s1"]),
+        ("id <= 10", ["s1", "s2"]),
+        ("id >= 10 AND 1000 > id", ["s2"]),
+        ("id IN (1, 2000)", ["s1", "s3"]),
+        ("id = 1 OR id BETWEEN 20 AND 30", ["s1", "s2"]),
+        ("id = 1 OR n = 1", ["s1", "s2", "s3"]),
+    ],
+)
+def test_only_matching_shards_are_asked(pair, condition, shards):
+    pair.query(sql := f"SELECT  * FROM events WHERE {condition} -- unchanged")
+    assert [each.shard for each in pair.requests] == shards
+    assert len(shards) > 1 or pair.requests[0].sql == sql
+
+
+@pytest.mark.parametrize(
+    ("sql", "action", "pushed"),
+    [
+        ("SELECT id FROM orders ORDER BY n LIMIT 5 OFFSET 2", "scatter", "ORDER BY 2 LIMIT 7"),
+        ("SELECT n, avg(id) FROM orders GROUP BY n", "scatter", "count(id)"),
+        ("SELECT count(*) FROM orders o JOIN customers c ON c.id = o.customer", "scatter", "JOIN"),
+        ("SELECT 1 FROM orders o LEFT JOIN regions r ON r.id = o.n", "scatter", "JOIN"),
+        ("SELECT 1 FROM customers WHERE id IN (SELECT customer FROM orders)", "scatter", "IN"),
+        ("SELECT name FROM orders GROUP BY name HAVING sum(n) > 1", "gather input1", "sum(n)"),
+        (
+            "SELECT 1 FROM orders o JOIN events USING (n) WHERE o.id > 3",
+            "gather input1",
+            "o.id > 3",
+        ),
+        ("SELECT * FROM spending WHERE id = 4", "pass through", "spending"),
+    ],
+)
+def test_work_is_pushed_down(pair, sql, action, pushed):
+    step = pair.explain(sql)[0]
+    assert step.action == action
+    assert pushed in step.sql
+
+
+def test_memory_budget_limits_gathering_but_not_merging(pair, monkeypatch):
+    monkeypatch.setattr(pair, "router", Router(pair.engine, memory_bytes=1000))
+    with pytest.raises(NotSupportedError, match="memory budget"):
+        pair.query("SELECT * FROM orders JOIN events USING (n)")
+    assert len(pair.query("SELECT * FROM orders ORDER BY n")) == 36
+    assert pair.difference("SELECT * FROM orders WHERE n > (SELECT avg(n) FROM orders)") is None
+    assert len(pair.query("SELECT id, avg(n) FROM orders GROUP BY id")) == 36
+
+
+def test_ids_are_unique_across_shards_and_clients(pair, monkeypatch):
+    for _ in range(3):
+        monkeypatch.setattr(pair, "router", Router(pair.engine))
+        pair.execute("INSERT INTO tickets (title) VALUES ('a'), ('b'), ('c')")
+        pair.router.run_many("INSERT INTO tickets (title) VALUES (?)", [("d",)] * 5, pair.map, pair)
+    assert pair.query("SELECT count(DISTINCT id) FROM tickets") == [(24,)]
+    assert all(each.query("SELECT 1 FROM tickets") for each in pair.sessions.values())
+    if pair.engine != "postgresql":
+        last = pair.execute("INSERT INTO tickets VALUES (NULL, 'last')").lastrowid
+        pair.execute("INSERT INTO tickets VALUES (?, 'chosen')", (last + 1,))
+        assert pair.query("SELECT title FROM tickets WHERE id = ?", (last,)) == [("last",)]
+        assert pair.execute("INSERT INTO tickets (title) VALUES ('x')").lastrowid == last + 2
+
+
+def test_copies_of_a_reference_table_get_the_same_random_values_and_times(pair):
+    random, now = {
+        "sqlite": ("random()", "strftime('%f', 'now')"),
+        "postgresql": ("random()", "now()"),
+    }.get(pair.engine, ("rand()", "now(6)"))
+    for sql in (
+        f"INSERT INTO tokens (n, seen) VALUES (1, {now}), (2, {random})",
+        "INSERT INTO tokens (n) SELECT id FROM customers",
+        f"UPDATE tokens SET seen = {now}",
+        f"UPDATE tokens SET secret = {random} WHERE id = 1",
+    ):
+        assert pair.execute(sql).rowcount
+        assert len(copies(pair, "tokens")) == 1, sql
+    assert pair.query("SELECT count(DISTINCT secret) FROM tokens") == [(16,)]
+    with pytest.raises(NotSupportedError, match="random values"):
+        pair.execute(f"UPDATE tokens SET secret = {random}")
+
+
+@pytest.mark.parametrize(
+    ("sql", "error", "reason"),
+    [
+        ("DELETE FROM orders LIMIT 1", NotSupportedError, "each shard separately"),
+        ("SELECT rowid FROM orders", NotSupportedError, "within one shard"),
+        ("SELECT last_insert_id()", NotSupportedError, "only about one shard"),
+        ("SELECT 1 FROM orders WHERE >", NotSupportedError, "cannot be routed"),
+        (f"SELECT {'(' * 900}1{')' * 900} FROM orders", NotSupportedError, "cannot be routed"),
+        ("DELETE FROM spending", NotSupportedError, "cannot be written"),
+        ("SELECT 1; DELETE FROM orders", ProgrammingError, "more than one"),
+        ("INSERT INTO orders (id) VALUES (1)", IntegrityError, "needs a key"),
+        ("UPDATE orders SET customer = NULL", IntegrityError, "NULL"),
+        ("SELECT id FROM orders LIMIT 'x'", DataError, "LIMIT"),
+        (
+            "INSERT INTO events (id) VALUES (1) ON CONFLICT (id) DO UPDATE SET id = 50",
+            NotSupportedError,
+            "change the shard key",
+        ),
+    ],
+    ids=lambda value: str(value)[:24],
+)
+def test_refusals_give_the_reason(pair, sql, error, reason):
+    with pytest.raises(error, match=reason):
+        pair.query(sql)
+    assert pair.difference("SELECT * FROM orders") is None
