@@ -7,12 +7,14 @@ first shard goes first, so that most mistakes change nothing.
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from primacy.driver.exceptions import NotSupportedError, OutcomeUnknown
 from primacy.errors import PrimacyError, Rejected
 from primacy.sharding.map.model import ShardMap
-from primacy.sharding.map.storage import read_map
 from primacy.sharding.query.api import Shards
 from primacy.sharding.query.catalog import Catalog, load_catalog
 from primacy.sharding.query.ddl.journal import Journal, Pending, read_pending
@@ -51,18 +53,13 @@ class SchemaChanger:
             journal,
         )
         self._may_have_changed = False
+        self._rejecting: set[str] = set()
 
     def apply(self, sql: str) -> None:
         if self.resume() == sql:
             return
         catalogs = self._on_each(self._sessions, self._catalog)
-        before = {name: fingerprint(each) for name, each in catalogs.items()}
-        pending = Pending(sql, before, self._search_path())
-        self._finish(
-            sql,
-            self._shards.with_store(lambda store: self._journal.record(store, pending)),
-            catalogs,
-        )
+        self._finish(Pending(sql, {}, self._search_path()), catalogs)
 
     def resume(self) -> str | None:
         """Finish an interrupted change, and return its statement."""
@@ -70,20 +67,19 @@ class SchemaChanger:
             return None
         with self._using_search_path(pending.search_path):
             catalogs = self._on_each(self._sessions, self._catalog)
-            lacking = {
-                name: each
-                for name, each in catalogs.items()
-                if fingerprint(each) == pending.before.get(name)
-            }
-            self._finish(pending.sql, self._shards.with_store(read_map), lacking)
+            lacking = {name: each for name, each in catalogs.items() if pending.is_due(name, each)}
+            self._finish(pending, lacking)
         return pending.sql
 
-    def abandon(self) -> None:
-        """Accept the schemas as they are."""
+    def publish(self) -> None:
+        """Make all routers read the schema again, and end the change."""
         self._shards.schema_changed()
         self._shards.with_store(self._journal.clear)
 
-    def _finish(self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]) -> None:
+    def _finish(self, pending: Pending, lacking: dict[str, Catalog]) -> None:
+        sql = pending.sql
+        before = pending.before | {name: fingerprint(each) for name, each in lacking.items()}
+        shard_map = self._record(replace(pending, before=before, rejecting=frozenset()))
         self._may_have_changed = len(lacking) < len(self._sessions)
         try:
             if lacking and is_transactional(sql, self._engine):
@@ -94,18 +90,22 @@ class SchemaChanger:
             if not self._may_have_changed:
                 self._shards.with_store(self._journal.clear)
                 raise
+            self._record(replace(pending, before=before, rejecting=frozenset(self._rejecting)))
             raise OutcomeUnknown(
                 f"the schema change `{sql[:80]}` has not reached every shard: {error.what}",
                 hint="Remove the cause, then run it again or use `primacy shard schema --resume`.",
             ) from error
-        self.abandon()
+        self.publish()
+
+    def _record(self, pending: Pending) -> ShardMap:
+        return self._shards.with_store(lambda store: self._journal.record(store, pending))
 
     def _in_transactions(self, sql: str, shard_map: ShardMap, lacking: dict[str, Catalog]) -> None:
         first = next(iter(lacking))
         with ExitStack() as transactions:
             for name in lacking:
                 transactions.enter_context(self._sessions[name].transaction())
-            self._on_each(lacking, lambda name: self._sessions[name].execute(sql), keeps_alive=True)
+            self._on_each(lacking, partial(self._execute, sql), keeps_alive=True)
             check_result(shard_map, lacking[first], self._catalog(first))
             self._shards.with_store(self._journal.confirm)
             self._may_have_changed = True
@@ -114,13 +114,13 @@ class SchemaChanger:
         first, *others = lacking
         had_changed, self._may_have_changed = self._may_have_changed, True
         try:
-            self._on_each([first], lambda name: self._sessions[name].execute(sql))
+            self._on_each([first], partial(self._execute, sql))
             self._check_new_tables(first, shard_map, lacking[first])
         except Rejected:
             self._may_have_changed = had_changed
             raise
         self._shards.with_store(self._journal.confirm)
-        self._on_each(others, lambda name: self._sessions[name].execute(sql))
+        self._on_each(others, partial(self._execute, sql))
 
     def _check_new_tables(self, shard: str, shard_map: ShardMap, before: Catalog) -> None:
         """A new table is still empty, so dropping it undoes the change."""
@@ -134,6 +134,15 @@ class SchemaChanger:
                 ) & shard_map.tables.keys():
                     self._sessions[shard].execute(f"DROP TABLE {quote(name, self._engine)}")
                 raise
+
+    def _execute(self, sql: str, shard: str) -> None:
+        try:
+            self._sessions[shard].execute(sql)
+        except Rejected as error:
+            self._rejecting.add(shard)
+            error.what = f"shard {shard}: {error.what}"
+            error.args = (f"{error.what}. {error.hint}",)
+            raise
 
     def _catalog(self, shard: str) -> Catalog:
         return load_catalog(self._engine, self._sessions[shard].query)

@@ -21,6 +21,8 @@ from primacy.errors import LeaseLost, OutcomeUnknown, Unavailable
 from primacy.model import Revision
 from primacy.sharding.map.model import ShardMap
 from primacy.sharding.map.storage import MAP_KEY, PREFIX, read_for_swap
+from primacy.sharding.query.catalog import Catalog
+from primacy.sharding.query.drift import fingerprint
 
 PENDING_KEY = f"{PREFIX}ddl/pending"
 _OWNER_KEY = f"{PREFIX}ddl/owner"
@@ -33,6 +35,11 @@ class Pending(msgspec.Struct, frozen=True):
     before: dict[str, str]
     """The fingerprint of each shard's schema. A shard that still has it lacks the change."""
     search_path: str = ""
+    rejecting: frozenset[str] = frozenset()
+    """The shards that refused the statement. Removing the cause may change their fingerprints."""
+
+    def is_due(self, shard: str, catalog: Catalog) -> bool:
+        return shard in self.rejecting or fingerprint(catalog) == self.before.get(shard)
 
 
 async def read_pending(store: Store) -> Pending | None:

@@ -6,6 +6,7 @@ sqlglot's generator changes some casts, literals and functions even within one d
 
 from collections.abc import Callable, Iterator
 from functools import cache
+from inspect import isfunction
 from typing import Any
 
 from sqlglot import Dialect, TokenType, exp
@@ -62,6 +63,10 @@ def _recording(rule: Callable[..., Any], name: str) -> Callable[..., Any]:
 def _parser(engine: str) -> tuple[Dialect, Any]:
     dialect = Dialect.get_or_raise(_DIALECTS[engine])
     base: Any = dialect.parser_class
+    if not isfunction(base.parse):
+        raise refused(
+            "the compiled build of sqlglot cannot be extended", "Run `pip uninstall sqlglotc`."
+        )
 
     def parse_plus(self: Any) -> Node:
         """sqlglot drops a unary plus, which changes comparisons in SQLite."""
