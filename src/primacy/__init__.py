@@ -1,6 +1,6 @@
 """Replicated SQL databases with automatic failover, and distributed locks and elections."""
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:  # Imported when asked for: the guard imports this package and nothing else.
     from contextlib import AbstractContextManager
@@ -31,9 +31,20 @@ __all__ = [
     "open_store",
 ]
 
+_SHARDED = "primacy+shards:"
+
 
 def connect(url: str, *, isolation_level: str | None = "", **options: Any) -> "Connection":
-    """Open a DB-API connection to a SQLite cluster; see `primacy.driver.connect`."""
+    """Open a DB-API connection to a SQLite cluster; see `primacy.driver.connect`.
+
+    A `primacy+shards://` URL gives a `ShardedConnection`, on any engine.
+    """
+    if str(url).startswith(_SHARDED):
+        from primacy.sharding.client.connection import ShardedConnection
+
+        return cast(
+            "Connection", ShardedConnection(url, isolation_level=isolation_level, **options)
+        )
     from primacy.driver import connect as connect_
 
     return connect_(url, isolation_level=isolation_level, **options)
@@ -42,7 +53,12 @@ def connect(url: str, *, isolation_level: str | None = "", **options: Any) -> "C
 async def connect_async(
     url: str, *, isolation_level: str | None = "", **options: Any
 ) -> "AsyncConnection":
-    """Open an asyncio connection to a SQLite cluster; see `primacy.driver.aio`."""
+    """Open an asyncio connection to a SQLite cluster or a sharded database."""
+    if str(url).startswith(_SHARDED):
+        from primacy.sharding.client import aio
+
+        sharded = await aio.connect_async(url, isolation_level=isolation_level, **options)
+        return cast("AsyncConnection", sharded)
     from primacy.driver.aio import connect_async as connect_async_
 
     return await connect_async_(url, isolation_level=isolation_level, **options)

@@ -81,6 +81,8 @@ def _claim_statements(receipt: str) -> list[tuple[str, Given]]:
 
 def claim(connection: Connection, receipt: str) -> bool:
     """Add a receipt to the open transaction. Return True if it was committed before."""
+    if hasattr(connection, "claim_receipt"):  # A sharded connection uses its decision rows.
+        return bool(connection.claim_receipt(receipt))
     try:
         cursor = connection.batch(_claim_statements(receipt))
     except StatementRefused as error:
@@ -93,6 +95,8 @@ def claim(connection: Connection, receipt: str) -> bool:
 
 async def claim_async(connection: "AsyncConnection", receipt: str) -> bool:
     """As `claim`."""
+    if hasattr(connection, "claim_receipt"):
+        return bool(await connection.claim_receipt(receipt))
     try:
         cursor = await connection.batch(_claim_statements(receipt))
     except StatementRefused as error:

@@ -140,16 +140,18 @@ class _BufferedCursor(_StreamingCursor):
         self._rows.clear()
 
 
-class _AdaptedConnection(AdaptedConnection):
+class AsyncAdapter(AdaptedConnection):
+    """Gives an asyncio connection the blocking interface, inside SQLAlchemy's greenlet."""
+
     def __init__(self, connection: AsyncConnection) -> None:
         self._connection = cast(Any, connection)
 
     def __getattr__(self, name: str) -> Any:
         return _blocking(getattr(self._connection, name))
 
-    def cursor(self, *, server_side: bool = False) -> Any:
+    def cursor(self, *, server_side: bool = False, **options: Any) -> Any:
         kind = _StreamingCursor if server_side else _BufferedCursor
-        return kind(self.driver_connection.cursor())
+        return kind(self.driver_connection.cursor(**options))
 
     def execute(self, sql: str, parameters: Any = ()) -> Any:
         return self.cursor().execute(sql, parameters)
@@ -177,7 +179,7 @@ class AsyncPrimacyDialect(PrimacyDialect):
     poolclass = pool.AsyncAdaptedQueuePool
 
     def _open(self, url: str, **options: Any) -> Any:
-        return _AdaptedConnection(await_only(connect_async(url, **options)))
+        return AsyncAdapter(await_only(connect_async(url, **options)))
 
     def get_driver_connection(self, connection: Any) -> Any:
         return connection.driver_connection

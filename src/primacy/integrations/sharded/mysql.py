@@ -1,0 +1,32 @@
+"""The SQLAlchemy dialects for shards that run MariaDB or MySQL."""
+
+from typing import Any
+
+import pymysql
+from sqlalchemy.dialects.mysql.base import MySQLExecutionContext
+from sqlalchemy.dialects.mysql.pymysql import MySQLDialect_pymysql
+
+from primacy.integrations.sharded.base import AsyncSharded, Sharded, ShardedContext, with_our_errors
+
+
+class _Context(ShardedContext, MySQLExecutionContext):
+    pass
+
+
+class Blocking(Sharded, MySQLDialect_pymysql):
+    supports_statement_cache = True
+    execution_ctx_cls = _Context
+
+    @classmethod
+    def import_dbapi(cls) -> Any:
+        return with_our_errors(pymysql)
+
+    def _detect_charset(self, connection: Any) -> str:
+        return "utf8mb4"
+
+    def _extract_error_code(self, exception: BaseException) -> Any:
+        return (exception.__cause__ or exception).args[0]
+
+
+class Async(AsyncSharded, Blocking):
+    supports_statement_cache = True

@@ -1,0 +1,28 @@
+"""The SQLAlchemy dialects for shards that run PostgreSQL."""
+
+from typing import Any
+
+import psycopg
+from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg, PGExecutionContext_psycopg
+
+from primacy.integrations.sharded.base import AsyncSharded, Sharded, ShardedContext, with_our_errors
+
+
+class _Context(ShardedContext, PGExecutionContext_psycopg):
+    pass
+
+
+class Blocking(Sharded, PGDialect_psycopg):
+    supports_statement_cache = True
+    execution_ctx_cls = _Context
+
+    @classmethod
+    def import_dbapi(cls) -> Any:
+        return with_our_errors(psycopg)
+
+    def _type_info_fetch(self, connection: Any, name: str) -> None:
+        """An extension type has a different OID on each shard, so hstore is handled as text."""
+
+
+class Async(AsyncSharded, Blocking):
+    supports_statement_cache = True

@@ -1,0 +1,1 @@
+"""The connections that `primacy.connect` returns for a sharded database."""

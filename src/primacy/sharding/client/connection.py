@@ -1,0 +1,321 @@
+"""The blocking DB-API connection and cursor of a sharded database, the same for all engines."""
+
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Any, Self, TypeVar
+
+from primacy.driver import exceptions, rows
+from primacy.driver.session import checked_level
+from primacy.errors import PrimacyError
+from primacy.sharding.client.control import CONTROL_WORDS, Control, script_statements
+from primacy.sharding.client.executor import Executor, as_database_error
+from primacy.sharding.client.maps import Subscription, subscribe
+from primacy.sharding.client.options import options_of
+from primacy.sharding.map.model import ShardMap
+from primacy.sharding.sessions.results import Description, Parameters, Result, Row
+from primacy.sqlwire.keywords import first_word
+
+T = TypeVar("T")
+
+
+class ShardedConnection:
+    """Routes each statement to its shards. Not for several threads at once, except `interrupt`.
+
+    As in sqlite3, the first write begins a transaction, unless `autocommit` is true or
+    `isolation_level` is None. A `with` block commits or rolls back and leaves the connection open.
+    """
+
+    Warning = exceptions.Warning
+    Error = exceptions.Error
+    InterfaceError = exceptions.InterfaceError
+    DatabaseError = exceptions.DatabaseError
+    DataError = exceptions.DataError
+    OperationalError = exceptions.OperationalError
+    IntegrityError = exceptions.IntegrityError
+    InternalError = exceptions.InternalError
+    ProgrammingError = exceptions.ProgrammingError
+    NotSupportedError = exceptions.NotSupportedError
+
+    def __init__(
+        self, url: str, *, isolation_level: str | None = "", autocommit: bool = False, **given: Any
+    ) -> None:
+        options = options_of(url, given)
+        self.engine = options.url.engine
+        self.row_factory: Callable[[Any, Row], Any] | None = None
+        try:
+            subscription = subscribe(options.url.store, options.connect_timeout_s)
+            self._executor = Executor(options, subscription.watcher)
+            self._check_url()
+        except PrimacyError as error:
+            raise as_database_error(error) from None
+        self._subscription: Subscription | None = subscription
+        self._transaction = self._executor.transaction
+        self._control = Control(self._executor)
+        self._calling = threading.RLock()
+        self.autocommit = autocommit is True or checked_level(isolation_level) is None
+
+    def _check_url(self) -> None:
+        """Report a wrong engine, key or option now, although shards are connected on demand."""
+        if self.shard_map.engine != self.engine:
+            raise exceptions.InterfaceError(
+                f"the URL names {self.engine}, but the shards run {self.shard_map.engine}",
+                hint="Use the URL that `primacy shard url` prints.",
+            )
+        self._executor.sessions.open(self.shard_map.first_shard)
+
+    def cursor(self, *, stream: bool = False) -> "ShardedCursor":
+        """With `stream`, the result of a single shard is also fetched in batches."""
+        cursor = self._call(ShardedCursor, self)
+        cursor.stream = stream
+        return cursor
+
+    def execute(self, sql: str, parameters: Parameters = None) -> "ShardedCursor":
+        return ShardedCursor(self, self.run_statement(sql, parameters))
+
+    def executemany(self, sql: str, rows: Iterable[Parameters]) -> "ShardedCursor":
+        return ShardedCursor(self).executemany(sql, rows)
+
+    def executescript(self, script: str) -> "ShardedCursor":
+        """Commit, then run each statement in autocommit mode. An error names its line."""
+        was_autocommit, self.autocommit = self.autocommit, True
+        line = 0
+        try:
+            for line, sql in script_statements(script, self.engine):  # noqa: B007 - the handler reads it.
+                self.execute(sql).close()
+        except exceptions.Error as error:
+            exceptions.at_line(error, line)
+            raise
+        finally:
+            self._executor.begins_at_write = not was_autocommit
+        return ShardedCursor(self)
+
+    def batch(self, statements: Sequence[tuple[str, Parameters]]) -> "ShardedCursor":
+        """Run all statements or none. The cursor has the result of the last one."""
+        executor = self._executor
+        if not statements or any(first_word(sql) not in _BATCH_WORDS for sql, _ in statements):
+            raise exceptions.ProgrammingError(
+                "a batch needs one or more queries or row changes", hint="Run the others singly."
+            )
+
+        def run() -> Result:
+            with executor.atomic():
+                return [executor.execute(*each, stream=False) for each in statements][-1]
+
+        return ShardedCursor(self, self._call(executor.run, run))
+
+    def begin(self, *, read_only: bool = False) -> None:
+        """Begin a transaction now, so that it also covers the reads before its first write."""
+        self._call(self._control.begin, "READ ONLY" if read_only else "")
+
+    def commit(self) -> None:
+        """Commit on all shards or on none. Only `OutcomeUnknown` leaves open which it was."""
+        self._call(self._transaction.commit)
+
+    def rollback(self) -> None:
+        self._call(self._transaction.rollback)
+
+    def close(self) -> None:
+        """Roll back what is not committed, and close the connections to the shards."""
+        if self._subscription is not None:
+            self._call(self._executor.sessions.close)
+            self._transaction.rollback()
+            self._subscription = None
+
+    def interrupt(self) -> None:
+        """From another thread, stop the running statement."""
+        self._executor.sessions.interrupt()
+
+    def next_id(self) -> int:
+        """Return an integer that is unique across all shards and connections."""
+        return self._call(self._executor.run, self._executor.router.next_id, self._executor)
+
+    def explain(self, sql: str, parameters: Parameters = None) -> Any:
+        """Return the plan of a statement without running it."""
+        executor = self._executor
+        return self._call(
+            executor.run, lambda: executor.router.explain(sql, parameters, self.shard_map, executor)
+        )
+
+    @property
+    def shard_map(self) -> ShardMap:
+        """The map with which the latest statement was routed."""
+        return self._executor.sessions.map
+
+    @property
+    def in_transaction(self) -> bool:
+        return self._transaction.is_open
+
+    @property
+    def is_aborted(self) -> bool:
+        """Whether an error has rolled the transaction back, so that `rollback` must be called."""
+        return self._transaction.is_aborted
+
+    @property
+    def autocommit(self) -> bool:
+        """Setting it to True commits the open transaction."""
+        return not self._executor.begins_at_write
+
+    @autocommit.setter
+    def autocommit(self, value: bool) -> None:
+        if value is True:
+            self.commit()
+        self._executor.begins_at_write = value is not True
+
+    @property
+    def isolation_level(self) -> str | None:
+        return None if self.autocommit else ""
+
+    @isolation_level.setter
+    def isolation_level(self, level: str | None) -> None:
+        self.autocommit = checked_level(level) is None
+
+    def __enter__(self) -> Self:
+        if self.is_aborted:
+            self.rollback()
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        try:
+            if kind is None:
+                self.commit()
+        finally:
+            self._transaction.rollback()
+
+    # For cursors and `primacy.transactional`.
+
+    def abort(self) -> None:
+        if self.in_transaction:
+            self._transaction.abort()
+
+    def claim_receipt(self, receipt: str) -> bool:
+        return self._call(self._transaction.claim_receipt, receipt)
+
+    def run_statement(self, sql: str, parameters: Parameters, *, stream: bool = False) -> Result:
+        if not isinstance(sql, str):
+            raise exceptions.ProgrammingError(
+                f"the statement is of type {type(sql).__name__}", hint="Pass the SQL as str."
+            )
+        if first_word(sql) in CONTROL_WORDS:
+            result = self._call(self._control.execute, sql, parameters)
+            if result is not None:
+                return result
+        executor = self._executor
+        return self._call(executor.run, executor.execute, sql, parameters, stream)
+
+    def run_many(self, sql: str, rows: Iterable[Parameters]) -> Result:
+        return self._call(self._executor.run, self._executor.execute_many, sql, list(rows))
+
+    def discard(self, result: Result) -> None:
+        result.close()
+        if self._calling.acquire(blocking=False):
+            try:
+                for session in self._executor.sessions.values():
+                    session.discard_unwanted_rows()
+            finally:
+                self._calling.release()
+
+    def _call(self, work: Callable[..., T], *arguments: Any) -> T:
+        if self._subscription is None:
+            raise exceptions.ConnectionClosed("the connection is closed", hint="Open another one.")
+        if not self._calling.acquire(False):  # noqa: FBT003 - a keyword is slower.
+            raise exceptions.InterfaceError(
+                "another thread is using this connection", hint="Open one for each thread."
+            )
+        try:
+            return work(*arguments)
+        finally:
+            self._calling.release()
+
+
+_BATCH_WORDS = ("SELECT", "WITH", "INSERT", "UPDATE", "DELETE", "REPLACE")
+
+
+def _cursor_closed() -> Any:
+    raise exceptions.ProgrammingError("the cursor is closed", hint="Create a new cursor.")
+
+
+_EMPTY = Result(iter(()))
+_CLOSED: Iterator[Row] = iter(_cursor_closed, None)
+
+
+class ShardedCursor:
+    arraysize = 1
+    stream = False
+    _described: tuple[Result, Description | None] = (_EMPTY, None)
+
+    def __init__(self, connection: ShardedConnection, result: Result = _EMPTY) -> None:
+        self.connection = connection
+        self.row_factory = connection.row_factory
+        self._result, self._rows = result, result.rows
+
+    def execute(self, sql: str, parameters: Parameters = None) -> Self:
+        self._reset()
+        self._result = self.connection.run_statement(sql, parameters, stream=self.stream)
+        self._rows = self._result.rows
+        return self
+
+    def executemany(self, sql: str, rows: Iterable[Parameters]) -> Self:
+        self._reset()
+        self._result = self.connection.run_many(sql, rows)
+        return self
+
+    def executescript(self, script: str) -> Self:
+        self._reset()
+        self.connection.executescript(script)
+        return self
+
+    def _reset(self) -> None:
+        if self._rows is _CLOSED:
+            _cursor_closed()
+        self._result, self._rows = _EMPTY, _EMPTY.rows
+
+    @property
+    def description(self) -> Description | None:
+        if self._described[0] is not self._result:
+            self._described = self._result, self._result.description
+        return self._described[1]
+
+    @property
+    def rowcount(self) -> int:
+        return self._result.rowcount
+
+    @property
+    def lastrowid(self) -> int | None:
+        return self._result.lastrowid
+
+    def __iter__(self) -> Iterator[Any]:
+        factory: Any = self.row_factory
+        if factory is None:
+            return self._rows
+        if getattr(factory, "__module__", "") == "sqlite3":  # Its Row accepts only its own cursors.
+            factory = rows.Row
+        return (factory(self, row) for row in self._rows)
+
+    def __next__(self) -> Any:
+        return next(iter(self))
+
+    def fetchone(self) -> Any:
+        return next(self._rows if self.row_factory is None else iter(self), None)
+
+    def fetchmany(self, size: int | None = None) -> list[Any]:
+        return list(islice(self, self.arraysize if size is None else size))
+
+    def fetchall(self) -> list[Any]:
+        return list(self)
+
+    def close(self) -> None:
+        self._rows = _CLOSED
+        self.connection.discard(self._result)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def setinputsizes(self, _sizes: object) -> None:
+        """Required by PEP 249. It has no effect."""
+
+    def setoutputsize(self, _size: object, _column: object = None) -> None:
+        """Required by PEP 249. It has no effect."""

@@ -1,0 +1,203 @@
+"""Runs a connection's statements on the shards, and again with a new map if a shard refuses them.
+
+It implements the `Shards` interface of the query layer.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from typing import Any, TypeVar
+
+from primacy import errors
+from primacy.driver import exceptions
+from primacy.driver.connection import monotonic_s
+from primacy.sharding.client.maps import MapWatcher
+from primacy.sharding.client.options import Options
+from primacy.sharding.query import api
+from primacy.sharding.query.router import Router
+from primacy.sharding.sessions import Result, StaleMap
+from primacy.sharding.sessions.errors import Deadlock
+from primacy.sharding.sessions.group import SessionGroup, name_shard
+from primacy.sharding.sessions.results import Parameters
+from primacy.sharding.transactions.coordinator import Coordinator
+
+T = TypeVar("T")
+
+
+class Executor:
+    def __init__(self, options: Options, maps: MapWatcher) -> None:
+        self.sessions = SessionGroup(options.url, maps.current, options.timeout_s)
+        self.transaction = Coordinator(self.sessions, options.deadlock_timeout_s)
+        self.router = Router(options.url.engine, memory_bytes=options.query_memory_bytes)
+        self.begins_at_write = True
+        self._maps = maps
+
+    def run(self, work: Callable[..., T], *arguments: Any) -> T:
+        """Call `work` as one statement, again if that is safe and a new map may help."""
+        transaction, sessions, deadline_s = self.transaction, self.sessions, 0.0
+        was_open, had_started = transaction.is_open, bool(transaction.participants)
+        if transaction.is_aborted:
+            transaction.check_not_aborted()
+        while True:
+            if self._maps.current is not sessions.map:
+                self._adopt_map()
+            try:
+                return work(*arguments)
+            except BaseException as error:
+                deadline_s = deadline_s or monotonic_s() + sessions.timeout_s
+                if had_started and transaction.is_open:
+                    may_retry = self._continue_transaction(error)
+                else:
+                    may_retry = self._start_over(error, was_open=was_open)
+                if not may_retry or monotonic_s() > deadline_s:
+                    if (converted := as_database_error(error)) is error:
+                        raise
+                    raise converted from error
+
+    def _adopt_map(self) -> None:
+        """A transaction cannot follow rows that have moved: its snapshots may lack them."""
+        ours, latest = self.sessions.map, self._maps.current
+        if not self.transaction.participants or (
+            ours.keyspaces == latest.keyspaces and ours.shards == latest.shards
+        ):
+            self.sessions.adopt(latest)
+
+    def _start_over(self, error: BaseException, *, was_open: bool) -> bool:
+        """Handle the failure of a statement that had no work of its transaction before it."""
+        transaction = self.transaction
+        if transaction.is_aborted:
+            return False
+        transaction.restart()
+        transaction.is_open &= was_open
+        if isinstance(error, StaleMap):
+            self._wait_for_map(error.shard)
+        return isinstance(error, StaleMap | Deadlock)
+
+    def _continue_transaction(self, error: BaseException) -> bool:
+        """Handle a failure inside a transaction. Returns whether to run the statement again."""
+        transaction = self.transaction
+        if isinstance(error, errors.Rejected) and not transaction.is_broken:
+            return False
+        if isinstance(error, StaleMap) and not transaction.is_broken:
+            with suppress(errors.PrimacyError):
+                self._maps.refresh(1.0)
+                self._adopt_map()
+                transaction.leave(error.shard)
+                if self.sessions[error.shard].fence() <= self.sessions.map.version:
+                    return True
+        transaction.abort()  # Before waiting, because the mover may need its locks.
+        if isinstance(error, StaleMap):
+            self._wait_for_map(error.shard)
+        return False
+
+    def _wait_for_map(self, shard: str) -> None:
+        try:
+            if self._maps.current is self.sessions.map:
+                self._maps.wait_for(self.sessions[shard].fence(), self.sessions.timeout_s)
+        except errors.PrimacyError as error:
+            raise as_database_error(error) from None
+
+    # Statements. Call these through `run`.
+
+    def execute(self, sql: str, parameters: Parameters, stream: bool) -> Result:  # noqa: FBT001 - passed on by `run`.
+        plan = self.router.plan(sql, parameters, self.sessions.map, self)
+        if plan.writes and self.begins_at_write:
+            self.transaction.is_open = True
+        if (shard := plan.route(parameters)) is None:
+            return _from_query_layer(plan.run(parameters, self))
+        return self.on_shard(shard, sql, parameters, write=plan.writes, stream=stream)
+
+    def execute_many(self, sql: str, rows: list[Parameters]) -> Result:
+        self.transaction.is_open |= self.begins_at_write
+        with self.atomic():
+            return _from_query_layer(self.router.run_many(sql, rows, self.sessions.map, self))
+
+    def on_shard(
+        self, shard: str, sql: str, parameters: Parameters, *, write: bool, stream: bool = False
+    ) -> Result:
+        version = self.sessions.map.version
+        if self.transaction.is_open:
+            with self.transaction.using(shard, write=write) as session:
+                return session.execute(sql, parameters, version=version, write=write, stream=stream)
+        try:
+            session = self.sessions[shard]
+            return session.execute(sql, parameters, version=version, write=write, stream=stream)
+        except exceptions.Error as error:
+            name_shard(error, shard)
+            raise
+
+    # The `Shards` interface.
+
+    def read(self, requests: Sequence[api.Request], *, stream: bool = False) -> list[api.Result]:
+        send = partial(self._send, write=False, stream=stream)
+        if self.transaction.is_open:
+            if self.sessions.url.engine == "sqlite":  # Each read takes the shard's lock.
+                return _in_shard_order(send, requests)
+            for request in requests:
+                self.transaction.enlist(request.shard)
+        return self.sessions.in_parallel(send, requests)
+
+    def write(self, requests: Sequence[api.Request]) -> list[api.Result]:
+        return _in_shard_order(partial(self._send, write=True, stream=False), requests)
+
+    def _send(self, request: api.Request, *, write: bool, stream: bool) -> api.Result:
+        result = self.on_shard(*request, write=write, stream=stream)
+        return _to_query_layer(result, stream=stream)
+
+    def atomic(self) -> AbstractContextManager[object]:
+        return self.transaction.atomic()
+
+    def join_ddl(self) -> bool:
+        self.transaction.commit()
+        return False
+
+    def autocommit(self, request: api.Request) -> api.Result:
+        session = self.sessions[request.shard]
+        if session.in_transaction:
+            with self.sessions.open(request.shard) as separate:
+                return _to_query_layer(separate.execute(request.sql, request.parameters))
+        try:
+            return _to_query_layer(session.execute(request.sql, request.parameters))
+        except exceptions.Error as error:
+            name_shard(error, request.shard)
+            raise
+
+    def schema_changed(self) -> None:
+        from primacy.sharding.admin.schema import publish_schema
+
+        self.with_store(lambda store: publish_schema(store, self.sessions.url))
+        self.sessions.adopt(self._maps.refresh(self.sessions.timeout_s))
+
+    def with_store(self, action: Callable[[Any], Awaitable[T]]) -> T:
+        return self._maps.with_store(action)
+
+
+def _in_shard_order(send: Callable[[api.Request], T], requests: Sequence[api.Request]) -> list[T]:
+    """Taking locks in the order of the shards' names cannot deadlock."""
+    order = sorted(range(len(requests)), key=lambda index: requests[index].shard)
+    results = {index: send(requests[index]) for index in order}
+    return [results[index] for index in range(len(requests))]
+
+
+def _to_query_layer(result: Result, *, stream: bool = False) -> api.Result:
+    rows = result.rows if stream else list(result.rows)
+    return api.Result(result.description, rows, result.rowcount, result.lastrowid)
+
+
+def _from_query_layer(result: api.Result) -> Result:
+    description = result.description
+    return Result(iter(result.rows), lambda: description, result.rowcount, result.lastrowid)
+
+
+def as_database_error(error: BaseException) -> BaseException:
+    """Give an error of the store or the map its class from PEP 249."""
+    if isinstance(error, exceptions.Error) or not isinstance(error, errors.PrimacyError):
+        return error
+    for kind, converted in (
+        (errors.Unavailable, exceptions.Unavailable),
+        (errors.OutcomeUnknown, exceptions.OutcomeUnknown),
+        (errors.Conflict, exceptions.Conflict),
+    ):
+        if isinstance(error, kind):
+            return converted(error.what, hint=error.hint)
+    return exceptions.ProgrammingError(error.what, hint=error.hint)

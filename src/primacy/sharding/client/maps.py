@@ -1,0 +1,132 @@
+"""Keeps the current shard map for all connections of a process, with one watch in one thread.
+
+The watch only saves retries. Correctness rests on the fences, so statements keep working while the
+store is down.
+"""
+
+import asyncio
+import os
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, TypeVar
+from weakref import WeakValueDictionary, finalize
+
+from primacy import errors
+from primacy.clock import SystemClock
+from primacy.coordination.connect import open_store
+from primacy.driver import exceptions
+from primacy.sharding.map.model import ShardMap
+from primacy.sharding.map.storage import read_map, reopen, watch_map
+
+T = TypeVar("T")
+
+REOPEN_AFTER_S = 2.0
+"""A shard that stays closed for this long has lost its mover, and a waiting client reopens it."""
+
+
+class MapWatcher:
+    """Thread-safe."""
+
+    current: ShardMap
+
+    def __init__(self, store_url: str) -> None:
+        self._changed = threading.Condition()
+        self._store: Future[Any] = Future()
+        self._loop = asyncio.new_event_loop()
+        self._task = self._loop.create_task(self._watch(store_url))
+        self._pid = os.getpid()
+        threading.Thread(target=self._run, name="primacy-shard-map", daemon=True).start()
+
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            runner.run(asyncio.wait([self._task]))
+
+    async def _watch(self, store_url: str) -> None:
+        try:
+            async with open_store(store_url) as store:
+                self._store.set_result(store)
+                while True:
+                    with suppress(errors.PrimacyError):
+                        async for shard_map in watch_map(store):
+                            self._offer(shard_map)
+                    await SystemClock().sleep(0.5)
+        except Exception as error:
+            if self._store.done():
+                raise
+            self._store.set_exception(error)
+
+    def _offer(self, shard_map: ShardMap) -> None:
+        with self._changed:
+            known = getattr(self, "current", None)
+            if known is None or known.version < shard_map.version or known.id != shard_map.id:
+                self.current = shard_map
+                self._changed.notify_all()
+
+    @property
+    def is_running(self) -> bool:
+        return self._pid == os.getpid() and not self._task.done()
+
+    def stop(self) -> None:
+        with suppress(RuntimeError):
+            if self.is_running:
+                self._loop.call_soon_threadsafe(self._task.cancel)
+
+    def with_store(self, action: Callable[[Any], Awaitable[T]]) -> T:
+        store = self._store.result()
+
+        async def run() -> T:
+            return await action(store)
+
+        future = asyncio.run_coroutine_threadsafe(run(), self._loop)
+        try:
+            return future.result()
+        finally:
+            future.cancel()
+
+    def refresh(self, timeout_s: float) -> ShardMap:
+        try:
+            self._offer(self.with_store(lambda store: asyncio.wait_for(read_map(store), timeout_s)))
+        except TimeoutError:
+            raise exceptions.Unavailable(
+                f"the store with the shard map did not answer in {timeout_s:g} s",
+                hint="Check the URL, and the cluster with `primacy status`.",
+            ) from None
+        return self.current
+
+    def wait_for(self, version: int, timeout_s: float) -> None:
+        """Wait a while for the map to reach the version that a shard demands."""
+        with self._changed:
+            if self._changed.wait_for(lambda: self.current.version >= version, REOPEN_AFTER_S):
+                return
+        try:
+            self._offer(self.with_store(lambda store: reopen(store, version)))
+        except errors.Corrupt:
+            raise
+        except errors.PrimacyError:  # This client may not be allowed to write to the store.
+            self.refresh(timeout_s)
+
+
+class Subscription:
+    """Keeps a watcher running for as long as a connection refers to this object."""
+
+    def __init__(self, store_url: str) -> None:
+        self.watcher = MapWatcher(store_url)
+        finalize(self, self.watcher.stop).atexit = False
+
+
+_subscriptions: WeakValueDictionary[str, Subscription] = WeakValueDictionary()
+
+
+def subscribe(store_url: str, timeout_s: float) -> Subscription:
+    """Return a subscription that has a map. Threads that race may each get one of their own."""
+    found = _subscriptions.get(store_url)
+    if found is not None and found.watcher.is_running:
+        with suppress(errors.Unavailable):
+            found.watcher.refresh(min(timeout_s, REOPEN_AFTER_S))
+        return found
+    found = Subscription(store_url)
+    found.watcher.refresh(timeout_s)
+    _subscriptions[store_url] = found
+    return found

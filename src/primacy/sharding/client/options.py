@@ -1,0 +1,52 @@
+"""The options of a sharded connection, from its URL and from keyword arguments."""
+
+from dataclasses import dataclass, replace
+
+from primacy.driver.exceptions import InterfaceError
+from primacy.errors import Rejected
+from primacy.sharding.map.url import ShardedUrl
+
+VALUE_MAX = 86_400
+_IGNORED = ("timeout", "uri", "cached_statements", "check_same_thread")
+"""Arguments of `sqlite3.connect` that mean nothing here."""
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    url: ShardedUrl
+    timeout_s: float
+    connect_timeout_s: float
+    deadlock_timeout_s: float
+    query_memory_bytes: int
+
+
+def options_of(text: str, given: dict[str, object]) -> Options:
+    """Options that are not known here are passed on to the shards' driver."""
+    try:
+        url = ShardedUrl.parse(text)
+    except Rejected as error:
+        raise InterfaceError(error.what, hint=error.hint) from None
+    rest = {key: str(v) for key, v in {**url.options, **given}.items() if key not in _IGNORED}
+
+    def number(name: str, default: float) -> float:
+        value = rest.pop(name, default)
+        try:
+            if 0.001 <= float(value) <= VALUE_MAX:
+                return float(value)
+        except ValueError:
+            pass
+        raise InterfaceError(f"{name} = {value!r}", hint=f"Use a number from 0.001 to {VALUE_MAX}.")
+
+    if replica_options := rest.keys() & {"target", "wanted", "local", "fresh_ms"}:
+        raise InterfaceError(
+            f"a sharded connection has no option {min(replica_options)}",
+            hint="It always uses the primaries. Remove the option.",
+        )
+    user, secret = rest.pop("user", url.user), rest.pop("password", url.secret)
+    return Options(
+        timeout_s=number("timeout_s", 30),
+        connect_timeout_s=number("connect_timeout_s", 10),
+        deadlock_timeout_s=number("deadlock_timeout_s", 0.2 if url.engine == "sqlite" else 1),
+        query_memory_bytes=int(number("query_memory_mb", 64) * 2**20),
+        url=replace(url, user=user, secret=secret, options=rest),
+    )

@@ -1,0 +1,1 @@
+"""Transactions across shards: the coordinator in each client, and the elected resolver."""

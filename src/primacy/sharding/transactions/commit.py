@@ -1,0 +1,137 @@
+"""Commits a transaction on all of its shards or on none.
+
+All writing shards but the decider prepare. The decider then commits its own changes together with
+the commit row, which is the point of no return, and the others follow.
+See docs/protocols/two-phase-commit.md.
+"""
+
+from collections.abc import Collection
+from contextlib import suppress
+
+from primacy.clock import SystemClock
+from primacy.driver.core import FROM_THE_BEGINNING
+from primacy.driver.exceptions import (
+    Error,
+    IntegrityError,
+    NotSupportedError,
+    OutcomeUnknown,
+    Unavailable,
+)
+from primacy.sharding.sessions import Branch
+from primacy.sharding.sessions.base import RETRY_PAUSE_S, pause
+from primacy.sharding.sessions.errors import TransactionConflict
+from primacy.sharding.sessions.group import SessionGroup
+
+COMMIT_ROWS_KEPT_S = 600.0
+DURABILITY_CHECK_S = 2.0
+"""For how long a shard that was found to be synchronous is not asked again."""
+
+_clock = SystemClock()
+
+
+class InDoubt(OutcomeUnknown):
+    """The decision could not be read. The resolver completes the transaction either way."""
+
+    def __init__(self, branch: Branch, sent_s: float) -> None:
+        super().__init__(
+            f"shard {branch.decider} did not report the outcome of transaction {branch.id}",
+            hint="It takes effect on all shards or on none. Check which before retrying.",
+        )
+        self.branch, self.sent_s = branch, sent_s
+
+
+class Committer:
+    def __init__(self, sessions: SessionGroup) -> None:
+        self._sessions = sessions
+        self._synchronous_until_s: dict[str, float] = {}
+
+    def check_durability(self, shards: Collection[str]) -> None:
+        """Refuse shards that could lose a prepared transaction or a decision in a failover."""
+        now_s, sessions = _clock.now_s(), self._sessions
+        for name in shards:
+            if sessions.map.shard(name).is_single_node:
+                continue
+            if now_s < self._synchronous_until_s.get(name, 0):
+                continue
+            if not sessions[name].is_synchronous():
+                raise NotSupportedError(
+                    f"the transaction was rolled back: it writes to several shards, but {name}"
+                    " replicates asynchronously, so a failover could undo a part of it",
+                    hint="Set durability.acks to 1 or more, or write to one shard at a time.",
+                )
+            self._synchronous_until_s[name] = now_s + DURABILITY_CHECK_S
+
+    def commit(self, branch: Branch, others: list[str]) -> None:
+        """Commit on the decider and `others`. Any error but `InDoubt` means a rollback."""
+        sessions = self._sessions
+        try:
+            try:
+                sessions.in_parallel(self._prepare, others)
+                self._decide(branch)
+            except InDoubt:
+                raise
+            except Error:
+                sessions[branch.decider].rollback()
+                self._finish(branch, others, commit=False)
+                raise
+            self._finish(branch, others, commit=True)
+        except BaseException:
+            for name in others:  # On MariaDB, a prepared transaction occupies its connection.
+                sessions[name].close()
+            raise
+
+    def _prepare(self, name: str) -> None:
+        try:
+            self._sessions[name].prepare()
+        except OutcomeUnknown as error:  # Without a commit row it can only be rolled back.
+            raise _rolled_back(name) from error
+
+    def _decide(self, branch: Branch) -> None:
+        decider, sent_s = self._sessions[branch.decider], _clock.wall_s()
+        try:
+            decider.commit(branch.id)
+        except Error as error:
+            # Whatever the error says, only the decision row allows the others to roll back.
+            if self.look_up(branch, sent_s):
+                return
+            if isinstance(error, OutcomeUnknown):
+                raise _rolled_back(branch.decider) from error
+            is_duplicate = branch.id in error.what or "decisions" in error.what
+            if isinstance(error, IntegrityError) and is_duplicate:
+                raise TransactionConflict(
+                    "the resolver rolled the transaction back, because its commit took too long"
+                ) from error
+            raise
+
+    def look_up(self, branch: Branch, sent_s: float) -> bool:
+        """Return whether a commit that was sent at `sent_s` happened. If not, it never will."""
+        try:
+            if self._sessions[branch.decider].decide(branch.id):
+                return True
+        except Error as error:
+            raise InDoubt(branch, sent_s) from error
+        if _clock.wall_s() - sent_s > COMMIT_ROWS_KEPT_S / 2:  # Its row may have been deleted.
+            raise InDoubt(branch, sent_s)
+        return False
+
+    def _finish(self, branch: Branch, shards: list[str], *, commit: bool) -> None:
+        """Tell the prepared shards. Those that stay unreachable are left to the resolver."""
+        deadline_s = _clock.now_s() + self._sessions.timeout_s
+
+        def finish(name: str) -> None:
+            session = self._sessions[name]
+            while _clock.now_s() < deadline_s:
+                with suppress(Error):
+                    session.resolve(branch, commit=commit)
+                    return
+                session.close()
+                pause(RETRY_PAUSE_S)
+
+        self._sessions.in_parallel(finish, shards)
+
+
+def _rolled_back(shard: str) -> Unavailable:
+    return Unavailable(
+        f"the transaction was rolled back: the connection to shard {shard} was lost during COMMIT",
+        hint=FROM_THE_BEGINNING,
+    )

@@ -1,0 +1,259 @@
+"""The transaction of one connection: which shards it uses, its savepoints and its lock waits.
+
+A shard joins when a statement first goes to it. The first shard holds the decision.
+
+No shard can see a deadlock that spans shards. But any such cycle contains a transaction that waits
+on one shard while holding locks on a shard with a later name, so only those waits are cut short.
+"""
+
+import itertools
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+
+from primacy.clock import SystemClock
+from primacy.driver.core import FROM_THE_BEGINNING
+from primacy.driver.exceptions import Error, OutcomeUnknown, StatementRefused, TransactionAborted
+from primacy.sharding.sessions import Branch, LockTimeout, ShardSession
+from primacy.sharding.sessions.errors import Deadlock, TransactionConflict
+from primacy.sharding.sessions.group import SessionGroup, name_shard
+from primacy.sharding.sessions.results import Parameters
+from primacy.sharding.transactions.commit import Committer, InDoubt
+
+ORDERED_TRANSACTIONS = 32
+"""After a deadlock on SQLite, this many transactions lock the shards involved in name order."""
+IN_DOUBT_KEPT = 1000
+
+_in_doubt: dict[str, InDoubt] = {}
+"""By receipt. It is shared because a retry may get another connection from a pool."""
+
+
+@dataclass(slots=True)
+class Participant:
+    session: ShardSession
+    has_written: bool = False
+    steps_run: int = 0
+    """How many of the transaction's savepoints and local settings it has received."""
+
+
+@dataclass(slots=True)
+class Step:
+    """A savepoint or local setting. A shard receives it just before its next statement."""
+
+    sql: str
+    parameters: Parameters = None
+    savepoint: str | None = None
+
+
+class Coordinator:
+    def __init__(self, sessions: SessionGroup, deadlock_timeout_s: float) -> None:
+        self.is_open = False
+        self.is_aborted = False
+        """An error has rolled the transaction back, and the application has not ended it yet."""
+        self.modes = ""
+        self.participants: dict[str, Participant] = {}
+        self._sessions = sessions
+        self._committer = Committer(sessions)
+        self._deadlock_timeout_s = deadlock_timeout_s
+        self._name, self._numbers = secrets.token_hex(6), itertools.count()
+        self._branch = Branch("", "")
+        self._steps: list[Step] = []
+        self._receipt = ""
+        self._contended: set[str] = set()
+        self._ordered_left = 0
+
+    def begin(self) -> None:
+        self.is_open, self.is_aborted = True, False
+
+    def check_not_aborted(self) -> None:
+        if self.is_aborted:
+            raise TransactionAborted(
+                "the transaction was rolled back and cannot be continued", hint=FROM_THE_BEGINNING
+            )
+
+    def enlist(self, shard: str) -> Participant:
+        """Add a shard to the transaction, without sending anything."""
+        if (participant := self.participants.get(shard)) is None:
+            session = self._sessions[shard]
+            if not self.participants:
+                now_ms, number = int(SystemClock().wall_s() * 1000), next(self._numbers) % 2**32
+                self._branch = Branch(f"{now_ms:012x}{self._name}{number:08x}", shard)
+            session.begin(self._branch if self.participants else None, self.modes)
+            participant = self.participants[shard] = Participant(session)
+        return participant
+
+    def leave(self, shard: str) -> None:
+        """Remove a shard that has refused the transaction's first statement."""
+        self.participants.pop(shard).session.rollback()
+
+    @contextmanager
+    def using(self, shard: str, *, write: bool) -> Iterator[ShardSession]:
+        """The session on which to run the transaction's next statement on `shard`."""
+        if write and "READ ONLY" in self.modes:
+            raise StatementRefused("the transaction is read-only", hint="End it before writing.")
+        if self._contended and not self.participants:
+            self._lock_contended_before(shard)
+        participant = self.enlist(shard)
+        participant.has_written |= write
+        session, may_deadlock = participant.session, shard < max(self.participants)
+        session.lock_timeout_s = self._deadlock_timeout_s if may_deadlock else 0.0
+        try:
+            for step in self._steps[participant.steps_run :]:
+                session.execute(step.sql, step.parameters, version=self._sessions.map.version)
+                participant.steps_run += 1
+            yield session
+        except Error as error:
+            if may_deadlock and isinstance(error, LockTimeout):
+                raise self._deadlock(shard) from error
+            name_shard(error, shard)
+            raise
+
+    def _deadlock(self, shard: str) -> Deadlock:
+        if self._sessions.url.engine == "sqlite":
+            self._contended.update(self.participants)
+            self._ordered_left = ORDERED_TRANSACTIONS
+        return Deadlock(
+            "the transaction was rolled back to break a possible deadlock: it waited for a lock on"
+            f" shard {shard} while holding locks on {max(self.participants)}"
+        )
+
+    def _lock_contended_before(self, shard: str) -> None:
+        """A SQLite shard has a single lock, so a plain retry would mostly deadlock again."""
+        contended, self._contended = self._contended, set()
+        for name in sorted(contended & self._sessions.map.shards.keys()):
+            if name < shard:
+                self._join_now(name)
+        self._ordered_left -= 1
+        if self._ordered_left:
+            self._contended = contended
+
+    def _join_now(self, shard: str) -> None:
+        with self.using(shard, write=False) as session:
+            session.execute("SELECT 1", version=self._sessions.map.version, write=False)
+
+    # Savepoints and local settings.
+
+    def set_local(self, sql: str, parameters: Parameters) -> None:
+        self._steps.append(Step(sql, parameters))
+
+    def savepoint(self, name: str) -> None:
+        self._steps.append(Step(f"SAVEPOINT primacy_{next(self._numbers)}", savepoint=name))
+
+    def release(self, name: str) -> None:
+        index, steps = self._send_to_holders("RELEASE", name), self._steps
+        is_kept = [place < index or step.savepoint is None for place, step in enumerate(steps)]
+        for each in self.participants.values():
+            each.steps_run = sum(is_kept[: each.steps_run])
+        self._steps = list(itertools.compress(steps, is_kept))
+
+    def roll_back_to(self, name: str) -> None:
+        del self._steps[self._send_to_holders("ROLLBACK TO", name) + 1 :]
+        for each in self.participants.values():
+            each.steps_run = min(each.steps_run, len(self._steps))
+
+    @property
+    def has_savepoints(self) -> bool:
+        return any(step.savepoint is not None for step in self._steps)
+
+    def _send_to_holders(self, verb: str, name: str) -> int:
+        """Send a command to the shards that have the savepoint, and return its index."""
+        self.check_not_aborted()
+        places = [place for place, step in enumerate(self._steps) if step.savepoint == name]
+        if not places:
+            raise StatementRefused(f"no such savepoint: {name}", hint="Create it with SAVEPOINT.")
+        try:
+            for each in self.participants.values():
+                if each.steps_run > places[-1]:
+                    each.session.execute(f"{verb} {self._steps[places[-1]].sql}")
+        except BaseException:
+            self.abort()
+            raise
+        return places[-1]
+
+    @contextmanager
+    def atomic(self) -> Iterator[None]:
+        """Undo all of a block if it fails. Outside a transaction, also commit it."""
+        was_open, had_started = self.is_open, bool(self.participants)
+        self.is_open = True
+        if had_started:
+            self.savepoint("")
+        try:
+            yield
+        except BaseException:
+            if had_started:
+                with suppress(Error):  # The whole transaction has then been rolled back.
+                    self.roll_back_to("")
+                    self.release("")
+            else:
+                self.restart()
+                self.is_open = was_open
+            raise
+        if had_started:
+            self.release("")
+        elif not was_open:
+            self.commit()
+
+    # The end.
+
+    def claim_receipt(self, receipt: str) -> bool:
+        """Record a decision even on one shard. Returns whether an earlier attempt committed."""
+        self._receipt = receipt
+        earlier = _in_doubt.get(receipt)
+        return earlier is not None and self._committer.look_up(earlier.branch, earlier.sent_s)
+
+    def commit(self) -> None:
+        self.check_not_aborted()
+        try:
+            self._commit()
+        except InDoubt as error:
+            if self._receipt:
+                _in_doubt[self._receipt] = InDoubt(error.branch, error.sent_s)
+                for old in list(_in_doubt)[:-IN_DOUBT_KEPT]:
+                    _in_doubt.pop(old, None)
+            raise
+        finally:
+            self.rollback()
+
+    def _commit(self) -> None:
+        participants, branch = self.participants, self._branch
+        self.is_aborted = self.is_broken or any(p.session.is_failed for p in participants.values())
+        self.check_not_aborted()
+        voters = [name for name, p in participants.items() if p.has_written and p.session.has_begun]
+        if len(voters) > 1:
+            voters = list(dict.fromkeys([branch.decider, *voters]))
+            self._committer.check_durability(voters)
+        for name, each in participants.items():
+            if name not in voters:  # First, which confirms that it has kept its locks until now.
+                _end_reader(each.session)
+        if len(voters) > 1 or (voters and self._receipt):
+            self._committer.commit(Branch(branch.id, voters[0]), voters[1:])
+        elif voters:
+            participants[voters[0]].session.commit()
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether a shard has rolled back its part."""
+        return any(each.session.is_aborted for each in self.participants.values())
+
+    def restart(self) -> None:
+        """Roll back on all shards, but keep the transaction open, with its savepoints."""
+        while self.participants:
+            self.participants.popitem()[1].session.rollback()
+
+    def abort(self) -> None:
+        self.rollback()
+        self.is_aborted = True
+
+    def rollback(self) -> None:
+        self.restart()
+        self.is_open = self.is_aborted = False
+        self.modes = self._receipt = ""
+        self._steps = []
+
+
+def _end_reader(session: ShardSession) -> None:
+    try:
+        session.commit()
+    except OutcomeUnknown as error:
+        raise TransactionConflict(f"the transaction was rolled back: {error.what}") from error

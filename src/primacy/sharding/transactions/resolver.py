@@ -1,0 +1,184 @@
+"""Finishes the transactions that a client has left prepared, and deletes old commit rows.
+
+The election only saves work. Any number of resolvers and clients can act on a transaction at once,
+because each of them obeys the one decision row.
+"""
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import partial
+from typing import TypeVar
+
+import msgspec
+
+from primacy.clock import SystemClock
+from primacy.coordination.guarantees import DeclaredStore
+from primacy.coordination.lock import Claim
+from primacy.errors import PrimacyError
+from primacy.sharding.map.model import ShardMap
+from primacy.sharding.map.storage import PREFIX, read_map
+from primacy.sharding.map.url import ShardedUrl
+from primacy.sharding.sessions import Branch
+from primacy.sharding.sessions.base import FORGET_ROWS_MAX
+from primacy.sharding.sessions.group import SessionGroup
+from primacy.sharding.transactions.commit import COMMIT_ROWS_KEPT_S
+from primacy.telemetry import Event, Sink
+
+T = TypeVar("T")
+
+ELECTION_PREFIX = f"{PREFIX}resolver/"
+LEASE_TTL_S = 5.0
+INTERVAL_S = 0.5
+GRACE_S = 2.0
+"""For how long a prepared transaction is left to its client."""
+CLEANUP_INTERVAL_S = 30.0
+SHARD_TIMEOUT_S = 3.0
+ROUND_TIMEOUT_S = 20.0
+
+_clock = SystemClock()
+
+
+class InDoubtTransaction(msgspec.Struct, frozen=True):
+    id: str
+    shards: list[str]
+    """The shards on which it is prepared."""
+    decider: str
+    age_s: float
+    decision: str
+    """`commit`, `abort`, `undecided`, or `unknown` if the decider did not answer."""
+
+
+class InDoubtReport(msgspec.Struct, frozen=True):
+    transactions: list[InDoubtTransaction]
+    unreachable: list[str]
+
+
+class Resolver:
+    """Blocks. Use it from one thread at a time."""
+
+    def __init__(self, shard_map: ShardMap, url: ShardedUrl, events: Sink = lambda _: None) -> None:
+        self.sessions = SessionGroup(url, shard_map, SHARD_TIMEOUT_S)
+        self._events = events
+        self._first_seen_s: dict[Branch, float] = {}
+        self._reported: set[Branch] = set()
+
+    def close(self) -> None:
+        self.sessions.close()
+
+    def _survey(self) -> tuple[dict[Branch, list[str]], list[str]]:
+        """The prepared transactions with their shards, and the shards that did not answer."""
+
+        def ask(name: str) -> list[Branch] | None:
+            with suppress(PrimacyError):
+                return self.sessions[name].prepared()
+            return None
+
+        names = list(self.sessions.map.shards)
+        answers = dict(zip(names, self.sessions.in_parallel(ask, names), strict=True))
+        prepared: dict[Branch, list[str]] = {}
+        for name, branches in answers.items():
+            for branch in branches or ():
+                prepared.setdefault(branch, []).append(name)
+        return prepared, [name for name in names if answers[name] is None]
+
+    def report(self) -> InDoubtReport:
+        prepared, unreachable = self._survey()
+        found = []
+        for branch, shards in sorted(prepared.items()):
+            decision = "unknown"
+            with suppress(PrimacyError):
+                if branch.decider not in unreachable:
+                    committed = self.sessions[branch.decider].decision(branch.id)
+                    decision = {True: "commit", False: "abort", None: "undecided"}[committed]
+            age_s = round(max(0, _clock.wall_s() - branch.started_s), 1)
+            found.append(InDoubtTransaction(branch.id, shards, branch.decider, age_s, decision))
+        return InDoubtReport(found, unreachable)
+
+    def resolve(self, grace_s: float = GRACE_S) -> None:
+        """Finish the transactions that this resolver has seen prepared for `grace_s`."""
+        prepared, unreachable = self._survey()
+        now_s = _clock.now_s()
+        self._first_seen_s = {each: self._first_seen_s.get(each, now_s) for each in prepared}
+        self._reported &= prepared.keys()
+        for branch, shards in prepared.items():
+            if now_s - self._first_seen_s[branch] >= grace_s and branch.decider not in unreachable:
+                self._finish(branch, shards)
+
+    def _finish(self, branch: Branch, shards: list[str]) -> None:
+        fields = {"transaction": branch.id, "shards": ",".join(shards)}
+        try:
+            commit = self.sessions[branch.decider].decide(branch.id)
+            self.sessions.in_parallel(
+                lambda name: self.sessions[name].resolve(branch, commit=commit), shards
+            )
+        except PrimacyError as error:
+            if branch not in self._reported:
+                self._reported.add(branch)
+                self._events(Event("shard-transaction-delayed", {**fields, "why": error.what}))
+        else:
+            decision = "commit" if commit else "abort"
+            self._events(Event("shard-transaction-resolved", {**fields, "decision": decision}))
+
+    def old_commits(self, age_s: float = COMMIT_ROWS_KEPT_S) -> dict[str, set[str]]:
+        """One batch of commit rows from each shard."""
+        return {name: self.sessions[name].old_commits(age_s) for name in self.sessions.map.shards}
+
+    def forget(self, commits: dict[str, set[str]]) -> int:
+        """Delete those of the rows that no shard needs, and return their number.
+
+        The map must have been read after the rows, so that it has all shards they may concern.
+        """
+        prepared, unreachable = self._survey()
+        needed, count = {branch.id for branch in prepared}, 0
+        for name, transactions in commits.items():
+            if not unreachable and (finished := transactions - needed):
+                self.sessions[name].forget(finished)
+                count += len(finished)
+        return count
+
+
+def in_doubt(shard_map: ShardMap, url: ShardedUrl) -> InDoubtReport:
+    """List the prepared transactions, including those whose commit is simply in progress."""
+    with closing(Resolver(shard_map, url)) as resolver:
+        return resolver.report()
+
+
+async def serve(store: DeclaredStore, url: ShardedUrl, events: Sink) -> None:
+    """Stand for election, and act as the resolver while elected. Runs until it is cancelled."""
+    while True:
+        with suppress(PrimacyError, TimeoutError):
+            claim = Claim(store, ELECTION_PREFIX, clock=_clock, ttl_s=LEASE_TTL_S, value=b"")
+            await claim.take()
+            try:
+                async with claim.keeper.guarding():
+                    await _lead(store, Resolver(await read_map(store), url, events))
+            finally:
+                await claim.give_up()
+        await _clock.sleep(INTERVAL_S)
+
+
+async def _lead(store: DeclaredStore, resolver: Resolver) -> None:
+    thread = ThreadPoolExecutor(1, thread_name_prefix="resolver")
+
+    async def call(work: Callable[[], T]) -> T:
+        # A shard that hangs ends this term, and the next one starts with new connections.
+        async with asyncio.timeout(ROUND_TIMEOUT_S):
+            resolver.sessions.adopt(await read_map(store))
+            return await asyncio.wrap_future(thread.submit(work))
+
+    cleanup_at_s = _clock.now_s() + CLEANUP_INTERVAL_S
+    try:
+        while True:
+            await call(resolver.resolve)
+            if _clock.now_s() >= cleanup_at_s:
+                with suppress(PrimacyError):
+                    commits = await call(resolver.old_commits)
+                    if await call(partial(resolver.forget, commits)) >= FORGET_ROWS_MAX // 2:
+                        continue
+                cleanup_at_s = _clock.now_s() + CLEANUP_INTERVAL_S
+            await _clock.sleep(INTERVAL_S)
+    finally:
+        thread.submit(resolver.close)
+        thread.shutdown(wait=False)
