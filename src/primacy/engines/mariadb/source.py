@@ -238,6 +238,11 @@ class Source:
                 f" {status.waiting_commits} commits wait",
                 hint="Kill the server: ending the wait would report them as committed.",
             )
+        if await self._server.run(lambda c: rows(c, "XA RECOVER")):
+            raise Conflict(
+                "a prepared XA transaction may hold read locks that the next primary lacks",
+                hint="Restart the server, or they could block its replication for good.",
+            )
         await self._server.execute(f"SET GLOBAL {self._settings.dialect.wait_switch} = 0")
 
     async def write_marker(self) -> int:
