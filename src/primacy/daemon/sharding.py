@@ -26,7 +26,9 @@ def job_steps(config: Config, store: DeclaredStore, job: Job) -> list[Step]:
 async def serve(parts: Components, _listener: socket.socket | None) -> None:
     """The `shards` service, which the agents start once the store holds a shard map."""
     from primacy.sharding.admin.monitor import monitor
+    from primacy.sharding.transactions import resolver
 
     url = sharded_url(parts.config)
     async with store_of(parts.config) as store, asyncio.TaskGroup() as tasks:
         tasks.create_task(monitor(store, url, parts.clock))
+        tasks.create_task(resolver.serve(store, url, parts.events))

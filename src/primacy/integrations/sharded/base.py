@@ -1,6 +1,5 @@
 """What makes an engine's SQLAlchemy dialect use a sharded connection instead of its own driver."""
 
-from collections.abc import Callable
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
@@ -34,13 +33,13 @@ class Sharded(DefaultDialect):
     driver = "shards"
     supports_server_side_cursors = True
 
-    def create_connect_args(self, url: URL) -> Any:
+    def create_connect_args(self, url: URL, *_: Any, **__: Any) -> Any:
         return [url.render_as_string(hide_password=False)], {}
 
     def connect(self, *args: Any, **options: Any) -> Any:
         return ShardedConnection(*args, **options)
 
-    def on_connect(self) -> Callable[[Any], None] | None:
+    def on_connect(self) -> Any:
         return None
 
     def is_disconnect(self, e: Any, connection: Any, cursor: Any) -> bool:

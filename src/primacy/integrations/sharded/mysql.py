@@ -3,13 +3,13 @@
 from typing import Any
 
 import pymysql
-from sqlalchemy.dialects.mysql.base import MySQLExecutionContext
+from sqlalchemy.dialects.mysql.mysqldb import MySQLExecutionContext_mysqldb
 from sqlalchemy.dialects.mysql.pymysql import MySQLDialect_pymysql
 
 from primacy.integrations.sharded.base import AsyncSharded, Sharded, ShardedContext, with_our_errors
 
 
-class _Context(ShardedContext, MySQLExecutionContext):
+class _Context(ShardedContext, MySQLExecutionContext_mysqldb):
     pass
 
 

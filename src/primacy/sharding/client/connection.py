@@ -128,7 +128,7 @@ class ShardedConnection:
 
     def next_id(self) -> int:
         """Return an integer that is unique across all shards and connections."""
-        return self._call(self._executor.run, self._executor.router.next_id, self._executor)
+        return int(self._call(self._executor.run, self._executor.router.next_id, self._executor))
 
     def explain(self, sql: str, parameters: Parameters = None) -> Any:
         """Return the plan of a statement without running it."""
@@ -201,10 +201,12 @@ class ShardedConnection:
             if result is not None:
                 return result
         executor = self._executor
-        return self._call(executor.run, executor.execute, sql, parameters, stream)
+        routed: Result = self._call(executor.run, executor.execute, sql, parameters, stream)
+        return routed
 
     def run_many(self, sql: str, rows: Iterable[Parameters]) -> Result:
-        return self._call(self._executor.run, self._executor.execute_many, sql, list(rows))
+        executor = self._executor
+        return self._call(lambda: executor.run(executor.execute_many, sql, list(rows)))
 
     def discard(self, result: Result) -> None:
         result.close()

@@ -175,6 +175,8 @@ class Control:
             )
         shard = next(iter(sessions), sessions.map.first_shard)
         result = sessions[shard].execute(sql, parameters, write=False)
+        if name.startswith(("ROLE", "AUTHORIZATION", "SQL_MODE")):
+            self._executor.router.forget()
         settings.pop(name, None)
         settings[name] = (sql, parameters)
         sessions.settings[:] = settings.values()

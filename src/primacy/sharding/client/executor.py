@@ -14,8 +14,8 @@ from primacy.driver.connection import monotonic_s
 from primacy.sharding.client.maps import MapWatcher
 from primacy.sharding.client.options import Options
 from primacy.sharding.query import api
-from primacy.sharding.query.router import Router
-from primacy.sharding.sessions import Result, StaleMap
+from primacy.sharding.query.router import Router, Statement
+from primacy.sharding.sessions import Result, ShardSession, StaleMap
 from primacy.sharding.sessions.errors import Deadlock
 from primacy.sharding.sessions.group import SessionGroup, name_shard
 from primacy.sharding.sessions.results import Parameters
@@ -31,6 +31,7 @@ class Executor:
         self.router = Router(options.url.engine, memory_bytes=options.query_memory_bytes)
         self.begins_at_write = True
         self._maps = maps
+        self._is_planning = False
 
     def run(self, work: Callable[..., T], *arguments: Any) -> T:
         """Call `work` as one statement, again if that is safe and a new map may help."""
@@ -82,7 +83,7 @@ class Executor:
             with suppress(errors.PrimacyError):
                 self._maps.refresh(1.0)
                 self._adopt_map()
-                transaction.leave(error.shard)
+                transaction.leave_unstarted()
                 if self.sessions[error.shard].fence() <= self.sessions.map.version:
                     return True
         transaction.abort()  # Before waiting, because the mover may need its locks.
@@ -100,14 +101,24 @@ class Executor:
     # Statements. Call these through `run`.
 
     def execute(self, sql: str, parameters: Parameters, stream: bool) -> Result:  # noqa: FBT001 - passed on by `run`.
-        plan = self.router.plan(sql, parameters, self.sessions.map, self)
+        plan = self._plan(sql, parameters)
         if plan.writes and self.begins_at_write:
             self.transaction.is_open = True
         if (shard := plan.route(parameters)) is None:
             return _from_query_layer(plan.run(parameters, self))
         return self.on_shard(shard, sql, parameters, write=plan.writes, stream=stream)
 
+    def _plan(self, sql: str, parameters: Parameters) -> Statement:
+        """Planning may read the catalog, which must not add a shard to the transaction."""
+        self._is_planning = True
+        try:
+            return self.router.plan(sql, parameters, self.sessions.map, self)
+        finally:
+            self._is_planning = False
+
     def execute_many(self, sql: str, rows: list[Parameters]) -> Result:
+        if rows:
+            self._plan(sql, rows[0])
         self.transaction.is_open |= self.begins_at_write
         with self.atomic():
             return _from_query_layer(self.router.run_many(sql, rows, self.sessions.map, self))
@@ -116,7 +127,7 @@ class Executor:
         self, shard: str, sql: str, parameters: Parameters, *, write: bool, stream: bool = False
     ) -> Result:
         version = self.sessions.map.version
-        if self.transaction.is_open:
+        if self.transaction.is_open and not self._is_planning:
             with self.transaction.using(shard, write=write) as session:
                 return session.execute(sql, parameters, version=version, write=write, stream=stream)
         try:
@@ -130,7 +141,7 @@ class Executor:
 
     def read(self, requests: Sequence[api.Request], *, stream: bool = False) -> list[api.Result]:
         send = partial(self._send, write=False, stream=stream)
-        if self.transaction.is_open:
+        if self.transaction.is_open and not self._is_planning:
             if self.sessions.url.engine == "sqlite":  # Each read takes the shard's lock.
                 return _in_shard_order(send, requests)
             for request in requests:
@@ -147,20 +158,9 @@ class Executor:
     def atomic(self) -> AbstractContextManager[object]:
         return self.transaction.atomic()
 
-    def join_ddl(self) -> bool:
+    def ddl_sessions(self) -> dict[str, ShardSession]:
         self.transaction.commit()
-        return False
-
-    def autocommit(self, request: api.Request) -> api.Result:
-        session = self.sessions[request.shard]
-        if session.in_transaction:
-            with self.sessions.open(request.shard) as separate:
-                return _to_query_layer(separate.execute(request.sql, request.parameters))
-        try:
-            return _to_query_layer(session.execute(request.sql, request.parameters))
-        except exceptions.Error as error:
-            name_shard(error, request.shard)
-            raise
+        return {name: self.sessions[name] for name in self.sessions.map.shards}
 
     def schema_changed(self) -> None:
         from primacy.sharding.admin.schema import publish_schema

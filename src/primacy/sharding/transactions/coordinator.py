@@ -83,9 +83,10 @@ class Coordinator:
             participant = self.participants[shard] = Participant(session)
         return participant
 
-    def leave(self, shard: str) -> None:
-        """Remove a shard that has refused the transaction's first statement."""
-        self.participants.pop(shard).session.rollback()
+    def leave_unstarted(self) -> None:
+        """Remove the shards that have refused the first statement that was sent to them."""
+        for name in [name for name, p in self.participants.items() if not p.session.has_begun]:
+            self.participants.pop(name).session.rollback()
 
     @contextmanager
     def using(self, shard: str, *, write: bool) -> Iterator[ShardSession]:
@@ -222,6 +223,8 @@ class Coordinator:
         voters = [name for name, p in participants.items() if p.has_written and p.session.has_begun]
         if len(voters) > 1:
             voters = list(dict.fromkeys([branch.decider, *voters]))
+            if not self._sessions[branch.decider].has_begun:
+                self._join_now(branch.decider)
             self._committer.check_durability(voters)
         for name, each in participants.items():
             if name not in voters:  # First, which confirms that it has kept its locks until now.

@@ -7,7 +7,7 @@ because each of them obeys the one decision row.
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
@@ -137,12 +137,6 @@ class Resolver:
                 self.sessions[name].forget(finished)
                 count += len(finished)
         return count
-
-
-def in_doubt(shard_map: ShardMap, url: ShardedUrl) -> InDoubtReport:
-    """List the prepared transactions, including those whose commit is simply in progress."""
-    with closing(Resolver(shard_map, url)) as resolver:
-        return resolver.report()
 
 
 async def serve(store: DeclaredStore, url: ShardedUrl, events: Sink) -> None:

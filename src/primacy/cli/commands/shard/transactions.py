@@ -1,0 +1,50 @@
+"""`primacy shard transactions`."""
+
+from contextlib import closing
+from typing import Annotated
+
+import msgspec
+import typer
+
+from primacy.cli.commands.shard.options import UrlOption, database_url, with_store
+from primacy.cli.format import complain, console, printable, say, say_json, table
+from primacy.cli.options import ConfigOption, JsonOption
+from primacy.sharding.map.storage import read_map
+from primacy.sharding.transactions.resolver import Resolver
+from primacy.telemetry import Event
+
+
+def transactions(
+    *,
+    resolve: Annotated[
+        bool,
+        typer.Option("--resolve", help="First finish them. Undecided ones are rolled back."),
+    ] = False,
+    url: UrlOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """List the in-doubt transactions with their decisions. Exits with 1 if a shard is down."""
+    database = database_url(url, config)
+    with closing(Resolver(with_store(database, read_map), database, _tell)) as resolver:
+        if resolve:
+            resolver.resolve(grace_s=0)
+        report = resolver.report()
+    if as_json:
+        say_json(msgspec.to_builtins(report))
+    elif report.transactions:
+        rows = [
+            (each.id, ", ".join(each.shards), each.decider, each.decision, f"{each.age_s} s")
+            for each in report.transactions
+        ]
+        console().print(table(("transaction", "prepared on", "decider", "decision", "age"), rows))
+    elif not report.unreachable:
+        say("No transaction is in doubt.")
+    if report.unreachable:
+        complain(f"these shards did not answer: {', '.join(report.unreachable)}")
+        raise typer.Exit(1)
+
+
+def _tell(event: Event) -> None:
+    outcome = event.fields.get("decision") or f"not finished: {event.fields['why']}"
+    complain(printable(f"transaction {event.fields['transaction']}: {outcome}"))

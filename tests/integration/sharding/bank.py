@@ -1,0 +1,75 @@
+"""A bank on a sharded database. Run as a program, it transfers money until it is killed."""
+
+import asyncio
+import os
+import random
+import secrets
+import sys
+import time
+from contextlib import closing, contextmanager
+
+import primacy
+
+ACCOUNTS = 40
+BALANCE = 1000
+ADD = "UPDATE accounts SET balance = balance + ? WHERE id = ?"
+
+
+@contextmanager
+def open_bank(engine, *, nodes, shards=2, **settings):
+    from tests.servers import program
+
+    from primacy.local.shards import local_shards
+    from primacy.sharding.admin.tables import TableRequest, declare_table
+    from primacy.sharding.map.url import ShardedUrl
+
+    async def declare(url):
+        async with primacy.open_store(url.store) as store:
+            await declare_table(store, url, TableRequest("accounts", "hash", "id"))
+            await declare_table(store, url, TableRequest("entries", "hash", "account"))
+
+    settings.setdefault("cluster", {"lease_ttl_s": 30})
+    if engine == "mysql":
+        settings["mysql"] = {"server": program("mysql", "mysqld")}
+    with local_shards(shards, engine=engine, nodes=nodes, settings=settings) as group:
+        asyncio.run(declare(ShardedUrl.parse(group.url)))
+        with closing(primacy.connect(group.url, autocommit=True, timeout_s=90)) as db:
+            db.executescript(
+                "CREATE TABLE accounts (id int PRIMARY KEY, balance int CHECK (balance < 1000000));"
+                "CREATE TABLE entries (account int, transfer varchar(16), amount int,"
+                " PRIMARY KEY (account, transfer))"
+            )
+            for account in range(ACCOUNTS):
+                db.execute("INSERT INTO accounts VALUES (?, ?)", (account, BALANCE))
+        yield group
+
+
+def accounts_on(db, shard):
+    table = db.shard_map.table("accounts")
+    return [n for n in range(ACCOUNTS) if db.shard_map.shard_for(table, n) == shard]
+
+
+def transfer(db, name, source, target, amount):
+    for account, change in ((source, -amount), (target, amount)):
+        assert db.execute(ADD, (change, account)).rowcount == 1
+        db.execute("INSERT INTO entries VALUES (?, ?, ?)", (account, name, change))
+
+
+def main(url):
+    """Print each transfer's name with what the client was told about it."""
+    db, parent = primacy.connect(url, connect_timeout_s=90), os.getppid()
+    while os.getppid() == parent:
+        name, outcome = secrets.token_hex(8), "committed"
+        try:
+            with db:
+                transfer(db, name, *random.sample(range(ACCOUNTS), 2), random.randint(1, 9))
+        except primacy.OutcomeUnknown:
+            outcome = "unknown"
+        except primacy.Unavailable:
+            outcome = "failed"
+        os.write(1, f"{name} {outcome}\n".encode())
+        time.sleep(0.02)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
