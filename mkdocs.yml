@@ -17,6 +17,7 @@ nav:
   - Applications:
       - guides/driver.md
       - guides/existing-data.md
+      - guides/backups.md
       - guides/changes.md
       - guides/frameworks.md
       - guides/libsql.md
@@ -79,6 +80,7 @@ nav:
       - protocols/router.md
       - protocols/sql.md
   - Formats:
+      - formats/archive.md
       - formats/changes.md
       - formats/clone.md
       - formats/log.md

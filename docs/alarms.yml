@@ -153,6 +153,34 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} fails over frequently"
           runbook: docs/runbooks/PrimacyFailoversOften.md
+      - alert: PrimacyArchiveBehind
+        expr: >-
+          time() - max by (cluster) (primacy_backup_archived_timestamp_seconds) > 120
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "the archive of {{ $labels.cluster }} is behind"
+          runbook: docs/runbooks/PrimacyArchiveBehind.md
+      - alert: PrimacyArchiveGap
+        expr: >-
+          time() - max by (cluster) (primacy_backup_gap_timestamp_seconds) < 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: "the archive of {{ $labels.cluster }} has a gap"
+          runbook: docs/runbooks/PrimacyArchiveGap.md
+      - alert: PrimacyBackupFails
+        expr: >-
+          max by (cluster) (primacy_backup_failing) == 1 or
+          time() - max by (cluster) (primacy_backup_last_timestamp_seconds > 0)
+          > 2 * max by (cluster) (primacy_backup_interval_seconds)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "backups of {{ $labels.cluster }} fail or are overdue"
+          runbook: docs/runbooks/PrimacyBackupFails.md
       - alert: PrimacyPaused
         expr: >-
           max by (cluster) (primacy_paused) == 1

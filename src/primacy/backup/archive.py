@@ -94,6 +94,7 @@ class Archive:
         with spool() as file:
             for piece in self._envelope.encode(name, pieces):
                 file.write(piece)
+            self.storage.check_mounted(LABEL)
             self.storage.put(name, file)
 
     def read(self, name: str) -> Iterator[bytes]:

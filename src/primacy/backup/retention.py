@@ -12,7 +12,7 @@ from primacy.engines.seed import Report
 
 DAY_S = 86_400
 HOUR_S = 3600
-MERGE_WINDOW_S = 600
+WINDOW_S = 600
 MERGED_BYTES_MAX = 4 << 20
 SETTLED_S = 60
 """How long replaced objects are kept, so that a listing in progress sees them or the new one."""
@@ -72,10 +72,10 @@ def _merged_away(catalog: Catalog, now_s: float) -> Iterator[str]:
 
 
 def _key_copies(catalog: Catalog, oldest_s: float, now_s: float) -> Iterator[str]:
-    """Keep every copy for a day, and after that the last one of each hour."""
+    """Keep every copy for an hour, and after that the last one of each window."""
     copies = catalog.key_copies
     for (name, time_s), (_, next_s) in pairwise(copies):
-        is_thinned = next_s < now_s - DAY_S and time_s // HOUR_S == next_s // HOUR_S
+        is_thinned = next_s < now_s - HOUR_S and time_s // WINDOW_S == next_s // WINDOW_S
         if next_s <= oldest_s or (is_thinned and time_s > oldest_s):
             yield name
 
@@ -103,7 +103,7 @@ def merge_logs(archive: Archive, catalog: Catalog, now_s: float) -> None:
     groups: list[list[LogObject]] = []
     total = 0
     for each in catalog.logs:
-        if not 0 < _window(each) < (now_s - SETTLED_S) // MERGE_WINDOW_S:
+        if not 0 < _window(each) < (now_s - SETTLED_S) // WINDOW_S:
             continue
         size = catalog.objects[each.name].size_bytes
         if not groups or total + size > MERGED_BYTES_MAX or not _adjoins(groups[-1][-1], each):
@@ -120,7 +120,7 @@ def merge_logs(archive: Archive, catalog: Catalog, now_s: float) -> None:
 
 
 def _window(log: LogObject) -> float:
-    return log.time_s // MERGE_WINDOW_S
+    return log.time_s // WINDOW_S
 
 
 def _adjoins(one: LogObject, other: LogObject) -> bool:

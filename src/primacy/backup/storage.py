@@ -46,6 +46,12 @@ class Storage:
                 self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
                 sync_directory(self._root.parent)
 
+    def check_mounted(self, name: str) -> None:
+        """Raise unless a directory still has `name`. An unmounted volume leaves an empty one."""
+        if self._root is not None:
+            with self._errors(name):
+                (self._root / name).stat()
+
     def list(self, prefix: str = "") -> dict[str, Stored]:
         with self._errors(prefix):
             return {

@@ -26,7 +26,8 @@ async def wait_for_archive(config: Config, timeout_s: float, progress: Report) -
                 state = None
                 with suppress(PrimacyError):
                     state = await read_state(store)
-                if state and min(state.current_at_s, state.recoverable_to_s or 0) >= began_s:
+                reached_s = min(state.current_at_s, state.recoverable_to_s or 0) if state else 0
+                if reached_s >= began_s:
                     return ""
                 if state and state.error:
                     reason = state.error

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from primacy.backup.state import BackupState, read_state
 from primacy.clock import Clock
 from primacy.cluster.snapshot import SnapshotSlot
 from primacy.coordination.api import Store, StoreStatus
@@ -91,12 +92,20 @@ class FactCollector:
 
     async def all_facts(self) -> Facts:
         facts = replace(await self.facts_with_router(), store=await self._status())
+        facts = replace(facts, backup=await self._backup()) if facts.store else facts
         return replace(facts, site=await self._site()) if facts.is_primary else facts
 
     async def _site(self) -> SiteStatus | None:
         try:
             async with asyncio.timeout(MEMBER_WITHIN_S):
                 return await site_status(self._member, self._clock.wall_s(), is_serializable=True)
+        except (Unavailable, OutcomeUnknown, TimeoutError):
+            return None
+
+    async def _backup(self) -> BackupState | None:
+        try:
+            async with asyncio.timeout(MEMBER_WITHIN_S):
+                return await read_state(self._member, is_serializable=True)
         except (Unavailable, OutcomeUnknown, TimeoutError):
             return None
 

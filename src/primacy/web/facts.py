@@ -7,6 +7,7 @@ partitioned node can still report its state.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from primacy.backup.state import BackupState
 from primacy.cluster.snapshot import AgentSnapshot
 from primacy.coordination.api import StoreStatus
 from primacy.engines.api import BYTES_PER_TRANSACTION, PositionUnit, ServerState
@@ -61,6 +62,7 @@ class Facts:
     position_unit: PositionUnit = "transactions"
     shown_age_s: float = 0.0
     data_node_count: int | None = None
+    backup: BackupState | None = None
     page: PageFacts = field(default_factory=PageFacts)
     store: StoreStatus | None = None
     """Of this node's member; None where it was not asked, or did not answer."""

@@ -11,6 +11,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Summa
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from primacy.backup.state import BackupState
 from primacy.cluster.view import View
 from primacy.engines.api import ServerState
 from primacy.model import Role
@@ -63,6 +64,7 @@ def families(facts: Facts) -> Iterator[Metric]:
     if view.is_store_current or view.store.epoch:
         yield from _of_view(make, view)
         yield from _of_history(make, facts.shown.history)
+        yield from _of_backup(make, facts.backup)
 
 
 class _Maker:
@@ -408,4 +410,45 @@ def _of_history(make: _Maker, history: Sequence[HistoryRecord]) -> Iterator[Metr
         "Seconds of each step of the newest change of primary.",
         ("kind", "step"),
         [((last.kind, step), taken_s) for step, taken_s in last.steps_s.items()],
+    )
+
+
+def _of_backup(make: _Maker, state: BackupState | None) -> Iterator[Metric]:
+    yield make.gauge(
+        "backup_archived_timestamp_seconds",
+        "When the archive last had every acknowledged write.",
+        state.current_at_s if state else None,
+    )
+    yield make.gauge(
+        "backup_last_timestamp_seconds",
+        "Time of the newest base backup; 0 if there is none.",
+        (state.last_backup_s or 0) if state else None,
+    )
+    yield make.gauge(
+        "backup_interval_seconds",
+        "Configured time between base backups.",
+        state.every_s if state else None,
+    )
+    yield make.gauge(
+        "backup_verified_timestamp_seconds",
+        "Time of the last successful verification.",
+        state.last_verified_s if state else None,
+    )
+    yield make.gauge(
+        "backup_oldest_timestamp_seconds",
+        "Start of the newest recoverable range.",
+        state.recoverable_from_s if state else None,
+    )
+    yield make.gauge(
+        "backup_gap_timestamp_seconds",
+        "When log was last lost before it was archived.",
+        state.last_gap_s if state else None,
+    )
+    yield make.gauge(
+        "backup_stored_bytes", "Size of the archive.", state.stored_bytes if state else None
+    )
+    yield make.gauge(
+        "backup_failing",
+        "1 while a backup task fails or objects are missing.",
+        float(bool(state.error)) if state else None,
     )

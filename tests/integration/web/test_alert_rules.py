@@ -11,6 +11,7 @@ import pytest
 from tests.unit.web import given
 from tests.unit.web.given import A, B, C
 
+from primacy.backup.state import BackupState
 from primacy.cluster.view import StoreView
 from primacy.engines.api import Replication, ServerState
 from primacy.model import Member
@@ -78,6 +79,9 @@ def assert_firing(tmp_path, scrapes, expected):
 
 FAULTS = {  # The expected alerts, and the nodes' facts in minute n of the fault.
     "": lambda n: [node(A), node(B), node(C)],
+    "ArchiveBehind": lambda n: [node(A, backup=BackupState(current_at_s=0))],
+    "ArchiveGap": lambda n: [node(A, backup=BackupState(current_at_s=1e9, last_gap_s=60 * n))],
+    "BackupFails": lambda n: [node(A, backup=BackupState(current_at_s=1e9, error="no space"))],
     "AgentDown": lambda n: [],
     "NoPrimary": lambda n: [node(B), node(C)],
     "TwoPrimaries": lambda n: [node(A), node(B, page=given.OPEN)],

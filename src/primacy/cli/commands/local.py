@@ -3,11 +3,13 @@
 import os
 import shlex
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
+from primacy.cli.commands.local_backup import use_archive, warn_unless_archived
 from primacy.cli.commands.local_group import down_group, member_and_node, up_group
 from primacy.cli.format import complain, say, say_json
 from primacy.cli.options import (
@@ -25,7 +27,6 @@ from primacy.config import CONFIG_VARIABLE, DEFAULT_ENGINE, ENGINES, path_of
 from primacy.config.loader import LOCAL_DIRECTORY
 from primacy.daemon.links.engines import check_engine
 from primacy.errors import Rejected
-from primacy.local.backups import wait_for_archive
 from primacy.local.cluster import TIMEOUT_S, Cluster
 from primacy.local.engines import local_engine
 from primacy.local.external_store import check_store
@@ -136,9 +137,8 @@ def up(
 
 
 def _up_cluster(root: Path, options: ClusterOptions, *, timeout_s: float, as_json: bool) -> None:
-    processes = prepared(
-        root, options, partitions=False, progress=progress_printer(), warn=complain
-    )
+    fixed = replace(options, backup=None) if is_local(root) else options
+    processes = prepared(root, fixed, partitions=False, progress=progress_printer(), warn=complain)
     cluster = Cluster(processes, timeout_s=timeout_s, progress=progress_printer("waiting: "))
     lock = lock_directory(cluster.directory)  # A second `up` would start each agent twice.
     stopped = [name for name in processes.nodes if not processes.is_agent_alive(name)]
@@ -153,7 +153,8 @@ def _up_cluster(root: Path, options: ClusterOptions, *, timeout_s: float, as_jso
     finally:
         os.close(lock)
     cluster.resize(options.nodes)
-    _wait_for_archive(cluster, timeout_s)
+    use_archive(cluster, options.backup)
+    warn_unless_archived(cluster, timeout_s)
     if as_json:
         say_json(cluster.describe())
     else:
@@ -206,7 +207,7 @@ def _down_cluster(root: Path, node: str | None, *, kill: bool, as_json: bool) ->
             )
         (cluster.kill if kill else cluster.stop)(node)
     elif running and not kill:
-        _wait_for_archive(cluster, cluster.config.backup.log_every_s + ARCHIVE_WITHIN_S)
+        warn_unless_archived(cluster, cluster.config.backup.log_every_s + ARCHIVE_WITHIN_S)
         run_to_end(processes.shut_down(running))
     if node is None or not any(map(processes.all_of, processes.nodes)):
         cluster.close()
@@ -216,12 +217,6 @@ def _down_cluster(root: Path, node: str | None, *, kill: bool, as_json: bool) ->
         say(f"{'Killed' if kill else 'Stopped'} {', '.join(running)}. The data is kept.")
     else:
         say(f"{'The cluster' if node is None else f'Node {node}'} is not running.")
-
-
-def _wait_for_archive(cluster: Cluster, timeout_s: float) -> None:
-    waiting = wait_for_archive(cluster.config, timeout_s, progress_printer("waiting: "))
-    if reason := run_to_end(waiting):
-        complain(f"warning: the newest writes are not backed up: {reason}")
 
 
 def _directory(given: Path | None) -> Path:

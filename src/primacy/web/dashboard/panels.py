@@ -11,6 +11,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from primacy.backup.state import read_state
 from primacy.cluster.control.requests import ControlContext
 from primacy.coordination.api import KeyValue, Store
 from primacy.coordination.jobs import RECORDS_PREFIX, Job
@@ -19,6 +20,7 @@ from primacy.errors import NotFound
 from primacy.multiprimary.status import site_status
 
 ROWS_MAX = 200
+ARCHIVE_LATE_S = 120
 VALUE_BYTES_MAX = 200
 
 Tone = Literal["ok", "warn", "bad", "info", "neutral"]
@@ -151,9 +153,34 @@ async def shards(context: ControlContext) -> list[Table]:
     ]
 
 
+async def backups(context: ControlContext) -> list[Table]:
+    rows: list[list[Cell]] = []
+    if state := await read_state(context.store):
+        lag_s = state.lag_s(context.clock.wall_s())
+        is_late = lag_s > ARCHIVE_LATE_S
+        health = Badge("behind", "warn") if is_late else Badge("archiving", "ok")
+        times = {
+            "Recoverable from": state.recoverable_from_s,
+            "Recoverable to": state.recoverable_to_s,
+            "Last base backup": state.last_backup_s,
+            "Last verification": state.last_verified_s,
+        }
+        rows = [
+            ["Archive", state.url],
+            ["State", Badge("failing", "bad") if state.error else health],
+        ]
+        rows += [["Error", state.error]] if state.error else []
+        rows += [[name, Time(at_s) if at_s else "none"] for name, at_s in times.items()]
+        rows += [["Archive lag", f"{lag_s:.0f} s"], ["Base backups", str(state.backups)]]
+        rows += [["Size", f"{state.stored_bytes / 1e6:,.1f} MB"]]
+    empty = "Backups are off. Set backup.url, or run `primacy up --backup URL`."
+    return [Table(title="Backups", columns=("Item", "Value"), rows=rows, empty=empty)]
+
+
 PANELS = (
     Panel("locks", "Locks", locks),
     Panel("jobs", "Jobs", jobs),
     Panel("links", "Links", links),
     Panel("shards", "Shards", shards),
+    Panel("backups", "Backups", backups),
 )

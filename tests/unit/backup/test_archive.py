@@ -1,0 +1,208 @@
+"""The archive on a directory, with an engine whose log has one byte for each position."""
+
+import io
+import random
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from primacy.backup import retention
+from primacy.backup.archive import Archive, check_owner, create_label, read_label
+from primacy.backup.envelope import FRAME_BYTES, Envelope
+from primacy.backup.location import parse_location
+from primacy.backup.restoring import check_position, plan_restore, read_chunks
+from primacy.backup.storage import Storage
+from primacy.backup.writing import LogArchiver, upload_base
+from primacy.engines.archiving import BaseInfo, LogPoint, LogPurged, Target
+from primacy.errors import Conflict, Corrupt, Rejected
+from primacy.model import Position
+
+START_S = 6000
+
+
+def ignore(_):
+    pass
+
+
+class Primary:
+    """`log` has the epoch of each record. Record n commits at START_S + n."""
+
+    def __init__(self, archive, epoch=1, log=(), claim=""):
+        self.archive, self.epoch, self.log, self.purged = archive, epoch, [*log, epoch], 0
+        self.archiver = LogArchiver(archive, self, self.end, claim)
+
+    @property
+    def end(self):
+        return Position(self.epoch, len(self.log))
+
+    def epoch_ends(self):
+        return {epoch: n for n, epoch in enumerate(self.log, 1) if epoch != self.epoch}
+
+    def read_log(self, after, until, out):
+        if after.sequence < self.purged:
+            raise LogPurged("purged", hint="")
+        out.write(bytes(self.log[after.sequence : until.sequence]))
+        return LogPoint(until, START_S + until.sequence)
+
+    def write_base(self, out, scratch):
+        out.write(bytes(self.log))
+        return BaseInfo(self.end)
+
+    def write(self, *counts):
+        for count in counts:
+            self.log += [self.epoch] * count
+            self.archiver.step(self.end)
+            self.archiver.save_head()
+
+    def backup(self):
+        clock = SimpleNamespace(wall_s=lambda: START_S + len(self.log))
+        base = upload_base(self.archive, self, "a", scratch=None, clock=clock, progress=ignore)
+        self.archive.save(base)
+        return base
+
+
+def restored(archive, sequence=None, *, catalog=None, base=None):
+    plan = plan_restore(catalog or archive.catalog(), Target(sequence), base)
+    log = list(b"".join(archive.read(plan.base.part_names[0])))
+    for chunk in read_chunks(archive, plan.logs, len(log), ignore):
+        log += chunk.data.read()[len(log) - chunk.after.sequence :]
+    return log[:sequence]
+
+
+@pytest.fixture
+def archive(tmp_path, monkeypatch):
+    monkeypatch.setattr("os.fsync", ignore)
+    storage = Storage(parse_location(str(tmp_path)), {})
+    create_label(storage, "", "shop", "sqlite", "first")
+    return Archive(storage)
+
+
+@pytest.fixture
+def primary(archive):
+    made = Primary(archive)
+    made.backup()
+    made.write(3, 3, 3)
+    return made
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_restores_follow_the_newest_history_whatever_deposed_primaries_do(archive, primary, seed):
+    chance, primaries = random.Random(seed), [primary]
+    for _ in range(40):
+        actor = chance.choice(primaries[-3:])
+        match chance.randrange(7):
+            case 0:
+                kept = actor.log[: max(1, len(actor.log) - chance.randrange(6))]
+                primaries.append(Primary(archive, len(primaries) + 1, kept))
+            case 1:
+                actor.backup()
+            case 2:
+                retention.merge_logs(archive, archive.catalog(), time.time())
+            case 3:
+                retention.prune(archive, archive.catalog(), 0, time.time() + 100)
+            case _:
+                actor.write(chance.randint(1, 4))
+    primaries[-1].write(1)
+    log, catalog = primaries[-1].log, archive.catalog()
+    assert (len(catalog.ranges), catalog.problems) == (1, [])
+    for base in catalog.bases:
+        assert restored(archive, catalog=catalog, base=base.id) == log
+    for sequence in range(1, len(log)):
+        assert restored(archive, sequence, catalog=catalog) == log[:sequence]
+
+
+def test_base_backup_counts_only_when_acknowledged_and_not_discarded(archive, primary):
+    primary.log.append(1)
+    base = primary.backup()
+    assert base not in archive.catalog().bases
+    primary.write(0)
+    assert base in archive.catalog().bases
+    Primary(archive, 2, primary.log[:-1]).write(5)
+    assert base not in archive.catalog().bases
+    with pytest.raises(Rejected, match="discarded"):
+        check_position(archive.catalog(), base.info.position)
+
+
+def test_other_clusters_and_older_epochs_are_refused(archive, primary):
+    create_label(archive.storage, "", "shop", "sqlite", "second")
+    with pytest.raises(Rejected, match="another cluster"):
+        check_owner(read_label(archive.storage), "second", "")
+    Primary(archive, 2, primary.log)
+    for epoch, claim in [(1, ""), (2, "a copy")]:
+        with pytest.raises(Conflict, match="taken over"):
+            Primary(archive, epoch, primary.log, claim)
+
+
+def test_every_missing_or_damaged_object_is_named(archive, primary, tmp_path):
+    for name in archive.storage.list().keys() - {"archive.json"}:
+        data = (tmp_path / name).read_bytes()
+        (tmp_path / name).write_bytes(data[:-25] + bytes([data[-25] ^ 1]) + data[-24:])
+        with pytest.raises(Rejected, match=name):
+            restored(archive)
+        (tmp_path / name).unlink()
+        with pytest.raises(Rejected, match=name.split("/")[0] + "/"):
+            restored(archive)
+        (tmp_path / name).write_bytes(data)
+    assert restored(archive) == primary.log
+
+
+@pytest.mark.parametrize("target", [Target(0), Target(11), Target(None, 1), Target(None, 6010.1)])
+def test_target_outside_the_range_is_refused(archive, primary, target):
+    with pytest.raises(Rejected, match=r"target is (before|after).*1/1\).*1/10\)"):
+        plan_restore(archive.catalog(), target)
+
+
+def test_purged_log_splits_the_range(archive, primary):
+    primary.purged = 12
+    primary.write(5, 1)
+    with pytest.raises(Corrupt, match="1/10 to 1/15 was purged"):
+        restored(archive)
+    primary.backup()
+    primary.write(2)
+    catalog = archive.catalog()
+    assert [(each.base.sequence, each.last.sequence) for each in catalog.ranges] == [
+        (1, 10),
+        (16, 18),
+    ]
+    assert not catalog.problems
+
+
+def test_pruning_keeps_every_point_after_the_cutoff(archive, primary, tmp_path):
+    (tmp_path / "base/notes.txt").touch()
+    for _ in range(3):
+        primary.backup()
+        primary.write(2, 2)
+    for cutoff in range(1, len(primary.log) + 1):
+        retention.prune(archive, archive.catalog(), START_S + cutoff, time.time() + 1e6)
+        assert restored(archive, cutoff) == primary.log[:cutoff]
+    assert [len(archive.storage.list(each)) for each in ("base/", "log/")] == [3, 3]
+
+
+def test_pruning_keeps_the_older_backup_if_the_newer_is_damaged(archive, primary, tmp_path):
+    (tmp_path / primary.backup().part_names[0]).write_bytes(b"x")
+    with pytest.raises(Corrupt):
+        retention.prune(archive, archive.catalog(), time.time(), time.time())
+    assert restored(archive, 9) == [1] * 9
+
+
+def test_restore_survives_a_concurrent_merge(archive, primary):
+    listed = archive.catalog()
+    retention.merge_logs(archive, listed, time.time())
+    retention.prune(archive, archive.catalog(), 0, time.time() + 100)
+    assert len(archive.storage.list("log/")) == 1
+    assert restored(archive, catalog=listed) == primary.log
+
+
+@pytest.mark.parametrize("passphrase", ["", "sixteen-characters"])
+def test_envelope_detects_every_change(passphrase):
+    envelope, large = Envelope("id", passphrase), random.Random(1).randbytes(2 * FRAME_BYTES + 1)
+    encoded = b"".join(envelope.encode("x", [large]))
+    assert b"".join(envelope.decode("x", io.BytesIO(encoded))) == large
+    assert (large[:64] in encoded) != bool(passphrase)
+    data = b"".join(envelope.encode("x", [b"one", b"two"]))
+    changed = [data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in range(len(data))]
+    changed += [data[:at] for at in range(len(data))] + [data + b"\0"]
+    for name, each in [("y", data), *(("x", each) for each in changed)]:
+        with pytest.raises(Corrupt):
+            list(envelope.decode(name, io.BytesIO(each)))
