@@ -371,10 +371,12 @@ def _owed_to(peers: Collection[NodeId], restored: Restored) -> dict[NodeId, tupl
 
 def _was_admitted(node: NodeId, restored: Restored) -> bool:
     """A member that has its own incarnation noted was admitted; so was, for disks of hand-made
-    histories, one that has a term or a log: neither is touched before the admission."""
+    histories, one that has a term or a log: neither is touched before the admission. The snapshot
+    of term 0 with which every blank disk of a restored cluster starts admits nothing."""
     return (
         node in restored.hard.incarnations
         or restored.hard.term > 0
         or bool(restored.entries)
-        or restored.snapshot.index > 0
+        or restored.snapshot.term > 0
+        or restored.membership is not None
     )

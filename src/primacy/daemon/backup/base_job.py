@@ -81,6 +81,9 @@ async def _take(config: Config, store: Store, node: NodeId | None, run: JobRun) 
     await run.save(attempts=run.job.data.get("attempts", 0) + 1)
     archive = await own_archive(config, store)
     state = await wait_for_state(config, store, lambda state: state.archived is not None)
+    if state.error:  # The archiver may have to restart from a later position.
+        stale_s = state.current_at_s
+        state = await wait_for_state(config, store, lambda new: new.current_at_s != stale_s)
     deadline_s = _CLOCK.now_s() + STALL_MAX_S
     # A copy from before the start of the archived log could not be rolled forward.
     while state.archived and (await node_statuses(store))[node].applied < state.archived:

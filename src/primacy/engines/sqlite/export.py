@@ -24,6 +24,7 @@ from primacy.errors import Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.runtime.files import sync_directory
 from primacy.runtime.threads import to_its_end
+from primacy.sqlwire import shards
 
 
 async def export_database(
@@ -61,17 +62,18 @@ def check_target(target: Path, *, may_replace: bool) -> None:
             )
 
 
-def make_plain(path: Path, *, keep_site: bool = False) -> None:
+def make_plain(path: Path, *, keep_site: bool = False, keep_shard: bool = False) -> None:
     """Remove primacy's tables from a copy and take it out of WAL mode, durably.
 
-    `keep_site` keeps those that the copy needs in order to join linked sites.
+    `keep_site` keeps those that the copy needs in order to join linked sites, and `keep_shard`
+    those that it needs in order to serve as a shard.
     """
     own = f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{OWN}*'"
     try:
         with closing(open_copy(path)) as copy:
             copy.pragma("secure_delete", "on")
             for (name,) in list(copy.execute(own)):
-                if not (keep_site and name.startswith(SITE)):
+                if not name.startswith((SITE,) * keep_site + (shards.PREFIX,) * keep_shard):
                     copy.execute(f"DROP TABLE {quoted(name)}")
     except apsw.Error as error:
         raise Unavailable(f"the copy cannot be written: {error}", hint="Check the disk.") from error

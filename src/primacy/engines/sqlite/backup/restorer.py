@@ -75,7 +75,7 @@ class SqliteRestorer:
             what = f"the log after {reached.position} cannot be replayed: {reason}"
             raise Corrupt(what, hint=_HINT) from error
         report("syncing the file")
-        make_plain(output, keep_site=True)
+        make_plain(output, keep_site=True, keep_shard=True)
         return reached
 
     def check(self, output: Path, report: Report) -> str:

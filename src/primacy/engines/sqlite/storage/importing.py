@@ -26,6 +26,7 @@ from primacy.engines.sqlite.storage.prepare import check_program
 from primacy.engines.sqlite.storage.recorder import AUTOMERGE_ROWID
 from primacy.errors import Rejected
 from primacy.runtime.files import sync_file
+from primacy.sqlwire import shards
 
 STEP_PAGES = 4096
 
@@ -84,7 +85,7 @@ def _problems(copy: apsw.Connection, rules: Authorizer, report: Report) -> Itera
     is_from_cluster = any(copy.table_exists("main", each) for each in (schema.LOCAL, schema.SITE))
     for kind, name, root_page in objects:
         if name.lower().startswith(schema.OWN):
-            if not is_from_cluster:
+            if not is_from_cluster and not name.startswith(shards.PREFIX):
                 yield f"{kind} {name}: names that begin with {schema.OWN} are reserved"
         elif kind == "table":
             report(f"checking table {name}")
