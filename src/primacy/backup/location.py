@@ -1,6 +1,7 @@
 """Parses the URL of an archive. It is cheap to import, for the configuration's checks."""
 
 import os
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -15,6 +16,8 @@ OPTIONS = {
 }
 """The query parameters of each scheme. None of them is a secret."""
 ALIASES = {"gcs": "gs", "azure": "az"}
+
+_ENDPOINT = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?(/[\w./~-]*)?", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,9 +57,10 @@ def parse_location(url: str, directory: Path = Path()) -> Location:
             f" {scheme}://: {', '.join(OPTIONS[scheme]) or 'none'})",
             hint="Put credentials in the environment or in backup.credentials_file.",
         )
-    if not options.get("endpoint", "https://").startswith(("http://", "https://")):
-        raise _invalid("has an endpoint that does not start with https:// or http://")
-    if not parts.netloc.translate(dict.fromkeys(b"-._")).isalnum() or " " in parts.query:
+    if "endpoint" in options and not _ENDPOINT.fullmatch(options["endpoint"]):
+        raise _invalid("has an endpoint that is not of the form https://HOST:PORT")
+    names = [parts.netloc, *(value for key, value in options.items() if key != "endpoint")]
+    if not all(re.fullmatch(r"[\w.-]+", each, re.ASCII) for each in names):
         raise _invalid("has an invalid bucket name or parameter; a server goes in ?endpoint=")
     return Location(url, scheme, parts.netloc, path.strip("/"), options)
 

@@ -53,7 +53,7 @@ class Storage:
                 (self._root / name).stat()
 
     def list(self, prefix: str = "") -> dict[str, Stored]:
-        with self._errors(prefix):
+        with self._errors(""):
             return {
                 each["path"]: Stored(each["size"], each["last_modified"].timestamp())
                 for page in obstore.list(self._store(), prefix or None, chunk_size=1000)
@@ -75,7 +75,7 @@ class Storage:
         is_large = file.seek(0, 2) > MEMORY_BYTES
         file.seek(0)
         data = iter(lambda: file.read(1 << 20), b"") if is_large else file.read()
-        with self._errors(name), suppress(AlreadyExistsError):
+        with self._errors(""), suppress(AlreadyExistsError):
             store = self._store()
             options: dict[str, Any] = {"use_multipart": is_large, "max_concurrency": 2}
             if self._root is None:
@@ -107,13 +107,20 @@ class Storage:
             yield
         except FileNotFoundError as error:
             raise NotFound(
-                f"{name or 'the directory'} is missing from the archive {self.url}",
-                hint="Check that the directory or bucket exists and that nothing was deleted.",
+                f"{name or 'the directory or bucket'} of the archive {self.url} is missing",
+                hint="Check the URL, and that nothing was deleted.",
             ) from error
         except (BaseError, OSError, ValueError) as error:
             raise Unavailable(
                 f"the archive {self.url} cannot be used: {_summary(error)}",
                 hint="Check the storage, its free space and the credentials.",
+            ) from error
+        except BaseException as error:
+            if type(error).__name__ != "PanicException":  # obstore does not export this class.
+                raise
+            raise Unavailable(
+                f"no valid request can be made for the archive {self.url}",
+                hint="Check the endpoint and the credentials for typing errors.",
             ) from error
 
 

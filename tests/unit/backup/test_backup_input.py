@@ -34,6 +34,7 @@ TIMES = {
     "-1h30m": "02T13:30:00",
 }
 URLS = ["s3://k:hush@b/p", "s3://b?secret_access_key=hush", "s3:/b", "ftp://b", "s3://h:9/b", " "]
+URLS += ["s3://b?endpoint=http://", "s3://b?endpoint=h:9000", "s3://b?region=a%20b"]
 
 
 @pytest.fixture(autouse=True)
