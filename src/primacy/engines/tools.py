@@ -7,6 +7,7 @@ import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +22,7 @@ DIRECTORY = "\0directory"
 """An argument that is replaced by a short path to the working directory. The path also works for a
 user who cannot enter that directory's parents."""
 OUTPUT_BYTES_MAX = 64 << 10
+SYNC_THREADS = 16
 _PR_SET_PDEATHSIG = 1
 
 
@@ -107,7 +109,8 @@ def run_tool(
 
 
 def sync_tree(root: Path) -> None:
-    for folder, _, names in os.walk(root):
-        for name in names:
-            sync_file(Path(folder, name))
-        sync_directory(Path(folder))
+    """Make a directory durable. Concurrent syncs share the file system's journal commits."""
+    with ThreadPoolExecutor(SYNC_THREADS) as pool:
+        for folder, _, names in os.walk(root):
+            list(pool.map(sync_file, (Path(folder, name) for name in names)))
+            sync_directory(Path(folder))

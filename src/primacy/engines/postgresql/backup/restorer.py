@@ -33,7 +33,6 @@ _OPTIONS = (
     "--fsync=off",  # The directory is synced once, at the end.
     "--hot-standby=off",
     "--log-min-messages=warning",
-    "--max-locks-per-transaction=1024",
     "--shared-buffers=32MB",
     "--statement-timeout=0",
 )
