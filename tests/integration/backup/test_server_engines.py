@@ -1,0 +1,264 @@
+"""Backups and point-in-time recovery on real PostgreSQL, MariaDB and MySQL clusters."""
+
+import io
+import json
+import os
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from datetime import UTC, datetime
+from itertools import repeat, takewhile
+from urllib.parse import urlsplit
+
+import psycopg
+import pymysql
+import pytest
+from tests import servers
+from tests.integration.postgresql.conftest import eventually
+
+import primacy
+from primacy.daemon.backup.engines import backup_adapter
+from primacy.engines.archiving import Chunk, LogPurged, Target
+from primacy.errors import Corrupt
+from primacy.local.engines.postgresql import superuser
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.servers,
+    pytest.mark.filterwarnings("ignore:.*not taken over"),
+]
+ENGINES = ("postgresql", "mariadb", "mysql")
+NEWEST = ("postgresql-18", "mysql-newest")
+
+
+@pytest.fixture(params=ENGINES)
+def engine(request, monkeypatch):
+    monkeypatch.setenv("PATH", str(servers.directory(request.param) / "bin"), prepend=os.pathsep)
+    return request.param.partition("-")[0]
+
+
+def start(engine, variables=None, **options):
+    section = {"settings": variables or {}}
+    if engine == "mysql":
+        section["user"] = "nobody"
+        section["settings"] |= {"innodb_redo_log_capacity": "8M", "performance_schema": "OFF"}
+    settings = {"cluster": {"lease_ttl_s": 8.0}, "router": {"hold_s": 60.0}, engine: section}
+    return primacy.local_cluster(
+        engine=engine, settings=settings, partitions=False, timeout_s=240, **options
+    )
+
+
+def execute(connection, statements):
+    cursor = connection.cursor()
+    for statement in statements:
+        cursor.execute(statement)
+    return [row[0] for row in cursor.fetchall()] if cursor.description else []
+
+
+def sql(cluster, *statements):
+    """Run statements as the application, and return the first column of the last result."""
+    url = urlsplit(cluster.url)
+    login = {"host": url.hostname, "port": url.port, "user": url.username, "password": url.password}
+    connect = psycopg.connect if url.scheme == "postgresql" else pymysql.connect
+    database = {"dbname" if url.scheme == "postgresql" else "database": "app"}
+    with closing(connect(**login, **database, autocommit=True)) as connection:
+        return execute(connection, statements)
+
+
+def superuser_session(cluster):
+    if cluster.config.cluster.engine == "postgresql":
+        return superuser(cluster.config, cluster.primary, "app")
+    socket = cluster.config.state_dir(cluster.primary) / "run/db.sock"
+    return pymysql.connect(unix_socket=str(socket), database="app", autocommit=True)
+
+
+def admin(cluster, *statements):
+    with superuser_session(cluster) as connection:
+        execute(connection, statements)
+
+
+def cli(*arguments):
+    argv = [sys.executable, "-m", "primacy.cli.main", *map(str, arguments), "--json"]
+    done = subprocess.run(argv, text=True, capture_output=True, check=False, timeout=600)
+    assert done.stdout.startswith("{"), done.stderr
+    return json.loads(done.stdout)
+
+
+def first_backup(archive):
+    eventually(lambda: any(archive.glob("base/*.manifest")))
+    return cli("backup", "list", archive)["backups"][0]
+
+
+def find(archive, text):
+    return eventually(lambda: cli("backup", "find", text, archive)["matches"])[-1]
+
+
+def test_restore_to_just_before_a_drop_after_a_failover(engine, tmp_path):
+    archive, output = tmp_path / "archive", tmp_path / "restored"
+    with start(engine, backup=archive) as cluster:
+        sql(cluster, "CREATE TABLE orders (id int PRIMARY KEY)", "INSERT INTO orders VALUES (1)")
+        first_backup(archive)
+        sql(cluster, "INSERT INTO orders VALUES (2), (3)")
+        cluster.kill()
+        cluster.wait_until_ready()
+        sql(
+            cluster,
+            "DELETE FROM orders WHERE id = 2",
+            "INSERT INTO orders VALUES (4)",
+            "DROP TABLE orders",
+        )
+        before = find(archive, "drop table orders")["before"]
+    listed = cli("backup", "list", archive)
+    assert (len(listed["ranges"]), listed["gaps"]) == (1, [])
+    cli("restore", archive, "--to-position", before, "--output", output)
+    with start(engine, source=output, nodes=1) as restored:
+        sql(restored, "INSERT INTO orders VALUES (5)")
+        assert sql(restored, "SELECT id FROM orders ORDER BY id") == [1, 3, 4, 5]
+
+
+XA = [
+    "XA START 'x'",
+    "INSERT INTO kept VALUES (7)",
+    "XA END 'x'",
+    "XA PREPARE 'x'",
+    "XA COMMIT 'x'",
+]
+BINLOG_STATEMENTS = [
+    *XA,
+    "FLUSH LOCAL BINARY LOGS",
+    "CREATE TABLE large AS SELECT REPEAT('x', 20000000) AS body",
+    "CREATE USER reader IDENTIFIED BY 'hidden-password'",
+    "CREATE EVENT is_on ON SCHEDULE EVERY 1 DAY DO DELETE FROM large",
+    "CREATE EVENT is_off ON SCHEDULE EVERY 1 DAY DISABLE DO DELETE FROM kept",
+]
+UNUSUAL_STATEMENTS = {
+    "postgresql": [
+        *("BEGIN", "SAVEPOINT s", "INSERT INTO kept VALUES (7)", "CREATE TABLE prepared ()"),
+        *("PREPARE TRANSACTION 'x'", "COMMIT PREPARED 'x'", "SELECT pg_switch_wal()"),
+        "SELECT pg_logical_emit_message(true, 'large', repeat('x', 20000000))",
+        *("CHECKPOINT", "VACUUM FULL kept"),
+    ],
+    "mariadb": BINLOG_STATEMENTS,
+    "mysql": [
+        *BINLOG_STATEMENTS,
+        "SET gtid_next = 'AUTOMATIC:tag'",
+        "DROP TABLE large",
+        "FLUSH LOGS",
+    ],
+}
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("engine", ENGINES + NEWEST, indirect=True)
+def test_restore_to_a_time_from_a_backup_taken_under_load(engine, tmp_path):
+    archive, output, stop = tmp_path / "archive", tmp_path / "restored", threading.Event()
+    with start(engine, backup=archive, tls=True) as cluster, ThreadPoolExecutor() as pool:
+        sql(cluster, "CREATE TABLE counted (id serial)", "CREATE TABLE kept (id int)")
+        inserts = (
+            "INSERT INTO counted VALUES (DEFAULT)"
+            for _ in takewhile(lambda _: not stop.wait(0.01), repeat(0))
+        )
+        with superuser_session(cluster) as connection:
+            writing = pool.submit(execute, connection, inserts)
+            try:
+                assert (
+                    cli("backup", "create", "--config", cluster.config_path)["node"]
+                    in cluster.replicas
+                )
+            finally:
+                stop.set()
+                writing.result()
+        admin(cluster, "TRUNCATE kept", *UNUSUAL_STATEMENTS[engine])
+        assert find(archive, "truncate kept")["time"] <= find(archive, "insert into kept")["time"]
+        assert not cli("backup", "find", "hidden-password", archive)["matches"]
+        cluster.switchover()
+        sql(cluster, "UPDATE kept SET id = 8")
+        find(archive, "update kept")
+        count = sql(cluster, "INSERT INTO kept VALUES (9)", "SELECT count(*) FROM counted")
+        time.sleep(0.2)
+        moment = datetime.now(UTC).isoformat()
+        time.sleep(0.2)
+        sql(cluster, "DELETE FROM kept")
+        sql(cluster, "DROP TABLE counted")
+        find(archive, "drop table counted")
+    assert "table" in cli("backup", "verify", archive)["check"]
+    cli("restore", archive, "--to-time", moment, "--output", output)
+    with start(engine, source=output, backup=tmp_path / "second") as restored:
+        first_backup(tmp_path / "second")
+        restored.switchover()
+        assert sql(restored, "SELECT id FROM kept ORDER BY id") == [8, 9]
+        assert sql(restored, "SELECT count(*) FROM counted") == count
+        if engine != "postgresql":
+            enabled = "SELECT EVENT_NAME FROM information_schema.EVENTS WHERE STATUS = 'ENABLED'"
+            assert sql(restored, enabled) == ["is_on"]
+        sql(restored, "DROP TABLE kept")
+        find(tmp_path / "second", "drop table kept")
+    assert "table" in cli("backup", "verify", tmp_path / "second")["check"]
+
+
+def read_log(source, after):
+    until, out = source.acknowledged(), io.BytesIO()
+    return source.read_log(after, until, out).position, out.getvalue()
+
+
+@pytest.mark.soak
+def test_commit_that_waits_for_replicas_is_not_archived(engine):
+    with start(engine) as cluster, ThreadPoolExecutor() as pool:
+        source = backup_adapter(engine).backup_source(cluster.config, cluster.primary)
+        sql(cluster, "CREATE TABLE notes (body text)")
+        after, replicas = source.acknowledged(), cluster.replicas
+        with superuser_session(cluster) as connection:
+            beat = "SELECT * FROM primacy.heartbeat FOR UPDATE"
+            execute(connection, ["INSERT INTO notes VALUES ('confirmed')"])
+            # A waiting heartbeat could keep the next commit out of the binary log.
+            execute(connection, ["BEGIN"] if engine == "postgresql" else ["BEGIN", beat])
+            for node in replicas:
+                cluster.freeze(node)
+            try:
+                writing = pool.submit(
+                    execute, connection, ["INSERT INTO notes VALUES ('waiting')", "COMMIT"]
+                )
+                time.sleep(1)
+                _, data = read_log(source, after)
+                assert (b"confirmed" in data, b"waiting" in data) == (True, False)
+            finally:
+                cluster.heal()
+            writing.result()
+        assert b"waiting" in read_log(source, after)[1]
+
+
+@pytest.mark.soak
+def test_log_is_held_across_restarts_and_damage_stops_a_restore(engine, tmp_path):
+    variables, rotate = (
+        {"binlog_expire_logs_seconds": 1},
+        ["FLUSH LOCAL BINARY LOGS", "DO SLEEP(1)"],
+    )
+    if engine == "postgresql":
+        variables, rotate = {"wal_keep_size": 0}, ["SELECT pg_switch_wal()", "CHECKPOINT"]
+    with start(engine, variables, nodes=1) as cluster:
+        source = backup_adapter(engine).backup_source(cluster.config, cluster.primary)
+        source.hold_log(source.acknowledged())
+        base = io.BytesIO()
+        info = source.write_base(base, tmp_path)
+        sql(cluster, "CREATE TABLE notes (body text)", "INSERT INTO notes VALUES ('original')")
+        cluster.start(cluster.stop())
+        admin(cluster, *rotate * 3)
+        source.hold_log(info.position)
+        last, data = eventually(lambda: read_log(source, info.position))
+        assert b"original" in data
+
+        def release_and_read():
+            source.hold_log(source.acknowledged())
+            admin(cluster, *rotate)
+            read_log(source, info.position)
+
+        with pytest.raises(LogPurged):
+            eventually(release_and_read)
+    base.seek(0)
+    chunk = Chunk(info.position, last, io.BytesIO(data.replace(b"original", b"modified")))
+    restorer = backup_adapter(engine).restorer(None)
+    with pytest.raises(Corrupt, match=r"did not reach|replay stopped"):
+        restorer.restore(info, base, iter([chunk]), Target(), tmp_path / "restored", print)
