@@ -42,6 +42,8 @@ def engine(request, monkeypatch):
 
 def start(engine, variables=None, **options):
     section = {"settings": variables or {}}
+    if engine == "postgresql":
+        section["initdb_options"] = ["--wal-segsize=16"]
     if engine == "mysql":
         section["user"] = "nobody"
         section["settings"] |= {"innodb_redo_log_capacity": "8M", "performance_schema": "OFF"}
@@ -87,11 +89,6 @@ def cli(*arguments):
     return json.loads(done.stdout)
 
 
-def first_backup(archive):
-    eventually(lambda: any(archive.glob("base/*.manifest")))
-    return cli("backup", "list", archive)["backups"][0]
-
-
 def find(archive, text):
     return eventually(lambda: cli("backup", "find", text, archive)["matches"])[-1]
 
@@ -100,7 +97,6 @@ def test_restore_to_just_before_a_drop_after_a_failover(engine, tmp_path):
     archive, output = tmp_path / "archive", tmp_path / "restored"
     with start(engine, backup=archive) as cluster:
         sql(cluster, "CREATE TABLE orders (id int PRIMARY KEY)", "INSERT INTO orders VALUES (1)")
-        first_backup(archive)
         sql(cluster, "INSERT INTO orders VALUES (2), (3)")
         cluster.kill()
         cluster.wait_until_ready()
@@ -110,7 +106,8 @@ def test_restore_to_just_before_a_drop_after_a_failover(engine, tmp_path):
             "INSERT INTO orders VALUES (4)",
             "DROP TABLE orders",
         )
-        before = find(archive, "drop table orders")["before"]
+        cluster.wait_until_archived()
+    before = find(archive, "drop table orders")["before"]
     listed = cli("backup", "list", archive)
     assert (len(listed["ranges"]), listed["gaps"]) == (1, [])
     cli("restore", archive, "--to-position", before, "--output", output)
@@ -187,7 +184,6 @@ def test_restore_to_a_time_from_a_backup_taken_under_load(engine, tmp_path):
     assert "table" in cli("backup", "verify", archive)["check"]
     cli("restore", archive, "--to-time", moment, "--output", output)
     with start(engine, source=output, backup=tmp_path / "second") as restored:
-        first_backup(tmp_path / "second")
         restored.switchover()
         assert sql(restored, "SELECT id FROM kept ORDER BY id") == [8, 9]
         assert sql(restored, "SELECT count(*) FROM counted") == count

@@ -82,10 +82,9 @@ class MariaDbBackupSource:
     def read_log(self, after: Position, until: Position, out: IO[bytes]) -> LogPoint:
         with self._connect() as sql:
             status = self._log_status(sql)
-        if status.position_of(until.sequence) != until:
-            raise Unavailable(f"this server's log does not include {until}", hint="Try again.")
-        if status.position_of(after.sequence) != after:
-            raise LogPurged(f"{after} is not in this server's history", hint="Take a base backup.")
+        for each in (after, until):
+            if status.position_of(each.sequence) != each:
+                raise Unavailable(f"{each} is not in this server's history", hint="Try again.")
         epoch_ends = _epoch_ends(status).values()
         limit = min([until.sequence, *(end for end in epoch_ends if end > after.sequence)])
         last, time_s = self._reader.copy(after.sequence, limit, out, CHUNK_BYTES)
@@ -166,4 +165,6 @@ class MariaDbBackupSource:
 
 def _epoch_ends(status: Status) -> dict[Epoch, int]:
     epochs = sorted(status.epochs, key=lambda row: row.epoch)
+    if not epochs:
+        raise Unavailable("the table primacy.epochs is empty", hint="The agent will repair it.")
     return {row.epoch: following.sequence - 1 for row, following in pairwise(epochs)}

@@ -95,10 +95,9 @@ class PostgresBackupSource:
 
     def read_log(self, after: Position, until: Position, out: IO[bytes]) -> LogPoint:
         history, start = self._wal.history(), after.sequence
-        if history.position(until.sequence) != until:
-            raise Unavailable(f"this server's WAL does not include {until}", hint="Try again.")
-        if history.position(start) != after:
-            raise _purged(start)
+        for each in (after, until):
+            if history.position(each.sequence) != each:
+                raise Unavailable(f"{each} is not in this server's history", hint="Try again.")
         limit = min([until.sequence, *(lsn for _, lsn in history.starts if lsn > start)])
         end, size = start, CHUNK_BYTES
         while end < limit:  # One record can be larger than a chunk.
