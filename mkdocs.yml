@@ -89,4 +89,5 @@ nav:
       - formats/pull.md
       - formats/snapshot.md
       - formats/wal.md
+      - formats/server-backups.md
       - formats/wire.md
