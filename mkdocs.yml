@@ -39,6 +39,9 @@ nav:
       - guides/haproxy.md
       - guides/multi-primary.md
       - guides/cascading.md
+      - guides/purpose-replicas.md
+      - guides/regions.md
+      - guides/objectives.md
   - Engines:
       - engines/sqlite.md
       - engines/postgresql.md
@@ -49,6 +52,7 @@ nav:
       - guides/membership.md
       - guides/upgrading.md
       - guides/dashboard.md
+      - guides/doctor.md
       - guides/diverged.md
       - guides/unexpected-acknowledgers.md
       - runbooks/README.md

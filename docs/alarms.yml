@@ -61,7 +61,9 @@ groups:
           runbook: docs/runbooks/PrimacyReplicaBroken.md
       - alert: PrimacyReplicaLags
         expr: >-
-          primacy_replica_lag_transactions > 1000 or primacy_replica_heartbeat_age_seconds > 30
+          ((primacy_replica_lag_transactions > 1000 or primacy_replica_heartbeat_age_seconds > 30)
+          unless primacy_replica_delay_seconds)
+          or primacy_replica_heartbeat_age_seconds > primacy_replica_delay_seconds + 30
         for: 5m
         labels:
           severity: warning
@@ -181,6 +183,41 @@ groups:
         annotations:
           summary: "backups of {{ $labels.cluster }} fail or are overdue"
           runbook: docs/runbooks/PrimacyBackupFails.md
+      - alert: PrimacyRpoMissed
+        expr: >-
+          min by (cluster) (primacy_objective_met{objective="rpo"}) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "a failure of {{ $labels.cluster }} would lose more than rpo_s allows"
+          runbook: docs/runbooks/PrimacyRpoMissed.md
+      - alert: PrimacyRtoMissed
+        expr: >-
+          min by (cluster) (primacy_objective_met{objective="rto"}) == 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "an outage of {{ $labels.cluster }} lasted longer than rto_s"
+          runbook: docs/runbooks/PrimacyRtoMissed.md
+      - alert: PrimacyDoctorCritical
+        expr: >-
+          max by (cluster, check) (primacy_doctor_finding{status="critical", check!="objectives"}) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the doctor has a critical finding in {{ $labels.cluster }}"
+          runbook: docs/runbooks/PrimacyDoctorCritical.md
+      - alert: PrimacyDoctorWarning
+        expr: >-
+          max by (cluster, check) (primacy_doctor_finding{status="warning"}) == 1
+        for: 1h
+        labels:
+          severity: info
+        annotations:
+          summary: "the doctor has a warning for {{ $labels.cluster }}"
+          runbook: docs/runbooks/PrimacyDoctorWarning.md
       - alert: PrimacyPaused
         expr: >-
           max by (cluster) (primacy_paused) == 1

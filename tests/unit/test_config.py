@@ -81,14 +81,14 @@ WRONG_KEYS = {
         "router.hold_sec",
         "1: unknown key; did you mean hold_s?",
     ),
-    "unknown section": ("[extra]\nx = 1", "extra", "known here: api, cluster, durability"),
+    "unknown section": ("[extra]\nx = 1", "extra", "known here: api, backup, cluster"),
     "lease below the floor": (
         "lease_ttl_s = 0.5",
         "cluster.lease_ttl_s",
         "0.5: must be greater than or equal to 1",
     ),
     "lease that is no number": ('lease_ttl_s = "3"', "cluster.lease_ttl_s", "without quotes"),
-    "unknown profile": ('profile = "slow"', "cluster.profile", "'default' or 'fast'"),
+    "unknown profile": ('profile = "slow"', "cluster.profile", "'default', 'fast' or 'wan'"),
     "acks that the engine does not keep": (
         "[durability]\nacks = 2",
         "durability.acks",

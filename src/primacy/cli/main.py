@@ -46,6 +46,7 @@ SECTIONS = {
         "status": "status",
         "history": "history",
         "why": "history",
+        "doctor": "doctor",
         "report": "report",
         "jobs": "jobs",
         "log": "log",
@@ -54,6 +55,8 @@ SECTIONS = {
     "Operate": {
         "switchover": "requests",
         "failover": "requests",
+        "promote": "promote",
+        "drill": "drill",
         "pause": "requests",
         "resume": "requests",
         "restart": "restart",

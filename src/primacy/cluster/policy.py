@@ -30,7 +30,12 @@ class Policy:
     """Higher goes first among equally advanced nodes. Absent means 0."""
     never_promote: frozenset[NodeId] = frozenset()
     passive: frozenset[NodeId] = frozenset()
-    """Nodes kept out of the sync set: non-voters, and nodes that are joining or leaving."""
+    """Nodes kept out of the sync set: non-voters, purpose replicas, the disaster-recovery site, and
+    nodes that are joining or leaving."""
+    delayed: frozenset[NodeId] = frozenset()
+    """Passive nodes that apply the log late on purpose."""
+    ack_sites: Mapping[NodeId, str] = field(default_factory=dict)
+    """Each node's site if acknowledgements must come from outside the primary's, else empty."""
     upstreams: Mapping[NodeId, NodeId] = field(default_factory=dict)
     """Of the cascade: replica -> the replica from which it gets the log."""
     preferred: frozenset[NodeId] = frozenset()
@@ -73,6 +78,11 @@ class Policy:
             timeout_s=record.timeout_s,
             degrade_failover=record.degrade_failover,
         )
+
+    def led_by(self, primary: NodeId) -> "Policy":
+        """This policy, with the nodes that are too close to `primary` to acknowledge as passive."""
+        near = {node for node in self.ack_sites if shares_site(self.ack_sites, primary, node)}
+        return replace(self, passive=self.passive | near) if near else self
 
     @property
     def ack_nodes(self) -> tuple[NodeId, ...]:
@@ -133,6 +143,11 @@ class Policy:
         is_certain = phi >= CERTAIN_PHI
         patience_s = self.status_stale_after_s * (0.5 if is_certain else 2.0)
         return silent_s >= patience_s
+
+
+def shares_site(sites: Mapping[NodeId, str], one: NodeId, other: NodeId) -> bool:
+    """Whether these are two different nodes that `sites` puts in the same site."""
+    return one != other and one in sites and sites[one] == sites.get(other)
 
 
 AcksWord = Literal["quorum", "all"]

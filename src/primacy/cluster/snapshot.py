@@ -1,7 +1,9 @@
 """An immutable snapshot of the agent's state, for readers in other threads."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+from primacy.cluster.diagnostics import Finding
 from primacy.cluster.view import View
 from primacy.replication.records import HistoryRecord
 
@@ -22,6 +24,8 @@ class SnapshotSlot:
 
     def __init__(self) -> None:
         self.newest: AgentSnapshot | None = None
+        self.findings: Sequence[Finding] = ()
+        """The doctor's latest findings, on the primary."""
 
     def show(self, shown: AgentSnapshot) -> None:
         self.newest = shown

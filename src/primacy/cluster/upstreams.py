@@ -46,9 +46,11 @@ def upstream_of(view: View, policy: Policy, record: PrimaryRecord) -> Attachment
 def ack_nodes(view: View, policy: Policy) -> tuple[NodeId, ...]:
     """Whose acknowledgements may count now: those of the policy, and while too few of them can be
     heard, also those of the cascade."""
+    leading = view.store.primary
+    if leading is not None:
+        policy = policy.led_by(leading.node)
     if not policy.upstreams:
         return policy.ack_nodes
-    leading = view.store.primary
     able = [
         node
         for node in policy.ack_nodes

@@ -22,17 +22,21 @@ LEASE_FACTOR_MAX = 3.0
 """While the cluster rolls, old and new agents elect the store's leader together: a heartbeat of the
 slowest must fit into the election time-out of the quickest."""
 
+DELAY_IN_TWO_STEPS = (
+    'the node may hold the only replica of a recent write. First apply purpose = "analytics",'
+    " which takes it out of the sync set"
+)
 ABSENT = "(absent)"
 SETTINGS = ("mariadb.settings.", "mysql.settings.")
 
 TAKEN_OVER = re.compile(
     r"""cluster\.(profile|lease_ttl_s|failovers_before_back_off|preferred_site|return_to_preferred)
-    | durability\.\w+
+    | durability\.\w+ | cluster\.dr_site
     | tls\.(mode|extra_hosts) | cluster\.insecure | api\.token_file
     | router\.\w+
     | etcd\.enabled
     | backup\.\w+
-    | nodes\.[\w-]+\.(site|priority|never_promote|upstream)"""
+    | nodes\.[\w-]+\.(site|priority|never_promote|upstream|purpose|delay_s)"""
     + "".join(rf"|{each.section}\.({each.changeable_keys})" for each in ENGINE_KEYS.values()),
     re.VERBOSE,
 )
@@ -110,6 +114,11 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
         if each.key.startswith(SETTINGS) and _loads_code(each.key.split(".", 2)[2])
     ]
     found += _security_refusals(before, after)
+    found += [
+        Problem(f"nodes.{name}.delay_s", str(delay_s), DELAY_IN_TWO_STEPS)
+        for name, delay_s in after.delays_s.items()
+        if name in before.active_nodes and not allow_nodes
+    ]
     old_s, new_s = before.lease_ttl_s, after.lease_ttl_s
     if max(old_s, new_s) > LEASE_FACTOR_MAX * min(old_s, new_s):
         rule = f"from {old_s} s: the lease can change at most threefold at once. Use two steps"
@@ -147,7 +156,10 @@ def is_reload(changed: list[Changed]) -> bool:
 
 
 def needs_server_restart(changed: list[Changed]) -> bool:
-    return any(each.key == "tls.mode" or NEEDS_SERVER.fullmatch(each.key) for each in changed)
+    return any(
+        each.key == "tls.mode" or each.key.endswith(".delay_s") or NEEDS_SERVER.fullmatch(each.key)
+        for each in changed
+    )
 
 
 def _tree(config: Config) -> Mapping[str, object]:

@@ -10,13 +10,16 @@ from primacy.replication.pull.acks import AckOn
 
 
 class Durability(Section):
-    """When a write is acknowledged to the client."""
+    """When a write is acknowledged to the client, and the recovery objectives."""
 
     acks: Annotated[int, Field(ge=0)] | AcksWord = 1
     """Replicas that must have a write before it is acknowledged: a number, `quorum` (half of the
     data nodes, rounded down) or `all`."""
     ack_on: AckOn = "received"
     """Whether a replica acknowledges once a write is on its disk, or once readers can see it."""
+    ack_from: Literal["any", "other-site"] = "any"
+    """With `other-site`, only nodes outside the primary's site acknowledge, so that a write
+    survives the loss of that site."""
     on_timeout: Literal["block", "degrade"] = "block"
     """Without enough replicas, `block` waits and `degrade` switches to asynchronous replication."""
     timeout_s: Seconds = 10.0
@@ -26,3 +29,7 @@ class Durability(Section):
     reports the lost transactions."""
     wait_s: Annotated[float, Field(ge=0, le=3600)] = 3.0
     """With `acks = 0`, seconds to wait for a failed primary before promoting a replica."""
+    rpo_s: Annotated[float, Field(ge=0, le=604_800)] | None = None
+    """Recovery point objective: the seconds of acknowledged writes that a failure may lose."""
+    rto_s: Annotated[float, Field(gt=0, le=604_800)] | None = None
+    """Recovery time objective: the seconds for which a failure may interrupt writes."""

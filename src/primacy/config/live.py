@@ -39,6 +39,15 @@ class NodeMap(Mapping[NodeId, V]):
 
 
 def adopt_nodes(config: Config, newer: Config) -> None:
-    """Give `config` the nodes of `newer`, and the durability settings that depend on them."""
-    cluster = config.cluster.model_copy(update={"nodes_version": newer.cluster.nodes_version})
+    """Give `config` the nodes of `newer`, and the settings that depend on them."""
+    keys = {"nodes_version", "dr_site", "preferred_site", "return_to_preferred"}
+    cluster = config.cluster.model_copy(update=newer.cluster.model_dump(include=keys))
     vars(config).update(cluster=cluster, nodes=newer.nodes, durability=newer.durability)
+
+
+def adopt_sites(config: Config, newer: Config) -> None:
+    """Give the nodes of `config` their sites in `newer`, which routers use to choose replicas."""
+    vars(config)["nodes"] = {
+        name: node.model_copy(update={"site": newer.nodes.get(name, node).site})
+        for name, node in config.nodes.items()
+    }

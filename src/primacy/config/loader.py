@@ -130,7 +130,7 @@ def _problem(loc: tuple[int | str, ...], kind: str, message: str, value: object)
         case "int_type" | "float_type" | "bool_type" if isinstance(value, str):
             wanted = "true or false" if kind == "bool_type" else "a number"
             return Problem(key, _shown(value), f"must be {wanted}, without quotes")
-        case "string_pattern_mismatch" if place[-1] in ("site", "preferred_site"):
+        case "string_pattern_mismatch" if place[-1] in ("site", "preferred_site", "dr_site"):
             return Problem(key, _shown(value), "lower-case letters, digits, hyphens; at most 32")
         case "string_pattern_mismatch" if key in _NAME_RULES:
             return Problem(key, _shown(value), _NAME_RULES[key])
@@ -147,6 +147,8 @@ def _suggestion(place: list[str]) -> str:
     } | {"nodes": Node}
     section = sections.get(place[0]) if len(place) > 1 else None
     known = sorted(section.model_fields if section else sections)
+    if place[-1] in ("rpo_s", "rto_s", "objectives"):
+        return "; rpo_s and rto_s belong in [durability]"
     close = difflib.get_close_matches(place[-1], known, n=1)
     return f"; did you mean {close[0]}?" if close else f"; known here: {', '.join(known)}"
 

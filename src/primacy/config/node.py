@@ -25,6 +25,7 @@ PORT_OFFSETS = (
 )
 """The ports that count up from `base_port`. Deployments depend on the order: only append."""
 PORTS_PER_NODE = 16
+DELAY_MAX_S = 3 * 86_400
 
 
 class Node(Section):
@@ -37,7 +38,7 @@ class Node(Section):
     database: bool = True
     """Set to false for a witness, which votes but stores no data."""
     site: Annotated[str, Field(pattern=SITE)] = ""
-    """The node's location, such as a building or an availability zone."""
+    """The node's location, such as a zone or a region. Reads prefer the local site."""
     priority: Annotated[int, Field(ge=-1000, le=1000)] = 0
     """Among equally advanced replicas, the one with the highest priority is promoted."""
     never_promote: bool = False
@@ -47,7 +48,10 @@ class Node(Section):
     passive: bool = False
     """Set by `primacy node` while the node joins or leaves. It does not acknowledge writes."""
     purpose: Literal["", "backup", "analytics", "delayed"] = ""
-    """Reserves the replica for one job. It is not promoted and does not acknowledge writes."""
+    """Reserves the replica for one job. It is not promoted, does not acknowledge writes and gets no
+    connections from the read-only ports. Clients find it by this tag."""
+    delay_s: Annotated[int, Field(ge=0, le=DELAY_MAX_S)] = 0
+    """Apply each transaction this long after its commit. Implies the purpose `delayed`."""
     upstream: Annotated[str, Field(max_length=32)] = ""
     """For a cascading replica, the node to replicate from instead of the primary."""
     base_port: Annotated[int, Field(ge=1, le=65536 - PORTS_PER_NODE)] | None = None
@@ -79,7 +83,9 @@ class Node(Section):
     """This node's data directory. The default is its name under `cluster.state_dir`."""
 
     @model_validator(mode="after")
-    def _derive_ports(self) -> "Node":
+    def _derive_defaults(self) -> "Node":
+        if self.delay_s and not self.purpose:
+            self.__dict__["purpose"] = "delayed"
         if not self.voter or self.purpose:
             self.__dict__["never_promote"] = True
         if self.base_port is not None:

@@ -8,6 +8,7 @@ from primacy.cluster.policy import layout_note
 from primacy.config.engines import ENGINE_KEYS, ENGINES, ENGINES_PLANNED, foreign_doors
 from primacy.config.mysql import node_name_problems
 from primacy.config.problems import Problem
+from primacy.config.regions import region_problems
 from primacy.config.sections import NODES_MAX, Config
 from primacy.replication.topology import way_up
 
@@ -19,6 +20,7 @@ def cross_problems(config: Config) -> Iterator[Problem]:
     yield from _node_problems(config)
     yield from _setting_problems(config)
     yield from config.backup.problems(has_databases=bool(config.data_nodes))
+    yield from region_problems(config)
     yield from config.etcd.problems(has_external_store=bool(config.store.url))
 
 
@@ -44,6 +46,8 @@ def _engine_problems(config: Config) -> Iterator[Problem]:
         return
     why = engine.acks_problem(acks, replica_count=len(config.active_nodes) - 1)
     if why and config.data_nodes:
+        if uncounted := sorted(set(config.data_nodes) - set(config.active_nodes)):
+            why += f" (not counting {', '.join(uncounted)}, which cannot acknowledge)"
         yield Problem("durability.acks", repr(acks), why)
     if ack_on not in engine.ack_on:
         kept = " or ".join(sorted(engine.ack_on))

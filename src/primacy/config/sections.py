@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from primacy.cluster.policy import acks_of
 from primacy.config.backup import Backup
@@ -39,7 +39,7 @@ NODES_MAX = 9
 """Voters. Non-voting replicas count only towards `MEMBERS_MAX`."""
 MEMBERS_MAX = 32
 
-PROFILES: Mapping[str, float] = {"default": 3.0, "fast": 1.0}
+PROFILES: Mapping[str, float] = {"default": 3.0, "fast": 1.0, "wan": 9.0}
 """Profile -> lease_ttl_s."""
 
 
@@ -54,8 +54,9 @@ class Cluster(Section):
     consensus: Literal["raft", "paxos"] = "raft"
     """The algorithm of the embedded store, which cannot be changed later. With "paxos", nodes
     cannot be added, removed or replaced."""
-    profile: Literal["default", "fast"] = "default"
-    """Timing profile. It sets the primary's lease: 3 s for `default`, 1 s for `fast`."""
+    profile: Literal["default", "fast", "wan"] = "default"
+    """Timing profile. It sets the primary's lease: 3 s for `default`, 1 s for `fast` and 9 s for
+    `wan`, which also gives distant replicas more time and keeps reads within a site."""
     lease_ttl_s: Annotated[float, Field(ge=LEASE_TTL_FLOOR_S, le=LEASE_TTL_MAX_S)] | None = None
     """Lease duration, overriding the profile. A dead host is replaced after about this long."""
     state_dir: str = ""
@@ -67,6 +68,9 @@ class Cluster(Section):
     """Among equally advanced replicas, promote one in this site, regardless of priority."""
     return_to_preferred: bool = False
     """Switch over to the preferred site once the cluster has been stable for a minute."""
+    dr_site: Annotated[str, Field(pattern=SITE)] = ""
+    """The disaster-recovery site. Its nodes follow asynchronously and become primary only through
+    `primacy promote`."""
     insecure: bool = False
     """Allow listening on non-loopback addresses without TLS."""
     id: Annotated[str, Field(pattern=r"^[0-9a-f]{0,32}$")] = ""
@@ -160,8 +164,16 @@ class Config(Section):
     directory: Path = Field(default=Path(), exclude=True)
     """The directory of the configuration file, for relative paths. It is not a key."""
 
+    @model_validator(mode="after")
+    def _hold_back_dr_site(self) -> "Config":
+        for name in self.dr_nodes:
+            self.nodes[name] = self.nodes[name].model_copy(update={"never_promote": True})
+        return self
+
     @property
     def lease_ttl_s(self) -> float:
+        if self.cluster.profile == "wan" and self.cluster.lease_ttl_s is None:
+            return max(PROFILES["wan"], self.store.default_lease_s or 0.0)
         given = self.cluster.lease_ttl_s or self.store.default_lease_s
         return PROFILES[self.cluster.profile] if given is None else given
 
@@ -181,7 +193,32 @@ class Config(Section):
     @property
     def active_nodes(self) -> tuple[NodeId, ...]:
         """The data nodes that count for durability."""
-        return tuple(n for n in self.voters if self.nodes[n].acknowledges)
+        standby = self.dr_nodes
+        return tuple(n for n in self.voters if self.nodes[n].acknowledges and n not in standby)
+
+    @property
+    def candidates(self) -> tuple[NodeId, ...]:
+        """The nodes that a failover may promote."""
+        return tuple(name for name in self.active_nodes if not self.nodes[name].never_promote)
+
+    @property
+    def dr_nodes(self) -> tuple[NodeId, ...]:
+        """The nodes that `primacy promote` may promote."""
+        nodes, site = self.nodes, self.cluster.dr_site
+        return tuple(
+            n for n in self.data_nodes if site and nodes[n].site == site and not nodes[n].purpose
+        )
+
+    @property
+    def ack_sites(self) -> Mapping[NodeId, str]:
+        """Each data node's site if acknowledgements must come from another site, else empty."""
+        is_required = self.durability.ack_from == "other-site"
+        return {name: self.nodes[name].site for name in self.data_nodes if is_required}
+
+    @property
+    def delays_s(self) -> Mapping[NodeId, int]:
+        """The delay of each delayed replica."""
+        return {n: self.nodes[n].delay_s for n in self.data_nodes if self.nodes[n].delay_s}
 
     @property
     def acks(self) -> int:

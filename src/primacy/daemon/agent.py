@@ -27,6 +27,8 @@ from primacy.daemon.agent_wiring import agent_of, hooks_of, policy, store_server
 from primacy.daemon.backup import restored
 from primacy.daemon.components import Components, store_client
 from primacy.daemon.config_sync import ConfigSync
+from primacy.daemon.doctor.monitor import Monitor
+from primacy.daemon.drill.fault import serve_drills
 from primacy.daemon.external_store import announce, join
 from primacy.daemon.feature_sync import sync_feature_level
 from primacy.daemon.job_resumer import resume_jobs
@@ -81,6 +83,7 @@ def run_node(
     make_open_folder(run_dir)
     with pid_file(run_dir / "agent.pid"):
         loops.run(until_signal(lambda: _node(parts, life), life))
+        life.before_restart()
     _exit_if_removed(config, node)
     if life.is_leaving:
         loops.run(stop_services(config, node))
@@ -107,7 +110,8 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
         parts.node, counted, snapshots=window, clock=parts.clock, ttl_s=parts.config.lease_ttl_s
     )
     gate = FeatureGate(parts.config.state_dir(parts.node))
-    parts = replace(parts, events=causes)
+    monitor = Monitor(replace(parts, events=causes), window)
+    parts = replace(parts, events=monitor)
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
         store = await stack.enter_async_context(
             store_client(parts.config, parts.clock, near=parts.node)
@@ -123,6 +127,7 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
         tasks.create_task(sync_feature_level(parts, store, life.name), name="feature-level")
         tasks.create_task(resume_jobs(parts, store), name="jobs")
         tasks.create_task(_sync_security(parts, store), name="security")
+        tasks.create_task(monitor.run(store, gate), name="doctor")
         keeper = RouterSupervisor(parts)
         nodes.on_change.append(lambda: tasks.create_task(keeper.check_adopted()))
         tasks.create_task(keeper.run(), name="router-keeper")
@@ -139,6 +144,7 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
             tasks.create_task(hooks.run(), name="hooks")
             tasks.create_task(agent.run(), name="agent")
             tasks.create_task(publish_services(parts, store), name="registry")
+            tasks.create_task(serve_drills(parts, life, store), name="drills")
         else:
             tasks.create_task(_witness(parts, life, store), name="witness")
         if parts.config.api.enabled:

@@ -18,11 +18,22 @@ from primacy.daemon.adapter import EngineContext, adapter_for
 from primacy.daemon.components import Components, chance
 from primacy.model import NodeId
 
+WAN_POLICY = Policy(
+    data_nodes=(),
+    member_out_after_s=2.0,
+    join_lag_max=10_000,
+    handover_lag_max=2000,
+    handover_timeout_s=9.0,
+)
+"""The limits of the `wan` profile: a distant replica's reports are a few round trips old."""
+
 
 def policy(config: Config) -> Policy:
     """What the operator wants, resolved to numbers."""
     data_nodes = config.data_nodes
     engine, defaults = ENGINES[config.cluster.engine], Policy(data_nodes=data_nodes)
+    if config.cluster.profile == "wan":
+        defaults = WAN_POLICY
     return Policy(
         data_nodes=data_nodes,
         epoch_floor=config.cluster.epoch_floor,
@@ -40,6 +51,10 @@ def policy(config: Config) -> Policy:
         join_lag_max=engine.distance(defaults.join_lag_max),
         handover_lag_max=engine.distance(defaults.handover_lag_max),
         passive=frozenset(data_nodes) - frozenset(config.active_nodes),
+        member_out_after_s=defaults.member_out_after_s,
+        handover_timeout_s=defaults.handover_timeout_s,
+        delayed=frozenset(config.delays_s),
+        ack_sites=config.ack_sites,
         upstreams=config.upstreams,
         preferred=frozenset(config.preferred_nodes),
         return_to_preferred=config.cluster.return_to_preferred,

@@ -20,6 +20,7 @@ ATTEMPTS_PER_LEASE = 4
 """A member of the store that froze or was cut off must not use up a lease by its silence."""
 
 PLANNER_KEYS = {
+    "dr_site",
     "failovers_before_back_off",
     "never_promote",
     "preferred_site",
@@ -28,7 +29,7 @@ PLANNER_KEYS = {
     "site",
     "upstream",
 }
-"""Keys of a node or of the cluster that decide who leads, which a router reads in the store."""
+"""Keys of a node or of the cluster whose change needs no restart of the router."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +57,12 @@ def store_client(
     """Of an agent or a router on the host of `near`."""
     if config.store.url:
         return external_store(config)
+    attempt_s = config.lease_ttl_s / ATTEMPTS_PER_LEASE
     return StoreClient(
         NodeMap(config, lambda each: each.store),
         clock,
         chance(),
-        attempt_s=min(ATTEMPT_S, config.lease_ttl_s / ATTEMPTS_PER_LEASE),
+        attempt_s=attempt_s if config.cluster.profile == "wan" else min(ATTEMPT_S, attempt_s),
         near=near,
         cluster_id=config.cluster.id,
         tls=config.network(near).client_tls,
@@ -74,6 +76,9 @@ def route_policy(config: Config) -> RoutePolicy:
         lag_max_transactions=engine.distance(config.router.lag_max_transactions),
         lag_max_s=config.router.lag_max_s,
         ro_to_primary=config.router.ro_to_primary,
+        sites=NodeMap(config, lambda each: each.site),
+        purposes=NodeMap(config, lambda each: each.purpose),
+        are_sites_distant=config.cluster.profile == "wan",
     )
 
 

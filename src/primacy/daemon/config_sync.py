@@ -22,7 +22,7 @@ import msgspec
 from primacy.clock import Clock
 from primacy.config import Config, Problem, parse
 from primacy.config.changes import digest, is_moved, refusals
-from primacy.config.live import adopt_nodes
+from primacy.config.live import adopt_nodes, adopt_sites
 from primacy.config.loader import syntax_problem
 from primacy.coordination.api import Put, Store, Txn
 from primacy.errors import PrimacyError, Rejected
@@ -197,6 +197,8 @@ async def adopted_node_changes(
         ):
             adopt_nodes(config, newer)
             yield
+        elif newer is not None:
+            adopt_sites(config, newer)
         await clock.sleep(FILE_POLL_S)
 
 

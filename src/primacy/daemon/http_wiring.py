@@ -95,6 +95,8 @@ def node_of(parts: Components) -> Node:
         cluster=config.cluster.name,
         name=node,
         is_witness=is_witness,
+        placement=roster(config).placements[node],
+        objectives=roster(config).objectives,
         position_unit=ENGINES[config.cluster.engine].position_unit,
         lease_ttl_s=config.lease_ttl_s,
         status_stale_after_s=policy(config).status_stale_after_s,

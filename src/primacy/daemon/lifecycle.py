@@ -36,6 +36,7 @@ class ProcessLifecycle:
         self.is_to_begin_again = False
         self.is_leaving = False
         """The node was removed or moved, so its database and router must stop with the agent."""
+        self.before_restart: Callable[[], object] = lambda: None
         self._end: Callable[[], object] = lambda: None
         self._slow: asyncio.Task[None] | None = None
 

@@ -52,6 +52,10 @@ def _instances(parts: Components, view: RouterView, now_s: float) -> list[Instan
         node, question = config.node(name), Question(here=name, intent=Intent.RO)
         if name == parts.node:
             found.append(Instance("primary", node.host, node.rw_port))
+        elif node.purpose and (seen := view.nodes.get(name)) is not None:
+            is_current = now_s - seen.at_s <= route_policy(config).status_age_max_s
+            if is_current and seen.status.is_whole_replica:
+                found.append(Instance(f"replica-{node.purpose}", node.host, node.database_port))
         elif isinstance(route(question, view, route_policy(config), now_s=now_s), ToDatabase):
             found.append(Instance("replica", node.host, node.ro_port))
     return found

@@ -7,7 +7,8 @@ from urllib.parse import quote
 
 from primacy.clock import SystemClock
 from primacy.cluster.control.audit import audited
-from primacy.cluster.control.roster import Roster
+from primacy.cluster.control.objectives import Objectives
+from primacy.cluster.control.roster import Placement, Roster
 from primacy.config import ENGINES, Config
 from primacy.config.live import NodeMap
 from primacy.coordination.api import Store
@@ -31,6 +32,25 @@ def roster(config: Config) -> Roster:
         cascaded=frozenset({*config.upstreams, *set(config.data_nodes) - set(config.active_nodes)}),
         non_voters=frozenset(config.members) - frozenset(config.voters),
         durability=configured_durability(config),
+        placements={name: _placement(config, name) for name in config.members},
+        ack_sites=config.ack_sites,
+        objectives=Objectives(
+            rpo_s=config.durability.rpo_s,
+            rto_s=config.durability.rto_s,
+            replicas=config.candidates if len(config.candidates) > 1 else config.data_nodes,
+            dr_nodes=() if config.ack_sites else config.dr_nodes,
+        ),
+    )
+
+
+def _placement(config: Config, name: NodeId) -> Placement:
+    node = config.nodes[name]
+    return Placement(
+        site=node.site,
+        purpose=node.purpose,
+        delay_s=node.delay_s,
+        is_dr=name in config.dr_nodes,
+        address=str(node.database_door),
     )
 
 

@@ -27,7 +27,8 @@ from rich.table import Table
 from primacy.clock import SystemClock
 from primacy.config import PROFILES
 from primacy.demo.database import DemoDatabase, database_of
-from primacy.demo.faults.catalogue import DISK, NETWORK, FaultSchedule, programme
+from primacy.demo.faults import regions
+from primacy.demo.faults.catalogue import DISK, NETWORK, REGION, FaultSchedule, programme
 from primacy.demo.faults.context import FaultContext
 from primacy.demo.rounds import FaultResult, Rounds
 from primacy.demo.writers import WritersSpec
@@ -38,7 +39,7 @@ from primacy.local.network import LOOPBACK, CuttableNetwork, Loopback, Network
 from primacy.local.nodes import LocalCluster
 from primacy.local.observer import ClusterObserver
 from primacy.local.options import Settings, merged
-from primacy.local.relay_network import cuttable
+from primacy.local.relay_network import RelayNetwork, cuttable
 from primacy.model import NodeId
 
 NODES = ("a", "b", "c")
@@ -112,6 +113,7 @@ class Demo:
         """`chance` chooses the victims of a fault."""
         self._options = options
         self._plan = plan
+        self._has_regions = options.fault == REGION.name
         self._chance = chance
         self._clock = SystemClock()
         self._console = Console(stderr=options.is_json, highlight=False)
@@ -139,7 +141,10 @@ class Demo:
     def _network(self) -> Iterator[Network]:
         """One that can be cut where a fault cuts it; else all on loopback."""
         network: Network = Loopback()
-        if self._plan.needs(NETWORK) and self._options.store:
+        if self._has_regions:
+            network = self._cut = relay = RelayNetwork(list(regions.SITES), random.Random())
+            self._say("demo", regions.delay_links(relay))
+        elif self._plan.needs(NETWORK) and self._options.store:
             network = self._cut = StoreRelayNetwork(NODES, self._options.store)
         elif self._plan.needs(NETWORK):
             network, said = cuttable(NODES, random.Random(), is_relayed=self._options.is_relayed)
@@ -155,7 +160,7 @@ class Demo:
         cluster = LocalCluster(
             root,
             clock=self._clock,
-            names=NODES,
+            names=list(regions.SITES) if self._has_regions else NODES,
             settings=self._settings(is_beyond_loopback=network.clients_host != LOOPBACK),
             network=network,
         )
@@ -176,6 +181,7 @@ class Demo:
             "name": "demo",
             "engine": self._options.engine,
             "consensus": self._options.consensus,
+            "profile": self._options.profile,
             "lease_ttl_s": PROFILES[self._options.profile],
             "failovers_before_back_off": 10_000,  # Failovers are caused on purpose here.
             "insecure": is_beyond_loopback,  # The network exists only inside this machine.
@@ -186,6 +192,7 @@ class Demo:
         return merged(
             {"store": {"url": self._options.store}} if self._options.store else {},
             {"cluster": cluster, "durability": {"acks": self._options.acks}},
+            regions.SETTINGS if self._has_regions else {},
             tomllib.loads(database_of(self._options.engine).settings),
         )
 
@@ -205,7 +212,7 @@ class Demo:
     # ---- the play
 
     async def _play(self, cluster: LocalCluster, disk: SmallDisk | None) -> bool:
-        self._say("demo", f"starting three nodes in {cluster.root}")
+        self._say("demo", f"starting {len(cluster.nodes)} nodes in {cluster.root}")
         scene = ClusterObserver(cluster, clock=self._clock, say=self._say_observed)
         database = database_of(self._options.engine)(cluster)
         cluster.start_all()
@@ -217,7 +224,7 @@ class Demo:
                 cluster.check_agents()
                 return not scene.ailments()
 
-            await scene.wait_until(is_ready, "a primary and two replicas", READY_WITHIN_S)
+            await scene.wait_until(is_ready, "a primary and its replicas", READY_WITHIN_S)
             stage = FaultContext(
                 cluster=cluster,
                 scene=scene,

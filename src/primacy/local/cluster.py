@@ -19,6 +19,7 @@ from primacy.cluster.view import StoreView
 from primacy.config import Config, load
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.store_access import roster, store_of, store_url
+from primacy.daemon.tags import tag_url, tags
 from primacy.errors import Conflict, NotFound, OutcomeUnknown, Rejected, Unavailable
 from primacy.local.backups import wait_for_archive
 from primacy.local.engines import local_engine
@@ -81,6 +82,11 @@ class Cluster:
         return local_engine(self.config.cluster.engine).url(self.config, is_read=True)
 
     @property
+    def tag_urls(self) -> dict[str, str]:
+        """The URL of the replicas with each purpose, such as `analytics`."""
+        return {tag: tag_url(self.config, tag, self.read_url) for tag in tags(self.config)}
+
+    @property
     def store_url(self) -> str:
         """The URL for locks, elections and keys."""
         return store_url(self.config)
@@ -138,6 +144,7 @@ class Cluster:
         return {
             "url": self.url,
             "read_url": self.read_url,
+            **({"tag_urls": self.tag_urls} if self.tag_urls else {}),
             "store_url": self.store_url,
             **({"http_url": self.http_url} if self.config.serves_http else {}),
             **etcd,

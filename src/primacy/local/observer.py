@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from primacy.clock import Clock
 from primacy.cluster.control.health import health_problems
@@ -46,6 +46,7 @@ class ClusterObserver:
         addresses = {name: node.address("store_port") for name, node in cluster.nodes.items()}
         self._client = StoreClient(addresses, clock, random.Random())  # For backoff only.
         self.store: Store = self._client
+        self._ack_sites: Mapping[NodeId, str] = {}
         self._config_path = cluster.config_path
         self.primaries: dict[int, tuple[NodeId, float]] = {}
         """Of each epoch: its primary, and when its record was first seen here, in wall seconds."""
@@ -53,6 +54,7 @@ class ClusterObserver:
 
     async def run(self) -> None:
         config = load(self._config_path)
+        self._ack_sites = config.ack_sites
         async with external_store(config) if config.store.url else self._client as self.store:
             while True:
                 try:
@@ -117,7 +119,7 @@ class ClusterObserver:
         not of a cascade."""
         view = self.view()
         acks = view.durability.acks if view.durability else 0
-        return health_problems(view, self.nodes, self._counted if acks else ())
+        return health_problems(view, self.nodes, self._counted if acks else (), self._ack_sites)
 
     def lag(self) -> int:
         """How many transactions the last of the replicas has still to apply."""

@@ -43,7 +43,7 @@ def cluster_problems(
     in_sync = [name for name in data_nodes if is_synchronous and name in direct]
     return (
         primary_problems(view, nodes, since_s)
-        or health_problems(view, data_nodes, in_sync)
+        or health_problems(view, data_nodes, in_sync, config.ack_sites)
         or [f"{name} is starting" for name in data_nodes if view.nodes[name].wall_s < since_s]
         or [problem for name in nodes for problem in _closed_ports(config, name)]
     )

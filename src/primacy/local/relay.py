@@ -1,7 +1,7 @@
 """A TCP relay that simulates partitions: `python -m primacy.local.relay`.
 
 The relay listens on a separate loopback address for each ordered pair of nodes. It reads `Open`,
-`Cut` and `Heal` commands as JSON lines and exits when its standard input closes.
+`Cut`, `Heal` and `Delay` commands as JSON lines and exits when its standard input closes.
 
 Data sent across a cut is held and delivered in order after healing, like retransmitted packets. The
 opposite direction stalls after one TCP window. A connection opened during a cut reaches the server
@@ -12,6 +12,8 @@ disconnect.
 import asyncio
 import contextlib
 import sys
+from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import msgspec
@@ -53,7 +55,15 @@ class Heal(msgspec.Struct, frozen=True, tag=True):
     """Everybody hears everybody again."""
 
 
-Order = Open | Cut | Heal
+class Delay(msgspec.Struct, frozen=True, tag=True):
+    """Data from `sender` takes this long to reach `receiver`. Healing does not change it."""
+
+    sender: str
+    receiver: str
+    seconds: float
+
+
+Order = Open | Cut | Heal | Delay
 
 
 class Done(msgspec.Struct, frozen=True):
@@ -85,6 +95,7 @@ class Side(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self.held = bytearray()
         """Said, and not passed on yet."""
+        self._in_transit: deque[Callable[[], None]] = deque()
         self.has_ended = False
         """It says no more."""
         self.is_lost = False
@@ -99,16 +110,27 @@ class Side(asyncio.Protocol):
         self._pair.pass_on()
 
     def data_received(self, data: bytes) -> None:
-        self.held += data
-        self._pair.pass_on()
+        self._after_delay(lambda: self.held.extend(data))
 
     def eof_received(self) -> bool:
-        self.has_ended = True
-        self._pair.pass_on()
+        self._after_delay(lambda: self._end(is_lost=self.is_lost))
         return True  # The other direction may go on.
 
     def connection_lost(self, _error: Exception | None) -> None:
-        self.has_ended = self.is_lost = True
+        self._after_delay(lambda: self._end(is_lost=True))
+
+    def _end(self, *, is_lost: bool) -> None:
+        self.has_ended, self.is_lost = True, is_lost
+
+    def _after_delay(self, arrive: Callable[[], None]) -> None:
+        self._in_transit.append(arrive)
+        if delay_s := self._pair.delay_s(self):
+            asyncio.get_running_loop().call_later(delay_s, self._arrive)
+        else:
+            self._arrive()
+
+    def _arrive(self) -> None:
+        self._in_transit.popleft()()
         self._pair.pass_on()
 
     def pause_writing(self) -> None:
@@ -141,6 +163,9 @@ class Pair:
 
     def other(self, side: Side) -> Side:
         return self.server if side is self.client else self.client
+
+    def delay_s(self, sender: Side) -> float:
+        return self._relay.delays_s.get((sender.name, self.other(sender).name), 0.0)
 
     def pass_on(self) -> None:
         """Whatever may go now goes. Called after each change of either end, and after a heal."""
@@ -195,9 +220,9 @@ class Pair:
             if side.transport is not None and not side.transport.is_closing():
                 side.transport.close()
             return
-        if side.held:
+        if side.held and not other.transport.is_closing():
             other.transport.write(bytes(side.held))
-            side.held.clear()
+        side.held.clear()
         if side.is_lost:
             other.transport.close()
         elif side.has_ended:
@@ -213,6 +238,7 @@ class Relay:
 
     def __init__(self) -> None:
         self.cuts = Cuts()
+        self.delays_s: dict[tuple[str, str], float] = {}
         self.pairs: set[Pair] = set()
 
     async def obey(self, order: Order) -> Done:
@@ -221,6 +247,8 @@ class Relay:
                 return await self._open(order.doors)
             case Cut():
                 self.cuts.standing.append(order)
+            case Delay():
+                self.delays_s[order.sender, order.receiver] = order.seconds
             case Heal():
                 self.cuts.standing.clear()
                 for pair in list(self.pairs):

@@ -21,7 +21,7 @@ from primacy.local.network import (
     Namespaces,
     why_no_namespaces,
 )
-from primacy.local.relay import Cut, Done, Heal, Open, Order, RelayPort
+from primacy.local.relay import Cut, Delay, Done, Heal, Open, Order, RelayPort
 from primacy.model import NodeId
 
 NODES_MAX = 9
@@ -77,6 +77,10 @@ class RelayNetwork:
 
     def cut(self, sender: NodeId, receiver: NodeId, *, ports: Collection[int] = ()) -> None:
         self._tell(Cut(sender, receiver, tuple(sorted(ports))))
+
+    def delay(self, sender: NodeId, receiver: NodeId, seconds: float) -> None:
+        """Delay the data in one direction."""
+        self._tell(Delay(sender, receiver, seconds))
 
     def heal(self) -> None:
         self._tell(Heal())

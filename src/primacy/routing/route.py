@@ -1,15 +1,15 @@
 """Choose the destination of a connection from the router's view. No I/O.
 
 Read-write connections go to the primary, through the router on its host. Read-only connections go
-to a replica within the lag limit, preferably the local one. If no node is suitable, the connection
-waits.
+to a replica within the lag limit, preferably on the local node, then in the local site. If no node
+is suitable, the connection waits.
 
 A forwarded connection is never forwarded again, and nothing goes to the primary while the view is
 older than one lease.
 """
 
-from collections.abc import Sequence, Set
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import assert_never
 
@@ -50,6 +50,11 @@ class RoutePolicy:
     """Whether ro may use the primary where no replica is within the bound."""
     status_age_max_s: float = 15.0
     """A node whose agent has been silent for so long is no place to read."""
+    sites: Mapping[NodeId, str] = field(default_factory=dict)
+    purposes: Mapping[NodeId, str] = field(default_factory=dict)
+    """A node with a purpose gets no connections from a router."""
+    are_sites_distant: bool = False
+    """Whether a primary in the local site is a better place to read than a replica elsewhere."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -215,6 +220,7 @@ def _to_replica(
         node
         for node in sorted(view.nodes)
         if (view.primary is None or node != view.primary.node)
+        and not policy.purposes.get(node)
         and _is_fit(view.nodes[node], view, policy, now_s=now_s)
     ]
     waiting = waiting_primary(view, policy, now_s=now_s)
@@ -223,16 +229,33 @@ def _to_replica(
     if question.is_forwarded:
         if here == waiting:
             return ToDatabase(here, None)
-        if here in view.nodes:
+        if here in view.nodes and not policy.purposes.get(here):
             return _here(question, view)
         return Refuse(f"{here} has no database that this router knows")
     fresh = [node for node in fits if node not in question.avoid]
-    found: Route | None = _one_of(fresh, question)
+    found: Route | None = _nearest(fresh, question, view, policy, now_s=now_s)
     if found is None and policy.ro_to_primary:
         found = _to_primary(question, view, policy, now_s=now_s)
     if found is None or isinstance(found, Hold):
         found = _one_of(fits, question) or found
     return found or Hold("no replica is within the lag bound")
+
+
+def _nearest(
+    fits: Sequence[NodeId],
+    question: Question,
+    view: RouterView,
+    policy: RoutePolicy,
+    *,
+    now_s: float,
+) -> Destination | None:
+    site = policy.sites.get(question.here)
+    near = [node for node in fits if site and policy.sites.get(node) == site]
+    if site and not near and policy.are_sites_distant and policy.ro_to_primary:
+        primary = _to_primary(question, view, policy, now_s=now_s)
+        if isinstance(primary, ToDatabase | ToPeer) and policy.sites.get(primary.node) == site:
+            return primary
+    return _one_of(near or fits, question)
 
 
 def _one_of(fits: Sequence[NodeId], question: Question) -> Destination | None:

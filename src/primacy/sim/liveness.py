@@ -89,7 +89,9 @@ class LivenessCheck:
         clock = node.router_process.clock
         if not node.page.passes(record.epoch, clock.local_s(self._invariants.world.now_s)):
             return f"the page of {record.node} is {node.page.state} for epoch {node.page.epoch}"
-        others = [name for name in self._policy.ack_nodes if name != record.node]
+        others = [
+            name for name in self._policy.led_by(record.node).ack_nodes if name != record.node
+        ]
         wanted = {Member(name, self._incarnation(name)) for name in others}
         if self._policy.acks == 0:
             wanted = set()

@@ -91,6 +91,9 @@ MEMBERSHIP_EVERY, MEMBERSHIP_PLACE = 36, 23
 """One Raft seed in 36 changes the members all the time."""
 
 
+REGION_SEEDS = range(9_000_000, 10_000_000)
+"""These seeds have sites, acknowledgements from another site and, mostly, a reserved replica."""
+
 APPLIED_SHARE = 0.3
 """Of the seeds of an engine that can wait until a write is applied: so many do."""
 
@@ -115,10 +118,35 @@ def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft
         setup = _of_late_knowledge(setup)
     if seed % WISHES_EVERY == WISHES_PLACE:
         setup = _of_one_moment(setup, WISHES, every=WISHES_EVERY)
-    if seed % MEMBERSHIP_EVERY == MEMBERSHIP_PLACE and consensus == "raft":
+    if (
+        seed % MEMBERSHIP_EVERY == MEMBERSHIP_PLACE
+        and consensus == "raft"
+        and seed not in REGION_SEEDS
+    ):
         faults, every_s = tuple(MEMBERSHIP_FAULTS.items()), setup.policy.lease_ttl_s * 0.7
         setup = replace(_of_the_store(setup), faults=faults, fault_every_s=every_s)
+    if seed in REGION_SEEDS:
+        setup = _with_sites(setup)
     return replace(setup, ack_on=setup.policy.ack_on, consensus=consensus)
+
+
+def _with_sites(setup: Setup) -> Setup:
+    """Spread five nodes over two or three sites. A reserved node models a purpose replica or a
+    disaster-recovery site; its delay is modelled in the planner only."""
+    chance = random.Random(f"{setup.seed}/sites")
+    nodes = chance.sample(setup.data_nodes, len(setup.data_nodes))
+    reserved = frozenset(nodes[-1:] if chance.random() < 0.7 else ())
+    policy = replace(
+        setup.policy,
+        acks=min(setup.policy.acks, 2),
+        ack_sites=dict(zip(nodes, chance.choice(["xxyyz", "xxyzz", "xxyyy"]), strict=True)),
+        passive=reserved,
+        never_promote=reserved,
+        delayed=reserved if chance.random() < 0.5 else frozenset(),
+        preferred=setup.policy.preferred - reserved,
+        upstreams={},
+    )
+    return replace(setup, policy=policy)
 
 
 def _with_own_log(setup: Setup, engine: EngineName) -> Setup:
@@ -194,6 +222,7 @@ def _of_the_store(setup: Setup) -> Setup:
 def _mixed(seed: int) -> Setup:
     chance = random.Random(f"{seed}/setup")
     shape = chance.choices(["three", "witness", "five"], [6, 2, 2])[0]
+    shape = "five" if seed in REGION_SEEDS else shape
     count = 5 if shape == "five" else 3
     nodes = tuple(NodeId(name) for name in "abcde"[:count])
     data_nodes = nodes[:2] if shape == "witness" else nodes

@@ -145,7 +145,12 @@ class Api:
         lag = lag_of(request)
         mode = mode_of(request)
         verdict = judged(
-            check, await self._facts_for(check), lag=lag, mode=mode, streaming=streaming
+            check,
+            await self._facts_for(check),
+            lag=lag,
+            mode=mode,
+            streaming=streaming,
+            tag=request.query_params.get("tag", ""),
         )
         status = HTTPStatus.OK if verdict.is_ok else HTTPStatus.SERVICE_UNAVAILABLE
         if request.method != "GET":

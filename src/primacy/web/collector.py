@@ -2,11 +2,13 @@
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from primacy.backup.state import BackupState, read_state
 from primacy.clock import Clock
+from primacy.cluster.control.objectives import Objectives
+from primacy.cluster.control.roster import Placement
 from primacy.cluster.snapshot import SnapshotSlot
 from primacy.coordination.api import Store, StoreStatus
 from primacy.engines.api import PositionUnit
@@ -38,6 +40,8 @@ class Node:
     router: Path
     """The socket of this host's router."""
     position_unit: PositionUnit = "transactions"
+    placement: Placement = field(default_factory=Placement)
+    objectives: Objectives = field(default_factory=Objectives)
 
 
 class FactCollector:
@@ -78,6 +82,9 @@ class FactCollector:
             lease_ttl_s=node.lease_ttl_s,
             status_stale_after_s=node.status_stale_after_s,
             position_unit=node.position_unit,
+            placement=node.placement,
+            objectives=node.objectives,
+            findings=self._window.findings,
             shown=shown,
             shown_age_s=0.0 if shown is None else max(0.0, self._clock.now_s() - shown.at_s),
             page=self._page(),

@@ -4,10 +4,13 @@ The values come from the agent's latest view and the deadline page. They need no
 partitioned node can still report its state.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from primacy.backup.state import BackupState
+from primacy.cluster.control.objectives import Objectives
+from primacy.cluster.control.roster import Placement
+from primacy.cluster.diagnostics import Finding
 from primacy.cluster.snapshot import AgentSnapshot
 from primacy.coordination.api import StoreStatus
 from primacy.engines.api import BYTES_PER_TRANSACTION, PositionUnit, ServerState
@@ -61,6 +64,9 @@ class Facts:
     """The agent's newest view; None before the first, and always on a witness."""
     position_unit: PositionUnit = "transactions"
     shown_age_s: float = 0.0
+    placement: Placement = field(default_factory=Placement)
+    objectives: Objectives = field(default_factory=Objectives)
+    findings: Sequence[Finding] = ()
     data_node_count: int | None = None
     backup: BackupState | None = None
     page: PageFacts = field(default_factory=PageFacts)

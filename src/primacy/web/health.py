@@ -66,7 +66,7 @@ REPLICA_CHECKS = (
 )
 """The checks that accept `FILTERS`."""
 
-FILTERS = ("lag", "mode", "replication_state")
+FILTERS = ("lag", "mode", "replication_state", "tag")
 
 
 class HealthAnswer(Answer, frozen=True, kw_only=True):
@@ -99,8 +99,11 @@ def judged(
     lag: LagMax | None = None,
     mode: Mode = "apply",
     streaming: bool = False,
+    tag: str = "",
 ) -> HealthAnswer:
     reason = why_not(check, facts, lag=lag, mode=mode)
+    if check in REPLICA_CHECKS and (tag or check is not Check.READINESS):
+        reason = _wrong_tag(facts, tag) or reason
     if streaming and not reason and not facts.is_primary:
         reason = _not_following(facts)
     view = None if facts.shown is None else facts.shown.view
@@ -144,11 +147,19 @@ def why_not(check: Check, facts: Facts, *, lag: LagMax | None, mode: Mode) -> st
         case Check.READINESS:
             if facts.is_primary:
                 return ""
-            return _not_following(facts) or _too_far_behind(facts, lag or READY_LAG_MAX, mode)
+            usual = None if facts.placement.delay_s else READY_LAG_MAX
+            return _not_following(facts) or _too_far_behind(facts, lag or usual, mode)
         case Check.ROUTER:
             return _no_way_on(facts)
         case _:
             assert_never(check)
+
+
+def _wrong_tag(facts: Facts, tag: str) -> str:
+    own = facts.placement.purpose
+    if own == tag:
+        return ""
+    return f"this replica is reserved: ask with tag={own}" if own else "this node has no tag"
 
 
 def _not_primary(facts: Facts) -> str:

@@ -12,6 +12,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from primacy.backup.state import BackupState
+from primacy.cluster.control.objectives import measure
 from primacy.cluster.view import View
 from primacy.engines.api import ServerState
 from primacy.model import Role
@@ -65,6 +66,7 @@ def families(facts: Facts) -> Iterator[Metric]:
         yield from _of_view(make, view)
         yield from _of_history(make, facts.shown.history)
         yield from _of_backup(make, facts.backup)
+        yield from _of_objectives(make, facts, view, facts.shown.history)
 
 
 class _Maker:
@@ -452,3 +454,24 @@ def _of_backup(make: _Maker, state: BackupState | None) -> Iterator[Metric]:
         "1 while a backup task fails or objects are missing.",
         float(bool(state.error)) if state else None,
     )
+
+
+def _of_objectives(
+    make: _Maker, facts: Facts, view: View, history: Sequence[HistoryRecord]
+) -> Iterator[Metric]:
+    measured = measure(facts.objectives, view.store, history)
+    for name, text, values in (
+        ("target_seconds", "The configured objective.", [o.target_s for o in measured]),
+        ("measured_seconds", "Its latest measurement.", [o.measured_s for o in measured]),
+        ("met", "0 while the objective is missed.", [float(o.is_met) for o in measured]),
+    ):
+        samples = [((o.name,), v) for o, v in zip(measured, values, strict=True) if v is not None]
+        yield make.gauges(f"objective_{name}", text, ("objective",), samples)
+    yield make.gauges(
+        "doctor_finding",
+        "1 for the current status of each check. Only the primary reports it.",
+        ("check", "status"),
+        [((each.name, each.status), 1) for each in facts.findings if facts.is_primary],
+    )
+    delay_s = facts.placement.delay_s or None
+    yield make.gauge("replica_delay_seconds", "The configured delay of a delayed replica.", delay_s)

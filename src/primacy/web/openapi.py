@@ -84,6 +84,12 @@ REPLICATION_STATE: Tree = {
     "description": "Require that the replica is receiving and applying the log.",
     "schema": {"type": "string", "enum": ["streaming"]},
 }
+TAG: Json = {
+    "name": "tag",
+    "in": "query",
+    "description": "Require a replica with this purpose. Without it, such replicas fail the check.",
+    "schema": {"type": "string"},
+}
 REFUSALS = {
     "202": "The request was accepted, but its outcome is unknown. Check /history.",
     "400": "The request is invalid.",
@@ -134,7 +140,12 @@ def document() -> Tree:
         },
         "paths": paths,
         "components": {
-            "parameters": {"lag": LAG, "mode": MODE, "replication_state": REPLICATION_STATE},
+            "parameters": {
+                "lag": LAG,
+                "mode": MODE,
+                "replication_state": REPLICATION_STATE,
+                "tag": TAG,
+            },
             "responses": _responses(),
             "schemas": _schemas(),
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},

@@ -12,6 +12,9 @@ from tests.unit.web import given
 from tests.unit.web.given import A, B, C
 
 from primacy.backup.state import BackupState
+from primacy.cluster.control.objectives import Objectives
+from primacy.cluster.control.roster import Placement
+from primacy.cluster.diagnostics import Finding
 from primacy.cluster.view import StoreView
 from primacy.engines.api import Replication, ServerState
 from primacy.model import Member
@@ -95,6 +98,9 @@ FAULTS = {  # The expected alerts, and the nodes' facts in minute n of the fault
     "Failover": lambda n: [node(A, history=(FAILOVER,))],
     "Failover TransactionsLost": lambda n: [node(A, history=(LOSS,))],
     "Failover FailoversOften": lambda n: [node(A, history=(FAILOVER,) * n)],
+    "RpoMissed": lambda n: [node(A, objectives=Objectives(rpo_s=5, dr_nodes=(C,)))],
+    "Failover RtoMissed": lambda n: [node(A, history=(FAILOVER,), objectives=Objectives(rto_s=0))],
+    "DoctorCritical": lambda n: [node(A, findings=[Finding("tls", "critical", "")])],
     "StoreNoMajority": lambda n: [node(A, view={"is_store_current": False})],
     "StoreMemberExcluded": lambda n: [node(A, store=given.member(A, excluded_reason="wiped"))],
     "StoreElections": lambda n: with_process(events={"store-leader": 5 * n}),
@@ -114,6 +120,16 @@ FAULTS = {  # The expected alerts, and the nodes' facts in minute n of the fault
 def test_a_fault_fires_exactly_its_alerts(tmp_path, alerts):
     scrapes = [FAULTS[""](0)] * HEALTHY_MINUTES + [FAULTS[alerts](n) for n in range(1, 9)]
     assert_firing(tmp_path, scrapes, alerts.split())
+
+
+def test_a_lasting_warning_of_the_doctor_fires(tmp_path):
+    warned = node(A, findings=[Finding("drill", "warning", "")])
+    assert_firing(tmp_path, [[warned]] * 62, ["DoctorWarning"])
+
+
+def test_a_replica_within_its_delay_does_not_lag(tmp_path):
+    primary, replica = with_replica(heartbeat_age_s=60)
+    assert_firing(tmp_path, [[primary, replace(replica, placement=Placement(delay_s=99))]] * 8, [])
 
 
 def test_a_long_pause_fires(tmp_path):

@@ -65,6 +65,9 @@ def test_watch_a_failover_switch_back_and_step_through_the_lab(cluster):
         expect(page.locator("#notices")).to_contain_text(f"Switch over to {old}: done")
         assert cluster.wait_until_ready() == old
 
+        click(page, "Doctor", "link")
+        expect(page.locator("main")).to_contain_text("2 of 3 voters are in site east")
+
         click(page, "Election lab", "link")
         expect(page.locator("main")).to_have_attribute("aria-busy", "false")
         events = page.locator("#events").text_content()

@@ -265,3 +265,17 @@ def test_readers_use_an_elected_node_that_keeps_waiting_for_a_replica():
     assert isinstance(asked(rw(B), elected(10)), Hold)
     assert why_cut(local, elected(10), POLICY, now_s=NOW_S) is None
     assert why_cut(local, view(B, elected_at_s=0), POLICY, now_s=NOW_S)
+
+
+def test_reads_avoid_a_replica_with_a_purpose_even_on_its_own_host():
+    policy = replace(POLICY, purposes={B: "analytics"})
+    assert asked(ro(B), view(), policy) == ToPeer(C, None)
+    assert isinstance(asked(ro(B, is_forwarded=True), view(), policy), Refuse)
+
+
+def test_reads_prefer_the_local_site():
+    policy = replace(POLICY, sites={A: "east", B: "west", C: "east"})
+    assert {asked(ro(A, turn=turn), view(), policy) for turn in range(4)} == {ToPeer(C, None)}
+    without_c = ro(A, avoid={C})
+    assert asked(without_c, view(), policy) == ToPeer(B, None)
+    assert asked(without_c, view(), replace(policy, are_sites_distant=True)) == ToDatabase(A, 4)

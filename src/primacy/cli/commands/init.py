@@ -7,9 +7,10 @@ is never overwritten.
 import os
 import secrets
 import shlex
+import textwrap
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -36,6 +37,7 @@ from primacy.config import (
     path_of,
     warnings,
 )
+from primacy.config.presets import PRESETS, PresetName
 from primacy.config.sections import PORTS_PER_NODE
 from primacy.daemon.backup.restored import restored_settings
 from primacy.daemon.seeding import stage
@@ -47,6 +49,8 @@ USERS_FILE = "primacy.users"
 MYSQL_CLIENTS = {"mariadb": "mariadb", "mysql": "mysql"}
 """The command-line client of each engine that speaks the MySQL dialect."""
 
+DR_RPO_S = 10
+"""Replaces a preset's RPO of zero if the only other site follows asynchronously."""
 PORT_STEP = 10
 """The distance between the default ports of two nodes on one host."""
 
@@ -76,6 +80,11 @@ class InitOptions:
     """Requests over HTTP that change something need the token of `TOKEN_FILE`."""
     has_users: bool = False
     """Clients must be in `USERS_FILE`; with an engine whose users are in a file."""
+    preset: PresetName | None = None
+    """Replaces `acks` and `on_timeout`."""
+    sites: tuple[tuple[str, str], ...] = ()
+    """(name, site) of the nodes that have one."""
+    dr_site: str = ""
 
 
 def rendered(wish: InitOptions) -> str:
@@ -86,6 +95,7 @@ def rendered(wish: InitOptions) -> str:
             "engine": wish.engine,
             "profile": wish.profile,
             "state_dir": wish.state_dir or None,
+            "dr_site": wish.dr_site or None,
             "seed": wish.has_seed or None,
             "insecure": wish.is_insecure or None,
             **(wish.restored or {}),
@@ -96,8 +106,8 @@ def rendered(wish: InitOptions) -> str:
             "user": "auto" if wish.engine == "sqlite" else None,
             "users_file": USERS_FILE if wish.has_users else None,
         },
-        "durability": {"acks": wish.acks, "on_timeout": wish.on_timeout},
         "backup": {"url": None if wish.backup is None else parse_location(wish.backup).url},
+        "durability": _durability(wish),
         "nodes": dict(_node_tables(wish)),
     }
     given = {
@@ -105,7 +115,30 @@ def rendered(wish: InitOptions) -> str:
         for name, table in tables.items()
     }
     heading = "# The same on every host of the cluster. docs/configuration.md lists all keys.\n"
+    heading += "".join(f"# {line}\n" for line in _explanation(wish.preset))
     return heading + tomlkit.dumps({name: table for name, table in given.items() if table})
+
+
+def _durability(wish: InitOptions) -> dict[str, object]:
+    if wish.preset is None:
+        return {"acks": wish.acks, "on_timeout": wish.on_timeout}
+    preset, engine = PRESETS[wish.preset], ENGINES.get(wish.engine)
+    settings = dict(preset.settings)
+    if settings["acks"] == "quorum" and engine is not None and engine.acks_max is not None:
+        settings["acks"] = engine.acks_max
+    sites = [dict(wish.sites).get(name) for name, _ in wish.nodes]
+    if preset.mode == "synchronous" and len(set(sites) - {None, wish.dr_site}) > 1:
+        settings["ack_from"] = "other-site"
+    elif preset.mode == "synchronous" and wish.dr_site:
+        settings["rpo_s"] = DR_RPO_S
+    return settings
+
+
+def _explanation(name: PresetName | None) -> list[str]:
+    if name is None:
+        return []
+    preset = PRESETS[name]
+    return textwrap.wrap(f"Preset {name}: {preset.mode} replication. {preset.trade}", 96)
 
 
 def _node_tables(wish: InitOptions) -> Iterator[tuple[str, dict[str, object]]]:
@@ -114,6 +147,8 @@ def _node_tables(wish: InitOptions) -> Iterator[tuple[str, dict[str, object]]]:
         table: dict[str, object] = {"host": host}
         has_database, place = (name, host) not in wish.witnesses, hosts.count(host)
         hosts.append(host)
+        if site := dict(wish.sites).get(name):
+            table["site"] = site
         if wish.listen:
             table["listen"] = wish.listen
         if not has_database:
@@ -170,7 +205,7 @@ def next_steps(config: Config, path: Path, *, user: str = "") -> list[str]:
             f" each of {', '.join(hosts)}."
         )
     if config.seed_path is not None and not all(map(is_loopback, hosts)):
-        host = config.node(Policy(data_nodes=config.data_nodes).first_primary).host
+        host = config.node(Policy(data_nodes=config.candidates).first_primary).host
         seed = config.seed_path.name + "*" * bool(config.cluster.epoch_floor)
         steps.append(f"Move {seed} into the directory of {path.name} on {host}.")
     steps += [
@@ -212,7 +247,15 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
     engine: Annotated[
         str, typer.Option(help=f"Database engine: {', '.join(ENGINES)}.")
     ] = DEFAULT_ENGINE,
-    profile: Annotated[str, typer.Option(help="Timing profile: default or fast.")] = "default",
+    profile: Annotated[str, typer.Option(help="Timing profile: default, fast or wan.")] = "default",
+    preset: Annotated[
+        PresetName | None,
+        typer.Option(case_sensitive=False, help="Choose durability and objectives for a workload."),
+    ] = None,
+    site: Annotated[
+        list[str] | None, typer.Option(help="NAME=SITE of a node. Repeat for each.")
+    ] = None,
+    dr_site: Annotated[str, typer.Option(help="The site to keep for disaster recovery.")] = "",
     acks: Annotated[
         str | None,
         typer.Option(
@@ -262,6 +305,11 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
         problems.append(Problem("--tls", "", "cannot be combined with --insecure"))
     for both in sorted(dict(nodes).keys() & dict(witnesses).keys()):
         problems.append(Problem("--witness", repr(both), "is also named by --node"))
+    sites = _pairs("--site", site or [], problems, form="NAME=SITE, such as a=east")
+    for unknown in sorted(dict(sites).keys() - dict((*nodes, *witnesses)).keys()):
+        problems.append(Problem("--site", repr(unknown), "is not the name of a node"))
+    if preset and (acks is not None or degrade):
+        problems.append(Problem("--preset", preset, "cannot be combined with --acks or --degrade"))
     problems += _user_problems(user, engine, path.parent)
     if problems:
         raise ConfigRejected("the command line", tuple(problems))
@@ -272,6 +320,9 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
         nodes=nodes,
         witnesses=witnesses,
         profile=profile,
+        preset=preset,
+        sites=sites,
+        dr_site=dr_site,
         acks=_acks_wished(acks, len(nodes)),
         on_timeout="degrade" if degrade else "block",
         state_dir=state_dir or ("state" if is_one_machine else ""),
@@ -291,7 +342,7 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
     for warning in stage(made, source, progress_printer()) if source else ():
         complain(f"note: {warning}")
     is_new_secret = _write_files(made, path, text, user)
-    _tell(made, path, is_new_secret=is_new_secret, user=user, as_json=as_json)
+    _tell(made, path, preset, is_new_secret=is_new_secret, user=user, as_json=as_json)
 
 
 def _write_files(config: Config, path: Path, text: str, user: str) -> bool:
@@ -309,21 +360,34 @@ def _write_files(config: Config, path: Path, text: str, user: str) -> bool:
     return is_new_secret
 
 
-def _tell(made: Config, path: Path, *, is_new_secret: bool, user: str, as_json: bool) -> None:
+def _tell(
+    made: Config,
+    path: Path,
+    preset: PresetName | None,
+    *,
+    is_new_secret: bool,
+    user: str,
+    as_json: bool,
+) -> None:
     steps, said = next_steps(made, path, user=user), warnings(made)
     bundled = made.members if made.tls.mode != "off" else ()
+    settings = made.durability.model_dump(exclude_unset=True)
     if as_json:
+        chosen = preset and {"name": preset, **asdict(PRESETS[preset]), "settings": settings}
         say_json(
             {
                 "config": str(path),
                 "secret": str(made.secret_path),
                 "is_new_secret": is_new_secret,
                 "bundles": {name: str(path.parent / bundles.BUNDLES / name) for name in bundled},
+                **({"preset": chosen} if preset else {}),
                 "warnings": said,
                 "next": steps,
             }
         )
         return
+    if preset:
+        say("\n".join([*_explanation(preset), textwrap.indent(tomlkit.dumps(settings), "  ")]))
     kept = "" if is_new_secret else "kept the existing "
     say(f"Wrote {path} and {kept}{made.secret_path.name}. Next steps:")
     for each in said:
@@ -333,13 +397,17 @@ def _tell(made: Config, path: Path, *, is_new_secret: bool, user: str, as_json: 
 
 
 def _pairs(
-    option: str, given: Sequence[str], problems: list[Problem]
+    option: str,
+    given: Sequence[str],
+    problems: list[Problem],
+    *,
+    form: str = "NAME=HOST, such as a=10.0.0.1",
 ) -> tuple[tuple[str, str], ...]:
     pairs: dict[str, str] = {}
     for each in given:
         name, equals, host = each.partition("=")
         if not (name and equals and host):
-            problems.append(Problem(option, repr(each), "must be NAME=HOST, such as a=10.0.0.1"))
+            problems.append(Problem(option, repr(each), f"must be {form}"))
         elif name in pairs:
             problems.append(Problem(option, repr(each), f"{name} is named twice"))
         pairs[name] = host

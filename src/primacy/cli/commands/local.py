@@ -241,6 +241,7 @@ def parse_setting(text: str) -> dict[str, Any]:
 
 def _introduce(cluster: Cluster) -> None:
     facts = cluster.describe()
+    facts |= {f"{tag} url": url for tag, url in facts.pop("tag_urls", {}).items()}
     say("The cluster is ready.\n")
     width = max(map(len, facts))
     for key, value in facts.items():

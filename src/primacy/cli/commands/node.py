@@ -64,6 +64,10 @@ def add(  # noqa: PLR0913 - one parameter per option.
     ] = False,
     witness: Annotated[bool, typer.Option("--witness", help="Add voters without data.")] = False,
     site: Annotated[str, typer.Option(help="The nodes' location.")] = "",
+    purpose: Annotated[str, typer.Option(help="Reserve them for backup or analytics.")] = "",
+    delay_s: Annotated[
+        int, typer.Option("--delay", help="Add replicas that stay this many seconds behind.")
+    ] = 0,
     listen: Annotated[str, typer.Option(help="Address to bind, if it is not HOST.")] = "",
     base_port: BasePortOption = None,
     acks: AcksOption = None,
@@ -73,7 +77,8 @@ def add(  # noqa: PLR0913 - one parameter per option.
     is_json: JsonOption = False,
 ) -> None:
     """Add nodes. Writes a bundle for each, then waits until it has started and caught up."""
-    shared: Table = {key: value for key, value in (("site", site), ("listen", listen)) if value}
+    options = {"site": site, "listen": listen, "purpose": purpose, "delay_s": delay_s}
+    shared: Table = {key: value for key, value in options.items() if value}
     shared |= {
         key: False for key, is_off in (("voter", non_voter), ("database", witness)) if is_off
     }

@@ -66,14 +66,15 @@ def demo(  # noqa: PLR0913 - one parameter per option is typer's way.
         str,
         typer.Option(
             help="Comma-separated faults from docs/faults.md, `all` for each in turn, or `random`"
-            " for random faults and pairs of faults."
+            " for random faults and pairs of faults. `region` loses one of three regions."
         ),
     ] = "crash,host,partition,switchover",
     consensus: ConsensusOption = None,
     store: ExternalStoreOption = None,
     profile: Annotated[
-        Literal["default", "fast"], typer.Option(help="Lease length: 3 s (default) or 1 s (fast).")
-    ] = "default",
+        Literal["default", "fast", "wan"] | None,
+        typer.Option(help="Lease length: 3 s (default), 1 s (fast) or 9 s (wan, for regions)."),
+    ] = None,
     rounds: Annotated[
         int, typer.Option(min=1, help="Repetitions of each fault, or the number of random faults.")
     ] = 1,
@@ -98,7 +99,7 @@ def demo(  # noqa: PLR0913 - one parameter per option is typer's way.
     options = DemoOptions(
         engine=engine,
         fault=fault,
-        profile=profile,
+        profile=profile or ("wan" if fault == "region" else "default"),
         rounds=rounds,
         consensus=consensus or "raft",
         store=store or "",

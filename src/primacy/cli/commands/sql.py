@@ -19,6 +19,7 @@ from primacy.cli.format import complain, printable, say
 from primacy.cli.options import JsonOption, loaded
 from primacy.config.loader import path_of
 from primacy.daemon.adapter import adapter_for
+from primacy.daemon.tags import tag_url
 from primacy.driver.connection import Connection
 from primacy.driver.exceptions import at_line
 from primacy.driver.scripts import is_complete, numbered_statements
@@ -55,6 +56,9 @@ def sql(  # noqa: PLR0913 - one parameter per option is typer's way.
         bool,
         typer.Option("--read", help="Connect to the read-only ports from the configuration file."),
     ] = False,
+    tag: Annotated[
+        str, typer.Option(help="Read from a replica with this purpose, such as analytics.")
+    ] = "",
     command: Annotated[
         list[str] | None,
         typer.Option("--command", "-c", help="Run this SQL and exit. Can be repeated."),
@@ -73,7 +77,8 @@ def sql(  # noqa: PLR0913 - one parameter per option is typer's way.
         checked_user(new_user)
         say(user_line(new_user, _new_password(password_file)))
         return
-    connection = _connected(_url(url, config, user, is_read=is_read), password_file)
+    url = _url(url, config, user, is_read=is_read or bool(tag))
+    connection = _connected(tag_url(loaded(config), tag, url) if tag else url, password_file)
     try:
         shell = Shell(connection, is_json=as_json)
         if command:
@@ -109,7 +114,7 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
         return url or DEFAULT_URL
     if url is not None:
         raise Rejected(
-            "a URL cannot be combined with --config, --user or --read",
+            "a URL cannot be combined with --config, --tag, --user or --read",
             hint="Name the cluster in one way.",
         )
     found = loaded(config)

@@ -23,6 +23,7 @@ from primacy.clock import SystemClock
 from primacy.cluster.control.answers import ClusterAnswer, HopAnswer, NodeAnswer, as_json
 from primacy.cluster.control.display import seconds, when
 from primacy.cluster.control.durability import policy_line
+from primacy.cluster.control.objectives import describe
 from primacy.model import Role
 
 WATCH_EVERY_S = 1.0
@@ -116,6 +117,22 @@ def headline(answer: ClusterAnswer) -> list[str]:
         lines.append(f"last change: {when(last.at_s)} {last.kind} to {last.node}{lost}")
         if last.cause:
             lines.append(f"cause: {last.cause}")
+    return [*lines, *map(describe, answer.objectives), *placements(answer)]
+
+
+def placements(answer: ClusterAnswer) -> list[str]:
+    """One line for the sites, and one for each replica with a purpose."""
+    sites: dict[str, list[str]] = {}
+    for node in answer.nodes:
+        if node.site:
+            name = f"{node.site} (disaster recovery)" if node.is_dr else node.site
+            sites.setdefault(name, []).append(node.node)
+    listed = "; ".join(f"{', '.join(nodes)} in {site}" for site, nodes in sites.items())
+    lines = [f"sites: {listed}"] if sites else []
+    for node in answer.nodes:
+        if node.purpose:
+            delay = f", delay {node.delay_s} s" if node.delay_s else ""
+            lines.append(f"tag {node.purpose}: {node.node} at {node.tag_address}{delay}")
     return lines
 
 

@@ -62,6 +62,23 @@ class NodeAnswer(Answer, frozen=True, kw_only=True):
     diverged_path: str = ""
     doing: str = ""
     reported_at_s: float | None = None
+    site: str = ""
+    is_dr: bool = False
+    """Whether it belongs to the disaster-recovery site."""
+    purpose: str = ""
+    delay_s: int = 0
+    tag_address: str | None = None
+    """Where clients reach a replica that has a purpose."""
+
+
+class ObjectiveAnswer(msgspec.Struct, frozen=True):
+    """A recovery objective, `rpo` or `rto`, and its latest measurement."""
+
+    name: str
+    target_s: float
+    measured_s: float | None
+    is_met: bool
+    detail: str
 
 
 class MemberAnswer(Answer, frozen=True, kw_only=True):
@@ -209,6 +226,7 @@ class ClusterAnswer(Answer, frozen=True, kw_only=True):
     notes: list[str]
     """What is as it was wanted, and may surprise somebody one day."""
     nodes: list[NodeAnswer]
+    objectives: list[ObjectiveAnswer] = []
 
 
 class ChangeAnswer(Answer, frozen=True, kw_only=True):

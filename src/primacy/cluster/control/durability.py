@@ -94,6 +94,8 @@ async def set_policy(
     problems = policy_problems(record, capabilities, desk.roster.voting_data_nodes)
     if record.acks == 0 and await _is_site_with_replicas(desk):
         problems.append("acks = 0: a linked site with replicas needs acks >= 1")
+    if desk.roster.ack_sites and record.acks > (most := desk.roster.acks_max):
+        problems.append(f"acks = {record.acks}: only {most} can come from other sites")
     if problems:
         raise Rejected("; ".join(problems), hint="Nothing was changed.")
     await _write(desk.store, standing, Put(POLICY_KEY, encoded(record)))

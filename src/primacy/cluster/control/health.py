@@ -1,7 +1,8 @@
 """Decide whether all data nodes are healthy, for rolling restarts and the demo."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
+from primacy.cluster.policy import shares_site
 from primacy.cluster.view import StoreView
 from primacy.model import NodeId
 
@@ -18,13 +19,17 @@ def who_belongs(view: StoreView) -> frozenset[NodeId]:
 
 
 def health_problems(
-    view: StoreView, data_nodes: Collection[NodeId], belong: Collection[NodeId]
+    view: StoreView,
+    data_nodes: Collection[NodeId],
+    belong: Collection[NodeId],
+    ack_sites: Mapping[NodeId, str] | None = None,
 ) -> list[str]:
     """What is not well yet, in words; empty where all is. Those in `belong` are to acknowledge."""
     primary, durability = view.primary, view.durability
     if primary is None or durability is None or durability.epoch != primary.epoch:
         return ["no primary accepts writes"]
     found: list[str] = []
+    belong = [node for node in belong if not shares_site(ack_sites or {}, primary.node, node)]
     for node in data_nodes:
         status = view.nodes.get(node)
         if status is None or view.silent_for_s.get(node, 0.0) >= STATUS_OLD_AFTER_S:

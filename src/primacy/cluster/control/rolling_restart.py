@@ -143,16 +143,20 @@ class _Roll:
                 hint="Use --agents to restart its agent.",
             )
 
+    def problems(self, view: StoreView) -> list[str]:
+        roster = self.desk.roster
+        return health_problems(view, roster.data_nodes, self.belong, roster.ack_sites)
+
     def begin(self) -> NodeId:
         """The primary. `Conflict` where somebody is not well."""
         view = self.watch.view()
-        ill = health_problems(view, self.desk.roster.data_nodes, self.belong)
+        ill = self.problems(view)
         if ill or view.primary is None:
             raise Conflict(
                 f"cannot start the restart: {'; '.join(ill)}",
                 hint="Fix these problems first. See `primacy status`.",
             )
-        left = len(self.desk.roster.voting_data_nodes) - 2
+        left = self.desk.roster.acks_max - 1
         acks = 0 if view.durability is None else view.durability.acks
         if "restart-database" in self.parts and acks > left:
             raise Conflict(
@@ -221,7 +225,7 @@ class _Roll:
         """By what the store holds now: an answer may be here before the watch is as far."""
         await self.watch.caught_up(self.timeout_s)
         await self.watch.until(
-            lambda view: "; ".join(health_problems(view, self.desk.roster.data_nodes, self.belong)),
+            lambda view: "; ".join(self.problems(view)),
             self.timeout_s,
         )
 

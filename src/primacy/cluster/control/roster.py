@@ -1,11 +1,26 @@
 """The cluster's node list, with validation of the node names in operator requests."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
+from primacy.cluster.control.objectives import Objectives
+from primacy.cluster.policy import shares_site
 from primacy.engines.api import PositionUnit
 from primacy.errors import NotFound, Rejected
 from primacy.model import NodeId
 from primacy.replication.records import DurabilityPolicy
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Placement:
+    """Where a node is and what it is reserved for."""
+
+    site: str = ""
+    purpose: str = ""
+    delay_s: int = 0
+    is_dr: bool = False
+    address: str = ""
+    """The database server's own address."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,10 +40,24 @@ class Roster:
     non_voters: frozenset[NodeId] = frozenset()
     external_store: str = ""
     """The service that replaces the embedded store, such as "etcd"."""
+    placements: Mapping[NodeId, Placement] = field(default_factory=dict)
+    ack_sites: Mapping[NodeId, str] = field(default_factory=dict)
+    """As in `Policy`."""
+    objectives: Objectives = field(default_factory=Objectives)
 
     @property
     def voting_data_nodes(self) -> tuple[NodeId, ...]:
-        return tuple(node for node in self.data_nodes if node not in self.non_voters)
+        """The data nodes that count for durability."""
+        reserved = {node for node, each in self.placements.items() if each.purpose or each.is_dr}
+        return tuple(node for node in self.data_nodes if node not in self.non_voters | reserved)
+
+    @property
+    def acks_max(self) -> int:
+        """How many replicas can acknowledge, whichever node is primary."""
+        nodes = self.voting_data_nodes
+        primaries = set(nodes) - self.never_promote
+        near = [sum(shares_site(self.ack_sites, one, each) for each in nodes) for one in primaries]
+        return len(nodes) - 1 - max(near, default=0)
 
     @property
     def witnesses(self) -> frozenset[NodeId]:
@@ -51,9 +80,16 @@ class Roster:
                 f"{node} is a witness: it has no data and cannot be primary",
                 hint=f"Name one of {', '.join(self.data_nodes)}.",
             )
-        if node in self.never_promote:
+        placement = self.placements.get(node, Placement())
+        if placement.is_dr:
             raise Rejected(
-                f"{node} cannot be primary: nodes.{node}.never_promote forbids it",
+                f"{node} is in the disaster-recovery site",
+                hint=f"Use `primacy promote --site {placement.site}`.",
+            )
+        if node in self.never_promote:
+            key = "purpose" if placement.purpose else "never_promote"
+            raise Rejected(
+                f"{node} cannot be primary: nodes.{node}.{key} forbids it",
                 hint="Name another node, or change the configuration.",
             )
         return node

@@ -14,6 +14,7 @@ from primacy.cluster.control.answers import (
     HopAnswer,
     MemberAnswer,
     NodeAnswer,
+    ObjectiveAnswer,
     PolicyAnswer,
     StoreAnswer,
     epoch_answer,
@@ -21,9 +22,12 @@ from primacy.cluster.control.answers import (
 from primacy.cluster.control.display import when
 from primacy.cluster.control.diverged import diverged_answer, diverged_line
 from primacy.cluster.control.durability import EffectivePolicy, policy_answer
+from primacy.cluster.control.objectives import describe, measure
+from primacy.cluster.control.roster import Placement
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.failure_detector import CERTAIN_PHI
 from primacy.cluster.policy import layout_note
+from primacy.cluster.view import StoreView
 from primacy.model import Epoch, NodeId, Role
 from primacy.replication.records import (
     DurabilityRecord,
@@ -88,7 +92,9 @@ def health(picture: ClusterStatus, node: NodeId) -> str:
         return f"has not reported for {age_s:.0f} s (last state: {status.state})"
     if status.state != "running":
         return status.state
-    return _primary_health(picture, status) if kind is Role.PRIMARY else _replica_health(status)
+    if kind is Role.PRIMARY:
+        return _primary_health(picture, status)
+    return _replica_health(status, picture.placements.get(node, Placement()).delay_s)
 
 
 def is_reporting(picture: ClusterStatus, node: NodeId) -> bool:
@@ -108,6 +114,22 @@ def _is_heard(picture: ClusterStatus, node: NodeId) -> bool:
         for each in picture.nodes.values()
         if each.node != node and each.node in picture.stores
     )
+
+
+def objectives(picture: ClusterStatus) -> list[ObjectiveAnswer]:
+    """Measure the configured recovery objectives."""
+    silent_for_s = {
+        node: picture.read_at_s - status.wall_s
+        for node, status in picture.nodes.items()
+        if not _is_heard(picture, node)
+    }
+    store = StoreView(
+        primary=picture.primary,
+        durability=picture.durability,
+        nodes=picture.nodes,
+        silent_for_s=silent_for_s,
+    )
+    return measure(picture.objectives, store, picture.history)
 
 
 def problems(picture: ClusterStatus) -> list[str]:
@@ -132,6 +154,8 @@ def problems(picture: ClusterStatus) -> list[str]:
             f"epoch {picture.last.epoch} may lack acknowledged writes, as the policy allows:"
             f" {picture.last.may_have_lost}"
         )
+    # A missed RTO is either in the past or an outage that is already listed.
+    said += [describe(o) for o in objectives(picture) if o.name == "rpo" and not o.is_met]
     said += picture.router_problems
     said += [diverged_line(diverged_answer(each)) for each in picture.diverged]
     said += [
@@ -160,7 +184,8 @@ def notes(picture: ClusterStatus) -> list[str]:
     policy = picture.policy or picture.configured
     if policy is None:
         return []
-    data_nodes = len(picture.members) - len(picture.witnesses)
+    reserved = sum(bool(each.purpose or each.is_dr) for each in picture.placements.values())
+    data_nodes = len(picture.members) - len(picture.witnesses) - reserved
     note = layout_note(data_nodes, acks=policy.acks, on_timeout=policy.on_timeout)
     return [note] if note and data_nodes else []
 
@@ -234,6 +259,7 @@ def answer_of(picture: ClusterStatus) -> ClusterAnswer:
         failover=None if picture.failover is None else picture.failover.request_id,
         last_change=None if last is None else epoch_answer(last, picture.cause),
         problems=problems(picture),
+        objectives=objectives(picture),
         notes=[
             *notes(picture),
             *(f"{each.node}: {text}" for each in picture.nodes.values() for text in each.warnings),
@@ -245,8 +271,14 @@ def answer_of(picture: ClusterStatus) -> ClusterAnswer:
 def _node_answer(picture: ClusterStatus, node: NodeId) -> NodeAnswer:
     status, said = picture.nodes.get(node), health(picture, node)
     distance, in_bytes = behind(picture, node), picture.position_unit == "bytes"
+    placement = picture.placements.get(node, Placement())
     shown = NodeAnswer(
         node=node,
+        site=placement.site,
+        is_dr=placement.is_dr,
+        purpose=placement.purpose,
+        delay_s=placement.delay_s,
+        tag_address=placement.address if placement.purpose else None,
         role=role(picture, node).value,
         health=said,
         state=None if node in picture.stores else "unreachable",
@@ -357,7 +389,7 @@ def _heartbeat_age_s(picture: ClusterStatus, primary: NodeStatus) -> float:
     return min(ages, default=0.0)
 
 
-def _replica_health(status: NodeStatus) -> str:
+def _replica_health(status: NodeStatus, delay_s: int) -> str:
     if status.is_diverged:
         return f"diverged: {status.error or 'it has transactions that the primary lacks'}"
     if status.is_disk_full:
@@ -368,7 +400,7 @@ def _replica_health(status: NodeStatus) -> str:
         return "not receiving the log"
     if not status.is_applying:
         return "not applying the log"
-    if status.lag_s is not None and status.lag_s >= LAGGING_AFTER_S:
+    if status.lag_s is not None and status.lag_s >= delay_s + LAGGING_AFTER_S:
         trend = "falling behind" if status.is_lag_growing else "catching up"
         return f"{trend}: {status.lag_s:.0f} s behind the primary"
     return "ok"

@@ -8,7 +8,7 @@ from primacy.clock import Clock
 from primacy.cluster.causes import CAUSES_PREFIX
 from primacy.cluster.control.roster import Roster
 from primacy.cluster.control.status_snapshot import ClusterStatus, picture_of
-from primacy.coordination.api import KeyValue, Store, StoreStatus
+from primacy.coordination.api import KeyValue, RangeResult, Store, StoreStatus
 from primacy.coordination.pagination import read_all
 from primacy.errors import OutcomeUnknown, Unavailable
 from primacy.model import NodeId
@@ -40,13 +40,18 @@ PREFIXES = (ROUTERS_PREFIX, NODES_PREFIX, HISTORY_PREFIX, DIVERGED_PREFIX, CAUSE
 
 async def read_items(store: Store, *, is_serializable: bool = False) -> list[KeyValue]:
     """All that a picture is made of. Not one instant: each key is current when it is read."""
-    items: list[KeyValue] = []
-    for key in (*KEYS, *PREFIXES):
+
+    async def read(key: str) -> RangeResult:
         if key in PREFIXES and not is_serializable:
-            found = await read_all(store, key)
-        else:  # Of a member alone one page must do: the others take a leader.
-            is_prefix = key in PREFIXES
-            found = await store.range(key, is_prefix=is_prefix, is_serializable=is_serializable)
+            return await read_all(store, key)
+        # A single member returns one page: further pages need a leader.
+        return await store.range(key, is_prefix=key in PREFIXES, is_serializable=is_serializable)
+
+    items: list[KeyValue] = []
+    # The reads run at the same time, because each may take two round trips between regions.
+    for found in await asyncio.gather(*map(read, (*KEYS, *PREFIXES)), return_exceptions=True):  # noqa: TID251 - a group would wrap the errors.
+        if isinstance(found, BaseException):
+            raise found
         items += found.items
     return items
 
@@ -67,6 +72,8 @@ async def read_picture(
         configured=roster.durability,
         read_at_s=clock.wall_s(),
         stores=stores,
+        placements=roster.placements,
+        objectives=roster.objectives,
         external_store=roster.external_store,
     )
     if not stores and not roster.external_store:

@@ -7,6 +7,8 @@ from typing import TypeVar
 import msgspec
 
 from primacy.cluster.causes import CAUSES_PREFIX, EndReport, cause_of
+from primacy.cluster.control.objectives import Objectives
+from primacy.cluster.control.roster import Placement
 from primacy.coordination.api import NO_LEASE, KeyValue, LeaseId, StoreStatus
 from primacy.engines.api import PositionUnit
 from primacy.errors import Rejected
@@ -76,6 +78,9 @@ class ClusterStatus:
     """The primary of the epoch before."""
     cause: str = ""
     """Why that epoch ended."""
+    history: tuple[HistoryRecord, ...] = ()
+    placements: Mapping[NodeId, Placement] = field(default_factory=dict)
+    objectives: Objectives = field(default_factory=Objectives)
 
     @property
     def leader(self) -> NodeId | None:
@@ -120,6 +125,7 @@ def picture_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus:
         switchover=_read_if(SwitchoverRequest, at.get(SWITCHOVER_KEY)),
         failover=_read_if(FailoverRequest, at.get(FAILOVER_KEY)),
         nodes={each.node: each for each in nodes},
+        history=tuple(past),
         last=past[-1] if past else None,
         cause=cause_of(past[-1], past[-2], reports) if len(past) > 1 else "",
         former=past[-2].node if len(past) > 1 else None,

@@ -225,7 +225,7 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
     return wait(
         f"the epoch row {row} must reach {policy.acks} replica(s) and has reached "
         f"{len(holders)}: waiting for "
-        f"{', '.join(node for node in policy.data_nodes if node != view.node)}",
+        f"{', '.join(node for node in ack_nodes(view, policy) if node != view.node)}",
         look_again_s=policy.timeout_s if policy.on_timeout == "degrade" else None,
     )
 

@@ -21,7 +21,7 @@ from primacy.cluster.planner.plan_opening import make_able, other_ack_on
 from primacy.cluster.planner.plan_step_down import why_give_up
 from primacy.cluster.planner.plan_sync_set import carry_on, resend, steer
 from primacy.cluster.planner.plan_task import plan_task
-from primacy.cluster.policy import Policy
+from primacy.cluster.policy import Policy, shares_site
 from primacy.cluster.upstreams import ack_nodes
 from primacy.cluster.view import View
 from primacy.model import NodeId
@@ -200,7 +200,11 @@ def _best_target(view: View, policy: Policy, record: DurabilityRecord) -> NodeId
     able = [node for node in policy.data_nodes if not _problem_with(view, policy, record, node)]
     return max(
         sorted(able, reverse=True),
-        key=lambda node: (policy.weight(node), view.store.nodes[node].applied),
+        key=lambda node: (
+            policy.weight(node),
+            shares_site(policy.ack_sites, view.node, node),
+            view.store.nodes[node].applied,
+        ),
         default=None,
     )
 
@@ -226,6 +230,8 @@ def _problem_with(
     if status is None or not view.is_fit_receiver(target, record.epoch):
         state = "silent" if status is None else status.error or status.state
         return f"{target} is not a healthy replica of this primary: {state}"
+    if shares_site(policy.ack_sites, view.node, target) and target not in policy.passive:
+        return ""  # It cannot join the sync set, but it takes over only once it has the whole log.
     if record.acks > 0 and not record.names(target, status.incarnation):
         return f"{target} is not in the sync set {shown(record)} yet: wait until it is"
     return ""

@@ -199,7 +199,7 @@ def _spare(
     fit = [
         node
         for node in policy.data_nodes
-        if node not in (view.node, record.node, *asked)
+        if node not in (view.node, record.node, *asked, *policy.delayed)
         and _is_well(view, policy, record, node)
         and len([each for each in able if each != node and each not in asked]) >= durability.acks
     ]

@@ -42,6 +42,8 @@ def plan_vacant(view: View, policy: Policy) -> Plan:
         returning = may_return(record, view.node, view.incarnation, is_cut=view.engine.is_cut)
         if returning.is_allowed and not view.is_salvage_hopeless:
             return _return(view, policy, record, returning)
+    if view.node in policy.delayed and not record.names(view.node, view.incarnation):
+        return wait("a delayed replica takes no part in elections")
     return _seal_or_claim(view, policy, Epoch(view.store.epoch + 1))
 
 

@@ -22,7 +22,7 @@ from primacy.model import Address
 
 APPLICATION_PREFIX = "primacy/services/"
 CLUSTER_PREFIX = "cluster/services/"
-CLUSTER_SERVICES = ("primary", "replica")
+CLUSTER_SERVICES = ("primary", "replica", "replica-analytics", "replica-backup", "replica-delayed")
 CHECKS_PER_TTL = 4
 
 _LABEL = re.compile(r"[a-z0-9][a-z0-9-]{0,61}")

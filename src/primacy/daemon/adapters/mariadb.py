@@ -31,6 +31,9 @@ from primacy.model import NodeId
 from primacy.routing.mysql import error_packet
 from primacy.routing.refusals import Refusal
 
+WAN_PEER_S = 6.0
+"""Logging in to another server with TLS and reading its history takes about ten round trips."""
+
 
 class MariaDbAdapter:
     """The `EngineAdapter` of MariaDB."""
@@ -175,6 +178,7 @@ def _settings(
         seed=config.seed_path,
         bind_host="*" if own.listen == "::" else own.listen or own.host,
         network=network,
+        delay_s=own.delay_s,
         port=own.database_port,
         cluster_secret=secret,
         unix_user=mariadb.user,
@@ -184,7 +188,10 @@ def _settings(
         buffer_pool_bytes=mariadb.innodb_buffer_pool_mb << 20,
         proxy_networks=tuple(dict.fromkeys((*PROXY_NETWORKS, *_networks_of(router)))),
         further=mariadb.variables,
-        timing=Timing(health_s=min(Timing().health_s, HEALTH_SHARE * config.lease_ttl_s)),
+        timing=Timing(
+            health_s=min(Timing().health_s, HEALTH_SHARE * config.lease_ttl_s),
+            peer_s=WAN_PEER_S if config.cluster.profile == "wan" else Timing().peer_s,
+        ),
     )
 
 

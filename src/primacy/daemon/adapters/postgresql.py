@@ -143,6 +143,7 @@ def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
         node=node,
         peers=NodeMap(config, lambda each: each.database_door, data_only=True),
         upstreams=NodeMap(config, lambda each: each.upstream, data_only=True),
+        delays_s=NodeMap(config, lambda each: each.delay_s, data_only=True),
         state_dir=config.state_dir(node),
         seed=config.seed_path,
         secret=b"",

@@ -171,6 +171,7 @@ def _settings(config: Config, node: NodeId, *, secret: bytes) -> SqliteSettings:
             transaction_bytes_max=sqlite.transaction_max_mb << 20,
             log_keep_bytes=sqlite.log_keep_mb << 20,
             reserve_bytes=sqlite.reserve_mb << 20,
+            apply_delay_s=config.node(node).delay_s,
         ),
         users_path=config.users_path,
         network=config.network(node),

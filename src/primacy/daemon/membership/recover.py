@@ -5,7 +5,7 @@ without a durability record, so that the planner promotes it by the rule for a r
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -55,14 +55,23 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True):
     is_done: bool = False
 
 
-async def recover(path: Path, node: NodeId, confirm: Callable[[Recovery], bool]) -> Recovery:
-    """Recover from `node` if `confirm` agrees. An interrupted recovery can be run again."""
+async def recover(
+    path: Path,
+    node: NodeId,
+    confirm: Callable[[Recovery], bool],
+    *,
+    may_run: Collection[NodeId] = (),
+) -> Recovery:
+    """Recover from `node` if `confirm` agrees. An interrupted recovery can be run again.
+
+    The nodes in `may_run`, which must be unable to become primary, need not be stopped.
+    """
     config = load(path)
     state_dir, name = config.state_dir(node), config.cluster.name
     store, new = state_dir / "store", state_dir / "store.recovered"
     if new.exists() and not store.exists():
         new.rename(store)
-    await _check(config, node)
+    await _check(config, node, may_run)
     with stopped_store(store, cluster=name, node=node) as kv:
         counter = kv.get(records.EPOCH_KEY)
         plan = Recovery(
@@ -92,7 +101,7 @@ async def recover(path: Path, node: NodeId, confirm: Callable[[Recovery], bool])
     return msgspec.structs.replace(plan, is_done=True)
 
 
-async def _check(config: Config, node: NodeId) -> None:
+async def _check(config: Config, node: NodeId, may_run: Collection[NodeId]) -> None:
     require_raft(config)
     if config.store.url:
         raise Rejected(
@@ -108,7 +117,7 @@ async def _check(config: Config, node: NodeId) -> None:
     if removal_file(config, node).exists():
         raise Rejected(removal_file(config, node).read_text(), hint="Recover from a current node.")
     async with singles_of(config) as singles:
-        running = sorted(await read_statuses(singles))
+        running = sorted((await read_statuses(singles)).keys() - may_run)
     if running:
         raise Conflict(
             f"these nodes are still running: {', '.join(running)}",
@@ -142,14 +151,16 @@ def possible_losses(kv: Kv, node: NodeId) -> list[str]:
 
 def _recovered_text(text: str, config: Config, plan: Recovery) -> str:
     tables: dict[str, Table | None] = dict.fromkeys(plan.dropped_nodes)
-    tables[plan.node] = dict.fromkeys(("never_promote", "upstream", "voter", "passive"))
-    acks = 0 if isinstance(config.durability.acks, int) else None
-    document: Any = tomlkit.parse(edited(text, tables, acks=acks))
+    tables[plan.node] = dict.fromkeys(
+        ("never_promote", "upstream", "voter", "passive", "purpose", "delay_s")
+    )
+    document: Any = tomlkit.parse(edited(text, tables, acks=0))
     version = config.cluster.nodes_version + lineage.NODES_VERSION_GAP
-    values: Table = {"id": plan.cluster_id, "nodes_version": version}
+    values: Table = {"id": plan.cluster_id, "nodes_version": version, "dr_site": None}
     if config.node(plan.node).site != config.cluster.preferred_site:
         values |= dict.fromkeys(("preferred_site", "return_to_preferred"))
     update_table(document["cluster"], values)
+    update_table(document.get("durability", {}), dict.fromkeys(("ack_from", "rpo_s", "rto_s")))
     text = tomlkit.dumps(document)
     checked(text, config.directory)
     return text

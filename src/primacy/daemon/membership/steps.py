@@ -16,6 +16,7 @@ import msgspec
 from primacy.clock import SystemClock
 from primacy.cluster.control import requests
 from primacy.cluster.control.status_reader import read_statuses
+from primacy.cluster.diagnostics import VITALS_PREFIX
 from primacy.cluster.features import SUPPORT_PREFIX
 from primacy.config import Config
 from primacy.config.changes import digest
@@ -45,6 +46,7 @@ NODE_PREFIXES = (
     keys.SEALS_PREFIX,
     keys.TASKS_PREFIX,
     keys.CONFIG_SEEN_PREFIX,
+    VITALS_PREFIX,
     SUPPORT_PREFIX,
     REPORTS_PREFIX,
     REQUESTS_PREFIX,

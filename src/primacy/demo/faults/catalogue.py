@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from primacy.demo.database import database_of
-from primacy.demo.faults import cluster, disks, network, primary, replicas
+from primacy.demo.faults import cluster, disks, network, primary, regions, replicas
 from primacy.demo.faults.context import Run
 from primacy.errors import Rejected
 from primacy.local.disks import why_no_disk
@@ -56,6 +56,8 @@ FAULTS: Mapping[str, Fault] = {
     )
 }
 
+REGION = Fault(name="region", run=regions.region, need=NETWORK)
+"""It needs a cluster of its own, so it is not among `FAULTS`."""
 ALL = "all"
 RANDOM = "random"
 PAIR_SHARE = 0.5
@@ -93,9 +95,13 @@ def programme(asked: str, *, engine: str, rounds: int, chance: random.Random) ->
             return FaultSchedule(tuple((each,) for each in able) * rounds, skipped)
         return FaultSchedule(tuple(_drawn(able, chance) for _ in range(rounds)), skipped)
     names = asked.split(",")
+    if REGION.name in names:
+        if asked != REGION.name:
+            raise Rejected("--fault region uses a cluster of its own", hint="Run it alone.")
+        return FaultSchedule(((REGION,),) * rounds, {})
     unknown = [name for name in names if name not in FAULTS]
     if unknown:
-        known = ", ".join((*FAULTS, ALL, RANDOM))
+        known = ", ".join((*FAULTS, REGION.name, ALL, RANDOM))
         raise Rejected(f"--fault {','.join(unknown)} is not known", hint=f"Known: {known}.")
     for name in names:
         need = FAULTS[name].need

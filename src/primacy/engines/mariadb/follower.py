@@ -249,7 +249,7 @@ class Follower:
             f"{word}_HOST = '{escape_string(address.host)}', {word}_PORT = {address.port},"
             f" {word}_USER = '{self._login.user}', {word}_PASSWORD = '{self._login.password}',"
             f" {word}_CONNECT_RETRY = 1, {word}_HEARTBEAT_PERIOD = {HEARTBEAT_S},"
-            f" {replication_tls(self._settings)}"
+            f" {word}_DELAY = {self._settings.delay_s}, {replication_tls(self._settings)}"
         )
 
     def _check_own(self, primary: NodeId, status: Status) -> None:

@@ -139,7 +139,7 @@ class Receiver:
     async def has_unapplied_relay_log(self) -> bool:
         """With both threads down: does the relay log hold what the tables do not?"""
         status = await self._server.status()
-        if not are_threads_down(status.upstream):
+        if self._settings.delay_s or not are_threads_down(status.upstream):
             return False
         if not relay_logs(self._settings.layout.data):
             return False
@@ -207,6 +207,9 @@ class Receiver:
 
     async def settle(self) -> None:
         """Stop receiving and apply the rest: then the relay log may go."""
+        if self._settings.delay_s:  # The rest is not due yet, and the next upstream sends it again.
+            await self._server.execute(f"STOP {self._settings.dialect.replica}")
+            return
         if await self.has_unapplied_relay_log():
             await self.salvage()
         await self.stop_receiving()

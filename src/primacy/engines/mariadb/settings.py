@@ -123,6 +123,8 @@ class MariaDbSettings:
     unix_user: str | None = "mysql"
     """Whom the server runs as when the agent is root; otherwise it runs as the agent's user."""
     programs: Programs = field(default_factory=Programs)
+    delay_s: int = 0
+    """The apply delay. A delayed replica never acknowledges, so its relay log may be discarded."""
     seed: Path | None = None
     """The data from which the first primary starts; None for an empty database."""
     launcher: Path | None = None

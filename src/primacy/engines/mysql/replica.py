@@ -41,7 +41,7 @@ class MySqlReceiver(Receiver):
     async def has_unapplied_relay_log(self) -> bool:
         status = await self._server.status()
         is_behind = status.received_sequence > status.applied_sequence
-        return is_behind and are_threads_down(status.upstream)
+        return is_behind and are_threads_down(status.upstream) and not self._settings.delay_s
 
     async def read_unapplied(self, status: Status) -> Reading:
         """Find the epoch rows in the relay log. The applier may delete files meanwhile."""

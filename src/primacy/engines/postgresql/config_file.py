@@ -91,6 +91,9 @@ def render_config(settings: PostgresSettings, role: Role, version: int) -> str:
     }
     if role.is_primary and not role.is_open:
         values["autovacuum"] = False  # WAL written during a switchover would have to be rewound.
+    if settings.delay_s and not role.is_repairing:
+        values["recovery_min_apply_delay"] = f"{settings.delay_s}s"
+        values["hot_standby_feedback"] = False  # It would hold back vacuum by the whole delay.
     if files := settings.tls_files:
         values |= {"ssl": True, "ssl_ca_file": files.ca}
         values |= {"ssl_cert_file": files.pem, "ssl_key_file": files.pem}
@@ -127,7 +130,7 @@ def _slot_synchronisation(settings: PostgresSettings, role: Role) -> dict[str, o
     direct = {node_role(node) for node in settings.direct_standbys if node not in role.excluded}
     is_direct = role.upstream is not None and not role.is_cascaded and not role.is_repairing
     return {
-        "sync_replication_slots": is_direct,
+        "sync_replication_slots": is_direct and not settings.delay_s,
         "synchronized_standby_slots": ",".join(sorted(direct & role.slots)),
     }
 

@@ -101,10 +101,14 @@ class Observer:
         )
         if target is None:
             return seen
+        # A delayed standby reconnects only after it has replayed the WAL that it already has.
+        is_deferred = (
+            sample.role.upstream is not None and sample.startup.wait == "RecoveryApplyDelay"
+        )
         return replace(
             seen,
             upstream=target.upstream,
-            is_receiving=sample.is_streaming or self._standby.is_reconnecting,
+            is_receiving=sample.is_streaming or self._standby.is_reconnecting or is_deferred,
             acknowledges=seen.acknowledges or target.acknowledges,
             lag_bytes=max(0, receiver.upstream_end - sample.flushed) if receiver else None,
             error=target.error,

@@ -172,7 +172,10 @@ class Server:
                 raise Unavailable("the server is starting", hint="Wait for recovery to finish.")
             self.lacks_snapshot = True
         sample = await self.sample()
-        is_replaying = sample.in_recovery and sample.startup.wait != "RecoveryPause"
+        is_replaying = sample.in_recovery and sample.startup.wait not in (
+            "RecoveryPause",
+            "RecoveryApplyDelay",
+        )
         if is_replaying and sample.replayed < self.wal_end:
             raise Unavailable("the server is replaying WAL", hint="Wait for recovery to finish.")
 

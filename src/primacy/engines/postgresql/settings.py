@@ -73,6 +73,8 @@ class PostgresSettings:
     network: Network = field(default_factory=Network)
     seed: Path | None = None
     """The data from which the first primary starts; None for an empty database."""
+    delays_s: Mapping[NodeId, int] = field(default_factory=dict)
+    """The apply delay of each node."""
     launcher: Path | None = None
     health_s: float = 2.0
     """How long the server may take to answer before it counts as hung."""
@@ -97,7 +99,15 @@ class PostgresSettings:
 
     @property
     def direct_standbys(self) -> list[NodeId]:
-        return [node for node in self.others if not self.upstreams.get(node)]
+        return [
+            node
+            for node in self.others
+            if not (self.upstreams.get(node) or self.delays_s.get(node))
+        ]
+
+    @property
+    def delay_s(self) -> int:
+        return self.delays_s.get(self.node, 0)
 
     @property
     def owner(self) -> tuple[int, int] | None:

@@ -84,6 +84,7 @@ class Invariants:
         self._history: History[Any] = (
             PaxosHistory(voters) if consensus == "paxos" else RaftHistory(voters)
         )
+        self._policy = policy
         self._batches: dict[int, WatchBatch] = {}
         self._primaries: dict[Epoch, NodeId] = {}
         self._ended: set[Epoch] = set()
@@ -196,6 +197,8 @@ class Invariants:
             other = self._primaries.setdefault(new.epoch, new.node)
             if other != new.node or new.epoch <= self._newest_epoch:
                 self.fail("one-primary-per-epoch", f"{new} after {other} {self._newest_epoch}")
+            if new.node in self._policy.passive:
+                self.fail("placement-is-respected", f"the reserved node {new.node} is primary")
             self._newest_epoch = new.epoch
             self.ledger.claimed(new.epoch, new.node)
         if old is not None:
@@ -236,6 +239,12 @@ class Invariants:
             return
         if self.primary is None or self.primary.epoch != record.epoch:
             self.fail("one-primary-per-epoch", f"D of epoch {record.epoch} under {self.primary}")
+        sites = self._policy.ack_sites
+        for node in (member.node for member in record.members):
+            if node in self._policy.passive or (
+                sites and sites[node] == sites[record.primary.node]
+            ):
+                self.fail("placement-is-respected", f"{node} may not be a member of {record}")
         self.ledger.recorded(record)
         self.moments.has_come(Trigger.RECORDED, record.primary.node)
 

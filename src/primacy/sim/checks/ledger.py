@@ -37,7 +37,7 @@ class Ledger:
         self._fail = fail
         self._moments = moments
         self._is_degraded_lossy = policy.degrade_failover == "lossy"
-        self._ack_nodes = policy.ack_nodes
+        self._policy = policy
         self._primaries: dict[Epoch, NodeId] = {}
         self._opened: set[Epoch] = set()
         self._seals: dict[NodeId, SealNote] = {}
@@ -148,7 +148,7 @@ class Ledger:
         record = self.durability.get(engine.epoch)
         if record is None or engine.is_read_only or not engine.process.is_running:
             return False
-        others = [each for each in self._ack_nodes if each != primary]
+        others = [each for each in self._policy.led_by(primary).ack_nodes if each != primary]
         return record.is_lossy or len(record.members) == len(others)
 
     def _is_on_disk(self, node: NodeId, incarnation: Incarnation, record: Record) -> bool:

@@ -19,6 +19,7 @@ from primacy.cluster.control.status import answer_of
 from primacy.cluster.control.status_reader import read_picture
 from primacy.coordination.api import Store
 from primacy.errors import Rejected
+from primacy.web.dashboard import doctor
 from primacy.web.dashboard.actions import Action, ActionRunner, preview
 from primacy.web.dashboard.assets import static_routes
 from primacy.web.dashboard.cache import Cached
@@ -69,7 +70,7 @@ class Dashboard:
         api: Operations,
         state: Background,
         nodes: Mapping[str, NodeInfo],
-        panels: Sequence[Panel] = PANELS,
+        panels: Sequence[Panel] = (doctor.PANEL, *PANELS),
     ) -> None:
         self._api = api
         self._context = api.desk

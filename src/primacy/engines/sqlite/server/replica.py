@@ -15,6 +15,7 @@ from typing import Protocol
 import apsw
 
 from primacy.clock import Clock
+from primacy.engines.sqlite.server.delay import last_committed_by
 from primacy.engines.sqlite.server.recovery import check_same_history, newest_heartbeat
 from primacy.engines.sqlite.storage.applier import Applier
 from primacy.engines.sqlite.storage.connection import StorageSettings
@@ -38,6 +39,8 @@ APPLY_EVERY_S = 0.025
 HURRY_S = 1.0
 """After a read had to wait for a record, records are applied without delay for this long."""
 
+DELAY_POLL_S = 0.25
+
 AGAIN_S = 1.0
 """Between two attempts to apply what could not be applied for lack of space."""
 
@@ -59,6 +62,7 @@ class Replica:
         on_broken: Callable[[str], None],
         clock: Clock,
         events: Sink,
+        delay_s: int = 0,
     ) -> None:
         self.receiver = receiver
         self.trouble = ""
@@ -86,6 +90,9 @@ class Replica:
         """Of whose history this log is a beginning, as an upstream has found."""
         self._apply_until = 0
         """Nothing behind it is applied; 0: there is no such limit."""
+        self._delay_s = delay_s
+        self._due = 0
+        """The last record whose delay is over."""
         self._heartbeat = 0
         """The newest that the applier's thread has met."""
         self._had_data = False
@@ -224,6 +231,8 @@ class Replica:
             await self._is_more.wait()
             self._is_more.clear()
             try:
+                if self._delay_s:
+                    await self._find_due()
                 until = self._log.durable.index
                 while self._may_apply() and self._applied.index < until:
                     before, self._applied = self._applied, await self._apply_group(applier)
@@ -238,6 +247,13 @@ class Replica:
             except (PrimacyError, apsw.Error, OSError) as error:
                 await self._give_up(str(error))
 
+    async def _find_due(self) -> None:
+        await self._clock.sleep(DELAY_POLL_S)
+        by_s, after = self._clock.wall_s() - self._delay_s, max(self._due, self._applied.index)
+        self._due = await self._thread.run(lambda: last_committed_by(self._log, by_s, after=after))
+        if self._due < self._log.durable.index:
+            self._is_more.set()
+
     async def _apply_group(self, applier: Applier) -> Point:
         self.is_applying = True
         try:
@@ -250,7 +266,7 @@ class Replica:
         return is_confirmed and self._applied.index < self._wanted()
 
     def _wanted(self) -> int:
-        durable = self._log.durable.index
+        durable = self._due if self._delay_s else self._log.durable.index
         return min(durable, self._apply_until) if self._apply_until else durable
 
     def _opened(self, path: Path, settings: StorageSettings) -> Applier:

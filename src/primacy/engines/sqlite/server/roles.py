@@ -452,6 +452,7 @@ class Roles:
         replica = Replica(
             receiver,
             self.log,
+            delay_s=self._spec.limits.apply_delay_s,
             on_applied=self._state.on_applied,
             on_heartbeat=self._state.on_heartbeat,
             on_broken=self._on_broken,

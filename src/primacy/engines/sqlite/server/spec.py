@@ -40,6 +40,8 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     reserve_bytes: int = 64 << 20
     """With less free space than this, writes are refused: what is logged must fit the database
     too, and a log that cannot be written stops the node."""
+    apply_delay_s: int = 0
+    """A replica applies a record no sooner than this after its commit."""
 
 
 class PullSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

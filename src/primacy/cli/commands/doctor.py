@@ -1,0 +1,66 @@
+"""`primacy doctor`: check a cluster for risks and say how to remove them."""
+
+from typing import Annotated
+
+import msgspec
+import typer
+
+from primacy.cli.format import console, say, say_json, table
+from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.clock import SystemClock
+from primacy.cluster.diagnostics import Finding
+from primacy.config import Config
+from primacy.daemon.doctor.checks import CHECKS, examine
+from primacy.daemon.doctor.evidence import read_evidence
+from primacy.daemon.store_access import store_of
+from primacy.errors import Rejected
+
+MEASURED_WITHIN_S = 5.0
+"""Nodes that have just started need a moment for their first measurements."""
+
+
+def doctor(
+    *,
+    skip: Annotated[
+        list[str] | None, typer.Option(metavar="CHECK", help="Leave out a check. May be repeated.")
+    ] = None,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Fail unless every check is ok.")
+    ] = False,
+    config: ConfigOption = None,
+    is_json: JsonOption = False,
+) -> None:
+    """Check the cluster for risks to its data and availability, and suggest remedies.
+
+    Changes nothing. Exits with 1 if a finding is critical.
+    """
+    names, skipped = [check.name for check in CHECKS], set(skip or ())
+    if unknown := skipped.difference(names):
+        raise Rejected(f"there is no check {min(unknown)!r}", hint=f"Checks: {', '.join(names)}.")
+    findings = [each for each in run_to_end(_findings(loaded(config))) if each.name not in skipped]
+    statuses = [each.status for each in findings]
+    is_ok = set(statuses) <= {"ok"} if strict else "critical" not in statuses
+    if is_json:
+        say_json({"ok": is_ok, "checks": msgspec.to_builtins(findings)})
+    else:
+        rows = [
+            [each.name, each.status, each.message + (each.remedy and f"\nRemedy: {each.remedy}")]
+            for each in findings
+        ]
+        console().print(table(("check", "status", "finding"), rows))
+        say("\n" + ", ".join(f"{each}: {statuses.count(each)}" for each in sorted(set(statuses))))
+    raise typer.Exit(0 if is_ok else 1)
+
+
+async def _findings(config: Config) -> list[Finding]:
+    clock = SystemClock()
+    deadline_s = clock.now_s() + MEASURED_WITHIN_S
+    async with store_of(config) as store:
+        while True:
+            evidence = await read_evidence(config, store, clock)
+            measured = [
+                v for v in evidence.vitals if v.clock_offset_s is not None or config.store.only
+            ]
+            if len(measured) == len(evidence.status.stores) or clock.now_s() > deadline_s:
+                return examine(evidence)
+            await clock.sleep(0.5)

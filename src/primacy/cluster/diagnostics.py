@@ -1,0 +1,96 @@
+"""The store records of `primacy doctor` and `primacy drill`. No failover depends on them."""
+
+from typing import ClassVar, Literal
+
+import msgspec
+
+from primacy.coordination.api import Store
+from primacy.model import NodeId
+from primacy.replication.records import decoded
+
+VITALS_PREFIX = "cluster/vitals/"
+REPORT_KEY = "cluster/doctor"
+DRILL_REQUEST_KEY = "cluster/drill-request"
+DRILLS_KEY = "cluster/drills"
+
+Severity = Literal["ok", "unknown", "warning", "critical"]
+DrillFault = Literal["host", "crash", "switchover"]
+
+
+class Vitals(msgspec.Struct, frozen=True, kw_only=True):
+    """What an agent has recently measured on its host."""
+
+    node: NodeId
+    free_bytes: int
+    total_bytes: int
+    round_trip_s: float
+    """The median time of a linearizable read of the store."""
+    stall_s: float = 0.0
+    """The longest pause of the event loop or of the store's disk."""
+    clock_offset_s: float | None = None
+    """How far this clock is ahead of the primary's, give or take one round trip."""
+    store_elections: int = 0
+    """In the last hour."""
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """The result of one named check."""
+
+    name: str
+    status: Severity
+    message: str
+    remedy: str = ""
+
+
+class Report(msgspec.Struct, frozen=True):
+    """The findings that the primary's agent publishes for the dashboard."""
+
+    at_s: float
+    checks: list[Finding]
+
+
+class DrillRequest(msgspec.Struct, frozen=True, kw_only=True):
+    node: NodeId
+    primary_mod: int
+    """The revision of the primary record. The request is void once that record has changed."""
+    fault: DrillFault
+
+
+class Drill(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a drill. A value that was not measured is null."""
+
+    at_s: float
+    fault: DrillFault
+    old_primary: str
+    new_primary: str | None = None
+    epoch: int | None = None
+    outage_s: float | None = None
+    acknowledged: int | None = None
+    """The test writes that were acknowledged."""
+    lost: int | None = None
+    """The acknowledged test writes that the new primary lacks."""
+    lost_s: float | None = None
+    """The time between the first and the last of them."""
+    diverged: int | None = None
+    """Transactions of any client, acknowledged or not, that only the old primary had."""
+    problems: list[str] = []
+    """Why the drill failed. Empty if it passed."""
+
+    COLUMNS: ClassVar = ("fault", "primary", "outage", "lost writes", "diverged", "result")
+
+    def cells(self) -> list[str]:
+        """Return the text for each of `COLUMNS`."""
+        return [
+            self.fault,
+            f"{self.old_primary} to {self.new_primary or '-'}",
+            "-" if self.outage_s is None else f"{self.outage_s:.2f} s",
+            "-" if self.lost is None else f"{self.lost} of {self.acknowledged}",
+            "-" if self.diverged is None else str(self.diverged),
+            f"failed: {'; '.join(self.problems)}" if self.problems else "passed",
+        ]
+
+
+async def read_drills(store: Store) -> list[Drill]:
+    """Return the recorded drills, oldest first."""
+    items = (await store.range(DRILLS_KEY)).items
+    return decoded(list[Drill], items[0].value) if items else []

@@ -1,0 +1,108 @@
+"""The agent task that publishes its host's measurements and, on the primary, the findings."""
+
+import asyncio
+import shutil
+from collections import deque
+from contextlib import suppress
+
+import msgspec
+
+from primacy.cluster.causes import DELAYS
+from primacy.cluster.diagnostics import REPORT_KEY, VITALS_PREFIX, Report, Vitals
+from primacy.cluster.snapshot import SnapshotSlot
+from primacy.coordination.api import Put, Store, Txn
+from primacy.daemon.components import Components
+from primacy.daemon.doctor.checks import HOUR_S, examine
+from primacy.daemon.doctor.evidence import read_evidence
+from primacy.daemon.membership.records import read
+from primacy.errors import PrimacyError
+from primacy.model import NodeId, Revision
+from primacy.replication.records import (
+    NODES_PREFIX,
+    PRIMARY_KEY,
+    NodeStatus,
+    PrimaryRecord,
+    decoded,
+    encoded,
+)
+from primacy.runtime.features import FeatureGate, Level
+from primacy.telemetry import Event
+
+FIRST_PAUSE_S, PAUSE_S = 1.0, 30.0
+"""The pause doubles after each round, so that a new cluster has measurements early."""
+ROUNDS_KEPT = 20
+OFFSETS_KEPT = 3
+REPORT_WITHIN_S = 3.0
+
+
+class Monitor:
+    """An event sink that passes events on. `run` it in a task of the agent."""
+
+    def __init__(self, parts: Components, snapshots: SnapshotSlot) -> None:
+        self._parts = parts
+        self._snapshots = snapshots
+        self._trips_s: deque[float] = deque(maxlen=ROUNDS_KEPT)
+        self._stalls_s: deque[float] = deque(maxlen=ROUNDS_KEPT)
+        """The longest stall of each round. Startup comes before the first and is ignored."""
+        self._offsets_s: deque[float] = deque(maxlen=OFFSETS_KEPT)
+        self._elections_at_s: deque[float] = deque(maxlen=1000)
+        self._term = 0
+
+    def __call__(self, event: Event) -> None:
+        self._parts.events(event)
+        match event.name, event.fields:
+            case "store-leader", {"leader": str(), "term": int(term)}:
+                if term > self._term > 0:
+                    self._elections_at_s.append(self._parts.clock.now_s())
+                self._term = term
+            case name, fields if name in DELAYS and self._stalls_s:
+                self._stalls_s[-1] = max(self._stalls_s[-1], float(fields[DELAYS[name][0]] or 0))
+            case _:
+                pass
+
+    async def run(self, store: Store, gate: FeatureGate) -> None:
+        pause_s = FIRST_PAUSE_S
+        while True:
+            await self._parts.clock.sleep(pause_s)
+            # Outages of the store and the disk are reported elsewhere.
+            with suppress(PrimacyError, OSError, msgspec.DecodeError):
+                if gate.allows(Level.V3):
+                    await self._round(store)
+                    pause_s = min(2 * pause_s, PAUSE_S)
+
+    async def _round(self, store: Store) -> None:
+        config, node, clock = self._parts.config, self._parts.node, self._parts.clock
+        revision = (await store.range(PRIMARY_KEY)).revision  # This also opens the connection.
+        sent_s = clock.now_s()
+        primary, _ = await read(store, PRIMARY_KEY, PrimaryRecord)
+        self._trips_s.append(clock.now_s() - sent_s)
+        self._stalls_s.append(0.0)
+        if primary is not None:
+            await self._compare_clocks(store, primary.node, revision)
+        disk = await asyncio.to_thread(shutil.disk_usage, config.state_dir(node))
+        vitals = Vitals(
+            node=node,
+            free_bytes=disk.free,
+            total_bytes=disk.total,
+            round_trip_s=sorted(self._trips_s)[(len(self._trips_s) - 1) // 2],
+            stall_s=max(self._stalls_s),
+            clock_offset_s=min(self._offsets_s, default=None),  # Delays only increase a sample.
+            store_elections=sum(at_s > sent_s - HOUR_S for at_s in self._elections_at_s),
+        )
+        await store.txn(Txn(then=(Put(VITALS_PREFIX + node, encoded(vitals)),)))
+        is_primary = primary is not None and primary.node == node
+        findings = examine(await read_evidence(config, store, clock)) if is_primary else []
+        self._snapshots.findings = findings
+        if findings:
+            await store.txn(Txn(then=(Put(REPORT_KEY, encoded(Report(clock.wall_s(), findings))),)))
+
+    async def _compare_clocks(self, store: Store, primary: NodeId, after: Revision) -> None:
+        """Compare the time on the primary's next report with the time of its arrival."""
+        watch = store.watch(NODES_PREFIX + primary, from_revision=Revision(after + 1))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REPORT_WITHIN_S), watch as batches:
+                async for batch in batches:
+                    if batch.changes and (item := batch.changes[-1].after) is not None:
+                        sent_s = decoded(NodeStatus, item.value).wall_s
+                        self._offsets_s.append(self._parts.clock.wall_s() - sent_s)
+                        return

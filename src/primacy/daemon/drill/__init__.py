@@ -1,0 +1,1 @@
+"""`primacy drill`: a deliberate failover with measured outage and loss."""

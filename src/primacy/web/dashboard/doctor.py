@@ -1,0 +1,72 @@
+"""The dashboard's tab for the recovery objectives, the doctor's findings and past drills."""
+
+from primacy.cluster.control import status
+from primacy.cluster.control.display import seconds, when
+from primacy.cluster.control.requests import ControlContext
+from primacy.cluster.control.status_reader import read_picture
+from primacy.cluster.diagnostics import REPORT_KEY, Drill, Report, Severity, read_drills
+from primacy.replication.records import decoded
+from primacy.web.dashboard.panels import Badge, Cell, Panel, Table, Time, Tone
+
+TONES: dict[Severity, Tone] = {
+    "critical": "bad",
+    "warning": "warn",
+    "unknown": "neutral",
+    "ok": "ok",
+}
+"""In the order in which findings are listed."""
+
+
+async def tables(context: ControlContext) -> list[Table]:
+    drills = Table(
+        title="Drills",
+        columns=("Time", *map(str.capitalize, Drill.COLUMNS)),
+        rows=[
+            [Time(each.at_s), *each.cells()] for each in (await read_drills(context.store))[::-1]
+        ],
+        empty="No drill has been run. Start one with `primacy drill`.",
+    )
+    return [await _objectives(context), await _findings(context), drills]
+
+
+async def _objectives(context: ControlContext) -> Table:
+    picture = await read_picture(
+        context.roster, context.store, context.singles, clock=context.clock
+    )
+    rows: list[list[Cell]] = []
+    for each in status.objectives(picture):
+        state = Badge("not measured") if each.measured_s is None else Badge("met", "ok")
+        state = state if each.is_met else Badge("missed", "bad")
+        rows.append(
+            [
+                each.name.upper(),
+                seconds(each.target_s),
+                seconds(each.measured_s),
+                state,
+                each.detail,
+            ]
+        )
+    return Table(
+        title="Objectives",
+        columns=("Objective", "Target", "Measured", "State", "Basis"),
+        rows=rows,
+        empty="No objective is set. Set rpo_s and rto_s in [durability].",
+    )
+
+
+async def _findings(context: ControlContext) -> Table:
+    items = (await context.store.range(REPORT_KEY)).items
+    report = decoded(Report, items[0].value) if items else Report(0, [])
+    return Table(
+        title="Findings",
+        columns=("Check", "Status", "Finding", "Remedy"),
+        rows=[
+            [each.name, Badge(each.status, TONES[each.status]), each.message, each.remedy]
+            for each in sorted(report.checks, key=lambda each: list(TONES).index(each.status))
+        ],
+        empty="No primary has run the checks yet. Run `primacy doctor`.",
+        note=f"Checked by the primary at {when(report.at_s)} UTC." if items else "",
+    )
+
+
+PANEL = Panel("doctor", "Doctor", tables)

@@ -1,0 +1,149 @@
+"""Each weakness triggers exactly its checks, and objectives and drills are judged correctly."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace as changed
+from tests.unit.cluster.situations import A, B, C, durability, record, status, store
+from tests.unit.web.given import member
+
+from primacy.backup.state import BackupState
+from primacy.cluster.control.objectives import Objectives, measure
+from primacy.cluster.control.status_snapshot import ClusterStatus
+from primacy.cluster.diagnostics import Drill, Vitals
+from primacy.config import parse
+from primacy.daemon.doctor.checks import CHECKS, DAY_S, GIB, examine
+from primacy.daemon.doctor.evidence import Evidence
+from primacy.daemon.drill.run import judge
+from primacy.daemon.store_access import roster
+from primacy.local.options import merged
+from primacy.replication.records import DivergedRecord, HistoryRecord
+
+NOW_S = 1000 * DAY_S
+DRILL = Drill(at_s=NOW_S, fault="host", old_primary=B, new_primary=A, outage_s=4, lost=0)
+ASYNCHRONOUS = changed(durability(), acks=0, members=())
+
+
+def failover(epoch, took_s=4):
+    return HistoryRecord(
+        epoch=epoch, node=A, kind="failover", reason="", steps_s={"all": took_s}, wall_s=NOW_S
+    )
+
+
+def reports(**of_b):
+    return {
+        A: status(A, wall_s=NOW_S, is_read_only=False),
+        B: status(B, wall_s=NOW_S, **of_b),
+        C: status(C, wall_s=NOW_S, lag_s=7),
+    }
+
+
+def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, **picture):
+    tree = {
+        "cluster": {"name": "shop", "engine": "sqlite"},
+        "tls": {"mode": "require"},
+        "backup": {"url": "s3://bucket/shop"},
+        "durability": {"rpo_s": 0, "rto_s": 10},
+        "nodes": {name: {"host": f"{name}.example", "site": name} for name in "abc"},
+    }
+    config, _ = parse(merged(tree, dict(settings)), Path())
+    healthy = ClusterStatus(
+        cluster="shop",
+        members=config.members,
+        read_at_s=NOW_S,
+        epoch=1,
+        primary=record(),
+        durability=durability(),
+        nodes=reports(),
+        stores={name: member(name) for name in config.members},
+        objectives=roster(config).objectives,
+    )
+    good = Vitals(
+        node=A, free_bytes=50 * GIB, total_bytes=99 * GIB, round_trip_s=0.01, clock_offset_s=0
+    )
+    return Evidence(
+        config=config,
+        status=replace(healthy, **picture),
+        vitals=[good, changed(good, node=B, **dict(vitals))],
+        drills=[drill],
+        backup=BackupState(current_at_s=NOW_S, last_verified_s=verified_s),
+    )
+
+
+CASES = [
+    ("", {}),
+    ("availability", {"nodes": reports(error="duplicate key")}),
+    ("availability lag", {"nodes": reports(lag_s=30)}),
+    ("durability objectives", {"durability": ASYNCHRONOUS}),
+    ("objectives", {"history": (failover(2, took_s=11),)}),
+    ("timeouts", {"vitals": {"round_trip_s": 0.3}}),
+    ("timeouts", {"vitals": {"stall_s": 1.5}}),
+    ("fault-domains", {"settings": {"nodes": {"b": {"site": "a"}}}}),
+    ("fault-domains", {"settings": {"nodes": {"b": {"host": "a.example"}}}}),
+    ("clock-skew", {"vitals": {"clock_offset_s": -2}}),
+    ("errant-transactions", {"diverged": (DivergedRecord(ident="x", node=B, epoch=1, count=1),)}),
+    ("elections", {"history": tuple(map(failover, (2, 3, 4)))}),
+    ("", {"history": tuple(map(failover, (2, 3, 4))), "drill": changed(DRILL, epoch=4)}),
+    ("elections", {"vitals": {"store_elections": 11}}),
+    ("tls", {"settings": {"tls": {"mode": "prefer"}}}),
+    ("backup", {"settings": {"backup": {"url": ""}}}),
+    ("backup", {"verified_s": None}),
+    ("backup", {"verified_s": NOW_S - 9 * DAY_S}),
+    ("drill", {"drill": changed(DRILL, at_s=NOW_S - 91 * DAY_S)}),
+    ("drill", {"drill": changed(DRILL, problems=["too slow"])}),
+    ("disk-space", {"vitals": {"free_bytes": 5 * GIB}}),
+]
+
+
+@pytest.mark.parametrize(("names", "weakness"), CASES)
+def test_a_weakness_triggers_exactly_its_checks(names, weakness):
+    found = [each for each in examine(evidence(**weakness)) if each.status != "ok"]
+    assert [each.name for each in found] == names.split()
+    assert all(each.remedy for each in found)
+
+
+def test_every_check_has_a_case():
+    assert {name for names, _ in CASES for name in names.split()} == {c.name for c in CHECKS}
+
+
+def test_without_a_majority_only_the_configuration_can_pass():
+    found = examine(evidence(has_majority=False, stores={}))
+    assert [each.name for each in found if each.status == "ok"] == ["fault-domains", "tls"]
+
+
+@pytest.mark.parametrize(
+    ("dr_nodes", "records", "expected_s"),
+    [
+        ((), {}, 0),
+        ((C,), {}, 7),
+        ((), {"durability": ASYNCHRONOUS}, 2),
+        ((), {"durability": ASYNCHRONOUS, "silent_for_s": {B: 4}}, 6),
+    ],
+)
+def test_the_recovery_point_is_the_lag_of_the_copy_that_would_survive(
+    dr_nodes, records, expected_s
+):
+    objectives = Objectives(rpo_s=5, replicas=(A, B, C), dr_nodes=dr_nodes)
+    (rpo,) = measure(objectives, store(nodes=reports(lag_s=2), **records), ())
+    assert (rpo.measured_s, rpo.is_met) == (expected_s, expected_s <= 5)
+
+
+def test_a_current_outage_counts_against_the_recovery_time():
+    vacant = store(nodes=reports(heartbeat=1, heartbeat_age_s=12))
+    (rto,) = measure(Objectives(rto_s=10, replicas=(B,)), vacant, [failover(1)])
+    assert (rto.measured_s, rto.is_met) == (12, False)
+
+
+@pytest.mark.parametrize(
+    ("result", "rpo_s", "passes"),
+    [
+        ({}, 0, True),
+        ({"outage_s": 11}, 0, False),
+        ({"new_primary": B}, 0, False),
+        ({"lost": 1, "lost_s": 0}, 0, False),
+        ({"lost": 9, "lost_s": 2}, 5, True),
+    ],
+)
+def test_a_drill_is_judged_by_the_objectives(result, rpo_s, passes):
+    assert any(judge(changed(DRILL, **result), Objectives(rpo_s=rpo_s, rto_s=10))) != passes
