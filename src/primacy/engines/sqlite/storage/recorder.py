@@ -50,7 +50,7 @@ class Observer(Protocol):
         """The events after `mark` are gone."""
 
     def on_rollback(self) -> None:
-        """The whole group has been undone."""
+        """A statement, a transaction or the whole group has been undone."""
 
     def on_schema(self) -> None:
         """The schema has been loaded again."""
@@ -131,6 +131,8 @@ class ChangeRecorder:
         """SQLite has undone what came since. Whether the schema is another now."""
         self.capture.cut(mark.events_count)
         self._counters = mark.counters
+        if self._observer is not None:
+            self._observer.on_rollback()
         if self._schema_loads == mark.schema_loads:
             return False
         self.load_schema()

@@ -88,7 +88,6 @@ def _apply(writer: LinkedWriter, request: Apply) -> Reply:
     if reply.stopped or reply.questions:
         metadata.execute("ROLLBACK TO _primacy_m")
         metadata.recording.back_to(mark)
-        writer.on_rollback()
     metadata.execute("RELEASE _primacy_m")
     return reply
 
