@@ -38,6 +38,7 @@ nav:
       - guides/adopting.md
       - guides/haproxy.md
       - guides/multi-primary.md
+      - guides/conflicts.md
       - guides/cascading.md
       - guides/purpose-replicas.md
       - guides/regions.md
@@ -77,6 +78,7 @@ nav:
       - protocols/failover.md
       - protocols/guard.md
       - protocols/lease.md
+      - protocols/merge.md
       - protocols/paxos.md
       - protocols/postgresql.md
       - protocols/pull.md

@@ -35,6 +35,7 @@ TAKEN_OVER = re.compile(
     | tls\.(mode|extra_hosts) | cluster\.insecure | api\.token_file
     | router\.\w+
     | etcd\.enabled
+    | conflicts\.max_clock_skew_s
     | backup\.\w+
     | nodes\.[\w-]+\.(site|priority|never_promote|upstream|purpose|delay_s)"""
     + "".join(rf"|{each.section}\.({each.changeable_keys})" for each in ENGINE_KEYS.values()),

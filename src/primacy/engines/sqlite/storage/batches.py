@@ -2,11 +2,12 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
+from operator import attrgetter
 
 import msgspec
 
 from primacy.engines.sqlite.storage.failures import RECLONE, NotInvertible
-from primacy.engines.sqlite.storage.images import Rows, Step
+from primacy.engines.sqlite.storage.images import Published, Rows, Step
 from primacy.errors import Conflict
 from primacy.replication.log.record import Header, Kind, Point, run_of
 
@@ -26,14 +27,17 @@ def joined(units: Iterable[Unit]) -> Iterator[Unit]:
             yield from neighbours
             continue
         group = list(neighbours)
-        rows = [row for _, (step,) in group if type(step) is Rows for row in step.rows]
+        rows = [row for _, steps in group if type(step := steps[0]) is Rows for row in step.rows]
+        if len(group[0][1]) > 1:  # A linked site alternates between data and version tables.
+            rows.sort(key=attrgetter("table"))
         yield group[-1][0], [Rows(alike[1], rows)]
 
 
 def _schema_and_tables(unit: Unit) -> tuple[int, tuple[msgspec.Raw, ...]] | None:
     """None for a record that does not only write rows."""
     header, steps = unit
-    if len(steps) == 1 and type(steps[0]) is Rows:
+    is_alone = len(steps) == 1 or (len(steps) == 2 and type(steps[1]) is Published)
+    if is_alone and type(steps[0]) is Rows:
         return header.schema_hash, steps[0].tables
     return None
 

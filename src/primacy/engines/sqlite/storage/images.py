@@ -199,6 +199,8 @@ def decode_events(payload: bytes) -> list[Event]:
 
 def kind_of(events: Iterable[Event]) -> record.Kind:
     types = set(map(type, events))
+    if types <= {tuple, Published}:
+        return record.Kind.ROWS
     if any(issubclass(each, Ddl) for each in types):
         return record.Kind.DDL
     has_statement = any(issubclass(each, Statement) for each in types)
@@ -206,9 +208,8 @@ def kind_of(events: Iterable[Event]) -> record.Kind:
 
 
 def _rows_step(rows: list[RowTuple], tables: Mapping[int, msgspec.Raw]) -> object:
-    numbers: dict[object, None] = dict.fromkeys(row[1] for row in rows)
-    maps = tuple(tables[number] for number in numbers)  # type: ignore[index]  # Row[1] is one.
-    return (0, maps, rows)
+    maps = {row[1]: tables[row[1]] for row in rows}  # type: ignore[index]  # Row[1] is a number.
+    return (0, tuple(maps.values()), rows)
 
 
 def decode(payload: bytes) -> list[Step]:

@@ -36,7 +36,8 @@ TABLES = {
 PART_BYTES = 1 << 20
 """Several versions of a value can exceed the size limit of a row, so they are stored in parts."""
 
-_LOAD = f"SELECT data FROM {VERSIONS} WHERE tbl = ? AND key = ? ORDER BY part"
+_LOAD = f"SELECT data FROM {VERSIONS} WHERE tbl = +? AND key = +? ORDER BY part"
+"""Without the plus signs, SQLite would compile this query again for each new parameter."""
 _SAVE = f"INSERT INTO {VERSIONS} VALUES(?, ?, ?, ?) ON CONFLICT DO UPDATE SET data = excluded.data"
 _FORGET = f"DELETE FROM {VERSIONS} WHERE tbl = ? AND key = ?"
 _decode_instances = msgspec.msgpack.Decoder(list[Instance]).decode
@@ -148,7 +149,7 @@ class Metadata:
 
     def keys_of(self, table: str) -> Iterator[Key]:
         """The rows that have a state, which the caller may change meanwhile."""
-        after, sql = b"", f"SELECT min(key) FROM {VERSIONS} WHERE tbl = ? AND key > ?"
+        after, sql = b"", f"SELECT min(key) FROM {VERSIONS} WHERE tbl = +? AND key > +?"
         while after := self.execute(sql, (table, after)).get:
             yield tuple(msgspec.msgpack.decode(after))
 

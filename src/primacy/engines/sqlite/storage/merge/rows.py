@@ -137,9 +137,10 @@ class RowState:
                 if type(current) is int and has_seen(seen, current):
                     targets[0].columns[column] = stamp
                     continue
-            self._registers(column)
-            for instance in targets:
-                _expand(instance, column, None).apply(edit, value, instance.inserted, stamp, seen)
+            for instance in self.instances:
+                register = _expand(instance, column, self.values[column])
+                if instance in targets:
+                    register.apply(edit, value, instance.inserted, stamp, seen)
             computed.append(column)
         return computed
 
@@ -191,11 +192,10 @@ class RowState:
         """Abbreviate registers that hold nothing but the table's value. Call it last."""
         if len(self.instances) == 1:
             for column in columns:
-                match self.instances[0].columns.get(column):
-                    case Register(versions=[Version(stamp=stamp, rule="")], total=None):
-                        self.instances[0].columns[column] = stamp
-                    case _:
-                        pass
+                register = _expand(self.instances[0], column, None)
+                first, *others = register.versions
+                if register.total is None and not (others or first.rule):
+                    self.instances[0].columns[column] = first.stamp
 
     def _registers(self, column: str) -> list[Register]:
         return [_expand(each, column, self.values[column]) for each in self.instances]
