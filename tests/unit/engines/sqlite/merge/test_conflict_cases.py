@@ -190,16 +190,17 @@ def test_site_that_lost_writes_takes_a_new_origin_and_gets_them_back(
     assert c.execute("SELECT v FROM t") == [(0,), ("lost",), ("new",)]
 
 
-def test_group_with_a_spooled_and_an_undone_transaction(make_sites):
+def test_group_with_a_spooled_and_an_undone_transaction(make_sites, monkeypatch):
+    monkeypatch.setattr("primacy.multiprimary.site.REQUEST_BYTES", 8 << 20)
     a, b = make_sites(*TABLE)
     grow = "INSERT INTO t(v) SELECT zeroblob(400000) FROM json_each('[1,2,3,4]')"
     a.begin()
     for sql in [*["UPDATE t SET w = w + 1"] * 3, grow]:
         a.writer.run(sql)
         a.note_change()
-    with a.writer.transaction():
-        a.writer.execute("DELETE FROM t WHERE id = 1")
-        a.writer.withdraw()
+    a.writer.transaction().__enter__()
+    a.writer.execute("DELETE FROM t WHERE id = 1")
+    a.writer.withdraw()
     a.end_group()
     a.run("UPDATE t SET w = w + 1")
     exchange(a, b)
