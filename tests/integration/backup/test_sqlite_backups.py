@@ -7,6 +7,8 @@ import random
 import shutil
 import signal
 import sqlite3
+import subprocess
+import sys
 import time
 import urllib.request
 from contextlib import closing
@@ -203,5 +205,9 @@ def test_short_disk_leaves_a_gap_and_a_lost_archive_can_be_restarted(run):
 
         off = cluster.config_path.read_text().replace(cluster.config.backup.url, "")
         Path("off.toml").write_text(off)
-        run("config", "apply", "off.toml", on=cluster)
+        run("config", "apply", "off.toml", "--no-restart", on=cluster)
+        cluster.start(cluster.stop())
         until(lambda: not (log / "archive.hold").exists() and state(cluster) is None)
+        up = ["up", "--dir", cluster.directory, "--backup", "second"]
+        subprocess.run([sys.executable, "-m", "primacy.cli.main", *up], check=True)
+        assert len(run("backup", "list", "second")["ranges"]) == 1

@@ -3,14 +3,16 @@
 import random
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
+from primacy.backup.keys import StoreCopy
 from primacy.clock import SystemClock
 from primacy.config import parse
 from primacy.consensus.paxos.node import MultiPaxos
 from primacy.consensus.raft.node import Raft
 from primacy.consensus.raft.timing import Timing
-from primacy.daemon.backup.restored import create_store
+from primacy.daemon.backup.restored import create_store, load_keys
 from primacy.local.cluster import run_blocking
 from primacy.runtime.member.storage import MemberStorage
 
@@ -27,3 +29,18 @@ def test_new_member_starts_at_the_floor_without_being_admitted(algorithm, machin
         chance = random.Random(1).random
         member = machine("a", config.members, Timing.for_lease(3), disk.restored, chance, 0.0)
     assert (member.commit_index, member.is_admitted) == (500, False)
+
+
+def test_keys_are_loaded_in_order_and_the_shard_map_is_set_aside(tmp_path):
+    cluster = {"name": "x", "engine": "sqlite", "state_dir": ".", "seed": True, "epoch_floor": 9}
+    nodes = {name: {"host": f"127.0.0.{n}"} for n, name in enumerate("abc", 1)}
+    config, _ = parse({"cluster": cluster, "nodes": nodes}, tmp_path)
+    copy = StoreCopy(engine="sqlite", epoch=1, revision=1, keys=[("z", b""), ("sharding/map", b"")])
+    (tmp_path / "primacy.seed.store").write_bytes(msgspec.json.encode(copy))
+    written = []
+
+    async def txn(request):
+        written.extend(put.key for put in request.then)
+
+    run_blocking(load_keys(SimpleNamespace(config=config, node="a"), SimpleNamespace(txn=txn)))
+    assert written == ["z", "restored/sharding/map"]

@@ -3,6 +3,7 @@
 import shlex
 from pathlib import Path
 
+from primacy.cli.commands.local_backup import warn_unless_archived
 from primacy.cli.format import complain, say, say_json
 from primacy.cli.options import run_to_end
 from primacy.cli.progress import progress_printer
@@ -32,6 +33,8 @@ def up_group(
         if not was_running:
             group.close()
         raise
+    for member in group.members.values():
+        warn_unless_archived(member, timeout_s)
     if as_json:
         say_json(group.describe())
     else:

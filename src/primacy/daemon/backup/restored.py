@@ -20,6 +20,8 @@ from primacy.runtime.files import sync_directory
 from primacy.runtime.member.storage import MemberStorage
 
 RETRY_S = 0.5
+SHARDING_PREFIX = "sharding/"
+"""With these keys in place, a copy would resolve transactions on the original cluster's shards."""
 
 
 def restored_settings(source: str | Path | None) -> dict[str, Any]:
@@ -67,7 +69,8 @@ async def load_keys(parts: Components, store: Store) -> None:
         raise Rejected(
             f"{companion(seed)} is missing", hint=f"Copy it to this host along with {seed.name}."
         )
-    for key, value in copy.keys:  # One at a time, which keeps their order of creation.
+    for name, value in copy.keys:  # One at a time, which keeps their order of creation.
+        key = f"restored/{name}" if name.startswith(SHARDING_PREFIX) else name
         while True:
             with suppress(Unavailable, OutcomeUnknown):
                 await store.txn(Txn((absent(key), absent(EPOCH_KEY)), (Put(key, value),)))
