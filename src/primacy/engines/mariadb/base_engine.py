@@ -216,7 +216,12 @@ class BinlogEngine(ABC):
 
     # -- as a replica
 
+    async def _repair_data(self) -> None:
+        """Finish what crash recovery left undone, in case the agent died during `start`."""
+        return
+
     async def salvage(self) -> None:
+        await self._repair_data()
         try:
             with self._upkeep.promoting():
                 await self._receiver.salvage()
@@ -251,6 +256,7 @@ class BinlogEngine(ABC):
         self._settings.peer(primary)
         self._settings.peer(upstream or primary)
         self._seals.follow(epoch)
+        await self._repair_data()
         async with self._server.changing:
             attached = await self._follower.attach(primary, acknowledge=acknowledge, via=upstream)
         self._needs_salvage = False

@@ -1,5 +1,6 @@
 """The MariaDB engine: `BinlogEngine` with MariaDB's cloning, rewinding and version check."""
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -19,6 +20,7 @@ from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.rewinder import Rewinder
 from primacy.engines.mariadb.schema_lock import SchemaLock
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.xa_recovery import XaRecovery
 from primacy.model import Epoch, NodeId
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Sink
@@ -35,8 +37,22 @@ class MariaDbEngine(BinlogEngine):
         super().__init__(settings, clock, events, store)
         self._rewinder = Rewinder(settings, self._server, self._receiver, self._follower)
         self._schema_lock = SchemaLock(settings, self._notices)
+        self._xa = XaRecovery(settings, self._receiver.client)
+        self._repairing = asyncio.Lock()
+
+    async def start(self, *, as_primary: bool) -> None:
+        if not self._process.is_alive():
+            await to_its_end(self._xa.note_crash)
+        await super().start(as_primary=as_primary)
+        await self._repair_data()
+
+    async def _repair_data(self) -> None:
+        async with self._repairing:
+            if count := await self._xa.repair():
+                self._tell("xa-recovered", count=count)
 
     async def open_doors(self) -> None:
+        await self._repair_data()
         await self._schema_lock.check(is_primary=True)
         await super().open_doors()
 

@@ -1,0 +1,174 @@
+"""After a crash, completes the XA statements that MariaDB had logged but not yet carried out.
+
+MariaDB writes XA PREPARE, XA COMMIT and XA ROLLBACK to the binary log before InnoDB performs them,
+and its own recovery does not compare the two. The node would then claim a GTID whose effect it
+lacks. A marker file exists from before the server's start until the repair is complete.
+"""
+
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import pymysql
+
+from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.errors import code_of
+from primacy.engines.mariadb.logs import NO_BINARY_LOG, binary_logs, lines_of
+from primacy.engines.mariadb.programs import running
+from primacy.engines.mariadb.server import run_as_maintenance
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.node_state import replace_durably
+from primacy.runtime.threads import to_its_end
+
+_HEADER = struct.Struct("<4xB4xI4xH")
+"""An event's type, size and flags."""
+_FIRST_EVENT = 4
+_QUERY, _XA_PREPARE, _GTID = 2, 38, 162
+_FILE_IN_USE = 1
+_HAS_COMMIT_ID, _PREPARES, _COMPLETES = 2, 64, 128
+_CHANGED_NOTHING = 1402
+_BODY_BYTES_MAX = 4096
+_NOT_REPLAYED = (b"/*M!100001 SET @@session.gtid_", b"/*!100001 SET @@session.gtid_")
+
+
+class Logged(NamedTuple):
+    """The latest statement of one XA transaction, and the place of its event group."""
+
+    verb: str
+    path: Path
+    start: int
+    end: int
+
+
+class XaRecovery:
+    def __init__(
+        self,
+        settings: MariaDbSettings,
+        client: Callable[[], AbstractAsyncContextManager[list[str]]],
+    ) -> None:
+        self._settings, self._client = settings, client
+        self._marker = settings.layout.data / "primacy-xa-recovery"
+
+    @property
+    def is_pending(self) -> bool:
+        return self._marker.exists()
+
+    def note_crash(self) -> None:
+        """Call it before the server starts, which removes the signs of a crash. Blocks."""
+        recent = binary_logs(self._settings.layout.data)[-2:]
+        has_crashed = any(map(_is_in_use, recent))
+        if has_crashed and not self.is_pending and any(map(_mentions_xa, recent)):
+            replace_durably(self._marker, recent[0].name.encode())
+
+    async def repair(self) -> int:
+        """Call it before the server replicates or takes writes. Returns the number of repairs."""
+        if not self.is_pending:
+            return 0
+        first = self._marker.read_text()
+        files = [each for each in binary_logs(self._settings.layout.data) if each.name >= first]
+        prepared = await run_as_maintenance(self._settings, _prepared)
+        missing = await to_its_end(unfinished, files, prepared)
+        for xid, logged in missing.items():
+            if logged.verb == "PREPARE":
+                await self._replay(logged)
+            else:
+                await run_as_maintenance(self._settings, partial(_run, f"XA {logged.verb} {xid}"))
+        self._marker.unlink()
+        return len(missing)
+
+    async def _replay(self, logged: Logged) -> None:
+        span = f"--start-position={logged.start}", f"--stop-position={logged.end}"
+        read = [self._settings.programs.binlog, "--no-defaults", *span, str(logged.path)]
+        async with (
+            self._client() as client,
+            running(read, has_output=True) as source,
+            running(client, has_input=True) as sink,
+        ):
+            await sink.write(NO_BINARY_LOG)
+            async for line in lines_of(source):
+                if not line.startswith(_NOT_REPLAYED):
+                    await sink.write(line + b"\n")
+            await source.succeeded()
+            await sink.succeeded()
+
+
+def unfinished(files: list[Path], prepared: set[str]) -> dict[str, Logged]:
+    """In log order, the statements whose effect is missing if InnoDB has these ids prepared."""
+    missing: dict[str, Logged] = {}
+    for path in files:
+        for xid, logged in _xa_statements(path):
+            missing.pop(xid, None)
+            if (logged.verb == "PREPARE") != (xid in prepared):
+                missing[xid] = logged
+    return missing
+
+
+def _xa_statements(path: Path) -> Iterator[tuple[str, Logged]]:
+    xid, start, is_completion = "", 0, False
+    for kind, offset, end, body in _events(path):
+        if kind == _GTID:
+            xid, start, flags = "", offset, body[12]
+            is_completion = bool(flags & _COMPLETES)
+            if flags & (_PREPARES | _COMPLETES):
+                at = 21 if flags & _HAS_COMMIT_ID else 13
+                number, first, second = struct.unpack_from("<iBB", body, at)
+                xid = _xid(number, first, body[at + 6 : at + 6 + first + second])
+        elif xid and kind == _XA_PREPARE:
+            yield xid, Logged("PREPARE", path, start, end)
+        elif xid and is_completion:
+            yield xid, Logged("COMMIT" if b"XA COMMIT X'" in body else "ROLLBACK", path, start, end)
+
+
+def _events(path: Path) -> Iterator[tuple[int, int, int, bytes]]:
+    """The type, start, end and first bytes of each complete event that can belong to XA."""
+    offset, file_bytes = _FIRST_EVENT, path.stat().st_size
+    with path.open("rb") as file:
+        while file.seek(offset) + _HEADER.size <= file_bytes:
+            kind, size, _ = _HEADER.unpack(file.read(_HEADER.size))
+            if size < _HEADER.size or offset + size > file_bytes:
+                return
+            if kind in (_QUERY, _XA_PREPARE, _GTID):
+                body = file.read(min(size - _HEADER.size, _BODY_BYTES_MAX))
+                yield kind, offset, offset + size, body
+            offset += size
+
+
+def _is_in_use(path: Path) -> bool:
+    with path.open("rb") as file:
+        header = file.read(_FIRST_EVENT + _HEADER.size)[_FIRST_EVENT:]
+    return len(header) < _HEADER.size or bool(_HEADER.unpack(header)[2] & _FILE_IN_USE)
+
+
+def _mentions_xa(path: Path) -> bool:
+    """A quick test that spares clusters without XA the reading of events."""
+    with path.open("rb") as file:
+        text = b""
+        while chunk := file.read(1 << 20):
+            text = text[-16:] + chunk
+            if b" X'" in text and b"XA " in text:
+                return True
+    return False
+
+
+def _xid(number: int, first_bytes: int, data: bytes) -> str:
+    return f"X'{data[:first_bytes].hex()}',X'{data[first_bytes:].hex()}',{number}"
+
+
+def _prepared(connection: Connection) -> set[str]:
+    with connection.cursor() as cursor:
+        cursor.execute("XA RECOVER")
+        return {
+            _xid(row["formatID"], row["gtrid_length"], row["data"]) for row in cursor.fetchall()
+        }
+
+
+def _run(statement: str, connection: Connection) -> None:
+    rows(connection, "SET SESSION sql_log_bin = 0")
+    try:
+        rows(connection, statement)
+    except pymysql.MySQLError as error:
+        if code_of(error) != _CHANGED_NOTHING:
+            raise
