@@ -1,6 +1,7 @@
 """Sharded connections and their transactions. The tests of one engine share two shards."""
 
 import asyncio
+import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -216,6 +217,16 @@ def test_cancelled_statement_rolls_its_transaction_back(url, db, pair):
         await connection.close()
 
     asyncio.run(run())
+
+
+def test_sql_shell(url, db, capsys):
+    script = """BEGIN; UPDATE accounts SET balance = 2 WHERE 'a;' LIKE 'a%'; COMMIT;
+        SELECT avg(balance) AS mean FROM accounts; -- done;
+        .tables"""
+    assert exit_code_of(["sql", url, "--json", "-c", script]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert json.loads(lines[1]) == {"rows_affected": ACCOUNTS}
+    assert (float(json.loads(lines[3])["mean"]), lines[4]) == (2, "accounts")
 
 
 class Base(orm.DeclarativeBase):

@@ -1,34 +1,41 @@
 """`primacy sql`: a plain shell for the SQLite server, over the driver."""
 
+import asyncio
 import getpass
 import os
 import re
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-import primacy.driver as db
+import primacy
 from primacy.cli.commands.sql_shell import Shell
 from primacy.cli.commands.users import checked_user, user_line
 from primacy.cli.format import complain, printable, say
-from primacy.cli.options import JsonOption, loaded
+from primacy.cli.options import JsonOption, loaded, run_to_end
+from primacy.config import Config
 from primacy.config.loader import path_of
 from primacy.daemon.adapter import adapter_for
+from primacy.daemon.store_access import store_of
 from primacy.daemon.tags import tag_url
 from primacy.driver.connection import Connection
 from primacy.driver.exceptions import at_line
 from primacy.driver.scripts import is_complete, numbered_statements
 from primacy.driver.target import target_of
 from primacy.errors import PrimacyError, Rejected
+from primacy.sharding import MAP_KEY
 from primacy.sqlwire.protocol import TIME_LIMIT_MAX_S
+from primacy.sqlwire.shards import FENCE_TABLE
 from primacy.textfile import decode_text, read_first_line, read_stream, stray_space_hint
 
 DEFAULT_URL = "primacy://127.0.0.1/"
+STORE_TIMEOUT_S = 3.0
 HISTORY = Path("~/.primacy_sql_history")
 HISTORY_LINES_MAX = 2000
 SCRIPT_BYTES_MAX = 1 << 30
@@ -72,15 +79,18 @@ def sql(  # noqa: PLR0913 - one parameter per option is typer's way.
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Run SQL on a SQLite cluster: from -c, from standard input, or interactively."""
+    """Run SQL on a SQLite cluster or a sharded database: from -c, a pipe, or interactively."""
     if new_user is not None:
         checked_user(new_user)
         say(user_line(new_user, _new_password(password_file)))
         return
+    is_from_config = url is None
     url = _url(url, config, user, is_read=is_read or bool(tag))
     connection = _connected(tag_url(loaded(config), tag, url) if tag else url, password_file)
     try:
-        shell = Shell(connection, is_json=as_json)
+        shell = _shell(connection, is_json=as_json)
+        if is_from_config:
+            _warn_of_single_shard(connection)
         if command:
             for text in command:
                 _run_script(shell, decode_text(os.fsencode(text), "the SQL", keep_newlines=True))
@@ -118,18 +128,52 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
             hint="Name the cluster in one way.",
         )
     found = loaded(config)
-    return adapter_for(found).url(found, user=user, is_read=is_read)
+    if not run_to_end(_holds_shard_map(found)):
+        return adapter_for(found).url(found, user=user, is_read=is_read)
+    if is_read:
+        raise Rejected("a sharded database reads from its primaries", hint="Leave --read out.")
+    from primacy.daemon.sharding import sharded_url
+
+    sharded = sharded_url(found)
+    return (replace(sharded, user=user, secret="") if user else sharded).render()
+
+
+async def _holds_shard_map(config: Config) -> bool:
+    """False if the store cannot be read, so that an ordinary cluster can still be reached."""
+    with suppress(PrimacyError, TimeoutError):
+        async with asyncio.timeout(STORE_TIMEOUT_S), store_of(config) as store:
+            return bool((await store.range(MAP_KEY)).items)
+    return False
+
+
+def _shell(connection: object, *, is_json: bool) -> Shell:
+    if isinstance(connection, Connection):
+        return Shell(connection, is_json=is_json)
+    from primacy.cli.commands.shard.shell import ShardedShell
+
+    return ShardedShell(connection, is_json=is_json)
+
+
+def _warn_of_single_shard(connection: object) -> None:
+    """A configuration file must not lead to a part of a sharded database unnoticed."""
+    sql = f"SELECT 1 FROM sqlite_schema WHERE name = '{FENCE_TABLE}'"
+    if isinstance(connection, Connection) and connection.execute(sql).fetchall():
+        complain(
+            "warning: connected to one shard only; `primacy shard url` gives the whole database"
+        )
 
 
 def _connected(url: str, password_file: Path | None) -> Connection:
     options: dict[str, Any] = {}
-    target = target_of(url)
+    target = target_of(
+        re.sub(r"^primacy\+shards(://[^/]*).*", r"primacy\1shards", url)
+    )  # For its login.
     if password_file is not None:
         options["password"] = read_first_line(password_file)
     elif target.user and not target.password and sys.stdin.isatty():
         options["password"] = getpass.getpass(f"password of {target.user}: ")
     try:
-        return db.connect(url, isolation_level=None, **options)
+        return primacy.connect(url, isolation_level=None, **options)
     except Rejected as error:
         if hint := stray_space_hint(options.get("password", "")):
             raise Rejected(error.what, hint=f"{error.hint} {hint}") from error
@@ -150,7 +194,7 @@ def _standard_input() -> str:
 
 def _run_script(shell: Shell, text: str) -> None:
     """Run statements and commands until `.quit` or the first error, which names its line."""
-    for line, part in _parts(text):
+    for line, part in _parts(text, shell.statements, shell.is_complete):
         if shell.is_over:
             return
         try:
@@ -161,17 +205,21 @@ def _run_script(shell: Shell, text: str) -> None:
             raise
 
 
-def _parts(text: str) -> Iterator[tuple[int, str]]:
+def _parts(
+    text: str,
+    statements: Callable[..., Iterable[tuple[int, str]]] = numbered_statements,
+    is_complete: Callable[[str], bool] = is_complete,
+) -> Iterator[tuple[int, str]]:
     """The statements and dot-commands of a script, each with its line number."""
     begin, line = 0, 1
     for command in re.finditer(r"^[ \t]*\..*", text, re.MULTILINE):
         pending = text[begin : command.start()]
         if is_complete(f";{pending}"):
-            yield from numbered_statements(pending, line=line)
+            yield from statements(pending, line=line)
             line += pending.count("\n")
             yield line, command[0].strip()
             begin = command.end()
-    yield from numbered_statements(text[begin:], line=line)
+    yield from statements(text[begin:], line=line)
 
 
 def _converse(shell: Shell) -> None:
@@ -216,7 +264,7 @@ def _typed(shell: Shell) -> str | None:
             say("")
             return ""
         text = "\n".join(lines).strip()
-        if not text or text.startswith(".") or is_complete(text):
+        if not text or text.startswith(".") or shell.is_complete(text):
             return text
 
 

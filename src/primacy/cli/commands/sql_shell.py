@@ -11,7 +11,7 @@ from primacy.cli.format import Json, printable, say, say_json
 from primacy.driver.connection import Connection, Cursor
 from primacy.driver.dump import literal, terminated
 from primacy.driver.rows import unique_names
-from primacy.driver.scripts import bound
+from primacy.driver.scripts import bound, is_complete, numbered_statements
 from primacy.errors import Rejected
 from primacy.sqlwire.protocol import Row, Value
 
@@ -47,11 +47,20 @@ class Shell:
     def prompt(self) -> str:
         return "primacy*> " if self._connection.in_transaction else "primacy> "
 
+    def statements(self, script: str, *, line: int) -> Iterable[tuple[int, str]]:
+        return numbered_statements(script, line=line)
+
+    def is_complete(self, text: str) -> bool:
+        return is_complete(text)
+
+    def _execute(self, text: str) -> Cursor:
+        return self._connection.execute(*bound(text))
+
     def run(self, text: str) -> None:
         if text.startswith("."):
             self._command(_words(text))
             return
-        cursor = self._connection.execute(*bound(text))
+        cursor = self._execute(text)
         if cursor.description is not None:
             self._show(cursor)
         elif self._is_json:
@@ -152,12 +161,16 @@ def shown(value: Value) -> str:
     return printable(str(value))
 
 
-def as_json(value: Value) -> Json:
+def as_json(value: object) -> Json:
     """Blobs as the SQL that means them. JSON has no infinity."""
     match value:
         case bytes():
             return literal(value)
-        case float() if math.isinf(value):
-            return literal(value)
-        case _:
+        case float() if not math.isfinite(value):
+            return literal(value) if math.isinf(value) else "NaN"
+        case None | int() | float() | str() | dict():
             return value
+        case list():
+            return [as_json(each) for each in value]
+        case _:  # A decimal or a date, for example, from a sharded server engine.
+            return str(value)

@@ -143,6 +143,10 @@ class ShardedConnection:
         return self._executor.sessions.map
 
     @property
+    def server(self) -> str:
+        return f"the shards {', '.join(self.shard_map.shards)}"
+
+    @property
     def in_transaction(self) -> bool:
         return self._transaction.is_open
 

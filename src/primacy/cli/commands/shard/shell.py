@@ -1,0 +1,47 @@
+"""What `primacy sql` does differently on a sharded database."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from primacy.cli.commands.sql_shell import Shell, shown
+from primacy.cli.format import say
+from primacy.errors import Rejected
+from primacy.sharding.client.connection import ShardedConnection
+from primacy.sharding.client.control import script_statements
+from primacy.sharding.query.sql.lexer import tokens
+
+
+class ShardedShell(Shell):
+    def __init__(self, connection: Any, *, is_json: bool) -> None:
+        super().__init__(connection, is_json=is_json)
+        self._sharded: ShardedConnection = connection
+
+    def statements(self, script: str, *, line: int) -> Iterator[tuple[int, str]]:
+        return ((at + line - 1, sql) for at, sql in script_statements(script, self._sharded.engine))
+
+    def is_complete(self, text: str) -> bool:
+        if self._sharded.engine == "sqlite":
+            return super().is_complete(text)
+        found = [each.text for each in tokens(text, self._sharded.engine) if each.kind != "comment"]
+        return found[-1:] == [";"] and not {"'", '"', "`", "$"}.intersection(found)
+
+    def _execute(self, text: str) -> Any:
+        if self._sharded.engine == "sqlite":
+            return super()._execute(text)
+        return self._sharded.cursor(stream=True).execute(text)
+
+    def _tables(self) -> None:
+        self._sharded.execute("SELECT 1")  # Picks up the latest map.
+        for name, table in sorted(self._sharded.shard_map.tables.items()):
+            if table.columns:
+                say(shown(name))
+
+    def _schema(self, name: str) -> None:
+        if self._sharded.engine != "sqlite":
+            raise Rejected(".schema needs SQLite", hint="Query information_schema.columns.")
+        super()._schema(name)
+
+    def _dump(self, _only: str) -> None:
+        raise Rejected(
+            "a sharded database has no snapshot to dump", hint="Dump each shard at its own URL."
+        )
