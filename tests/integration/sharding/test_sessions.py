@@ -166,6 +166,24 @@ def test_prepared_write_is_invisible_and_holds_back_others(cluster, client, othe
     assert (other.prepared(), other.query(READ)) == ([], [(2 * commit,)])
 
 
+def test_replicas_and_the_change_feed_see_no_prepared_write(cluster, client):
+    if client.engine != "sqlite":
+        pytest.skip("the server engines implement PREPARE themselves")
+
+    def marked_changes():
+        return [each.table for each in primacy.changes(cluster.url) if "marked" in repr(each)]
+
+    branch = prepare(client, "UPDATE t SET n = 'marked' WHERE id = 1")
+    with open_session(cluster.read_url) as replica:
+        until(lambda: replica.prepared() == [branch])
+        assert (replica.query(READ), marked_changes()) == ([(0,)], [])
+        with pytest.raises(Error, match="belong to primacy"):
+            replica.query("SELECT * FROM _primacy_prepared")
+        client.resolve(branch, commit=True)
+        until(lambda: replica.query(READ) == [("marked",)])
+    assert marked_changes() == ["t"]
+
+
 def test_prepared_transaction_without_changes_can_be_committed(client, other):
     resolve(other, prepare(client, "UPDATE t SET n = 1 WHERE id = -1"), commit=True)
     assert other.prepared() == []

@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 import sqlalchemy as sa
+from msgspec.structs import replace
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import create_async_engine
 from tests.integration.sharding.bank import ACCOUNTS, ADD, accounts_on, open_bank
@@ -16,6 +17,7 @@ from tests.integration.sharding.polling import until
 import primacy
 from primacy.cli.main import exit_code_of
 from primacy.driver.exceptions import TransactionAborted
+from primacy.sharding.map.model import ShardMap
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.sessions import ShardSession
 from primacy.sharding.transactions.commit import Committer
@@ -178,6 +180,18 @@ def test_client_reopens_a_shard_that_a_dead_mover_has_closed(db, pair, resolver)
     with db:
         add(db, pair)
     assert (db.shard_map.version, balances(db, pair)) == (version + 1, [1, 1])
+
+
+def test_asynchronous_shards_refuse_two_phase_commit(db, pair, monkeypatch):
+    """These primaries wait for no replica, which is accepted only because they have none."""
+    monkeypatch.setattr(
+        ShardMap, "shard", lambda self, name: replace(self.shards[name], is_single_node=False)
+    )
+    with pytest.raises(primacy.NotSupportedError, match="asynchronously"), db:
+        add(db, pair)
+    with db:
+        add(db, pair[1:])
+    assert balances(db, pair) == [0, 1]
 
 
 def test_setting_reaches_every_shard(db, pair):
