@@ -9,6 +9,7 @@ from tests.integration.sharding.polling import until
 
 import primacy
 from primacy.driver.exceptions import Error, IntegrityError, Unavailable
+from primacy.local.engines.postgresql import superuser
 from primacy.sharding.sessions import Branch, LockTimeout, StaleMap, open_session
 
 pytestmark = pytest.mark.integration
@@ -92,6 +93,8 @@ def test_shard_refuses_an_outdated_map(client, other, sql, write, stream):
         client.execute(sql, version=version, write=write, stream=stream)
     with pytest.raises(StaleMap), client.transaction():
         client.execute(sql, version=version, write=write, stream=stream)
+    with pytest.raises(StaleMap):
+        client.execute("SELECT * FROM dropped", version=version, write=write, stream=stream)
     client.execute(sql, version=version + 1, write=write, stream=stream)
     assert other.query(READ) == [(13 * write,)]
 
@@ -182,6 +185,17 @@ def test_replicas_and_the_change_feed_see_no_prepared_write(cluster, client):
         client.resolve(branch, commit=True)
         until(lambda: replica.query(READ) == [("marked",)])
     assert marked_changes() == ["t"]
+
+
+def test_postgresql_resolves_the_transaction_of_another_role(cluster, client, other):
+    if client.engine != "postgresql":
+        pytest.skip("only PostgreSQL ties a prepared transaction to its role")
+    ((user,),) = client.query("SELECT current_user")
+    with superuser(cluster.config, cluster.primary, "app") as admin:
+        admin.execute(f"CREATE ROLE clerk ROLE {user}; GRANT ALL ON t TO clerk")
+    client.execute("SET ROLE clerk")
+    other.resolve(prepare(client), commit=True)
+    assert other.query(f"SELECT current_user, ({READ})") == [(user, 1)]
 
 
 def test_prepared_transaction_without_changes_can_be_committed(client, other):

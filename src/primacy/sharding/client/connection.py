@@ -66,7 +66,7 @@ class ShardedConnection:
 
     def cursor(self, *, stream: bool = False) -> "ShardedCursor":
         """With `stream`, the result of a single shard is also fetched in batches."""
-        cursor = self._call(ShardedCursor, self)
+        cursor = ShardedCursor(self)
         cursor.stream = stream
         return cursor
 
@@ -102,7 +102,7 @@ class ShardedConnection:
             with executor.atomic():
                 return [executor.execute(*each, stream=False) for each in statements][-1]
 
-        return ShardedCursor(self, self._call(executor.run, run))
+        return ShardedCursor(self, self._run(run))
 
     def begin(self, *, read_only: bool = False) -> None:
         """Begin a transaction now, so that it also covers the reads before its first write."""
@@ -128,14 +128,12 @@ class ShardedConnection:
 
     def next_id(self) -> int:
         """Return an integer that is unique across all shards and connections."""
-        return int(self._call(self._executor.run, self._executor.router.next_id, self._executor))
+        return self._run(lambda: self._executor.router.next_id(self._executor))
 
     def explain(self, sql: str, parameters: Parameters = None) -> Any:
         """Return the plan of a statement without running it."""
         executor = self._executor
-        return self._call(
-            executor.run, lambda: executor.router.explain(sql, parameters, self.shard_map, executor)
-        )
+        return self._run(lambda: executor.router.explain(sql, parameters, self.shard_map, executor))
 
     @property
     def shard_map(self) -> ShardMap:
@@ -204,13 +202,20 @@ class ShardedConnection:
             result = self._call(self._control.execute, sql, parameters)
             if result is not None:
                 return result
-        executor = self._executor
-        routed: Result = self._call(executor.run, executor.execute, sql, parameters, stream)
-        return routed
+        if self._subscription is None or not self._calling.acquire(False):  # noqa: FBT003 - as in `_call`.
+            raise self._unusable()
+        try:
+            executor = self._executor
+            return executor.run(lambda: executor.execute(sql, parameters, stream=stream))
+        finally:
+            self._calling.release()
 
     def run_many(self, sql: str, rows: Iterable[Parameters]) -> Result:
-        executor = self._executor
-        return self._call(lambda: executor.run(executor.execute_many, sql, list(rows)))
+        listed = list(rows)
+        return self._run(lambda: self._executor.execute_many(sql, listed))
+
+    def _run(self, statement: Callable[[], T]) -> T:
+        return self._call(lambda: self._executor.run(statement))
 
     def discard(self, result: Result) -> None:
         result.close()
@@ -221,13 +226,16 @@ class ShardedConnection:
             finally:
                 self._calling.release()
 
-    def _call(self, work: Callable[..., T], *arguments: Any) -> T:
+    def _unusable(self) -> exceptions.Error:
         if self._subscription is None:
-            raise exceptions.ConnectionClosed("the connection is closed", hint="Open another one.")
-        if not self._calling.acquire(False):  # noqa: FBT003 - a keyword is slower.
-            raise exceptions.InterfaceError(
-                "another thread is using this connection", hint="Open one for each thread."
-            )
+            return exceptions.ConnectionClosed("the connection is closed", hint="Open another one.")
+        return exceptions.InterfaceError(
+            "another thread is using this connection", hint="Open one for each thread."
+        )
+
+    def _call(self, work: Callable[..., T], *arguments: Any) -> T:
+        if self._subscription is None or not self._calling.acquire(False):  # noqa: FBT003 - a keyword is slower.
+            raise self._unusable()
         try:
             return work(*arguments)
         finally:

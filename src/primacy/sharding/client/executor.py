@@ -33,7 +33,7 @@ class Executor:
         self._maps = maps
         self._is_planning = False
 
-    def run(self, work: Callable[..., T], *arguments: Any) -> T:
+    def run(self, work: Callable[[], T]) -> T:
         """Call `work` as one statement, again if that is safe and a new map may help."""
         transaction, sessions, deadline_s = self.transaction, self.sessions, 0.0
         was_open, had_started = transaction.is_open, bool(transaction.participants)
@@ -43,7 +43,7 @@ class Executor:
             if self._maps.current is not sessions.map:
                 self._adopt_map()
             try:
-                return work(*arguments)
+                return work()
             except BaseException as error:
                 deadline_s = deadline_s or monotonic_s() + sessions.timeout_s
                 if had_started and transaction.is_open:
@@ -100,7 +100,7 @@ class Executor:
 
     # Statements. Call these through `run`.
 
-    def execute(self, sql: str, parameters: Parameters, stream: bool) -> Result:  # noqa: FBT001 - passed on by `run`.
+    def execute(self, sql: str, parameters: Parameters, *, stream: bool) -> Result:
         plan = self._plan(sql, parameters)
         if plan.writes and self.begins_at_write:
             self.transaction.is_open = True

@@ -134,8 +134,10 @@ class ShardSession(ABC):
 
         `write=False` allows it to be repeated. With `stream`, rows arrive as they are read.
         """
-        run = partial(self._execute, sql, parameters, version, write=write, stream=stream)
-        return self._call(run, commits=write and not self.in_transaction)
+        return self._call(
+            lambda: self._execute(sql, parameters, version, write=write, stream=stream),
+            commits=write and not self.in_transaction,
+        )
 
     def query(self, sql: str, parameters: Parameters = None) -> list[Row]:
         return list(self.execute(sql, parameters, write=False).rows)
@@ -150,16 +152,9 @@ class ShardSession(ABC):
     def _call(self, run: Callable[[], Result], *, commits: bool) -> Result:
         if self._stream is not None or self.is_aborted:
             self._make_ready()
-        self._is_running = True
-        try:
-            return self._retry(run, commits=commits)
-        finally:
-            self._is_running = False
-
-    def _retry(self, run: Callable[[], Result], *, commits: bool) -> Result:
         deadline_s = 0.0
         while True:
-            had_begun = self.has_begun
+            had_begun, self._is_running = self.has_begun, True
             try:
                 if commits and self._is_connected and not had_begun and self._was_closed():
                     self.close()
@@ -177,7 +172,10 @@ class ShardSession(ABC):
                 may_wait = self._is_running and monotonic_s() < deadline_s
                 if not (may_wait and isinstance(error, Disconnected)):
                     raise error from (cause.__cause__ if error is cause else cause)
-            pause(RETRY_PAUSE_S)
+                pause(RETRY_PAUSE_S)
+                deadline_s = deadline_s if self._is_running else -1.0
+            finally:
+                self._is_running = False
 
     def _make_ready(self) -> None:
         if self._stream is not None:

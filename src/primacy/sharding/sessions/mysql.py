@@ -130,6 +130,8 @@ class MySqlSession(ShardSession):
         except (pymysql.Error, StaleMap):
             if is_wrapped:
                 self._end_wrapper()
+            elif version and not self.in_transaction and self._connection.open:
+                self._run("DO 0", self._check(version))  # An outdated map may be the cause.
             raise
         return Result(iter(rows), lambda: description, -1 if stream else count, rowid)
 

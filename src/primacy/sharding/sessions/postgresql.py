@@ -17,7 +17,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import TransactionStatus
 
-from primacy.driver.exceptions import Error, InterfaceError, ProgrammingError
+from primacy.driver.exceptions import InterfaceError, ProgrammingError
 from primacy.sharding.sessions.base import (
     CONNECT_TIMEOUT_S,
     EVICT_AFTER_S,
@@ -266,12 +266,26 @@ class PostgresSession(ShardSession):
         return bool(self.query(sql, (transaction,))[0][0])
 
     def resolve(self, branch: Branch, *, commit: bool) -> None:
-        verb = "COMMIT" if commit else "ROLLBACK"
-        try:
-            self._call(lambda: self._run(f"{verb} PREPARED {self._name(branch)}"), commits=False)
-        except Error as error:
-            if not isinstance(error.__cause__, psycopg.errors.UndefinedObject):
-                raise
+        self._call(
+            partial(self._resolve, branch, "COMMIT" if commit else "ROLLBACK"), commits=False
+        )
+
+    def _resolve(self, branch: Branch, verb: str) -> Result:
+        name = self._name(branch)
+        with suppress(psycopg.errors.UndefinedObject):
+            try:
+                self._run(f"{verb} PREPARED {name}")
+            except psycopg.errors.InsufficientPrivilege:  # Act as the role that prepared it.
+                self._run(
+                    "SELECT set_config('role', owner, false)"
+                    f" FROM pg_prepared_xacts WHERE gid = {name}"
+                )
+                try:
+                    self._run(f"{verb} PREPARED {name}")
+                finally:
+                    self._run("RESET ROLE")
+                    self.is_configured = False
+        return Result(iter(()))
 
     def _interrupt(self) -> None:
         with suppress(psycopg.Error):

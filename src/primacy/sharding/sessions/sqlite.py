@@ -8,19 +8,61 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from primacy.driver.channel import Lost
 from primacy.driver.connection import monotonic_s, nonce
 from primacy.driver.core import Asked, Core
-from primacy.driver.exceptions import Conflict, Error, StatementRefused
+from primacy.driver.exceptions import Conflict, Error, StatementRefused, Unavailable, raised_by
 from primacy.driver.parameters import parameters_of
 from primacy.driver.sockets import BlockingRunner
 from primacy.driver.target import target_of
 from primacy.sharding.sessions.base import ID_PATTERN, Branch, ShardSession
-from primacy.sharding.sessions.errors import LockTimeout, StaleMap, TransactionConflict
+from primacy.sharding.sessions.errors import (
+    Disconnected,
+    LockTimeout,
+    StaleMap,
+    TransactionConflict,
+)
 from primacy.sharding.sessions.results import Description, Parameters, Result, Row
 from primacy.sqlwire import shards
-from primacy.sqlwire.protocol import Access, Cancel, Done, Statement, frame_of
+from primacy.sqlwire.protocol import (
+    SQL_BYTES_MAX,
+    Access,
+    Cancel,
+    Done,
+    Run,
+    Statement,
+    frame_of,
+    raised_limit_s,
+)
 
 _NONE, _WRITE = Access.NONE, Access.WRITE
+
+
+class _Core(Core):
+    def query(self, runner: BlockingRunner, statements: list[Statement]) -> Done | None:
+        """Send a query without the driver's retry loop, which the session has itself.
+
+        Returns None if the connection first needs something that only `run` does.
+        """
+        line, now_s = self._line, self._now_s()
+        is_ready = self._state_generation == self.generation and now_s < self._shortcut.due_s
+        if line is None or not is_ready:
+            return None
+        self.outstanding = self._last_number = self._last_number + 1
+        request = Run(self.outstanding, statements, is_read=True)
+        deadline_s = now_s + raised_limit_s(self.state, self.target.timeout_s)
+        try:
+            answer = runner.run(line.ask(request, deadline_s=deadline_s))
+        except Lost as lost:
+            if self._now_s() < deadline_s:
+                raise Disconnected(str(lost), may_have_run=True) from lost
+            runner.run(self._drop())
+            raise Unavailable(f"no answer came in time: {lost}", hint="Try again.") from lost
+        finally:
+            self.outstanding = 0
+        if isinstance(answer, Done):
+            return answer
+        raise raised_by(answer)
 
 
 class SqliteSession(ShardSession):
@@ -35,7 +77,7 @@ class SqliteSession(ShardSession):
 
     def _connect(self) -> None:
         self._runner = BlockingRunner()
-        self._core = Core(self._target, now_s=monotonic_s, nonce=nonce)
+        self._core = _Core(self._target, now_s=monotonic_s, nonce=nonce)
 
     def _disconnect(self) -> None:
         self._runner.close()
@@ -77,8 +119,12 @@ class SqliteSession(ShardSession):
                 statements = [fence, statement]
             if self.in_transaction:
                 begin = _WRITE
-        core.token = ""  # The primary has every commit, so there is nothing to wait for.
-        done = self._runner.run(core.run(Asked(statements, begin, not write)))
+        is_plain = version and not (
+            write or self.in_transaction or len(statement.sql) > SQL_BYTES_MAX
+        )
+        if not is_plain or (done := core.query(self._runner, statements)) is None:
+            core.token = ""  # The primary has every commit, so there is nothing to wait for.
+            done = self._runner.run(core.run(Asked(statements, begin, not write)))
         self.has_begun, self._cursor = done.is_in_transaction, done.cursor
         rows = self._streamed(done.rows, self._fetch) if done.cursor else iter(done.rows)
         count = done.rows_affected if write else -1

@@ -12,15 +12,16 @@ from primacy.clock import SystemClock
 from primacy.driver.core import FROM_THE_BEGINNING
 from primacy.driver.exceptions import (
     Error,
-    IntegrityError,
     NotSupportedError,
     OutcomeUnknown,
     Unavailable,
 )
+from primacy.errors import Rejected
 from primacy.sharding.sessions import Branch
 from primacy.sharding.sessions.base import RETRY_PAUSE_S, pause
 from primacy.sharding.sessions.errors import TransactionConflict
 from primacy.sharding.sessions.group import SessionGroup
+from primacy.sqlwire.shards import DECISIONS_TABLE
 
 COMMIT_ROWS_KEPT_S = 600.0
 DURABILITY_CHECK_S = 2.0
@@ -91,16 +92,20 @@ class Committer:
         try:
             decider.commit(branch.id)
         except Error as error:
-            # Whatever the error says, only the decision row allows the others to roll back.
+            if isinstance(error, Rejected) and (
+                branch.id in error.what or "decisions" in error.what
+            ):
+                # Inserting the commit row failed, so COMMIT was not run.
+                if branch.id in error.what or DECISIONS_TABLE + ".id" in error.what:
+                    raise TransactionConflict(
+                        "the resolver rolled the transaction back, because its commit took too long"
+                    ) from error
+                raise
+            # Whatever else the error says, only a decision allows the others to roll back.
             if self.look_up(branch, sent_s):
                 return
             if isinstance(error, OutcomeUnknown):
                 raise _rolled_back(branch.decider) from error
-            is_duplicate = branch.id in error.what or "decisions" in error.what
-            if isinstance(error, IntegrityError) and is_duplicate:
-                raise TransactionConflict(
-                    "the resolver rolled the transaction back, because its commit took too long"
-                ) from error
             raise
 
     def look_up(self, branch: Branch, sent_s: float) -> bool:

@@ -23,6 +23,8 @@ class FenceReader:
         self._connection: apsw.Connection | None = None
         self._read_at: object = None
         self._fence: object = None
+        self._passed: object = None
+        self._passed_at: object = None
 
     def admits(self, version: int, applied: object) -> bool:
         """Whether a map version is served at the log position `applied`."""
@@ -37,9 +39,12 @@ class FenceReader:
     def passes(self, run: Run, applied: object) -> bool:
         """Whether a request starts with FENCE, for a map version that is served."""
         first = run.statements[0]
+        if applied is self._passed_at and first == self._passed:
+            return True
         match first.rows:
-            case [[version, _]] if type(version) is int and first.sql == shards.FENCE:
-                return self.admits(version, applied)
+            case [[int(version), _]] if first.sql == shards.FENCE and self.admits(version, applied):
+                self._passed, self._passed_at = first, applied
+                return True
             case _:
                 return False
 
