@@ -38,6 +38,7 @@ nav:
       - guides/adopting.md
       - guides/haproxy.md
       - guides/multi-primary.md
+      - guides/sharded-transactions.md
       - guides/conflicts.md
       - guides/cascading.md
       - guides/purpose-replicas.md
@@ -85,6 +86,7 @@ nav:
       - protocols/raft.md
       - protocols/router.md
       - protocols/sql.md
+      - protocols/two-phase-commit.md
   - Formats:
       - formats/archive.md
       - formats/changes.md

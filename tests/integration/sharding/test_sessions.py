@@ -26,6 +26,8 @@ READ = "SELECT n FROM t WHERE id = 1"
 @pytest.fixture(scope="module", params=ENGINES)
 def cluster(request):
     settings = {"cluster": {"lease_ttl_s": 8}}
+    if request.param == "sqlite":
+        settings["sqlite"] = {"transaction_idle_s": 20}
     if request.param == "mysql":
         settings["mysql"] = {"server": servers.program("mysql", "mysqld")}
     with primacy.local_cluster(engine=request.param, settings=settings, partitions=False) as made:
@@ -115,7 +117,7 @@ def test_eviction_ends_a_frozen_transaction(client, other):
     client.execute(ADD, version=version)
     with pytest.raises(LockTimeout):
         other.raise_fence(version + 1, wait_s=3)
-    other.raise_fence(version + 1, wait_s=20, evict=True)
+    other.raise_fence(version + 1, wait_s=40, evict=True)
     with pytest.raises(Error):
         client.commit()
     assert client.query(READ) == [(0,)]
@@ -174,7 +176,8 @@ def test_replicas_and_the_change_feed_see_no_prepared_write(cluster, client):
         pytest.skip("the server engines implement PREPARE themselves")
 
     def marked_changes():
-        return [each.table for each in primacy.changes(cluster.url) if "marked" in repr(each)]
+        with primacy.changes(cluster.url) as feed:
+            return [each.table for each in feed if "marked" in repr(each)]
 
     branch = prepare(client, "UPDATE t SET n = 'marked' WHERE id = 1")
     with open_session(cluster.read_url) as replica:

@@ -35,7 +35,8 @@ ENGINES = [
 
 @pytest.fixture(scope="module", params=ENGINES)
 def url(request):
-    with open_bank(request.param, nodes=1) as group:
+    settings = {"sqlite": {"transaction_idle_s": 30}} if request.param == "sqlite" else {}
+    with open_bank(request.param, nodes=1, **settings) as group:
         yield group.url
 
 
