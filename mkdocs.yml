@@ -40,6 +40,7 @@ nav:
       - guides/multi-primary.md
       - guides/sharded-transactions.md
       - guides/conflicts.md
+      - guides/mariadb-sites.md
       - guides/cascading.md
       - guides/purpose-replicas.md
       - guides/regions.md

@@ -1,6 +1,8 @@
 """Linked sites on one machine, for `primacy up --sites`. Implements `GroupKind`."""
 
+import shutil
 from contextlib import AsyncExitStack, ExitStack
+from dataclasses import replace
 from itertools import permutations
 from pathlib import Path
 from typing import Any, cast
@@ -13,8 +15,7 @@ from primacy.local.setup import existing, is_local, planned_config
 from primacy.multiprimary.records import Topology
 
 NEXT_STEPS = {
-    "primacy sql": "open a SQL shell at site1; use --config for another site",
-    "primacy link status": "show the links and their lag",
+    "primacy link status": "show the links of site1; use --config for another site",
     "primacy link pause": "cut site1 off, to try conflicting writes",
     "primacy link resume": "connect it again",
     "primacy link verify": "compare the sites",
@@ -28,6 +29,8 @@ def member_name(index: int) -> str:
 
 
 def member_options(name: str, options: ClusterOptions) -> ClusterOptions:
+    if options.engine == "mariadb":
+        options = replace(options, nodes=options.nodes or 1)
     check_site(planned_config(Path(name), options))
     return options
 
@@ -39,10 +42,12 @@ def member_source(group: Group, name: str) -> Path | None:
     donors = [each for each in record.joined or record.members if is_local(group.directory / each)]
     if not donors:
         return None
-    donor = Cluster(existing(group.directory / donors[0]), timeout_s=group.timeout_s)
+    donor = group.members.get(donors[0]) or Cluster(existing(group.directory / donors[0]))
     if not record.joined and donor.config.seed_path is None:
         return None
-    target = group.directory / COPY_NAME
+    shutil.rmtree(group.directory / COPY_NAME, ignore_errors=True)
+    target = group.directory / COPY_NAME / name
+    target.parent.mkdir(mode=0o700)
 
     async def copy() -> None:
         async with site_control(donor.config) as control, control.joining(donors[0]):
@@ -58,7 +63,7 @@ def member_source(group: Group, name: str) -> Path | None:
 
 
 def join(group: Group, new: list[str]) -> None:
-    (group.directory / COPY_NAME).unlink(missing_ok=True)
+    shutil.rmtree(group.directory / COPY_NAME, ignore_errors=True)
     run_blocking(_link(group, new))
 
 
@@ -75,9 +80,11 @@ async def _link(group: Group, new: list[str]) -> None:
             name: await stack.enter_async_context(site_control(member.config))
             for name, member in group.members.items()
         }
+        previous = None
         for number, name in enumerate(new, 1):
-            async with sites[name].joining(name, number if are_empty else None):
+            async with sites[name].joining(name, number if are_empty else None, previous):
                 group.progress(f"linking {name}")
+            previous = sites[name].credentials
         for name, peer in permutations(sites, 2):
             if name in new or peer in new:
                 await sites[name].add(peer, sites[peer].credentials)

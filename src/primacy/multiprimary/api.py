@@ -1,7 +1,7 @@
 """What an engine implements to support links. The records, topologies and commands are shared."""
 
 import threading
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -9,11 +9,11 @@ from typing import NamedTuple, Protocol
 from primacy.engines.api import ProgressSink
 from primacy.errors import Conflict, Unavailable
 from primacy.model import NodeId
-from primacy.multiprimary.records import RecentConflict, State
+from primacy.multiprimary.records import RecentConflict, SiteRecord, State
 
 
 class LinkStopped(Conflict):
-    """A change cannot be applied. The link is retried, and nothing is skipped."""
+    """A change cannot be applied. Nothing is skipped, so later changes wait."""
 
     def __init__(self, reason: str, what: str, *, hint: str) -> None:
         super().__init__(what, hint=hint)
@@ -62,10 +62,11 @@ class SiteEngine(Protocol):
     url: str
     """How this site's own processes, and by default other sites, connect."""
 
-    def join(self, name: str, lineage: str, number: int | None) -> bool:
+    def join(self, name: str, lineage: str, number: int | None, peer_url: str) -> bool:
         """Prepare the database for links. Return False if it was prepared before.
 
-        `number` is unique among the sites if it is given. Raises `Rejected` with a remedy.
+        `number` is unique among the sites if it is given. `peer_url` names a site that is about
+        to be linked, or is empty. Raises `Rejected` with a remedy.
         """
         ...
 
@@ -73,10 +74,10 @@ class SiteEngine(Protocol):
         """Undo `join`."""
 
     def check_peer(self, name: str, url: str) -> None:
-        """Raise unless the site at `url` can be linked under this name."""
+        """Raise `LinkStopped` unless the site at `url` can be linked under this name."""
 
-    def block(self, node: NodeId, sites: Collection[str] | None) -> None:
-        """Make a node send nothing to these sites. None means that the site has left."""
+    def configure(self, node: NodeId, site: SiteRecord | None) -> None:
+        """Make a node send nothing to the blocked sites. None means that the site has left."""
 
     def begin_epoch(self, name: str, lineage: str) -> None:
         """Prepare a new primary, before its links run."""
@@ -86,6 +87,10 @@ class SiteEngine(Protocol):
 
         It is called again after an error, which is typically `LinkStopped` or `Unavailable`.
         """
+
+    def resolve(self, link: str | None, keep: str) -> str:
+        """Settle one conflict in favour of the site `keep`, and say what was done."""
+        ...
 
     def summary(self) -> Summary: ...
 

@@ -17,6 +17,7 @@ from primacy.driver.feed import PositionLost, PositionPurged, ask_feed, read_pag
 from primacy.engines.sqlite.storage.merge.stamps import Positions, has_seen
 from primacy.errors import Unavailable
 from primacy.multiprimary.api import LinkRun, LinkStopped, PausedByPeer
+from primacy.multiprimary.identity import SiteIdentity, check_identities
 from primacy.multiprimary.site import MergeStopped, Site, SiteState
 from primacy.sqlwire.feed import NOW, OLDEST, Batch, Request
 from primacy.sqlwire.protocol import INTEGER_MAX
@@ -28,25 +29,13 @@ SAVE_EVERY_S = 60.0
 """How often the position in the peer's log is stored when there is nothing to apply."""
 SPOOL_BYTES = 4 << 20
 
-COPY_AGAIN = "Start the new or outdated site from `primacy link copy` of an up-to-date one."
-
 _ENTRY = struct.Struct("<QI")
 
 
 def check_peer_state(own: SiteState, peer: SiteState, name: str) -> None:
     """Raise `LinkStopped` unless the two databases can exchange changes."""
-    if peer.name != name:
-        raise LinkStopped(
-            "identity",
-            f"the database at that address is site {peer.name}, not {name}",
-            hint="Check the name and the URL. For a new copy, run `primacy link add` there first.",
-        )
-    if peer.baseline != own.baseline:
-        what = f"sites {own.name} and {name} did not start from the same data"
-        raise LinkStopped("identity", what, hint=COPY_AGAIN)
-    if peer.origin == own.origin:
-        what = f"sites {own.name} and {name} have the same origin id"
-        raise LinkStopped("identity", what, hint=COPY_AGAIN)
+    ours, theirs = (SiteIdentity(it.name, it.origin, it.baseline) for it in (own, peer))
+    check_identities(ours, theirs, name)
 
 
 def state_of(site: Site, what: str = "this site") -> SiteState:

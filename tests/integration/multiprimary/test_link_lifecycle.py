@@ -2,6 +2,7 @@
 
 import shutil
 from contextlib import ExitStack
+from itertools import permutations
 from urllib.request import urlopen
 
 import pytest
@@ -16,6 +17,7 @@ from tests.integration.multiprimary.sites import (
 )
 
 import primacy
+from primacy.cli.commands.users import user_line
 from primacy.cli.main import exit_code_of
 from primacy.local.group import local_group
 from primacy.local.options import ClusterOptions, merged
@@ -91,6 +93,27 @@ def test_clusters_with_different_data_are_left_unlinked(start):
     for site in (east, west):
         assert command(site, "link", "status")["site"] is None
         assert not rows(site, "SELECT 1 FROM sqlite_schema WHERE name GLOB '_primacy_site*'")
+
+
+@pytest.mark.soak
+def test_sites_with_sql_users_and_no_tls_need_their_own_url(start, tmp_path):
+    (users := tmp_path / "users").write_text(user_line("app", "p@ss/word") + "\n")
+    users.chmod(0o600)
+    (password := tmp_path / "password").write_text("p@ss/word\n")
+    settings = {"sqlite": {"users_file": str(users), "user": ""}}
+    sites = {name: start(name, settings=settings) for name in ("east", "west")}
+    urls = {name: site.url.replace("://", "://app@") for name, site in sites.items()}
+
+    for name, other in permutations(sites):
+        add = ("link", "add", other, urls[other], "--password-file", password)
+        command(sites[name], *add, code=2)
+        command(sites[name], *add, "--own-url", urls[name])
+
+    command(sites["east"], "sql", "--user", "app", "--password-file", password, "-c", TABLE)
+    assert "t" in verify(sites["west"])["sites"]["west"]
+    assert command(sites["west"], "conflicts", "list")["total"] == 0
+    with urlopen(f"{sites['west'].dashboard_url}api/links") as panel:
+        assert b"Links of west (mesh)" in panel.read()
 
 
 @pytest.mark.soak
@@ -180,11 +203,12 @@ def test_site_that_was_away_too_long_is_told_and_resurrects_nothing():
 
         wait_for(lambda: links(two, "reason"), {"site1": "expired"})
         wait_for(lambda: rows(one, VALUES), [("new",)])
-        two.close()
+        group.close()
         shutil.rmtree(two.directory)
         group.prepare(2, ClusterOptions())
         group.start()
-        write(group.members["site2"], "INSERT INTO t(v) VALUES ('replaced')")
+        one, two = group.members.values()
+        write(two, "INSERT INTO t(v) VALUES ('replaced')")
         verify(one)
         assert rows(one, VALUES) == [("new",), ("replaced",)]
 

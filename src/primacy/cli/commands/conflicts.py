@@ -13,8 +13,8 @@ import typer
 
 from primacy import driver
 from primacy.cli.format import console, printable, say, say_json, table
-from primacy.cli.options import ConfigOption, JsonOption, loaded
-from primacy.daemon.adapter import adapter_for
+from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.daemon.links.control import site_control
 from primacy.engines.sqlite.storage.merge.rules import BUILT_IN, CALLBACK
 from primacy.errors import Rejected
 from primacy.multiprimary.site import ConflictRecord, Site
@@ -109,7 +109,12 @@ def _site(path: Path | None) -> Iterator[Site]:
             f"only SQLite sites merge conflicts; this cluster runs {config.cluster.engine}",
             hint="See `primacy link status`.",
         )
-    url = adapter_for(config).url(config, user="", is_read=False)
+
+    async def own_url() -> str:
+        async with site_control(config) as control:
+            return control.engine.url
+
+    url = run_to_end(own_url())
     with closing(driver.connect(url, isolation_level=None)) as connection:
         site = Site(connection, callbacks=config.conflicts.callbacks, directory=config.directory)
         site.linked_state()

@@ -7,7 +7,7 @@ from typing import Annotated, TypeVar
 import msgspec
 import typer
 
-from primacy.cli.format import console, printable, say, say_json, table
+from primacy.cli.format import complain, console, printable, say, say_json, table
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
@@ -60,7 +60,7 @@ def add(  # noqa: PLR0913 - one parameter per option is typer's way.
                 await _link_both(control, own_name, other, name)
             return
         credentials = _credentials(peer, password_file)
-        async with control.joining(own_name):
+        async with control.joining(own_name, peer=credentials):
             await control.check_peer(name, credentials)
         await control.add(name, credentials)
 
@@ -113,6 +113,45 @@ def topology(
 ) -> None:
     """Choose which of its links this site reads from."""
     _change(config, lambda control: control.set_topology(kind, hub), as_json=as_json)
+
+
+@app.command()
+def resolve(
+    name: Annotated[
+        str | None, typer.Argument(help="The link.", show_default="the first that has stopped")
+    ] = None,
+    *,
+    keep: Annotated[
+        str,
+        typer.Option(
+            metavar="SITE",
+            help="The winning site. Its transaction overwrites rows; any other site's is skipped.",
+        ),
+    ],
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Settle the conflict at which a MariaDB link has stopped. Run it at each stopped site."""
+
+    async def settle(control: SiteControl) -> None:
+        complain(await control.resolve(name, keep))
+
+    _change(config, settle, as_json=as_json)
+
+
+@app.command()
+def url(*, site: SiteOption = "", config: ConfigOption = None, as_json: JsonOption = False) -> None:
+    """Make this cluster a site, and print its URL for `link add`. It contains credentials."""
+
+    async def prepare(control: SiteControl) -> dict[str, str]:
+        async with control.joining(site):
+            return {"site": control.own_name(site), "url": control.engine.url}
+
+    found = _run(config, prepare)
+    if as_json:
+        say_json(dict(found))
+    else:
+        say(found["url"])
 
 
 @app.command()
@@ -196,7 +235,12 @@ def _credentials(url: str, password_file: Path | None) -> Credentials:
 async def _link_both(own: SiteControl, own_name: str, other: SiteControl, name: str) -> None:
     if own.credentials.address == other.credentials.address:
         raise Rejected("a site cannot be linked to itself", hint="Name the other site's file.")
-    async with own.joining(own_name), other.joining(name):
+    if own.config.cluster.engine != other.config.cluster.engine:
+        raise Rejected("the two sites run different engines", hint="Link sites of one engine.")
+    async with (
+        own.joining(own_name, peer=other.credentials),
+        other.joining(name, peer=own.credentials),
+    ):
         await own.check_peer(name, other.credentials)
     await other.add(own_name, own.credentials)
     await own.add(name, other.credentials)

@@ -19,6 +19,7 @@ from primacy.daemon.links.engines import check_engine, site_engine
 from primacy.daemon.store_access import configured_durability, store_of
 from primacy.engines.api import ProgressSink
 from primacy.errors import NotFound, OutcomeUnknown, PrimacyError, Rejected, Unavailable
+from primacy.multiprimary.api import LinkStopped
 from primacy.multiprimary.lineage import current_lineage
 from primacy.multiprimary.records import (
     CREDENTIALS_PREFIX,
@@ -31,10 +32,12 @@ from primacy.multiprimary.records import (
 )
 from primacy.multiprimary.verify import Comparison, verify
 from primacy.replication.records import (
+    NODES_PREFIX,
     POLICY_KEY,
     PRIMARY_KEY,
     SITE_KEY,
     DurabilityPolicy,
+    NodeStatus,
     PrimaryRecord,
     encoded,
 )
@@ -55,11 +58,24 @@ def check_name(name: str) -> str:
     return name
 
 
-def check_site(config: Config, policy: DurabilityPolicy | None = None) -> None:
-    """Raise `Rejected` if a cluster with these settings cannot be a site."""
+def _check_database(config: Config) -> None:
     check_engine(config.cluster.engine)
     if not config.data_nodes:
         raise Rejected("a site needs a database", hint="Use a cluster that has data nodes.")
+
+
+def check_site(config: Config, policy: DurabilityPolicy | None = None) -> None:
+    """Raise `Rejected` if a cluster with these settings cannot be a site."""
+    _check_database(config)
+    if config.cluster.engine == "mariadb":
+        if len(config.data_nodes) > 1:
+            raise Rejected(
+                "a MariaDB site must have exactly one data node: its links also read transactions"
+                " that a failover would discard",
+                hint="Use one node per site, or the SQLite engine.",
+            )
+        if config.mariadb.binlog_format != "row":
+            raise Rejected('links need mariadb.binlog_format = "row"', hint="Change it first.")
     if len(config.active_nodes) > 1 and (policy or configured_durability(config)).acks == 0:
         raise Rejected(
             "a site with replicas needs acks >= 1: a failover must not lose changes that other"
@@ -68,12 +84,25 @@ def check_site(config: Config, policy: DurabilityPolicy | None = None) -> None:
         )
 
 
+async def is_site(store: Store, config: Config) -> bool:
+    """Whether the cluster has links, or is a MariaDB copy that already writes like a site."""
+    if config.cluster.engine == "mariadb":
+        from primacy.engines.mariadb.gtid import parse_list
+        from primacy.engines.mariadb.sites.identity import SERVER_ID_BASE
+
+        node, _ = await read(store, NODES_PREFIX + config.data_nodes[0], NodeStatus)
+        latest = parse_list(node.position_text if node else "")
+        if any(not each.domain and each.server_id > SERVER_ID_BASE for each in latest):
+            return True
+    return bool((await store.range(SITE_KEY)).items)
+
+
 @asynccontextmanager
 async def site_control(
     config: Config, own: Credentials | None = None
 ) -> AsyncIterator["SiteControl"]:
     """`own` is how the site logs in to its own database, if it cannot do so by default."""
-    check_engine(config.cluster.engine)
+    _check_database(config)
     with tempfile.TemporaryDirectory(prefix="primacy-link-") as scratch:
         async with store_of(config) as store:
             control = SiteControl(config, store, Path(scratch), own)
@@ -118,13 +147,16 @@ class SiteControl:
         return self.site.name if self.site else check_name(given or self.config.cluster.name)
 
     @asynccontextmanager
-    async def joining(self, name: str = "", number: int | None = None) -> AsyncIterator[None]:
+    async def joining(
+        self, name: str = "", number: int | None = None, peer: Credentials | None = None
+    ) -> AsyncIterator[None]:
         """Make the cluster a site, unless the block fails."""
         name = self.own_name(name)
         check_site(self.config, (await read(self.store, POLICY_KEY, DurabilityPolicy))[0])
         await require_level(self.store, Level.V3, "linking sites")
         lineage = await current_lineage(self.store, self.config.cluster.id)
-        is_new = await asyncio.to_thread(self.engine.join, name, lineage, number)
+        peer_url = peer.url() if peer else ""
+        is_new = await asyncio.to_thread(self.engine.join, name, lineage, number, peer_url)
         try:
             yield
         except Exception:
@@ -137,7 +169,22 @@ class SiteControl:
         await self._change(lambda site: site, own)
 
     async def check_peer(self, name: str, peer: Credentials) -> None:
-        await asyncio.to_thread(self.engine.check_peer, name, peer.url())
+        try:
+            await asyncio.to_thread(self.engine.check_peer, name, peer.url())
+        except LinkStopped as error:
+            raise Rejected(error.what, hint=error.hint) from None
+
+    async def resolve(self, name: str | None, keep: str) -> str:
+        """Settle one conflict, and restart the links so that the next report is current."""
+        site = self.record
+        done = await asyncio.to_thread(self.engine.resolve, name and _check_link(site, name), keep)
+
+        def change(site: SiteRecord) -> SiteRecord:
+            links = {each: replace(it, id=secrets.token_hex(4)) for each, it in site.links.items()}
+            return replace(site, links=links)
+
+        await self._change(change)
+        return done
 
     async def add(self, name: str, peer: Credentials) -> None:
         """Add a link, or replace the address and credentials of an existing one."""

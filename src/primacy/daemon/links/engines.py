@@ -7,7 +7,7 @@ from primacy.config import Config
 from primacy.errors import Rejected
 from primacy.multiprimary.api import SiteEngine
 
-SITE_ENGINES = {"sqlite": "SqliteSite"}
+SITE_ENGINES = {"sqlite": "SqliteSite", "mariadb": "MariaDbSite"}
 """Maps an engine to its class in the module of this package that has the engine's name."""
 
 

@@ -77,7 +77,7 @@ class LinkSupervisor:
                     self._parts.events(Event("service-failed", dict(fields)))
             await self._parts.clock.sleep(CHECK_EVERY_S)
         self._stop_all()
-        await asyncio.to_thread(self._engine.block, self._parts.node, None)
+        await asyncio.to_thread(self._engine.configure, self._parts.node, None)
 
     def _config(self) -> Config:
         """Read the file again, so that a corrected setting reaches a stopped link."""
@@ -95,7 +95,7 @@ class LinkSupervisor:
         if revision != self._site_revision:
             own_url = await stored_url(self._records, site.name, self._scratch)
             self._engine.url = site_engine(self._config, own_url).url
-            await asyncio.to_thread(self._engine.block, parts.node, site.blocked)
+            await asyncio.to_thread(self._engine.configure, parts.node, site)
             self._site_revision = revision
         primary, elected = await read(self._store, PRIMARY_KEY, PrimaryRecord)
         if elected != self._primary_revision:

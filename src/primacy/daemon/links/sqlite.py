@@ -1,7 +1,7 @@
 """Links between SQLite sites."""
 
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -15,10 +15,10 @@ from primacy.engines.api import ProgressSink
 from primacy.engines.sqlite.export import check_target, export_database
 from primacy.errors import Rejected
 from primacy.model import NodeId
-from primacy.multiprimary.api import Fingerprint, LinkRun, LinkStopped, Summary
+from primacy.multiprimary.api import Fingerprint, LinkRun, Summary
 from primacy.multiprimary.lineage import LINEAGE_FILE
 from primacy.multiprimary.receiver import Receiver, check_peer_state, state_of
-from primacy.multiprimary.records import RecentConflict
+from primacy.multiprimary.records import RecentConflict, SiteRecord
 from primacy.multiprimary.site import Site
 from primacy.runtime.files import replace_file
 from primacy.sqlwire.feed import BLOCKED_FILE
@@ -38,7 +38,7 @@ class SqliteSite:
         self._turn = threading.Lock()
         self._summary = Summary()
 
-    def join(self, name: str, lineage: str, number: int | None) -> bool:
+    def join(self, name: str, lineage: str, number: int | None, _peer_url: str) -> bool:
         if self._lacks_login:
             raise Rejected(
                 f"site {name} has SQL users but no TLS, so its links cannot log in to it",
@@ -55,19 +55,16 @@ class SqliteSite:
 
     def check_peer(self, name: str, url: str) -> None:
         with _site(self.url) as own, _site(url) as peer:
-            try:
-                if (state := peer.state()) is not None:
-                    check_peer_state(state_of(own), state, name)
-            except LinkStopped as error:
-                raise Rejected(error.what, hint=error.hint) from None
+            if (state := peer.state()) is not None:
+                check_peer_state(state_of(own), state, name)
 
-    def block(self, node: NodeId, sites: Collection[str] | None) -> None:
+    def configure(self, node: NodeId, site: SiteRecord | None) -> None:
         directory = self._config().state_dir(node)
-        if sites is None:
+        if site is None:
             (directory / BLOCKED_FILE).unlink(missing_ok=True)
             (directory / LINEAGE_FILE).unlink(missing_ok=True)
         else:
-            replace_file(directory / BLOCKED_FILE, ["\n".join(sites).encode()], mode=0o644)
+            replace_file(directory / BLOCKED_FILE, ["\n".join(site.blocked).encode()], mode=0o644)
 
     def begin_epoch(self, name: str, lineage: str) -> None:
         with _site(self.url) as site:
@@ -91,6 +88,9 @@ class SqliteSite:
             )
             scratch = config.state_dir(node)
             Receiver(run, site, peer, turn=self._turn, scratch=scratch, clock=SystemClock()).run()
+
+    def resolve(self, _link: str | None, _keep: str) -> str:
+        raise Rejected("SQLite sites resolve conflicts by rules", hint="See `primacy conflicts`.")
 
     def summary(self) -> Summary:
         with _site(self.url) as site:

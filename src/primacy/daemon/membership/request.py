@@ -15,6 +15,7 @@ from primacy.config.live import adopt_nodes
 from primacy.coordination.api import Store
 from primacy.coordination.jobs import Job, Jobs, Report
 from primacy.daemon.config_sync import is_node_change, take_over
+from primacy.daemon.links.control import check_site, is_site
 from primacy.daemon.membership import checks, records
 from primacy.daemon.membership.change import JOB_GROUP, JOB_KIND, NodeChange, checked
 from primacy.daemon.membership.steps import job_steps
@@ -111,6 +112,8 @@ async def _same_job(jobs: Jobs, change: NodeChange) -> Job | None:
 async def _check(store: Store, config: Config, change: NodeChange) -> None:
     after = checks.check_request(config, change)
     await require_level(store, Level.V2, "changing nodes")
+    if change.action == "add" and await is_site(store, config):
+        check_site(after, (await records.read(store, POLICY_KEY, DurabilityPolicy))[0])
     reachable = await records.reachable_members(config)
     seen = await records.files_seen(store)
     different = [n for n in reachable if n in seen and seen[n].file != digest(change.text)]

@@ -22,6 +22,7 @@ from primacy.engines.mariadb.accounts import (
 from primacy.engines.mariadb.config_file import server_config
 from primacy.engines.mariadb.seed import remove_history
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.sites.identity import renew_identity
 from primacy.engines.mariadb.tls import tls_files
 from primacy.engines.node_state import replace_durably
 from primacy.engines.seed import copy_tree, discard_seed, require_seed
@@ -189,6 +190,7 @@ class Directory(DataDirectory[ServerMark]):
 
     def _convert_seed(self, incoming: Path) -> None:
         """Forget the data's replication history, and add primacy's tables and accounts."""
+        renew_identity(incoming, is_alone=len(self._settings.peers) == 1)
         user = agent_user()
         script = (
             "DROP DATABASE IF EXISTS primacy;\nDELETE FROM mysql.gtid_slave_pos;\n"

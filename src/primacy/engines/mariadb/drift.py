@@ -7,6 +7,7 @@ import pymysql
 
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.sites.identity import LINKS_LOCK, SERVER_ID_BASE
 
 _AS_SELECTED = {"ON": "1", "OFF": "0"}
 
@@ -44,7 +45,10 @@ def repair_drift(connection: Connection, required: Mapping[str, str], ack_switch
     statement because the agent changes them too.
     """
     columns = ", ".join(f"@@global.{name} AS {name}" for name in (*required, ack_switch))
-    actual = rows(connection, f"SELECT {columns}")[0]
+    site = f"@@global.server_id AS server_id, IS_USED_LOCK('{LINKS_LOCK}') AS is_linking"
+    actual = rows(connection, f"SELECT {columns}, {site}")[0]
+    if (domain := int(str(actual["server_id"])) - SERVER_ID_BASE) > 0 and required:
+        required = {} if actual["is_linking"] else {**required, "gtid_domain_id": str(domain)}
     reports = []
     for name, wanted in required.items():
         found = "" if actual[name] is None else str(actual[name])

@@ -15,6 +15,7 @@ from primacy.engines.mariadb.event_states import ScheduledEvent, previous_states
 from primacy.engines.mariadb.notices import Notices
 from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.sites.identity import read_identity
 from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 
 
@@ -37,7 +38,7 @@ class Scheduler:
     async def _restore_states(self) -> None:
         current, record = await self._run(read_events)
         events = [each for each in current.events if each.status.endswith("SIDE_DISABLED")]
-        if not events:
+        if not events or read_identity(self._settings.layout.data):  # They run at their own site.
             return
         states = await previous_states(self._settings, events, record)
         # A primary of version 0.1 keeps no record, and that version enabled every event.

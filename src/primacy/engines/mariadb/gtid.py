@@ -7,6 +7,8 @@ from primacy.errors import Corrupt, Rejected
 from primacy.replication.gtid import DomainPosition, parse_mariadb
 
 DOMAIN = 0
+NEVER = 1 << 62
+"""A sequence that only marks domain 0 as unwanted; see `sites/identity.py`."""
 ANY_SERVER = 1
 """A start position is found by its sequence; the server id in it is not looked at."""
 
@@ -30,7 +32,7 @@ def parse_list(text: str | None) -> list[Gtid]:
 
 def last_of(text: str | None) -> Gtid | None:
     """The last transaction of our domain in a position; None for an empty log."""
-    ours = [each for each in parse_list(text) if each.domain == DOMAIN]
+    ours = [each for each in parse_list(text) if each.domain == DOMAIN and each.sequence != NEVER]
     return max(ours, key=lambda each: each.sequence, default=None)
 
 

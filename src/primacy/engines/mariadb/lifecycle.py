@@ -17,6 +17,7 @@ from primacy.engines.mariadb.node_number import NodeNumber
 from primacy.engines.mariadb.observe import Status, read_own
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.sites.identity import read_identity, write_identity
 from primacy.engines.node_state import NodeStateFile, replace_durably
 from primacy.engines.process import ServerProcess
 from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
@@ -70,6 +71,7 @@ class Lifecycle:
             else:
                 await self._launch_or_fall_back(as_primary=as_primary)
             await self._take_clone_position()
+            await self._take_site_position()
         finally:
             self.is_starting = False
 
@@ -113,7 +115,8 @@ class Lifecycle:
     async def _launch(self, settings: MariaDbSettings, *, as_primary: bool) -> None:
         self._server.forget_connections()
         notes = self._notes.notes
-        is_to_be_cut = notes.led_epoch > 0 and not as_primary
+        site = read_identity(settings.layout.data)  # Other sites may have read all of its log.
+        is_to_be_cut = notes.led_epoch > 0 and not as_primary and site is None
         starts = notes.starts + 1
         is_cut = notes.is_cut or is_to_be_cut
         if is_to_be_cut:
@@ -128,6 +131,7 @@ class Lifecycle:
                 f"--defaults-file={settings.layout.config_file}",
                 f"--server-id={settings.server_id_of_start(starts)}",
                 *self._recovery_options(is_to_be_cut=is_to_be_cut),
+                *(f"--{name}={each}" for name, each in (site.variables if site else {}).items()),
             ]
         )
         await self._ready()
@@ -159,16 +163,26 @@ class Lifecycle:
         await self._process.kill()
         self._server.forget_connections()
 
+    async def _take_site_position(self) -> None:
+        """A copy of a linked site continues from the position at which it was made."""
+        data = self._settings.layout.data
+        if (site := read_identity(data)) is not None and site.copied_at is not None:
+            await self._begin_log_at(site.copied_at)
+            await to_its_end(write_identity, data, msgspec.structs.replace(site, copied_at=None))
+
+    async def _begin_log_at(self, position: str) -> None:
+        await self._server.execute(
+            "RESET MASTER",
+            f"SET GLOBAL gtid_binlog_state = '{position}'",
+            f"SET GLOBAL gtid_slave_pos = '{position}'",
+        )
+
     async def _take_clone_position(self) -> None:
         """A clone brings data and no log: tell the server which transactions it has."""
         mark = self._directory.mark()
         if mark is None or not mark.pending_gtid:
             return
-        await self._server.execute(
-            "RESET MASTER",
-            f"SET GLOBAL gtid_binlog_state = '{mark.pending_gtid}'",
-            f"SET GLOBAL gtid_slave_pos = '{mark.pending_gtid}'",
-        )
+        await self._begin_log_at(mark.pending_gtid)
         epoch = await self._server.run(_newest_epoch)
         base = Position(Epoch(epoch), sequence_of(mark.pending_gtid))
         await to_its_end(self._directory.forget_pending_gtid, base)

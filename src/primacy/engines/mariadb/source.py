@@ -21,6 +21,7 @@ from primacy.engines.mariadb.observe import (
 from primacy.engines.mariadb.peer_accounts import nodes_with_accounts
 from primacy.engines.mariadb.server import LocalServer, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.sites.identity import begin_own_writes, write_numbered
 from primacy.engines.mariadb.table_repair import restore_history, restore_tables
 from primacy.errors import Conflict, InvariantBroken, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Epoch, NodeId
@@ -80,6 +81,7 @@ class Source:
         return written
 
     def _insert_epoch_row(self, connection: Connection, row: EpochRow) -> int:
+        rows(connection, "SET SESSION gtid_domain_id = 0")
         rows(connection, f"SET SESSION binlog_format = ROW, gtid_seq_no = {row.sequence}")
         rows(connection, INSERT_EPOCH, row.epoch, row.node, row.sequence)
         return sequence_of(str(value(connection, "SELECT @@last_gtid")))
@@ -355,7 +357,7 @@ class Source:
 
 
 def _mark(connection: Connection) -> None:
-    rows(connection, "SET SESSION binlog_format = ROW")
+    begin_own_writes(connection)
     rows(connection, "UPDATE primacy.marker SET n = n + 1 WHERE id = 1")
 
 
@@ -366,16 +368,17 @@ def _beat(
     of all databases replaces it by an older one, or by another cluster's, and by it the nodes say
     how far they are."""
     if may_restore and known is not None:
-        restore_tables(connection, known, is_logged=True)
+        restore_tables(connection, known, is_logged=not begin_own_writes(connection))
     return unless_missing(lambda: _beat_once(connection, known))
 
 
 def _beat_once(connection: Connection, known: frozenset[EpochRow] | None) -> frozenset[EpochRow]:
-    rows(connection, "SET SESSION binlog_format = ROW")  # So that a diverged one is recognised.
+    is_site = begin_own_writes(connection)  # As rows, so that a diverged one is recognised.
     seen = frozenset(read_epochs(connection))
     if known is not None and seen != known:
         restore_history(connection, seen, known)
-    rows(connection, "UPDATE primacy.heartbeat SET n = n + 1 WHERE id = 1")
+    write = write_numbered if is_site else rows
+    write(connection, "UPDATE primacy.heartbeat SET n = n + 1 WHERE id = 1")
     record_events(connection)
     return seen
 

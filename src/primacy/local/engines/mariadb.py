@@ -32,6 +32,8 @@ def prepare(config: Config, primary: str) -> None:
             pymysql.connect(unix_socket=socket, user=agent_user(), read_timeout=TIMEOUT_S) as admin,
             admin.cursor() as cursor,
         ):
+            if config.cluster.engine == "mariadb":  # Each linked site has its own password.
+                cursor.execute("SET sql_log_bin = (@@gtid_domain_id = 0)")
             if not cursor.execute("SELECT 1 FROM mysql.db WHERE user = %s AND host = %s", account):
                 cursor.execute(f"CREATE DATABASE IF NOT EXISTS {DATABASE}")
                 create = "CREATE USER IF NOT EXISTS %s@%s IDENTIFIED BY %s"

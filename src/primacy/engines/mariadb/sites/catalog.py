@@ -1,0 +1,161 @@
+"""Makes a server a site, and reads what a site holds.
+
+The database `primacy_site` has three tables. `origins` is replicated and lists every domain that
+has been a site. `local` describes this site, and `seen` the sites that it has heard of before their
+rows arrived. Connections here have `sql_log_bin = 0`.
+"""
+
+import secrets
+from collections.abc import Collection, Mapping
+from hashlib import blake2b
+from typing import NamedTuple
+
+from primacy.engines.mariadb.accounts import Login
+from primacy.engines.mariadb.blockers import kill
+from primacy.engines.mariadb.connection import Connection, integer, rows, value
+from primacy.engines.mariadb.gtid import DOMAIN, parse_list
+from primacy.engines.mariadb.observe import unless_missing
+from primacy.engines.mariadb.sites.identity import SITES_MAX, Identity
+from primacy.errors import Rejected
+
+ACCOUNT = "primacy_link"
+"""Other sites read the state with this account, and the log with one that ends in their name."""
+
+_COLUMNS = "domain INT UNSIGNED PRIMARY KEY, name VARCHAR(64) NOT NULL, number INT NOT NULL"
+_TABLES = (
+    "SELECT TABLE_SCHEMA AS db, TABLE_NAME AS name FROM information_schema.TABLES"
+    " WHERE TABLE_TYPE IN ('BASE TABLE', 'SYSTEM VERSIONED') AND TABLE_SCHEMA NOT IN"
+    " ('mysql', 'sys', 'performance_schema', 'primacy', 'primacy_site') ORDER BY 1, 2"
+)
+_CLIENTS = (
+    "SELECT ID FROM information_schema.PROCESSLIST WHERE USER NOT LIKE 'primacy\\_%'"
+    " AND USER NOT IN ('system user', 'event_scheduler')"
+)
+
+
+class Origin(NamedTuple):
+    domain: int
+    name: str
+    number: int
+
+
+def local_origin(sql: Connection) -> Origin | None:
+    return next(iter(_origins(sql, "local")), None)
+
+
+def origins(sql: Connection) -> set[Origin]:
+    return _origins(sql, "local") | _origins(sql, "origins") | _origins(sql, "seen")
+
+
+def _origins(sql: Connection, table: str) -> set[Origin]:
+    found = unless_missing(lambda: rows(sql, f"SELECT * FROM primacy_site.{table}")) or []
+    return {Origin(int(str(r["domain"])), str(r["name"]), int(str(r["number"]))) for r in found}
+
+
+def free_number(known: Collection[Origin], name: str, wanted: int = 1) -> int:
+    """Prefer a number that no site ever had to one that an earlier site of this name had."""
+    for taken in ({it.number for it in known}, {it.number for it in known if it.name != name}):
+        if free := set(range(1, SITES_MAX + 1)) - taken:
+            return wanted if wanted in free else min(free)
+    raise Rejected(f"there can be {SITES_MAX} MariaDB sites", hint="Reuse a removed site's name.")
+
+
+def baseline(sql: Connection) -> str:
+    return str(value(sql, "SELECT baseline FROM primacy_site.local"))
+
+
+def positions(sql: Connection) -> dict[int, int]:
+    """The last sequence of each site's domain in the server's log."""
+    return _by_domain(value(sql, "SELECT @@global.gtid_binlog_pos"))
+
+
+def snapshot_positions(sql: Connection) -> dict[int, int]:
+    """As `positions`, for the snapshot of the open transaction."""
+    file, offset = (row["Value"] for row in rows(sql, "SHOW STATUS LIKE 'Binlog_snapshot_%'"))
+    return _by_domain(value(sql, "SELECT BINLOG_GTID_POS(%s, %s)", file, offset))
+
+
+def _by_domain(position: object) -> dict[int, int]:
+    return {it.domain: it.sequence for it in parse_list(str(position or "")) if it.domain != DOMAIN}
+
+
+def set_variables(sql: Connection, variables: Mapping[str, int | str]) -> None:
+    """Also disconnect the clients if anything changes, since sessions keep the old values."""
+    now = rows(sql, "SELECT " + ", ".join(f"@@global.{name} AS {name}" for name in variables))[0]
+    if changed := {name: each for name, each in variables.items() if now[name] != each}:
+        rows(sql, "SET " + ", ".join(f"GLOBAL {name} = %s" for name in changed), *changed.values())
+        for row in rows(sql, _CLIENTS):
+            kill(sql, row["ID"])
+
+
+def create_tables(sql: Connection) -> None:
+    """They are logged in domain 0, so that a restore has them and no other site receives them."""
+    rows(sql, "SET sql_log_bin = (@@gtid_domain_id = 0)")
+    rows(sql, "CREATE OR REPLACE DATABASE primacy_site")
+    rows(sql, f"CREATE TABLE primacy_site.origins({_COLUMNS})")
+    rows(sql, f"CREATE TABLE primacy_site.seen({_COLUMNS})")
+    rows(sql, f"CREATE TABLE primacy_site.local({_COLUMNS}, baseline TEXT NOT NULL)")
+    rows(sql, "SET sql_log_bin = 0")
+
+
+def set_baseline(sql: Connection) -> None:
+    """Sites get the same baseline only if they have no rows and the same tables."""
+    tables = _tables(sql).values()
+    if positions(sql) or any(rows(sql, f"SELECT 1 FROM {each} LIMIT 1") for each in tables):
+        start = secrets.token_hex(8)
+    else:
+        schema = [(each, rows(sql, f"SHOW COLUMNS FROM {each}")) for each in tables]
+        start = blake2b(repr(schema).encode(), digest_size=8).hexdigest()
+    rows(sql, "INSERT INTO primacy_site.local VALUES (0, '', 0, %s)", start)
+
+
+def set_local(sql: Connection, name: str, identity: Identity) -> None:
+    update = "UPDATE primacy_site.local SET domain = %s, name = %s, number = %s"
+    rows(sql, update, identity.domain, name, identity.number)
+
+
+def remember(sql: Connection, others: Collection[Origin]) -> None:
+    for each in others:
+        rows(sql, "REPLACE INTO primacy_site.seen VALUES (%s, %s, %s)", *each)
+
+
+def announce(sql: Connection) -> None:
+    """Enter this site in the `origins` of all sites."""
+    for own in _origins(sql, "local") - _origins(sql, "origins"):
+        rows(sql, "SET sql_log_bin = 1, gtid_domain_id = %s", own.domain)
+        rows(sql, "REPLACE INTO primacy_site.origins VALUES (%s, %s, %s)", *own)
+        rows(sql, "SET sql_log_bin = 0")
+
+
+def create_account(sql: Connection, account: Login, privilege: str) -> None:
+    for verb in ("CREATE USER IF NOT EXISTS", "ALTER USER"):
+        rows(sql, f"{verb} %s@'%%' IDENTIFIED BY %s", account.user, account.password)
+    rows(sql, f"GRANT {privilege} ON *.* TO %s@'%%'", account.user)
+
+
+def drop_accounts(sql: Connection, *, keep: Collection[str]) -> None:
+    """Drop the accounts of other sites, and end their connections."""
+    pattern = f"^{ACCOUNT}(_|$)"
+    for row in rows(sql, "SELECT User, Host FROM mysql.global_priv WHERE User RLIKE %s", pattern):
+        if row["User"] not in keep:
+            rows(sql, "DROP USER %s@%s", row["User"], row["Host"])
+    sessions = "SELECT ID, USER FROM information_schema.PROCESSLIST WHERE USER RLIKE %s"
+    for row in rows(sql, sessions, pattern):
+        if row["USER"] not in keep:
+            kill(sql, row["ID"])
+
+
+def checksums(sql: Connection) -> dict[str, tuple[int, str]]:
+    return {
+        name: (
+            integer(sql, f"SELECT COUNT(*) FROM {quoted}"),
+            str(rows(sql, f"CHECKSUM TABLE {quoted} EXTENDED")[0]["Checksum"]),
+        )
+        for name, quoted in _tables(sql).items()
+    }
+
+
+def _tables(sql: Connection) -> dict[str, str]:
+    """The applications' tables, each with its quoted name."""
+    names = [(str(row["db"]), str(row["name"])) for row in rows(sql, _TABLES)]
+    return {".".join(it): ".".join(f"`{part.replace('`', '``')}`" for part in it) for it in names}

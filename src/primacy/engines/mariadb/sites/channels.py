@@ -1,0 +1,138 @@
+"""The named replication connections of a site, one for each site that it reads from.
+
+Change them only while holding `exclusive`. Connections here have `sql_log_bin = 0`.
+"""
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from primacy.engines.mariadb.accounts import Login
+from primacy.engines.mariadb.connection import Connection, Row, integer, rows, value
+from primacy.engines.mariadb.gtid import Gtid, parse, parse_list
+from primacy.engines.mariadb.sites.catalog import positions
+from primacy.engines.mariadb.sites.identity import LINKS_LOCK, SKIP_DOMAIN_0
+from primacy.errors import Conflict, Unavailable
+from primacy.model import Address
+
+LOCK_WAIT_S = 60
+EVENTS_PER_READ = 1000
+
+_PREFIX = "site_"
+
+
+@contextmanager
+def exclusive(sql: Connection) -> Iterator[None]:
+    if not integer(sql, "SELECT GET_LOCK(%s, %s)", LINKS_LOCK, LOCK_WAIT_S):
+        raise Unavailable("another command is changing the links", hint="Try again.")
+    try:
+        yield
+    finally:
+        if sql.open:
+            rows(sql, "DO RELEASE_LOCK(%s)", LINKS_LOCK)
+
+
+def channels(sql: Connection) -> dict[str, Row]:
+    """The row of SHOW ALL SLAVES STATUS for each site."""
+    found = {str(row["Connection_name"]): row for row in rows(sql, "SHOW ALL SLAVES STATUS")}
+    return {key.removeprefix(_PREFIX): row for key, row in found.items() if key.startswith(_PREFIX)}
+
+
+def skips_domain_0(sql: Connection) -> bool:
+    return parse(SKIP_DOMAIN_0) in _applied(sql).values()
+
+
+def start(sql: Connection, site: str, source: Address, account: Login, ca: Path | None) -> None:
+    """Transactions are applied one at a time, so that a conflict names exactly one."""
+    if not skips_domain_0(sql):
+        _advance(sql, parse(SKIP_DOMAIN_0))
+    name, has_tls = _PREFIX + site, int(ca is not None)
+    rows(
+        sql,
+        "CHANGE MASTER %s TO MASTER_HOST = %s, MASTER_PORT = %s, MASTER_USER = %s,"
+        " MASTER_PASSWORD = %s, MASTER_SSL = %s, MASTER_SSL_VERIFY_SERVER_CERT = %s,"
+        " MASTER_SSL_CA = %s, MASTER_CONNECT_RETRY = 1, MASTER_USE_GTID = current_pos",
+        *(name, source.host, source.port, account.user, account.password),
+        *(has_tls, has_tls, str(ca or "")),
+    )
+    rows(sql, "SET SESSION default_master_connection = %s", name)
+    rows(sql, "SET GLOBAL slave_parallel_mode = none")
+    rows(sql, "SET SESSION default_master_connection = ''")
+    rows(sql, "START SLAVE %s", name)
+
+
+def remove(sql: Connection, *sites: str) -> None:
+    for site in channels(sql).keys() & sites:
+        rows(sql, "STOP SLAVE %s", _PREFIX + site)
+        rows(sql, "RESET SLAVE %s ALL", _PREFIX + site)
+
+
+def stop_receiving(sql: Connection, site: str) -> None:
+    rows(sql, "STOP SLAVE %s IO_THREAD", _PREFIX + site)
+
+
+def is_applied(sql: Connection, gtid: Gtid) -> bool:
+    last = _applied(sql).get(gtid.domain)
+    return last is not None and last.sequence >= gtid.sequence
+
+
+def failed_transaction(sql: Connection, channel: Row) -> Gtid | None:
+    """The transaction at which a channel has stopped, unless another one has applied it since."""
+    file, start_at = str(channel["Relay_Log_File"]), channel["Relay_Log_Pos"]
+    show = "SHOW RELAYLOG %s EVENTS IN %s FROM %s LIMIT %s"
+    for event in rows(sql, show, channel["Connection_name"], file, start_at, EVENTS_PER_READ):
+        if event["Event_type"] == "Gtid":
+            gtid = parse(re.findall(r"GTID (\d+-\d+-\d+)", str(event["Info"]))[-1])
+            return None if is_applied(sql, gtid) else gtid
+    return None
+
+
+def skip(sql: Connection, gtid: Gtid) -> None:
+    """Count a transaction as applied without applying it."""
+    rows(sql, "STOP ALL SLAVES")
+    _fill_log(sql, gtid)
+    _advance(sql, gtid)
+
+
+def force(sql: Connection, site: str, gtid: Gtid) -> None:
+    """Apply one transaction, replacing rows with the same key and ignoring missing ones."""
+    rows(sql, "STOP ALL SLAVES")
+    rows(sql, "SET GLOBAL slave_exec_mode = IDEMPOTENT")
+    try:
+        rows(sql, "START SLAVE %s UNTIL master_gtid_pos = %s", _PREFIX + site, str(gtid))
+        while integer(sql, "SELECT MASTER_GTID_WAIT(%s, 0.2)", str(gtid)):
+            channel = channels(sql)[site]
+            if error := channel["Last_SQL_Error"] or channel["Last_IO_Error"]:
+                hint = "Remove the obstacle with sql_log_bin = 0, or keep this site's version."
+                raise Conflict(f"transaction {gtid} cannot be applied: {error}", hint=hint)
+    finally:
+        rows(sql, "STOP ALL SLAVES")
+        rows(sql, "SET GLOBAL slave_exec_mode = STRICT")
+    _fill_log(sql, gtid)
+
+
+def _applied(sql: Connection) -> dict[int, Gtid]:
+    return {it.domain: it for it in parse_list(str(value(sql, "SELECT @@global.gtid_slave_pos")))}
+
+
+def _advance(sql: Connection, gtid: Gtid) -> None:
+    set_position(sql, ",".join(map(str, (_applied(sql) | {gtid.domain: gtid}).values())))
+
+
+def set_position(sql: Connection, position: str) -> None:
+    """Strict mode would demand that it includes the latest local write, which keeps moving."""
+    rows(sql, "SET GLOBAL gtid_strict_mode = OFF")
+    try:
+        rows(sql, "SET GLOBAL gtid_slave_pos = %s", position)
+    finally:
+        rows(sql, "SET GLOBAL gtid_strict_mode = ON")
+
+
+def _fill_log(sql: Connection, gtid: Gtid) -> None:
+    """Log a statement without effect, so that other sites find no gap at this GTID."""
+    if positions(sql).get(gtid.domain, 0) < gtid.sequence:
+        rows(sql, "SET sql_log_bin = 1, gtid_domain_id = %s", gtid.domain)
+        rows(sql, "SET server_id = %s, gtid_seq_no = %s", gtid.server_id, gtid.sequence)
+        rows(sql, "DROP TABLE IF EXISTS primacy_site.skipped")
+        rows(sql, "SET sql_log_bin = 0")

@@ -1,0 +1,34 @@
+"""Copies a running site into a data directory from which a new site can start."""
+
+import re
+import tempfile
+from pathlib import Path
+
+from primacy.engines.mariadb.accounts import MAINTENANCE, client_file, login
+from primacy.engines.mariadb.seed import remove_history
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.sites.identity import Identity, shared_part, write_identity
+from primacy.engines.tools import run_tool, sync_tree
+from primacy.errors import Unavailable
+from primacy.runtime.files import replace_file
+
+
+def copy_site(settings: MariaDbSettings, target: Path, number: int) -> None:
+    """`number` is the new site's auto-increment offset. A failure leaves nothing behind."""
+    layout, program = settings.layout, settings.programs.backup
+    account = login(settings.cluster_secret, MAINTENANCE)
+    with tempfile.TemporaryDirectory(prefix=".copy-", dir=target.absolute().parent) as name:
+        scratch = Path(name)
+        options, data = scratch / "client.cnf", scratch / "data"
+        data.mkdir(mode=0o700)
+        replace_file(options, [client_file(account, socket=layout.socket, data=layout.data)])
+        copying = [program, f"--defaults-file={options}", "--backup", f"--target-dir={data}"]
+        found = re.search(r"GTID of the last change '([\d,-]+)'", run_tool(copying, scratch))
+        if found is None:
+            hint = "Check that it has the same version as the server."
+            raise Unavailable("mariadb-backup did not report its position", hint=hint)
+        run_tool([program, "--no-defaults", "--prepare", "--target-dir=."], data)
+        remove_history(data)
+        write_identity(data, Identity(number=number, copied_at=shared_part(found[1])))
+        sync_tree(data)
+        data.rename(target)

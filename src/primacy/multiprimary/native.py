@@ -1,0 +1,132 @@
+"""Runs and watches one link on MariaDB's own replication."""
+
+import re
+from collections.abc import Callable
+
+from primacy.clock import Clock
+from primacy.engines.mariadb.connection import Connection, Row
+from primacy.engines.mariadb.errors import DEADLOCK, LOCK_WAIT_TIMEOUT, LOG_REFUSED
+from primacy.engines.mariadb.gtid import Gtid
+from primacy.engines.mariadb.observe import upstream_of
+from primacy.engines.mariadb.sites import catalog, channels
+from primacy.errors import Unavailable
+from primacy.multiprimary.api import LinkRun, LinkStopped, PausedByPeer
+from primacy.multiprimary.identity import SiteIdentity, check_identities
+
+POLL_S = 0.25
+ACCESS_DENIED = (1045, 1698)
+
+
+def check_servers(own: Connection, peer: Connection, name: str) -> None:
+    """Raise `LinkStopped` unless the two servers can exchange changes."""
+    ours, theirs = catalog.local_origin(own), catalog.local_origin(peer)
+    if ours is None or theirs is None:
+        what = f"site {name} has no links" if ours else "this site has no links"
+        raise Unavailable(what, hint="Run `primacy link add` there.")
+    check_identities(
+        SiteIdentity(ours.name, ours.domain, catalog.baseline(own)),
+        SiteIdentity(theirs.name, theirs.domain, catalog.baseline(peer)),
+        name,
+    )
+    if ours.number == theirs.number:
+        what = f"sites {ours.name} and {name} have the same auto-increment offset"
+        raise LinkStopped("identity", what, hint="Run `primacy link add` again to get another.")
+
+
+def origin_name(sql: Connection, gtid: Gtid) -> str:
+    return next((it.name for it in catalog.origins(sql) if it.domain == gtid.domain), "unknown")
+
+
+class NativeLink:
+    """One attempt to run a link. `start` creates its channel."""
+
+    def __init__(
+        self,
+        run: LinkRun,
+        own: Connection,
+        peer: Connection,
+        start: Callable[[], None],
+        clock: Clock,
+    ) -> None:
+        self._run, self._own, self._peer, self._start, self._clock = run, own, peer, start, clock
+        self._goal = clock.wall_s(), catalog.positions(peer)
+        self._counted = 0
+
+    def run(self) -> None:
+        run, own = self._run, self._own
+        check_servers(own, self._peer, run.peer)
+        try:
+            while not run.stop.is_set():
+                with channels.exclusive(own):
+                    self._step()
+                self._measure_lag()
+                run.stop.wait(POLL_S)
+        finally:
+            if own.open:
+                with channels.exclusive(own):
+                    channels.remove(own, run.peer)
+
+    def _step(self) -> None:
+        run = self._run
+        if run.is_standby:
+            channels.remove(self._own, run.peer)
+            run.state, run.error = "standby", None
+        elif (channel := channels.channels(self._own).get(run.peer)) is None:
+            self._counted = 0
+            self._start()
+        else:
+            self._watch(channel)
+
+    def _watch(self, channel: Row) -> None:
+        run, seen = self._run, upstream_of(channel)
+        if seen.is_sql_stopped and seen.sql_error_code not in (0, DEADLOCK, LOCK_WAIT_TIMEOUT):
+            self._hold_at_conflict(channel, seen.sql_error)
+        elif seen.io_error_code:
+            raise self._refusal(seen.io_error_code, seen.io_error)
+        elif seen.is_io_stopped or seen.is_sql_stopped:
+            channels.remove(self._own, run.peer)
+        elif seen.io_running == "Yes":
+            run.state, run.error = "running", None
+            count = sum(int(str(each)) for key, each in channel.items() if key.endswith("_Groups"))
+            run.applied, self._counted = run.applied + max(0, count - self._counted), count
+
+    def _hold_at_conflict(self, channel: Row, error: str) -> None:
+        """Leave the channel as it is, for `primacy link resolve`."""
+        run, gtid = self._run, channels.failed_transaction(self._own, channel)
+        if gtid is None:
+            channels.remove(self._own, run.peer)
+            return
+        channels.stop_receiving(self._own, run.peer)
+        # The text goes to the store, so a failed statement, which may hold a password, is cut off.
+        cause = re.split(r"; handler error|\. Default database", error)[0]
+        run.state = "stopped"
+        run.error = LinkStopped(
+            "conflict",
+            f"transaction {gtid} of site {origin_name(self._own, gtid)} conflicts: {cause[:600]}",
+            hint="Choose the site whose version wins, and run `primacy link resolve --keep SITE`"
+            " at every site that has stopped.",
+        )
+
+    def _refusal(self, code: int, error: str) -> Exception:
+        peer = self._run.peer
+        if code in ACCESS_DENIED:
+            what = f"site {peer} has paused this link, or has not added it"
+            return PausedByPeer(what, hint="See `primacy link status` there.")
+        if code in LOG_REFUSED:
+            return LinkStopped(
+                "expired",
+                f"this site was away for too long, or {peer} has lost part of its log: {error}",
+                hint="Unless another link supplies the changes, replace this site by one that"
+                " starts from `primacy link copy`.",
+            )
+        return Unavailable(error, hint="Check the network and the other site.")
+
+    def _measure_lag(self) -> None:
+        """Asking the peer every time also notices when it is gone."""
+        latest = self._clock.wall_s(), catalog.positions(self._peer)
+        own, (since_s, wanted) = catalog.positions(self._own), self._goal
+        self._run.is_caught_up = all(own.get(domain, 0) >= last for domain, last in wanted.items())
+        if self._run.is_caught_up or self._run.complete_until_s is None:
+            self._run.complete_until_s = since_s
+        if self._run.is_caught_up:
+            self._goal = latest

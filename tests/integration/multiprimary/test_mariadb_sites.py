@@ -1,0 +1,200 @@
+"""Real MariaDB servers, linked by their own replication."""
+
+from contextlib import contextmanager
+from urllib.parse import urlsplit
+
+import pymysql
+import pytest
+from tests.integration.multiprimary.sites import command, links, verify, wait_for
+
+import primacy
+from primacy.engines.mariadb.accounts import agent_user
+from primacy.errors import Rejected
+from primacy.local.group import local_group
+from primacy.local.options import ClusterOptions
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.servers,
+    pytest.mark.filterwarnings("ignore:the old server"),
+]
+
+TABLE = "CREATE TABLE t(id INT PRIMARY KEY AUTO_INCREMENT, v VARCHAR(20))"
+
+
+def run(site, sql):
+    url, tls = urlsplit(site.url), site.config.admin_tls()
+    with pymysql.connect(
+        host=url.hostname,
+        port=url.port,
+        user=url.username,
+        password=url.password,
+        database="app",
+        ssl=tls and {"ca": tls.ca_file},
+        autocommit=True,
+    ) as connection:
+        cursor = connection.cursor()
+        cursor.execute(sql)
+        return [row[0] for row in cursor]
+
+
+def values(site):
+    return run(site, "SELECT v FROM t ORDER BY v")
+
+
+def insert(site, value, key="NULL"):
+    run(site, f"INSERT INTO t VALUES ({key}, '{value}')")
+
+
+def purge_logs(site):
+    """Return how many files are left."""
+    socket = str(site.config.state_dir("a") / "run/db.sock")
+    with pymysql.connect(unix_socket=socket, user=agent_user()) as admin, admin.cursor() as cursor:
+        cursor.execute("FLUSH LOCAL BINARY LOGS")
+        cursor.execute("DO SLEEP(1.5)")  # A file is kept until its checkpoint has been written.
+        cursor.execute("PURGE BINARY LOGS BEFORE NOW() + INTERVAL 1 DAY")
+        return cursor.execute("SHOW BINARY LOGS")
+
+
+def settle(sites, winner):
+    """Resolve what has stopped, and return the values at each site."""
+    for site in sites:
+        if "conflict" in links(site, "reason").values():
+            command(site, "link", "resolve", "--keep", winner)
+    return [values(site) for site in sites]
+
+
+@contextmanager
+def single(name, **options):
+    settings = {"cluster": {"name": name, "lease_ttl_s": 10}}
+    options |= {"engine": "mariadb", "nodes": 1, "partitions": False}
+    with primacy.local_cluster(settings=settings, **options) as site:
+        yield site
+
+
+@pytest.mark.parametrize(
+    "topology", ["ring", *(pytest.param(each, marks=pytest.mark.soak) for each in ("mesh", "star"))]
+)
+def test_sites_survive_a_conflict_and_a_crash(topology):
+    options = {"parameters": {"topology": topology}, "settings": {"cluster": {"lease_ttl_s": 6}}}
+    with local_group("sites", 3, engine="mariadb", tls=True, **options) as group:
+        one, two, three = sites = list(group.members.values())
+        run(one, TABLE)
+        verify(one)
+        command(two, "link", "pause")
+        for site in sites:
+            insert(site, "generated")
+        insert(one, "loser", 1000)
+        insert(two, "winner", 1000)
+        wait_for(lambda: values(three), ["generated", "generated", "loser"])
+        assert values(two) == ["generated", "winner"]
+
+        command(two, "link", "resume")
+        wait_for(lambda: links(two, "reason")["site1"], "conflict")
+        assert "Duplicate entry '1000'" in links(two, "error")["site1"]
+        expected = ["generated"] * 3 + ["winner"]
+        command(two, "link", "resolve", "--keep", "site2")
+        wait_for(lambda: settle(sites, "site2"), [expected] * 3)
+        verify(three)
+
+        two.kill()
+        insert(one, "x")
+        wait_for(lambda: values(three), [*expected, "x"])
+        two.start()
+        insert(two, "y")
+        verify(two)
+        assert values(one) == [*expected, "x", "y"]
+        with pytest.raises(Rejected, match="exactly one data node"):
+            two.resize(2)
+
+
+@pytest.mark.soak
+def test_site_joins_from_a_copy_expires_and_leaves(tmp_path):
+    with single("east") as east:
+        run(east, TABLE)
+        insert(east, "a")
+        command(east, "link", "copy", tmp_path / "copy")
+        insert(east, "b")
+        with single("west", source=tmp_path / "copy") as west:
+            insert(west, "c")
+            command(west, "link", "add", "east", command(east, "link", "url")["url"])
+            command(east, "link", "add", "west", command(west, "link", "url")["url"])
+            verify(east)
+            assert values(east) == ["a", "b", "c"]
+
+            command(west, "link", "pause")
+            run(east, "DELETE FROM t")
+            for site in (east, west):
+                wait_for(lambda site=site: purge_logs(site), 1)
+            insert(west, "d")
+            command(west, "link", "resume")
+            wait_for(lambda: links(west, "reason"), {"east": "expired"})
+            wait_for(lambda: values(east), ["d"])
+
+            command(west, "link", "remove", "--all")
+            west.start()
+            insert(west, "e")
+            (position,) = run(west, "SELECT @@gtid_binlog_pos")
+            assert int(position.split(",")[0].split("-")[2]) < 10_000
+            assert run(west, "SELECT @@gtid_domain_id") == [0]
+
+
+@pytest.mark.soak
+def test_backup_of_a_site_holds_the_writes_of_all_sites(tmp_path):
+    with single("east", backup=str(tmp_path / "archive")) as east, single("west") as west:
+        east.wait_until_archived()
+        command(east, "link", "add", "west", west.config_path)
+        run(west, TABLE)
+        insert(west, "a")
+        verify(east)
+        insert(east, "b")
+        written = run(east, "SELECT @@gtid_binlog_pos")
+        wait_for(lambda: run(east, "SELECT @@gtid_binlog_pos") == written, expected=False)
+        east.wait_until_archived()
+        command(east, "restore", "--output", tmp_path / "restored")
+
+        with single("north", source=tmp_path / "restored") as north:
+            assert values(north) == ["a", "b"]
+            command(north, "link", "add", "west", west.config_path, code=2)
+            assert run(north, "SELECT @@gtid_domain_id") == [0]
+
+
+@pytest.mark.soak
+def test_other_conflicts_among_sites_that_were_added_later():
+    settings = {"cluster": {"lease_ttl_s": 10}}
+    with local_group("sites", 2, engine="mariadb", settings=settings) as group:
+        run(group.first, TABLE)
+        run(group.first, "INSERT INTO t VALUES (1, 'a'), (2, 'b')")
+        group.close()
+        group.prepare(4, ClusterOptions())
+        group.start()
+        one, *_, four = sites = list(group.members.values())
+        verify(one)
+        assert [run(it, "SELECT @@auto_increment_offset")[0] for it in sites] == [1, 2, 3, 4]
+
+        command(four, "link", "pause")
+        run(one, "DELETE FROM t WHERE id = 1")
+        run(four, "UPDATE t SET v = 'changed' WHERE id = 1")
+        insert(four, "later")
+        command(four, "link", "resume")
+        wait_for(lambda: settle(sites, "site4"), [["b", "later"]] * 4)
+        verify(one)
+
+        command(four, "link", "pause")
+        for site in (one, four):
+            run(site, "UPDATE t SET v = @@auto_increment_offset WHERE id = 2")
+        command(four, "link", "resume")
+        found = command(one, "link", "verify", code=1)
+        assert (found["is_drained"], found["different"]) == (True, ["app.t"])
+        run(one, "UPDATE t SET v = 'repaired' WHERE id = 2")
+        verify(one)
+
+        command(four, "link", "pause")
+        for site in (one, four):
+            run(site, "CREATE TABLE twice(id INT PRIMARY KEY)")
+        command(four, "link", "resume")
+        wait_for(lambda: links(four, "reason")["site1"], "conflict")
+        command(four, "link", "resolve", "--keep", "site1", code=1)
+        command(four, "link", "resolve", "--keep", "site4")
+        insert(one, "z")
+        wait_for(lambda: values(four), ["later", "repaired", "z"])
