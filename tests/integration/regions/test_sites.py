@@ -87,3 +87,15 @@ def test_the_demo_loses_a_region_and_no_write():
     assert done.returncode == 0, done.stderr
     (result,) = json.loads(done.stdout)["results"]
     assert result["acknowledged"] > result["lost"] == 0
+
+
+@pytest.mark.soak
+def test_the_sync_set_stays_outside_the_primary_site_through_switchovers():
+    nodes = {name: {"site": "east" if name in "ab" else "west"} for name in "abcd"}
+    settings = {"nodes": nodes, "durability": {"ack_from": "other-site"}}
+    with start(nodes=4, settings=settings) as cluster:
+        for primary, members in (("c", ["a", "b"]), ("a", ["c", "d"])):
+            cluster.switchover(primary)
+            assert as_json(cluster, "status")["durability"]["members"] == members
+        assert cluster.switchover() == "b"
+        assert command(cluster, "durability", "set", "--acks", "3").returncode == 2

@@ -39,7 +39,7 @@ def reports(**of_b):
     }
 
 
-def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, **picture):
+def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=NOW_S, **picture):
     tree = {
         "cluster": {"name": "shop", "engine": "sqlite"},
         "tls": {"mode": "require"},
@@ -67,7 +67,7 @@ def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, **picture):
         status=replace(healthy, **picture),
         vitals=[good, changed(good, node=B, **dict(vitals))],
         drills=[drill],
-        backup=BackupState(current_at_s=NOW_S, last_verified_s=verified_s),
+        backup=BackupState(current_at_s=archived_s, last_verified_s=verified_s),
     )
 
 
@@ -89,6 +89,7 @@ CASES = [
     ("tls", {"settings": {"tls": {"mode": "prefer"}}}),
     ("backup", {"settings": {"backup": {"url": ""}}}),
     ("backup", {"verified_s": None}),
+    ("backup", {"archived_s": NOW_S - 600}),
     ("backup", {"verified_s": NOW_S - 9 * DAY_S}),
     ("drill", {"drill": changed(DRILL, at_s=NOW_S - 91 * DAY_S)}),
     ("drill", {"drill": changed(DRILL, problems=["too slow"])}),

@@ -61,8 +61,8 @@ def drill(  # noqa: PLR0913 - one parameter per option.
         _list(run_to_end(_recorded(found)), is_json=is_json)
         return
     effect = f"This drill {EFFECTS[fault]}, which interrupts all clients of {found.cluster.name}"
-    if found.acks == 0 and fault != "switchover":
-        effect += " and, with acks = 0, can lose their latest writes"
+    if fault != "switchover":
+        effect += " and, if replication is asynchronous, can lose their latest writes"
     if not yes and not (sys.stdin.isatty() and typer.confirm(f"{effect}. Continue?", err=True)):
         raise Rejected("the drill was not confirmed", hint=f"{effect}. Confirm with --yes.")
     result = run_to_end(_run(found, fault, None if no_writes else url, timeout_s))

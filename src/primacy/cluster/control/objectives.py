@@ -68,6 +68,8 @@ def _recovery_point(target_s: float, objectives: Objectives, store: StoreView) -
         lag_s, node = min(lags)
         if lag_s >= worst_s:
             worst_s, detail = lag_s, f"the lag of the {kind} {node}"
+    if groups and target_s == 0:
+        detail = "asynchronous replication cannot guarantee it"
     is_met = not groups or (target_s > 0 and worst_s <= target_s)
     return ObjectiveAnswer("rpo", target_s, round(worst_s, 1), is_met, detail)
 

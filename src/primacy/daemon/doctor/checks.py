@@ -23,6 +23,7 @@ FAILOVERS_PER_HOUR_MAX = 2
 STORE_ELECTIONS_PER_HOUR_MAX = 10
 DRILL_AGE_MAX_S = 90 * DAY_S
 VERIFIED_AGE_MAX_S = 8 * DAY_S
+ARCHIVE_LAG_MAX_S = 300
 FREE_SHARE_MIN = 0.1
 
 Result = tuple[Severity, str]
@@ -190,6 +191,8 @@ def _backup(evidence: Evidence) -> Result:
         return "unknown", "the store does not answer"
     if state is not None and state.error:
         return "critical", f"backups are failing: {state.error}"
+    if state is not None and (lag_s := state.lag_s(evidence.status.read_at_s)) > ARCHIVE_LAG_MAX_S:
+        return "critical", f"the archive is {lag_s:.0f} s behind"
     if state is None or state.last_verified_s is None:
         return "warning", "no backup has been verified"
     is_old = evidence.status.read_at_s - state.last_verified_s > VERIFIED_AGE_MAX_S

@@ -83,7 +83,8 @@ class Probe:
                 cursor.execute(sql)
                 return list(cursor.fetchall()) if cursor.description else []
         except Exception as error:  # The three drivers share no base class.
-            raise Unavailable(f"{sql} failed: {error}", hint="See `primacy status`.") from error
+            what = f"{sql} failed: {error}".rstrip(".")
+            raise Unavailable(what, hint="See `primacy status`.") from error
 
     def _write(self) -> None:
         clock, rows = SystemClock(), itertools.count(1)
