@@ -1,7 +1,7 @@
 """Compare a linked SQLite site with an unlinked cluster, and time the merging of a backlog.
 
-The link is paused while the site is written, so that the receiving site does not compete for this
-machine's cores. Rounds alternate between the clusters. The link then applies what they wrote.
+Rounds alternate between the clusters. The link is paused at first, and then applies that backlog.
+The rounds are repeated with the link running, where the receiving site competes for the same cores.
 """
 
 import argparse
@@ -13,6 +13,7 @@ import statistics
 import time
 from contextlib import closing, redirect_stdout
 from pathlib import Path
+from typing import NamedTuple
 
 from tls import cpu_s
 
@@ -38,14 +39,24 @@ WORKLOADS = {
 NUMBERS = itertools.count()
 
 
+class Usage(NamedTuple):
+    rows: int
+    seconds: float
+    cpu_s: float
+    """The CPU time of all nodes of one cluster."""
+
+    @property
+    def rate(self) -> float:
+        return self.rows / self.seconds
+
+
 def command(site: Cluster, *words: str) -> None:
     with redirect_stdout(io.StringIO()) as output:
         if exit_code_of([*words, "--config", str(site.config_path)]):
             raise SystemExit(output.getvalue())
 
 
-async def write(cluster: Cluster, workload: str, options: argparse.Namespace) -> list[float]:
-    """Return the rows written, the seconds taken and the nodes' CPU seconds."""
+async def write(cluster: Cluster, workload: str, options: argparse.Namespace) -> Usage:
     sql, parameters = WORKLOADS[workload]
     urls = [cluster.url] * options.clients
     connections = [await primacy.connect_async(url, isolation_level=None) for url in urls]
@@ -58,21 +69,19 @@ async def write(cluster: Cluster, workload: str, options: argparse.Namespace) ->
             await db.executemany(sql, [parameters(next(NUMBERS)) for _ in range(options.rows)])
 
     await asyncio.gather(*map(client, connections))
-    result = [next(NUMBERS) - first - 1, time.monotonic() - began, cpu_s(cluster) - before]
+    result = Usage(next(NUMBERS) - first - 1, time.monotonic() - began, cpu_s(cluster) - before)
     await asyncio.gather(*(each.close() for each in connections))
     return result
 
 
-def drain_s(source: Cluster, target: Cluster) -> float:
-    """Seconds from `link resume` until the target has everything."""
+def drain(source: Cluster, target: Cluster) -> None:
+    """Wait until the target has everything."""
     with closing(primacy.connect(source.url)) as one, closing(primacy.connect(target.url)) as two:
         wanted, began = Site(one).linked_state().positions, time.monotonic()
-        command(target, "link", "resume")
         while Site(two).linked_state().positions != wanted:
             if time.monotonic() > began + 600:
                 raise SystemExit("the backlog was not applied")
             time.sleep(0.05)
-        return time.monotonic() - began
 
 
 def peak_mb(cluster: Cluster) -> int:
@@ -82,23 +91,41 @@ def peak_mb(cluster: Cluster) -> int:
     return max(map(int, re.findall(r"VmHWM:\s*(\d+)", texts))) // 1024
 
 
-def compare(clusters: list[Cluster], workload: str, options: argparse.Namespace) -> str:
+def alternate(
+    clusters: list[Cluster], workload: str, options: argparse.Namespace, *, is_running: bool
+) -> tuple[float, Usage, Usage]:
+    """The median ratio of the rounds, and the totals of the unlinked and the linked cluster."""
     plain, source, target = clusters
-    command(target, "link", "pause")
-    rounds = [
-        [loops.run(write(each, workload, options)) for each in (plain, source)]
-        for _ in range(options.rounds)
-    ]
-    ratio = statistics.median(two[0] / two[1] / (one[0] / one[1]) for one, two in rounds)
-    totals = [list(map(sum, zip(*side, strict=True))) for side in zip(*rounds, strict=True)]
-    before = cpu_s(target)
-    totals.append([totals[1][0], drain_s(source, target), cpu_s(target) - before])
-    rates = [rows / seconds for rows, seconds, _ in totals]
-    return (
-        f"{workload:8} {rates[0]:10.0f} {rates[1]:8.0f} {ratio:5.2f} {totals[1][0]:8.0f} "
-        f"{rates[2]:9.0f} {rates[2] / rates[1]:5.2f} {peak_mb(target):7}  "
-        + ", ".join(f"{used_s / rows * 1e6:.0f}" for rows, _, used_s in totals)
+    rounds = []
+    for _ in range(options.rounds):
+        rounds.append([loops.run(write(each, workload, options)) for each in (plain, source)])
+        if is_running:
+            drain(source, target)
+    ratio = statistics.median(two.rate / one.rate for one, two in rounds)
+    unlinked, linked = (
+        Usage(*map(sum, zip(*side, strict=True))) for side in zip(*rounds, strict=True)
     )
+    return ratio, unlinked, linked
+
+
+def compare(clusters: list[Cluster], workload: str, options: argparse.Namespace) -> None:
+    def show(phase: str, usage: Usage, ratio: float) -> None:
+        used_us = usage.cpu_s / usage.rows * 1e6
+        print(f"{workload:8} {phase:12} {usage.rate:7.0f} {ratio:5.2f} {used_us:10.0f}", flush=True)
+
+    _, source, target = clusters
+    command(target, "link", "pause")
+    ratio, unlinked, paused = alternate(clusters, workload, options, is_running=False)
+    show("unlinked", unlinked, 1)
+    show("link paused", paused, ratio)
+    before, began = cpu_s(target), time.monotonic()
+    command(target, "link", "resume")
+    drain(source, target)
+    backlog = Usage(paused.rows, time.monotonic() - began, cpu_s(target) - before)
+    show("backlog", backlog, backlog.rate / paused.rate)
+    print(f"{'':8} ({backlog.rows} rows, peak memory {peak_mb(target)} MB)")
+    ratio, _, running = alternate(clusters, workload, options, is_running=True)
+    show("link running", running, ratio)
 
 
 def main() -> None:
@@ -106,7 +133,7 @@ def main() -> None:
     parser.add_argument("--clients", type=int, default=16)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--rows", type=int, default=1, help="rows in each transaction")
-    parser.add_argument("--seconds", type=float, default=1.0)
+    parser.add_argument("--seconds", type=float, default=0.8)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--workload", choices=WORKLOADS, action="append")
     options = parser.parse_args()
@@ -118,10 +145,10 @@ def main() -> None:
             with closing(primacy.connect(cluster.url, isolation_level=None)) as db:
                 db.executescript(SCHEMA)
         command(source, "conflicts", "rule", "c.n", "counter")
-        drain_s(source, target)
-        print("workload unlinked/s linked/s ratio  backlog applied/s ratio peak MB  CPU us per row")
+        drain(source, target)
+        print("workload phase         rows/s ratio CPU us/row")
         for workload in options.workload or WORKLOADS:
-            print(compare([plain, source, target], workload, options), flush=True)
+            compare([plain, source, target], workload, options)
         command(source, "link", "verify")
 
 
