@@ -54,6 +54,10 @@ class Fingerprint(NamedTuple):
     """Sites with equal positions have applied the same changes."""
     tables: Mapping[str, tuple[int, str]]
     """The row count and checksum of each table."""
+    definitions: Mapping[str, str] = {}
+    """What else must be equal, under names such as "index by_date"."""
+    columns: Mapping[str, list[str]] = {}
+    """The order of each table's columns, if the checksums ignore it."""
 
 
 class SiteEngine(Protocol):

@@ -3,6 +3,7 @@
 They run in the link's process, so a slow or broken one cannot hold up the database.
 """
 
+import ctypes
 import importlib
 import runpy
 import sys
@@ -91,11 +92,14 @@ class Callbacks:
             except BaseException as error:  # noqa: BLE001 - even sys.exit() only stops the link.
                 outcome.set_exception(error)
 
-        threading.Thread(target=run, name=f"callback {name}", daemon=True).start()
+        thread = threading.Thread(target=run, name=f"callback {name}", daemon=True)
+        thread.start()
         is_done = wait([outcome], TIMEOUT_S).done
         error = outcome.exception() if is_done else TimeoutError(f"no result in {TIMEOUT_S:g} s")
         if error is None:
             return outcome.result()
+        if not outcome.done():
+            _interrupt(thread)
         self._loaded.pop(name, None)
         sys.modules.pop(self._sources[name].rpartition(":")[0], None)
         raise MergeStopped(
@@ -103,6 +107,12 @@ class Callbacks:
             f"the callback {name} {failure}: {type(error).__name__}: {str(error)[:300]}",
             hint="Correct the function. A stopped link loads it again and continues.",
         ) from error
+
+
+def _interrupt(thread: threading.Thread) -> None:
+    """End an endless loop. Otherwise each retry of the link would leave another one running."""
+    ident = ctypes.c_ulong(thread.ident or 0)
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(ident, ctypes.py_object(SystemExit))
 
 
 def _storable(result: object) -> Value:

@@ -15,7 +15,11 @@ import msgspec
 from primacy.driver.connection import Connection
 from primacy.driver.exceptions import Error
 from primacy.engines.sqlite.storage.images import Value, encode
-from primacy.engines.sqlite.storage.merge.checksums import table_checksums
+from primacy.engines.sqlite.storage.merge.checksums import (
+    column_orders,
+    object_definitions,
+    table_checksums,
+)
 from primacy.engines.sqlite.storage.merge.definitions import fold
 from primacy.engines.sqlite.storage.merge.messages import (
     Apply,
@@ -35,6 +39,7 @@ from primacy.engines.sqlite.storage.merge.rules import CALLBACK
 from primacy.engines.sqlite.storage.merge.stamps import Positions
 from primacy.engines.sqlite.storage.schema import SITE
 from primacy.engines.sqlite.storage.site_runner import SITE_CALL
+from primacy.multiprimary.api import Fingerprint
 from primacy.multiprimary.callbacks import Callbacks
 from primacy.sqlwire.protocol import TIME_LIMIT, TIME_LIMIT_MAX_S
 
@@ -129,10 +134,14 @@ class Site:
         with self._transaction(read_only=False):
             return sum(self._apply_batch(each, cursor) for each in chain(first, batches))
 
-    def checksums(self) -> tuple[Positions, dict[str, tuple[int, str]]]:
-        """The positions, and each table's row count and digest, from one snapshot."""
+    def fingerprint(self) -> Fingerprint:
+        """What `link verify` compares, from one snapshot."""
+        query = self._connection.execute
         with self._transaction(read_only=True):
-            return self.linked_state().positions, table_checksums(self._connection.execute)
+            positions, definitions = self.linked_state().positions, object_definitions(query)
+            for each in self.rules():
+                definitions[f"rule {each.table}.{each.column or '*'}"] = each.rule
+            return Fingerprint(positions, table_checksums(query), definitions, column_orders(query))
 
     def set_rule(self, table: str, column: str, rule: str) -> None:
         """Set a rule at all sites. An empty `column` means the whole table."""

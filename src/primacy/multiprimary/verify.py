@@ -25,24 +25,37 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     is_drained: bool
     """Whether all sites had applied the same changes. If not, differences may be temporary."""
     different: list[str]
+    definitions: dict[str, dict[str, str | None]]
+    """The other schema objects and the rules that differ, with each site's definition."""
+    reordered: list[str]
+    """The tables that are equal except for the order of their columns."""
     sites: dict[str, dict[str, TableChecksum]]
 
 
 def compare(prints: Mapping[str, Fingerprint]) -> Comparison:
     first, *others = prints.values()
-    names = sorted({name for each in prints.values() for name in each.tables})
-    different = [
-        name for name in names if any(o.tables.get(name) != first.tables.get(name) for o in others)
-    ]
+    different = _differences([each.tables for each in prints.values()])
+    reordered = _differences([each.columns for each in prints.values()])
+    definitions = {
+        name: {site: each.definitions.get(name) for site, each in prints.items()}
+        for name in _differences([each.definitions for each in prints.values()])
+    }
     return Comparison(
-        is_identical=not different,
+        is_identical=not (different or definitions),
         is_drained=all(each.positions == first.positions for each in others),
         different=different,
+        definitions=definitions,
+        reordered=[name for name in reordered if name not in different],
         sites={
             site: {name: TableChecksum(*found) for name, found in each.tables.items()}
             for site, each in prints.items()
         },
     )
+
+
+def _differences(sites: list[Mapping[str, object]]) -> list[str]:
+    names = sorted({name for each in sites for name in each})
+    return [name for name in names if any(each.get(name) != sites[0].get(name) for each in sites)]
 
 
 async def verify(

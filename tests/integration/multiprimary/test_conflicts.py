@@ -2,6 +2,7 @@
 
 import pytest
 from tests.integration.multiprimary.sites import (
+    DEADLINE_S,
     LONG_LEASE,
     command,
     connect,
@@ -84,3 +85,26 @@ def test_conflict_between_values_near_the_size_limit(sites):
     assert found["losing"]["data"].count("a") == 8_000_000
     write(two, "UPDATE large SET data = 1")
     verify(one)
+
+
+def test_verify_reports_pending_changes_other_objects_and_column_order(sites):
+    one, two = sites
+    write(one, "CREATE TABLE item(id INTEGER PRIMARY KEY, price)")
+    write(one, "CREATE VIEW prices AS SELECT price FROM item")
+    verify(one)
+    command(one, "link", "pause")
+    for site in sites:
+        write(site, "INSERT INTO item VALUES (1, 1)")
+    assert command(one, "link", "verify", code=1)["is_identical"]
+
+    write(one, "ALTER TABLE item ADD x")
+    write(two, "ALTER TABLE item ADD y")
+    write(one, "ALTER TABLE item RENAME price TO cost")
+    write(two, "CREATE INDEX cheap ON item(price)")
+    command(one, "link", "resume")
+    found = command(one, "link", "verify", "--timeout", DEADLINE_S, code=1)
+    assert (found["different"], list(found["definitions"])) == ([], ["index cheap"])
+
+    write(two, "DROP INDEX cheap")
+    write(two, "CREATE INDEX cheap ON item(cost)")
+    assert verify(one)["reordered"] == ["item"]

@@ -17,6 +17,7 @@ from primacy.engines.api import Progress
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.multiprimary.records import Topology
 from primacy.multiprimary.status import SiteStatus, site_status
+from primacy.multiprimary.verify import Comparison
 from primacy.textfile import read_first_line
 
 T = TypeVar("T")
@@ -177,9 +178,23 @@ def verify(
     found = _run(config, lambda c: c.verify(names or (), within_s=timeout_s, progress=show))
     if as_json:
         say_json(msgspec.to_builtins(found))
-    elif found.is_identical:
-        say(f"All tables are identical at {', '.join(found.sites)}.")
     else:
+        _show_comparison(found)
+    what = printable(f"the sites differ in {', '.join([*found.different, *found.definitions])}")
+    if not found.is_drained:
+        hint = "Some changes have not reached every site. Stop writing; see `primacy link status`."
+        raise Unavailable("the links are not drained" if found.is_identical else what, hint=hint)
+    if found.different:
+        hint = "They have applied the same changes. Replace the wrong site by a copy of another."
+        raise Conflict(what, hint=hint)
+    if found.definitions:
+        raise Conflict(what, hint="At a site that has the object, drop it and create it again.")
+
+
+def _show_comparison(found: Comparison) -> None:
+    if found.is_identical and found.is_drained:
+        say(f"All tables are identical at {', '.join(found.sites)}.")
+    if found.different:
         rows = [
             [name, site, *(map(str, msgspec.structs.astuple(each)) if each else ("missing", ""))]
             for name in found.different
@@ -187,13 +202,16 @@ def verify(
             for each in [tables.get(name)]
         ]
         console().print(table(("table", "site", "rows", "checksum"), rows))
-    what = printable(f"the sites differ in {', '.join(found.different)}")
-    if found.different and found.is_drained:
-        hint = "They have applied the same changes. Replace the wrong site by a copy of another."
-        raise Conflict(what, hint=hint)
-    if found.different:
-        hint = "Some changes have not reached every site. Stop writing; see `primacy link status`."
-        raise Unavailable(what, hint=hint)
+    if found.definitions:
+        rows = [
+            [name, site, text or "missing"]
+            for name, texts in found.definitions.items()
+            for site, text in texts.items()
+        ]
+        console().print(table(("object", "site", "definition"), rows))
+    for name in found.reordered:
+        remedy = "Name the columns in your statements, or rebuild the table."
+        say(printable(f"The sites order the columns of {name} differently. {remedy}"))
 
 
 @app.command()

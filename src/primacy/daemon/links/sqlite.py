@@ -107,7 +107,7 @@ class SqliteSite:
 
     def fingerprint(self, url: str) -> Fingerprint:
         with _site(url) as site:
-            return Fingerprint(*site.checksums())
+            return site.fingerprint()
 
     async def copy(self, donor: NodeId, target: Path, progress: ProgressSink) -> None:
         check_target(target, may_replace=True)

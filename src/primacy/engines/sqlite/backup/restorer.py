@@ -21,6 +21,7 @@ from primacy.engines.sqlite.functions import register_functions
 from primacy.engines.sqlite.storage import images
 from primacy.engines.sqlite.storage.applier import Applier
 from primacy.engines.sqlite.storage.connection import StorageSettings
+from primacy.engines.sqlite.storage.enforcement import accept_merged_rows
 from primacy.engines.sqlite.storage.failures import ApplyFailed
 from primacy.engines.sqlite.storage.schema import OWN
 from primacy.errors import Corrupt
@@ -86,6 +87,7 @@ class SqliteRestorer:
         try:
             with closing(apsw.Connection(str(output))) as database:
                 register_functions(database, self._settings.functions, self._settings.extensions)
+                accept_merged_rows(database)
                 verdict = database.execute("PRAGMA integrity_check(5)").get
                 count = database.execute(tables).get
         except apsw.Error as error:

@@ -21,6 +21,7 @@ from primacy.engines.sqlite.storage.connection import (
     open_writer,
     set_flag,
 )
+from primacy.engines.sqlite.storage.enforcement import accept_merged_rows
 from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.prepare import check_program
 from primacy.engines.sqlite.storage.recorder import AUTOMERGE_ROWID
@@ -49,6 +50,7 @@ def import_file(source: Path, target: Path, settings: StorageSettings, report: R
         with closing(open_writer(target, settings, rules=rules, vfs="unix")) as copy:
             set_flag(copy, "foreign_keys", 0)
             set_flag(copy, "writable_schema", 1)  # So that shadow tables can be checked too.
+            accept_merged_rows(copy)
             if problems := list(_problems(copy, rules, report)):
                 listed = "".join(f"\n  - {each}" for each in problems)
                 raise Rejected(

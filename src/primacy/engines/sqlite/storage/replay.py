@@ -4,13 +4,12 @@ It does what a replica does with a log record. The database has not changed sinc
 ran, so the result is the same, whatever clocks, random numbers or triggers it involved.
 """
 
-import re
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable
+from contextlib import ExitStack
 
 import apsw
 
-from primacy.engines.sqlite.storage import counters, images
+from primacy.engines.sqlite.storage import counters, enforcement, images
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
 from primacy.engines.sqlite.storage.connection import set_flag
 from primacy.engines.sqlite.storage.determinism import Determinism
@@ -18,8 +17,6 @@ from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import Schema
 from primacy.engines.sqlite.storage.tables import TableSql
 from primacy.errors import Corrupt
-
-_HAS_RULES = re.compile(r"\b(?:TRIGGER|REFERENCES|CHECK|VIRTUAL)\b", re.IGNORECASE)
 
 
 class ShardStorage:
@@ -36,7 +33,6 @@ class ShardStorage:
         self._connection, self._recorder, self._determinism = connection, recorder, determinism
         self._schema: Schema | None = None
         self._tables: dict[str, TableSql] = {}
-        self._has_rules = False
 
     def has_table(self, name: str) -> bool:
         return name in self._recorder.schema.tables
@@ -51,7 +47,6 @@ class ShardStorage:
         if schema is not self._schema:
             self._schema = schema
             self._tables = {name: TableSql(table) for name, table in schema.tables.items()}
-            self._has_rules = any(map(_HAS_RULES.search, schema.texts.values()))
         with self._rules.as_caller(Caller.OWN):
             for payload in payloads:
                 for step in images.decode(payload):
@@ -62,8 +57,7 @@ class ShardStorage:
     def _apply(self, step: images.Step) -> None:
         match step:
             case images.Rows():
-                with self._without_rules():
-                    self._apply_rows(step)
+                self._apply_rows(step)
             case images.Statement():
                 self._repeat(step)
             case images.Counters():
@@ -77,11 +71,17 @@ class ShardStorage:
             raise self._recorder.capture.problem
 
     def _apply_rows(self, step: images.Rows) -> None:
+        """The rows include the effects of triggers and cascades, and have passed their checks."""
+        connection, schema = self._connection, self._recorder.schema
         tables = {number: self._tables[table.name] for number, table in step.maps.items()}
-        for row in step.rows:
-            self._connection.execute(*tables[row.table].of(row))
-            if self._connection.changes() != 1:
-                raise _mismatch()
+        with enforcement.suspended(connection, schema.enforced), ExitStack() as restore:
+            if schema.virtual:
+                restore.callback(set_flag, connection, "writable_schema", 0)
+                set_flag(connection, "writable_schema", 1)
+            for row in step.rows:
+                connection.execute(*tables[row.table].of(row))
+                if connection.changes() != 1:
+                    raise _mismatch()
 
     def _repeat(self, step: images.Statement) -> None:
         connection, capture = self._connection, self._recorder.capture
@@ -99,29 +99,6 @@ class ShardStorage:
             raise _mismatch()
         capture.cut(mark)
         capture.add(step)
-
-    @contextmanager
-    def _without_rules(self) -> Iterator[None]:
-        """The rows include the effects of triggers and cascades, and have passed their checks."""
-        connection = self._connection
-        with ExitStack() as restore:
-            if self._has_rules:  # Each switch makes SQLite compile all statements again.
-                for option in (
-                    apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER,
-                    apsw.SQLITE_DBCONFIG_ENABLE_FKEY,
-                ):
-                    restore.callback(connection.config, option, connection.config(option, -1))
-                    connection.config(option, 0)
-                restore.callback(_enforce_checks, connection, is_on=True)
-                _enforce_checks(connection, is_on=False)
-            if self._recorder.schema.virtual:
-                restore.callback(set_flag, connection, "writable_schema", 0)
-                set_flag(connection, "writable_schema", 1)
-            yield
-
-
-def _enforce_checks(connection: apsw.Connection, *, is_on: bool) -> None:
-    connection.execute(f"PRAGMA ignore_check_constraints = {not is_on:d}", can_cache=False)
 
 
 def _mismatch() -> Corrupt:

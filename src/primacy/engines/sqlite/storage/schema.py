@@ -27,6 +27,9 @@ SITE = f"{OWN}site"
 
 SEQUENCE = "sqlite_sequence"
 
+ENFORCED = frozenset({"trigger", "references", "check"})
+"""The keywords of the features that `enforcement.suspended` can turn off."""
+
 _ENTRIES = """
 SELECT type, name, tbl_name, sql FROM sqlite_schema
 WHERE name NOT LIKE 'sqlite!_stat%' ESCAPE '!' ORDER BY type, name"""
@@ -83,6 +86,8 @@ class Schema:
     virtual: frozenset[str]
     triggered: frozenset[str]
     """Tables with a trigger."""
+    enforced: frozenset[str]
+    """The keywords of `ENFORCED` that occur in any definition."""
 
 
 def load(connection: apsw.Connection, *, first_number: int = 0) -> Schema:
@@ -102,6 +107,7 @@ def load(connection: apsw.Connection, *, first_number: int = 0) -> Schema:
     own = [(kind, name) for kind, name, table, _ in entries if table.startswith(OWN)]
     counted = [entry for entry in entries if entry[:2] not in own and entry[1] != SEQUENCE]
     text = "\n".join(sql for *_, sql in counted if sql is not None)
+    all_text = "\n".join(texts.values()).lower()
     return Schema(
         tables=tables,
         texts=texts,
@@ -115,6 +121,7 @@ def load(connection: apsw.Connection, *, first_number: int = 0) -> Schema:
             if kind == "table" and sql[:14].upper() == "CREATE VIRTUAL"
         ),
         triggered=frozenset(table for kind, _, table, _ in counted if kind == "trigger"),
+        enforced=frozenset(word for word in ENFORCED if word in all_text),
     )
 
 

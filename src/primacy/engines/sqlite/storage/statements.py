@@ -78,8 +78,8 @@ class Plan:
     """The deed (BEGIN, RELEASE, ROLLBACK) and the name."""
     rewritten: str = ""
     """At a linked site: the text that runs instead, which generates keys in the site's range."""
-    keyed_by_triggers: frozenset[str] = frozenset()
-    """At a linked site: the tables with generated keys into which its triggers insert."""
+    keyed_by_triggers: tuple[str, ...] = ()
+    """At a linked site: each table with generated keys, once per trigger that inserts into it."""
     has_rules: bool = False
     """At a linked site: it writes a table whose conflict rules may refuse or adjust a value."""
 

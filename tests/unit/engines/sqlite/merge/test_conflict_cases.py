@@ -8,6 +8,7 @@ import pytest
 from tests.unit.engines.sqlite.merge.sites import CALLBACK_FILE, exchange
 from tests.unit.engines.sqlite.storage.pair import OldClock
 
+from primacy.engines.sqlite.backup.restorer import SqliteRestorer
 from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
 from primacy.engines.sqlite.storage.importing import import_file
 from primacy.engines.sqlite.storage.site_runner import LINEAGE_FILE
@@ -90,33 +91,56 @@ def test_rule_merges_concurrent_updates(make_sites, *, rule, start, first, secon
 @pytest.mark.parametrize(("rule", "value"), [("counter", 1.5), ("counter", None), ("set", "{}")])
 def test_rule_refuses_a_value_of_the_wrong_kind(make_sites, rule, value):
     a, b = make_sites(*TABLE)
+    start = "[]" if rule == "set" else 0
+    a.run("UPDATE t SET v = ?", (start,))
     a.site.set_rule("t", "v", rule)
     with pytest.raises(Rejected, match=f"t.v is a {rule}"):
         a.run("UPDATE t SET v = ?", (value,))
     a.run("UPDATE t SET w = 1")
     exchange(a, b)
-    assert b.execute(ROWS) == [(1, 0, 1)]
+    assert b.execute(ROWS) == [(1, start, 1)]
 
 
-@pytest.mark.parametrize("body", ["1 / 0", "[]", "sys.exit()", "callbacks.gate.wait()", "("])
+@pytest.mark.parametrize(("column", "rule"), [("", "counter"), ("w", "counter"), ("w", "set")])
+def test_rule_is_refused_if_existing_values_do_not_fit(make_sites, column, rule):
+    a, b = make_sites(*TABLE, "UPDATE t SET w = 'a,b'")
+    with pytest.raises(Rejected, match=f"t.w holds 'a,b', so it cannot be a {rule}"):
+        a.site.set_rule("t", column, rule)
+    a.run("UPDATE t SET w = 'c'")
+    exchange(a, b)
+    assert a.site.rules() == b.site.rules() == []
+
+
+def test_set_that_a_merge_made_too_large_can_shrink(make_sites, monkeypatch):
+    monkeypatch.setattr("primacy.engines.sqlite.storage.merge.rules.SET_ELEMENTS_MAX", 2)
+    a, b = make_sites(*TABLE, "UPDATE t SET v = NULL")
+    for site, value in ((a, "[1,2]"), (b, "[3,4]")):
+        site.site.set_rule("t", "v", "set")
+        site.run("UPDATE t SET v = ?", (value,))
+    exchange(a, b)
+    a.run("UPDATE t SET v = json_remove(v, '$[0]')")
+    with pytest.raises(Rejected, match="at most 2 elements"):
+        a.run("UPDATE t SET v = json_insert(v, '$[#]', 5)")
+    assert a.execute("SELECT v FROM t") == [("[2,3,4]",)]
+
+
+@pytest.mark.parametrize("body", ["1 / 0", "[]", "sys.exit()", "any(n for n in iter(int, 1))", "("])
 def test_failing_callback_skips_nothing(make_sites, monkeypatch, body):
     a, b = make_sites(*TABLE)
     a.site.set_rule("t", "", "callback:join")
     b.pull(a)
     a.run("UPDATE t SET v = 'x'")
     b.run("UPDATE t SET v = 'y'")
-    imports = "import sys\nfrom primacy.multiprimary import callbacks"
-    b.callback_file.write_text(f"{imports}\ndef join(conflict): return {body}")
-    before, gate = b.site.state(), threading.Event()
+    b.callback_file.write_text(f"import sys\ndef join(conflict): return {body}")
+    before = b.site.state()
     with monkeypatch.context() as patch:
         patch.setattr(callbacks, "TIMEOUT_S", 0.2)
-        patch.setattr(callbacks, "gate", gate, raising=False)
         with pytest.raises(MergeStopped, match="callback join failed"):
             b.site.apply(a.messages(), ("a", "cursor"))
-    gate.set()
     for thread in threading.enumerate():
         if thread.name == "callback join":
-            thread.join()
+            thread.join(60)
+            assert not thread.is_alive()
     assert b.site.state() == before
     b.site = Site(b, callbacks={"join": "rules:join"}, directory=b.callback_file.parent)
     b.callback_file.write_text(CALLBACK_FILE)
@@ -150,7 +174,7 @@ def test_orphan_is_kept_and_reported(make_sites):
         a.run("INSERT INTO child VALUES(9, 1)")
 
 
-def test_check_constraint_binds_local_writes_only(make_sites):
+def test_check_constraint_binds_local_writes_only(make_sites, tmp_path):
     a, b = make_sites("CREATE TABLE t(id INTEGER PRIMARY KEY, v, w, CHECK(v + w < 2))", TABLE[1])
     a.run("UPDATE t SET v = 1")
     b.run("UPDATE t SET w = 1")
@@ -158,6 +182,8 @@ def test_check_constraint_binds_local_writes_only(make_sites):
     assert a.execute(ROWS) == [(1, 1, 1)]
     with pytest.raises(Exception, match="CHECK"):
         a.run("UPDATE t SET v = 2")
+    assert import_file(a.paths[0], tmp_path / "copy.db", a.settings, lambda _: None) == []
+    assert "passed" in SqliteRestorer(a.settings).check(tmp_path / "copy.db", lambda _: None)
 
 
 def test_shared_origin_is_detected(make_sites):

@@ -86,6 +86,8 @@ def run_transaction(rng, site, statements):
 def test_sites_converge_and_counters_are_exact(make_sites, monkeypatch, seed):
     rng = random.Random(seed)
     monkeypatch.setattr(OldClock, "wall_s", lambda _: 1e9 + rng.uniform(0, 20))
+    # Concurrent writes can put any value under any rule. Without this check that happens often.
+    monkeypatch.setattr("primacy.engines.sqlite.storage.merge.requests._VALUES_NEEDED", {})
     sites = make_sites(*SCHEMA, names="abc")
     for column, rule in RULES.items():
         sites[0].site.set_rule("t", column, rule)

@@ -59,3 +59,16 @@ def test_triggers_fire_once_and_their_keys_do_not_collide(make_sites):
     assert [key for (key,) in a.execute("SELECT parent FROM log ORDER BY 1")] == [0] * 4 + sorted(
         keys
     )
+
+
+def test_nested_triggers_use_the_range_of_their_site(make_sites):
+    a, b = make_sites(
+        TABLE,
+        "CREATE TABLE log(id INTEGER PRIMARY KEY, v)",
+        "CREATE TRIGGER one AFTER INSERT ON t BEGIN INSERT INTO log(v) VALUES(NEW.v); END",
+        "CREATE TRIGGER two AFTER INSERT ON log BEGIN INSERT INTO log(v) VALUES(NEW.v); END",
+    )
+    for site in (b, a):
+        site.run("INSERT INTO t(v) VALUES(?)", (site.name,))
+        exchange(a, b)
+    assert a.execute("SELECT id >> 40, v FROM log") == [(1, "a"), (1, "a"), (2, "b"), (2, "b")]

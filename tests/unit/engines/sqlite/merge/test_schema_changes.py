@@ -26,6 +26,12 @@ OBJECTS = "SELECT name, sql FROM sqlite_schema ORDER BY 1"
             "UPDATE t SET v = last_insert_rowid(); END",
             "use NEW",
         ),
+        (
+            "CREATE TRIGGER u AFTER DELETE ON t BEGIN INSERT INTO t(v) VALUES(1); "
+            "SELECT RAISE(ABORT, 'none') WHERE changes() = 0; END",
+            "calls changes",
+        ),
+        ('ALTER TABLE t RENAME v TO ""', "empty name"),
     ],
 )
 def test_schema_is_refused_before_and_after_linking(make_sites, sql, remedy):
@@ -107,6 +113,44 @@ def test_same_rebuild_at_both_sites(make_sites):
         )
     exchange(a, b)
     assert a.execute("SELECT v FROM t") == [("1",), ("a",), ("b",)]
+
+
+@pytest.mark.parametrize("rebuilders", [1, 2])
+def test_counter_stays_exact_after_a_rebuild(make_sites, rebuilders):
+    a, b = sites = make_sites(TABLE, "ALTER TABLE t ADD gone", "INSERT INTO t VALUES(1, 10, 0)")
+    a.site.set_rule("t", "v", "counter")
+    a.site.set_rule("t", "gone", "max")
+    for expected in (12, 14):
+        exchange(a, b)
+        for site in sites[:rebuilders]:
+            site.run("CREATE TABLE new(id INTEGER PRIMARY KEY, v INTEGER NOT NULL)")
+            site.run("INSERT INTO new SELECT id, v FROM t")
+            site.run("DROP TABLE t")
+            site.run("ALTER TABLE new RENAME TO T")
+        exchange(a, b)
+        for site in sites:
+            site.run("UPDATE t SET v = v + 1")
+        exchange(a, b)
+        assert a.execute("SELECT v FROM t") == [(expected,)]
+    assert [each.column for each in b.site.rules()] == ["v"]
+
+
+def test_batch_may_write_a_child_table_and_then_change_its_key(make_sites):
+    child = "CREATE TABLE child(id, t REFERENCES t, PRIMARY KEY({}))"
+    a, b = make_sites(TABLE, child.format("id"), "INSERT INTO t VALUES(1, 1)")
+    insert = "INSERT INTO child VALUES(1, 1)"
+    b.run("UPDATE t SET v = 2")
+    a.together(insert, "DROP TABLE child", child.format("id, t"), insert)
+    exchange(a, b)
+    assert b.execute("SELECT * FROM child") == [(1, 1)]
+
+
+def test_concurrent_row_gets_the_default_of_a_strict_table(make_sites):
+    a, b = make_sites("CREATE TABLE t(id INTEGER PRIMARY KEY) STRICT")
+    a.run("ALTER TABLE t ADD v ANY DEFAULT '5'")
+    b.run("INSERT INTO t VALUES(1)")
+    exchange(a, b)
+    assert a.execute("SELECT v FROM t") == [("5",)]
 
 
 def test_write_to_a_dropped_table_is_kept_as_a_conflict(make_sites):

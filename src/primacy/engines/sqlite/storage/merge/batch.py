@@ -6,6 +6,7 @@ from typing import TypeVar
 import apsw
 import msgspec
 
+from primacy.engines.sqlite.storage import enforcement
 from primacy.engines.sqlite.storage.images import Published
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
 from primacy.engines.sqlite.storage.merge.messages import (
@@ -23,6 +24,7 @@ from primacy.engines.sqlite.storage.merge.metadata import ORIGINS, Metadata
 from primacy.engines.sqlite.storage.merge.remote_rows import RemoteRows
 from primacy.engines.sqlite.storage.merge.schema_changes import COPY_AGAIN, SchemaChanges
 from primacy.engines.sqlite.storage.merge.stamps import has_seen, origin_of, seconds_of
+from primacy.engines.sqlite.storage.schema import ENFORCED
 
 T = TypeVar("T")
 
@@ -43,14 +45,15 @@ class Batch:
         metadata, request, applied = self._metadata, self._request, Published([], [])
         messages = list(map(_decode, request.messages))
         kinds = {type(operation) for each in messages for operation in each.operations}
-        with metadata.unchecked(may_change_schema=not kinds.issubset(_ROW_OPERATIONS)):
+        keeps_schema = kinds.issubset(_ROW_OPERATIONS)
+        enforced = metadata.recording.schema.enforced if keeps_schema else ENFORCED
+        with enforcement.suspended(metadata.connection, enforced):
             for message, data in zip(messages, request.messages, strict=True):
                 if not has_seen(metadata.positions, message.stamp):
                     self._merge(message)
                     applied.stamps.append(message.stamp)
                     applied.messages.append(data)
-        if self._concurrent:
-            self._rows.keep_orphans(self._concurrent)
+        self._keep_orphans()
         if applied.stamps:
             advance = f"UPDATE {ORIGINS} SET stamp = ?2 WHERE origin = ?1 AND stamp < ?2"
             metadata.connection.executemany(advance, metadata.positions.items())
@@ -82,6 +85,7 @@ class Batch:
                 elif isinstance(operation, Join):
                     metadata.add_origin(origin, operation.site)
                 else:
+                    self._keep_orphans()
                     self._schema.merge(operation, message)
         except (apsw.SQLError, apsw.ConstraintError, apsw.TooBigError) as error:
             raise MergeStopped(
@@ -89,6 +93,12 @@ class Batch:
                 f"a change from {self._named(origin)} cannot be stored: {error}",
                 hint="Correct the callback, or change the row or object that is in the way here.",
             ) from error
+
+    def _keep_orphans(self) -> None:
+        """Call it before the schema changes, while the operations still fit their tables."""
+        if self._concurrent:
+            self._rows.keep_orphans(self._concurrent)
+            self._concurrent.clear()
 
     def _check_order(self, message: Message) -> None:
         positions, origin = self._metadata.positions, origin_of(message.stamp)

@@ -1,19 +1,26 @@
 """Describes the application's tables for merging, and refuses schemas that cannot converge."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import NamedTuple
 
 import apsw
 
 from primacy.engines.sqlite.storage.images import Cell, quoted
 from primacy.engines.sqlite.storage.merge import rules
-from primacy.engines.sqlite.storage.merge.definitions import default_of, fold, parse_table
+from primacy.engines.sqlite.storage.merge.definitions import (
+    default_of,
+    fold,
+    normalized,
+    parse_table,
+)
 from primacy.engines.sqlite.storage.merge.messages import Key, Values
 from primacy.engines.sqlite.storage.schema import OWN, Schema, Table
-from primacy.engines.sqlite.storage.statements import words_of
 from primacy.errors import Rejected
+
+Query = Callable[[str, tuple[Cell, ...]], Iterable[Cell]]
+"""The `execute` method of a SQLite connection or of a client's."""
 
 _OBJECTS = f"""
 SELECT type, name, tbl_name, sql FROM sqlite_schema
@@ -87,9 +94,12 @@ class LinkedTable:
     def with_defaults(self, values: Values) -> Values:
         """Complete a row whose writer did not have all columns yet."""
         return {
-            name: values[name] if name in values else default_of(self.definitions[name])
+            name: values[name] if name in values else self._default_of(name)
             for name in self.columns.values()
         }
+
+    def _default_of(self, column: str) -> Cell:
+        return default_of(self.definitions[column], is_strict=self._is_strict)
 
     @cached_property
     def definitions(self) -> dict[str, str]:
@@ -132,11 +142,12 @@ def references_of(connection: apsw.Connection) -> Iterator[Reference]:
             yield Reference(fold(child), fold(parent), {name: columns[name] for name in key})
 
 
-def objects_of(connection: apsw.Connection) -> set[SchemaObject]:
+def objects_of(query: Query) -> set[SchemaObject]:
     """The application's schema, including the two pragmas that are stored in the file."""
-    return {SchemaObject(*row) for row in connection.execute(_OBJECTS)} | {
-        SchemaObject("pragma", name, "", f"PRAGMA {name} = {connection.pragma(name)}")
+    return {SchemaObject(*row) for row in query(_OBJECTS, ())} | {
+        SchemaObject("pragma", name, "", f"PRAGMA {name} = {value}")
         for name in ("user_version", "application_id")
+        for (value,) in query(f"PRAGMA {name}", ())
     }
 
 
@@ -148,20 +159,27 @@ def check_objects(connection: apsw.Connection, schema: Schema, objects: set[Sche
         for problem in _table_problems(connection, schema, name)
     ]
     for trigger in sorted(each for each in objects if each.kind == "trigger"):
-        words = words_of(trigger.sql)
-        inserts = [at for at, word in enumerate(words) if word == "INTO"]
-        later = [at for at, word in enumerate(words) if word in ("INTO", "UPDATE", "DELETE")]
-        after = next((at for at in later if inserts and at > inserts[0]), len(words))
-        if "LAST_INSERT_ROWID" in words[after:]:
-            problems.append(
-                f"trigger {trigger.name} calls last_insert_rowid() after an insert: "
-                "use NEW in an AFTER INSERT trigger on that table instead"
-            )
+        problems += (f"trigger {trigger.name} {each}" for each in _trigger_problems(trigger.sql))
     if problems:
         raise Rejected(
             f"linked sites cannot keep this schema consistent: {'; '.join(problems)}",
             hint="Change the schema as described and try again.",
         )
+
+
+def _trigger_problems(sql: str) -> Iterator[str]:
+    """Key generation replaces a trigger's insert, which these two functions would not notice."""
+    words = normalized(sql)
+    if "into" not in words:
+        return
+    rest = words[words.index("into") :]
+    following = set(pairwise(rest[rest.index(";") :]))
+    for function in ("last_insert_rowid", "changes"):
+        if (function, "(") in following:
+            yield (
+                f"calls {function}() after an insert: "
+                "use NEW in an AFTER INSERT trigger on that table instead"
+            )
 
 
 def _table_problems(connection: apsw.Connection, schema: Schema, name: str) -> Iterator[str]:
@@ -170,6 +188,13 @@ def _table_problems(connection: apsw.Connection, schema: Schema, name: str) -> I
         return
     if schema.tables[name].is_opaque:
         yield "has a VIRTUAL generated column: make the column STORED"
+    if "" in (name, *schema.tables[name].map.columns):
+        yield "has an empty name, or a column with an empty name: rename it"
+    yield from _key_problems(connection, name)
+
+
+def _key_problems(connection: apsw.Connection, name: str) -> Iterator[str]:
+    """The problems of a table's primary, unique and foreign keys."""
     key = {(column, "BINARY") for (column,) in connection.execute(KEY_COLUMNS, (name,))}
     if not key:
         yield "has no primary key: add one, such as id INTEGER PRIMARY KEY"

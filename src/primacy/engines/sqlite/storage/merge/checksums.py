@@ -1,19 +1,16 @@
 """Checksums for comparing sites. They ignore rowids and the order of columns, which may differ."""
 
-from collections.abc import Callable, Iterable
 from hashlib import blake2b
 
-from primacy.engines.sqlite.storage.images import Cell, encode, quoted
-from primacy.engines.sqlite.storage.merge.catalog import KEY_COLUMNS
-from primacy.engines.sqlite.storage.merge.definitions import fold
+from primacy.engines.sqlite.storage.images import encode, quoted
+from primacy.engines.sqlite.storage.merge.catalog import KEY_COLUMNS, Query, objects_of
+from primacy.engines.sqlite.storage.merge.definitions import fold, normalized
 from primacy.engines.sqlite.storage.schema import OWN
-
-Query = Callable[[str, tuple[Cell, ...]], Iterable[Cell]]
 
 _TABLES = f"""
 SELECT name FROM sqlite_schema
 WHERE type = 'table' AND name NOT GLOB 'sqlite_*' AND name NOT GLOB '{OWN}*' ORDER BY name"""
-_COLUMNS = "SELECT lower(name) FROM pragma_table_xinfo(?) ORDER BY 1"
+_COLUMNS = "SELECT lower(name) FROM pragma_table_xinfo(?)"
 
 
 def table_checksums(query: Query) -> dict[str, tuple[int, str]]:
@@ -22,7 +19,7 @@ def table_checksums(query: Query) -> dict[str, tuple[int, str]]:
     for (table,) in list(query(_TABLES, ())):
         columns, key = (
             ", ".join(quoted(name) for (name,) in query(sql, (table,)))
-            for sql in (_COLUMNS, KEY_COLUMNS)
+            for sql in (f"{_COLUMNS} ORDER BY 1", KEY_COLUMNS)
         )
         digest, count = blake2b(columns.encode(), digest_size=16), 0
         for row in query(f"SELECT {columns} FROM {quoted(table)} ORDER BY {key}", ()):
@@ -30,3 +27,20 @@ def table_checksums(query: Query) -> dict[str, tuple[int, str]]:
             count += 1
         sums[fold(table)] = count, digest.hexdigest()
     return sums
+
+
+def object_definitions(query: Query) -> dict[str, str]:
+    """The normalized SQL of each index, view, trigger and stored pragma, by kind and name."""
+    return {
+        f"{each.kind} {fold(each.name)}": " ".join(normalized(each.sql))
+        for each in objects_of(query)
+        if each.kind != "table"
+    }
+
+
+def column_orders(query: Query) -> dict[str, list[str]]:
+    """The columns of each table, in the order of `SELECT *`."""
+    return {
+        fold(table): [name for (name,) in query(f"{_COLUMNS} ORDER BY cid", (table,))]
+        for (table,) in list(query(_TABLES, ()))
+    }

@@ -119,7 +119,7 @@ def is_addable(column_sql: str) -> bool:
 
 
 @lru_cache(maxsize=256)
-def default_of(column_sql: str) -> Cell:
+def default_of(column_sql: str, *, is_strict: bool = False) -> Cell:
     """The value that existing rows get from ADD COLUMN. SQLite refuses one that is not constant."""
     tokens = tokens_of(column_sql)[1:]
     clauses = _CONSTRAINTS | {";", "not", "collate", "references", "default"}
@@ -130,6 +130,7 @@ def default_of(column_sql: str) -> Cell:
     declared = column_sql[tokens[0].start : starts[0]]
     default = column_sql[start : starts[starts.index(start) + 1]]
     with closing(apsw.Connection(":memory:")) as scratch:
-        scratch.execute("CREATE TABLE t(a); INSERT INTO t VALUES(1)")
+        options = "STRICT" if is_strict else ""  # It changes the meaning of the type ANY.
+        scratch.execute(f"CREATE TABLE t(a INT) {options}; INSERT INTO t VALUES(1)")
         scratch.execute(f"ALTER TABLE t ADD COLUMN b {declared} {default} NULL")
         return scratch.execute("SELECT b FROM t").get

@@ -5,6 +5,7 @@ is therefore rewritten to call `primacy_key()` wherever it leaves the key to SQL
 inside a trigger cannot be rewritten, so a temporary trigger replaces its row instead.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
@@ -51,10 +52,16 @@ class KeyGenerator:
 
     @contextmanager
     def in_triggers(self, tables: Iterable[str]) -> Iterator[None]:
-        """Generate keys for the rows that triggers insert into these tables."""
+        """Generate keys for the rows that triggers insert into these tables.
+
+        SQLite does not fire a trigger that is already running, and the inserts may be nested. A
+        table therefore gets as many temporary triggers as it has occurrences in `tables`.
+        """
+        counts = Counter(filter(None, map(self._metadata.table, tables)))
         with self._rules.as_caller(Caller.OWN):
-            for table in filter(None, map(self._metadata.table, tables)):
-                self._execute(_trigger_for(table))
+            for table, count in counts.items():
+                for number in range(count):
+                    self._execute(_trigger_for(table, number))
         self._in_triggers = True
         try:
             yield
@@ -67,13 +74,13 @@ class KeyGenerator:
             self._execute(f"DROP TRIGGER temp.{quoted(name)}")
 
 
-def _trigger_for(table: LinkedTable) -> str:
+def _trigger_for(table: LinkedTable, number: int) -> str:
     """A BEFORE trigger sees -1 for a key that has not been chosen yet."""
     name, key = quoted(table.name), quoted(table.key_names[0])
     columns = [quoted(each) for each in table.columns.values()]
     values = [f"primacy_key({literal(table.name)})", *(f"NEW.{each}" for each in columns)]
     return (
-        f"CREATE TEMP TRIGGER IF NOT EXISTS {quoted(f'{SITE}_key_{table.name}')} "
+        f"CREATE TEMP TRIGGER IF NOT EXISTS {quoted(f'{SITE}_key{number}_{table.name}')} "
         f"BEFORE INSERT ON main.{name} WHEN NEW.{key} = -1 AND primacy_replaces_key() BEGIN "
         f"INSERT INTO {name}({', '.join([key, *columns])}) VALUES({', '.join(values)}); "
         "SELECT RAISE(IGNORE); END"

@@ -111,14 +111,14 @@ class LinkedWriter:
             if table is None or table.table.map.alias is None or action.inside.startswith(SITE):
                 continue
             if action.inside:
-                in_triggers.add(table.name)
+                in_triggers.add((table.name, action.inside))
             else:
                 rewritten = with_generated_key(facts.sql, table)
         has_rules = any(each and each.rules for each in map(self.metadata.table, plan.written))
         return replace(
             plan,
             rewritten=rewritten,
-            keyed_by_triggers=frozenset(in_triggers),
+            keyed_by_triggers=tuple(name for name, _ in in_triggers),
             has_rules=has_rules,
             is_order_free=False,
             is_simple=plan.is_simple and not in_triggers,
@@ -131,15 +131,17 @@ class LinkedWriter:
         connection = self.metadata.connection
         with self.own_writes():
             self.keys.drop_triggers()
-            schema, before = self._recording.schema, objects_of(connection)
+            schema, before = self._recording.schema, objects_of(connection.execute)
             with self.rules.as_caller(Caller.CLIENT):
                 yield
-            after = objects_of(connection)
+            after = objects_of(connection.execute)
             check_objects(connection, self._recording.schema, after - before)
             found = table_operation(schema, self._recording.schema)
             operation, definition = found or (object_operation(before, after), "")
             if operation is not None:
                 self.schema.record(operation, self.publish(operation), definition)
+                for rule in self.schema.inherited_rules(operation):
+                    self.schema.record(rule, self.publish(rule))
 
     # For the requests of links.
 
@@ -229,7 +231,7 @@ class LinkedWriter:
         if self._recording.schema.has_counters:
             self._recording.note_counters()
         self.keys.drop_triggers()
-        before = objects_of(connection)
+        before = objects_of(connection.execute)
         with self.rules.as_caller(Caller.CLIENT):
             self.define(sql)
-        check_objects(connection, self._recording.schema, objects_of(connection) - before)
+        check_objects(connection, self._recording.schema, objects_of(connection.execute) - before)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
+from primacy.engines.sqlite.storage import enforcement
 from primacy.engines.sqlite.storage.images import DELETE, INSERT, Cell
 from primacy.engines.sqlite.storage.merge import rules
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
@@ -94,9 +95,10 @@ class LocalRows:
         return update
 
     def correct(self) -> None:
-        with self._metadata.unchecked():
+        metadata = self._metadata
+        with enforcement.suspended(metadata.connection, metadata.recording.schema.enforced):
             for (table, key), values in self.corrections.items():
-                self._metadata.execute(table.update(values), (*values.values(), *key))
+                metadata.execute(table.update(values), (*values.values(), *key))
         self.corrections.clear()
 
     def _apply_rules(self, table: LinkedTable, key: Key, old: Values | None, new: Values) -> None:
@@ -119,7 +121,10 @@ def _stored(table: LinkedTable, column: str, rule: str, old: Cell, new: Cell) ->
         return rules.extreme(rule, (new, old))
     if rule == rules.SET:
         elements = rules.parse_set(new)
-        if elements is not None and len(elements) <= rules.SET_ELEMENTS_MAX:
+        if elements is not None and (
+            len(elements) <= rules.SET_ELEMENTS_MAX
+            or len(elements) <= len(rules.parse_set(old) or ())  # A merge can exceed the limit.
+        ):
             return rules.format_set(elements)
         hint = f"Write a JSON array of at most {rules.SET_ELEMENTS_MAX} elements."
     elif rule == rules.COUNTER and type(new) is not int and (old, new) != (None, None):

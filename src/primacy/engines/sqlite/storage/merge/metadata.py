@@ -5,12 +5,10 @@ through the log. What is cached here is read again after a rollback.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
 
 import apsw
 import msgspec
 
-from primacy.engines.sqlite.storage.connection import check_constraints
 from primacy.engines.sqlite.storage.images import encode
 from primacy.engines.sqlite.storage.merge import rules
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
@@ -159,30 +157,6 @@ class Metadata:
         for part, data in _parts(encode(record)):
             row = (record.id, part, fold(record.table), data)
             self.execute(f"INSERT INTO {CONFLICTS} VALUES(?, ?, ?, ?)", row)
-
-    @contextmanager
-    def unchecked(self, *, may_change_schema: bool = False) -> Iterator[None]:
-        """Write without triggers, foreign keys and CHECK constraints.
-
-        Each switch makes SQLite prepare all statements again, so unnecessary ones are left alone.
-        """
-        connection, schema = self.connection, self.recording.schema
-        texts = "".join(
-            sql for name, sql in schema.texts.items() if not name.startswith(OWN)
-        ).lower()
-        options = {
-            "trigger": apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER,
-            "references": apsw.SQLITE_DBCONFIG_ENABLE_FKEY,
-        }
-        with ExitStack() as restore:
-            for word, option in options.items():
-                if may_change_schema or word in texts:
-                    restore.callback(connection.config, option, connection.config(option, -1))
-                    connection.config(option, 0)
-            if may_change_schema or "check" in texts:
-                restore.callback(check_constraints, connection, are_checked=True)
-                check_constraints(connection, are_checked=False)
-            yield
 
 
 def _parts(data: bytes) -> Iterator[tuple[int, bytes]]:

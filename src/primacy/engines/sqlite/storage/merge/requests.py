@@ -33,6 +33,12 @@ from primacy.errors import Rejected
 COMPARED_BYTES_MAX = 64 << 20
 """A larger database gets a random baseline, because reading all of it would block writes."""
 
+_VALUES_NEEDED = {
+    rules.COUNTER: ("integers", "typeof({0}) = 'integer'"),
+    rules.SET: ("JSON arrays", "iif(json_valid({0}), json_type({0}) = 'array', 0)"),
+}
+"""What a column must hold before it gets a rule, in words and as a condition."""
+
 _decode = msgspec.msgpack.Decoder(Request).decode
 
 
@@ -66,6 +72,7 @@ def _dispatch(writer: LinkedWriter, request: Request) -> Reply:
         case SetRule():
             rule = _checked_rule(metadata, request)
             writer.schema.record(rule, writer.publish(rule))
+            _check_values(metadata, rule)
         case ClearConflicts():
             last, cleared = metadata.execute(f"SELECT conflicts, cleared FROM {SITE}").get
             through = max(cleared, min(last, request.through_id))
@@ -116,7 +123,7 @@ def _enable(writer: LinkedWriter, request: Enable) -> None:
 def _check_contents(metadata: Metadata) -> str:
     """Refuse what cannot be linked. Returns the baseline, which identifies the contents."""
     connection, schema = metadata.connection, metadata.recording.schema
-    objects = objects_of(connection)
+    objects = objects_of(connection.execute)
     check_objects(connection, schema, objects)
     for table in filter(None, map(metadata.table, schema.tables)):
         if table.table.map.alias is None:
@@ -150,3 +157,22 @@ def _checked_rule(metadata: Metadata, request: SetRule) -> SetRule:
             hint=f"Use a column of type {needed[0]}.",
         )
     return SetRule(table.name, column, rule)
+
+
+def _check_values(metadata: Metadata, request: SetRule) -> None:
+    """Refuse a new rule under which existing rows could no longer be written."""
+    table = metadata.table(request.table)
+    if table is None or request.rule not in _VALUES_NEEDED:
+        return
+    needed, fits = _VALUES_NEEDED[request.rule]
+    for column, rule in table.rules.items():
+        if rule != request.rule or request.column not in ("", column):
+            continue
+        name = quoted(column)
+        where = f"{name} NOT NULL AND NOT {fits.format(name)}"
+        query = f"SELECT {name} FROM {quoted(table.name)} WHERE {where} LIMIT 1"
+        if (value := metadata.execute(query).get) is not None:
+            raise Rejected(
+                f"{table.name}.{column} holds {repr(value)[:60]}, so it cannot be a {rule}",
+                hint=f"Convert its values to {needed}, or set the rule on other columns only.",
+            )

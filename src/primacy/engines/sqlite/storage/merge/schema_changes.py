@@ -40,6 +40,9 @@ from primacy.errors import Rejected
 
 COPY_AGAIN = "Replace one of the two sites with a new copy of the other."
 
+_FORMER_RULE = "former rule"
+"""The kind of setting that keeps the rules of a dropped table."""
+
 
 def table_operation(before: Schema, after: Schema) -> tuple[SchemaOperation, str] | None:
     """What one statement did to a table, with the former definition of what it renamed."""
@@ -99,6 +102,20 @@ class SchemaChanges:
             metadata.put_setting("rule", operation.table, operation.column, operation.rule, stamp)
         metadata.load_rules()
 
+    def inherited_rules(self, operation: SchemaOperation) -> list[SetRule]:
+        """The rules that a rebuilt table takes over, when it gets the name of the dropped one."""
+        if not isinstance(operation, Rename) or operation.column is not None:
+            return []
+        metadata = self._metadata
+        if operation.new is None or (table := metadata.table(operation.new)) is None:
+            return []
+        former = f"SELECT col, value FROM {SETTINGS} WHERE kind = ? AND name = ?"
+        return [
+            SetRule(table.name, column, rule)
+            for column, rule in metadata.execute(former, (_FORMER_RULE, table.name))
+            if column in ("", *table.spelling) and (table.name, column) not in metadata.rules
+        ]
+
     def current_name(self, parent: str | None, name: str, message: Message) -> str | None:
         """What a message's table, or a column of `parent`, is called here. None if dropped."""
         path = self._unseen(parent, name, message)
@@ -139,6 +156,7 @@ class SchemaChanges:
         )
 
     def _unseen(self, parent: str | None, name: str | None, message: Message) -> list[PastRename]:
+        """The chain of renames of an object that the message's writer did not know of."""
         path = []
         for past in self._metadata.renames:
             is_about = past.old == name and past.parent == parent
@@ -244,7 +262,11 @@ class SchemaChanges:
         rules = "kind = 'rule' AND name = ?"
         if column is None:
             self._move(VERSIONS, "tbl", new, "tbl = ?", table)
-            self._move(SETTINGS, "name", new, rules, table)
+            self._move(SETTINGS, "name", None, "kind = ? AND name = ?", _FORMER_RULE, table)
+            if new is None:
+                self._move(SETTINGS, "kind", _FORMER_RULE, rules, table)
+            else:
+                self._move(SETTINGS, "name", new, rules, table)
             for past in metadata.renames:
                 if past.parent == table:
                     past.parent = new or OWN  # No table of an application has that name.
@@ -262,6 +284,7 @@ class SchemaChanges:
         metadata.save_renames()
 
     def _move(self, table: str, column: str, new: str | None, where: str, *names: str) -> None:
+        """Set a column of the matching metadata rows to `new`, or delete them if that is None."""
         if new is None:
             self._metadata.execute(f"DELETE FROM {table} WHERE {where}", names)
         else:
