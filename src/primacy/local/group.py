@@ -117,6 +117,8 @@ class Group:
             record.settings = replace(options, source=None).requested()
         record.nodes = options.nodes or record.nodes
         for name in map(self.kind.member_name, range(count)):
+            if name in self.members:
+                continue
             path = self.directory / name
             wanted = options if is_local(path) else self._new_options(name, options)
             if options.backup is not None:

@@ -1,0 +1,264 @@
+"""Declaring tables and moving rows on real clusters. The tests of one engine share two shards."""
+
+import asyncio
+import contextlib
+import io
+import json
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+from tests.servers import program
+
+import primacy
+from primacy.cli.main import exit_code_of
+from primacy.clock import SystemClock
+from primacy.coordination.jobs import Jobs
+from primacy.driver.exceptions import Conflict
+from primacy.errors import Rejected, Unavailable
+from primacy.local.options import ClusterOptions
+from primacy.local.shards import local_shards
+from primacy.sharding.control import operate
+from primacy.sharding.map.storage import read_map, reopen
+from primacy.sharding.map.url import ShardedUrl
+from primacy.sharding.moves.engines import rows_of
+from primacy.sharding.moves.job import MoveJobs
+from primacy.sharding.moves.planner import Planner
+from primacy.sharding.sessions import StaleMap, open_session
+
+pytestmark = pytest.mark.integration
+SERVERS = pytest.mark.servers
+ENGINES = [
+    "sqlite",
+    pytest.param("postgresql", marks=SERVERS),
+    pytest.param("mariadb", marks=SERVERS),
+    pytest.param("mysql", marks=[SERVERS, pytest.mark.soak]),
+]
+MYSQL_VALUES = {
+    "float": "1.2345678",
+    "decimal(30,10)": "12345678901234567890.0123456789",
+    "bit(9)": "b'100000001'",
+    "enum('z', '1')": "'z'",
+    "time(3)": "'-800:01:02.5'",
+    "timestamp(6) NULL": "'2026-03-29 01:30:00.000001'",
+    "blob": "x'00ff'",
+    "json": """'{"a": [1.10, "é"]}'""",
+}
+VALUES = {
+    "sqlite": {"real": "0.1 + 0.2", "blob": "x'00ff'", "": "'007'", "text": "'a' || char(0, 233)"},
+    "postgresql": {
+        "float8": "0.1::float8 + 0.2",
+        "numeric": "1.10",
+        "bytea": r"'\x00ff'",
+        "int[]": "'{{1,NULL},{3,4}}'",
+        "json": """'{"a":  1.10}'""",
+        "interval": "'1 month -2 days'",
+        "char(4)": "'a'",
+        "timestamptz": "'2026-03-29 01:30:00.000001+05'",
+    },
+}
+
+
+class Database:
+    def __init__(self, group, engine):
+        self.group, self.engine, self.url = group, engine, ShardedUrl.parse(group.url)
+        self.connection = self.connect()
+
+    def connect(self):
+        return primacy.connect(self.url.render(), isolation_level=None)
+
+    def sql(self, text):
+        cursor = self.connection.execute(text)
+        return cursor.fetchall() if cursor.description else None
+
+    def on(self, shard, text):
+        with open_session(self.group.members[shard].url) as session:
+            return list(session.execute(text).rows)
+
+    def run(self, line, code=0):
+        arguments = [*line.split(), "--json", "--config", str(self.group.first.config_path)]
+        with (
+            contextlib.redirect_stdout(io.StringIO()) as out,
+            contextlib.redirect_stderr(io.StringIO()) as errors,
+        ):
+            assert exit_code_of(arguments) == code, errors.getvalue()
+        return errors.getvalue() if code else json.loads(out.getvalue())
+
+    def with_store(self, work):
+        async def run():
+            async with primacy.open_store(self.url.store) as store:
+                return await work(store)
+
+        return asyncio.run(run())
+
+    def create(self, name, rows=20):
+        """A table with ranges of its own, all on s1."""
+        self.run(f"shard table {name} --key {name}_id --by range")
+        self.sql(f"CREATE TABLE {name} ({name}_id int PRIMARY KEY, v int)")
+        self.sql(f"INSERT INTO {name} VALUES " + ",".join(f"({n}, 0)" for n in range(rows)))
+
+    def split_job(self, table):
+        planner = Planner(self.with_store(read_map), lambda _: [], table)
+        planner.split("s1", "s2", "10")
+        return self.with_store(
+            lambda store: MoveJobs(store, self.url).create("Split", planner.moves)
+        )
+
+    def crash_after(self, job, name):
+        """Run the job through the named step, but fail before that is recorded."""
+
+        async def run(store):
+            steps = {step.name: step for step in MoveJobs(store, self.url).steps(job)}
+
+            async def crash(job_run):
+                await steps[name].run(job_run)
+                raise InterruptedError
+
+            changed = steps | {name: replace(steps[name], run=crash)}
+            await Jobs(store, SystemClock()).run(job.id, list(changed.values()))
+
+        with pytest.raises(InterruptedError):
+            self.with_store(run)
+
+    def stored(self, table):
+        """The row count on each shard, which must hold nothing else of a move."""
+        for member in self.group.members.values():
+            with open_session(member.url) as session:
+                assert rows_of(session).leftovers() == []
+        return [self.on(each, f"SELECT count(*) FROM {table}")[0][0] for each in self.group.members]
+
+
+@pytest.fixture(scope="module", params=ENGINES)
+def db(request):
+    """One cluster with data, to which a second shard has been added."""
+    settings = {"cluster": {"lease_ttl_s": 30}}
+    if request.param == "mysql":
+        settings["mysql"] = {"server": program("mysql", "mysqld")}
+    with local_shards(1, engine=request.param, nodes=1, settings=settings) as group:
+        database = Database(group, request.param)
+        with contextlib.closing(database.connection):
+            database.on("s1", "CREATE TABLE colors (id int PRIMARY KEY, name text)")
+            database.on("s1", "CREATE VIEW reds AS SELECT id FROM colors WHERE name LIKE 'r%'")
+            database.on("s1", "INSERT INTO colors VALUES (1, 'red'), (2, 'blue')")
+            database.run("shard table colors --reference")
+            group.prepare(2, ClusterOptions())
+            group.start()
+            yield database
+
+
+def test_a_new_shard_has_the_schema_and_the_reference_rows(db):
+    assert db.on("s2", "SELECT * FROM reds") == [(1,)]
+    status = db.run("shard status")
+    assert [each["rows"]["colors"] for each in status["shards"].values()] == [2, 2]
+    assert db.run("status")["sharding"]["tables"] == status["tables"]
+
+
+def test_a_cluster_is_a_shard_only_once(db):
+    second = db.group.members["s2"].url
+    assert "a shard already" in db.run(f"shard add s3 {second}", 2)
+    assert "another database" in db.run(f"shard add s1 {second}", 2)
+    assert db.run(f"shard add s2 {second} --single-node")["url"] == db.url.render()
+
+
+def test_declaring_a_filled_table_distributes_exact_copies(db):
+    values = VALUES.get(db.engine, MYSQL_VALUES)
+    mark = "`" if values is MYSQL_VALUES else '"'
+    columns = ", ".join(f"{mark}c {n}%{mark} {kind}" for n, kind in enumerate(values))
+    db.sql(f"CREATE TABLE typed (k varchar(9), {columns})")
+    rows = ",".join(f"('k{n % 20}', {', '.join(values.values())})" for n in range(40))
+    db.on("s1", f"INSERT INTO typed VALUES {rows}")
+    expected = sorted(map(repr, db.on("s1", "SELECT * FROM typed")))
+    assert "no column" in db.run("shard table typed --key nope", 2)
+    db.run("shard table typed --key k --by tenant")
+    assert all(db.stored("typed"))
+    assert sorted(map(repr, db.sql("SELECT * FROM typed"))) == expected
+    assert "declared differently" in db.run("shard table typed --key k --by hash", 2)
+    assert "still owns" in db.run("shard remove s2", 2)
+
+
+def test_every_step_can_be_repeated_while_rows_change(db):
+    db.create("steps")
+    db.run("shard table notes --key steps_id --by range")
+    db.sql(
+        "CREATE TABLE notes (steps_id int, n int, u int, PRIMARY KEY (steps_id, n),"
+        " UNIQUE (steps_id, u),"
+        " FOREIGN KEY (steps_id) REFERENCES steps (steps_id) ON DELETE CASCADE)"
+    )
+    db.sql("INSERT INTO notes VALUES " + ",".join(f"({n}, 1, 1)" for n in range(20)))
+    job, stale = db.split_job("steps"), db.with_store(read_map).version
+    names = ["check", "prepare", "copy", "follow changes", "verify", "cut over", "clean up"]
+    for n, name in enumerate(names, 1):
+        db.crash_after(job, name)
+        db.sql(f"DELETE FROM steps WHERE steps_id = {10 + n}")
+        db.sql(f"INSERT INTO steps VALUES ({100 + n}, {n - 1})")
+        db.sql("UPDATE steps SET v = v + 1")
+        db.sql("UPDATE notes SET n = n + 1")
+        assert db.sql("SELECT count(*), min(v), max(v) FROM steps") == [(20, n, n)], name
+        assert db.sql("SELECT count(*), min(n) FROM notes") == [(20 - n, n + 1)], name
+        if name == "cut over":
+            assert "already cut over" in db.run(f"jobs cancel {job.id}", 2)
+    assert db.run(f"jobs resume {job.id}")["state"] == "done"
+    assert (db.stored("steps"), db.stored("notes")) == ([10, 10], [10, 3])
+    with open_session(db.group.first.url) as session, pytest.raises(StaleMap):
+        session.execute("INSERT INTO steps VALUES (50, 0)", version=stale)
+
+
+def test_verification_repairs_the_copy_and_cancelling_removes_it(db):
+    db.create("undone")
+    job = db.split_job("undone")
+    db.crash_after(job, "follow changes")
+    db.on("s2", "UPDATE undone SET v = 9 WHERE undone_id = 11")
+    db.on("s2", "DELETE FROM undone WHERE undone_id = 12")
+    db.crash_after(job, "verify")
+    assert db.on("s2", "SELECT count(*), max(v) FROM undone") == [(10, 0)]
+    assert "is moving rows" in db.run("shard rebalance", 1)
+    with pytest.raises((Rejected, Conflict, Unavailable)):
+        db.sql("DROP TABLE undone")
+    assert db.run(f"jobs cancel {job.id}")["state"] == "cancelled"
+    assert db.stored("undone") == [20, 0]
+
+
+def test_a_mover_that_paused_with_the_source_closed_cannot_swap(db):
+    def work(control):
+        def pause(old):
+            assert control.session("s1").fence() == old.version + 1
+            control.call(reopen(control.store, old.version + 1))
+            return old
+
+        control.switch(["s1"], pause, 30)
+
+    with pytest.raises(Unavailable, match="map changed"):
+        db.with_store(lambda store: operate(store, db.url, work))
+    assert db.sql("SELECT count(*) FROM colors") == [(2,)]
+
+
+def test_rebalance_and_merge_lose_no_concurrent_write(db):
+    db.create("busy", 2200)
+    stop, chance = threading.Event(), random.Random(1)
+
+    def write():
+        count = 0
+        with contextlib.closing(db.connect()) as connection:
+            while not stop.wait(0.02):
+                connection.execute(
+                    f"UPDATE busy SET v = v + 1 WHERE busy_id = {chance.randrange(2200)}"
+                )
+                count += 1
+                totals = connection.execute("SELECT count(*), sum(v) FROM busy").fetchall()
+                assert totals == [(2200, count)]
+        return count
+
+    [planned] = db.run("shard rebalance --table busy --plan")["moves"]
+    assert (planned["keys"], planned["rows"]) == ("1100 .. max", 1100)
+    with ThreadPoolExecutor(1) as pool:
+        writer = pool.submit(write)
+        try:
+            db.run("shard rebalance --table busy")
+            assert db.stored("busy") == [1100, 1100]
+            db.run("shard merge s1 --into s2 --table busy")
+        finally:
+            stop.set()
+    assert db.on("s2", "SELECT sum(v) FROM busy") == [(writer.result(),)]
+    assert db.stored("busy") == [0, 2200]
