@@ -80,9 +80,9 @@ def cutover(engine: str, rounds: int) -> None:
             stop.set()
             writer.result()
     commit_s = median(ordinary_s)
-    print(f"{engine}: an ordinary commit takes {commit_s * 1000:.2f} ms")
+    print(f"{engine}: medians; an ordinary commit takes {commit_s * 1000:.2f} ms")
     for name, values in (("cutover pause", pauses_s), ("slowest write of a move", slowest_s)):
-        print(f"median {name}: {median(values) * 1000:.1f} ms, {median(values) / commit_s:.1f} commits")
+        print(f"{name}: {median(values) * 1000:.1f} ms, {median(values) / commit_s:.1f} commits")
 
 
 def server_cpu_s(group: Group) -> float:

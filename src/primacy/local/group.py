@@ -31,7 +31,10 @@ Kind = Literal["shards", "sites"]
 
 
 class GroupKind(Protocol):
-    """The contents of the module that implements a kind of group."""
+    """The contents of the module that implements a kind of group.
+
+    It may also define `resized(group)`, which is called when the members' nodes may have changed.
+    """
 
     NEXT_STEPS: Mapping[str, str]
     """Commands that `primacy up` suggests, each with its purpose."""
@@ -145,6 +148,8 @@ class Group:
             if new := [name for name in self.members if name not in self.record.joined]:
                 self.kind.join(self, new)
                 self.record.joined += new
+            if nodes is not None and (resized := getattr(self.kind, "resized", None)):
+                resized(self)
             self._save()
         finally:
             os.close(lock)

@@ -11,6 +11,7 @@ from primacy.errors import Rejected
 from primacy.local.cluster import run_blocking
 from primacy.local.group import Group, local_group
 from primacy.local.options import ClusterOptions
+from primacy.sharding.map.storage import read_map
 
 NEXT_STEPS = {
     "primacy shard table accounts --key id --by hash": "declare a sharded table",
@@ -49,6 +50,24 @@ def join(group: Group, new: list[str]) -> None:
                 await add_shard(store, url, shard, group.progress)
 
     run_blocking(add_all())
+
+
+def resized(group: Group) -> None:
+    """Record the shards' new addresses, and whether they have replicas."""
+
+    async def outdated() -> list[str]:
+        url = sharded_url(group.first.config)
+        async with store_of(group.first.config) as store:
+            shards = (await read_map(store)).shards
+        return [
+            name
+            for name, member in group.members.items()
+            if (old := shards.get(name))
+            if old.is_single_node != (len(member.nodes) == 1)
+            or old.url != url.new_shard(name, member.url).url
+        ]
+
+    join(group, run_blocking(outdated()))
 
 
 def describe(group: Group) -> dict[str, Any]:

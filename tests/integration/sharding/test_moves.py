@@ -220,6 +220,18 @@ def test_verification_repairs_the_copy_and_cancelling_removes_it(db):
     assert db.stored("undone") == [20, 0]
 
 
+def test_a_unique_value_can_pass_between_rows_during_a_move(db, monkeypatch):
+    monkeypatch.setattr("primacy.sharding.moves.changes.BATCH_ROWS", 1)
+    db.run("shard table seats --key hall --by range")
+    db.sql("CREATE TABLE seats (hall int, n int, u int, PRIMARY KEY (hall, n), UNIQUE (hall, u))")
+    db.sql("INSERT INTO seats VALUES (10, 1, 1), (10, 2, 2)")
+    db.crash_after(job := db.split_job("seats"), "copy")
+    for n, u in [(1, 0), (2, 1), (1, 2)]:
+        db.sql(f"UPDATE seats SET u = {u} WHERE hall = 10 AND n = {n}")
+    db.run(f"jobs resume {job.id}")
+    assert db.on("s2", "SELECT n, u FROM seats ORDER BY n") == [(1, 2), (2, 1)]
+
+
 def test_a_mover_that_paused_with_the_source_closed_cannot_swap(db):
     def work(control):
         def pause(old):

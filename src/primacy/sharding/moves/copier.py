@@ -6,7 +6,7 @@ insert what the source has for them now. It can be repeated at any time before t
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 
 from primacy.driver.exceptions import IntegrityError
@@ -60,8 +60,13 @@ class Copier:
         source, done = self._space.rows(self._source), 0
         total = source.count(table)
         for page in source.scan(table):
-            wanted = self._differing(table, page) if only_differences else page
-            self._apply(Batch({table.name: wanted}), read_back=only_differences)
+            routed = self._route({table.name: page})
+            for target, identities in routed.items():
+                wanted = identities[table.name]
+                if not only_differences or (wanted := self._differing(target, table, wanted)):
+                    self._send(target, {table.name: wanted}, read_back=only_differences)
+            if only_differences:  # The source needs its key list only from the cutover on.
+                self._record(list(routed.values()), [])
             done += len(page)
             self._advance(f"{table.name}: {done:,} of {total:,} rows", done / max(done, total))
 
@@ -128,23 +133,28 @@ class Copier:
             )
         return self._after.keyspaces[table.keyspace].owner(position)
 
-    def _apply(self, batch: Batch, *, read_back: bool = False) -> None:
+    def _apply(self, batch: Batch) -> None:
         routed = self._route(batch.identities)
         for target, identities in routed.items():
-            for attempts_left in reversed(range(CONFLICTS_MAX)):
-                try:
-                    self._replace(target, identities, read_back=read_back)
-                    break
-                except IntegrityError:
-                    if not attempts_left:
-                        raise
-                    self._delete_outdated(target)
-        if batch.deletions or (routed and self.key_lists):
+            self._send(target, identities)
+        self._record(list(routed.values()), batch.deletions)
+
+    def _record(self, moving: Sequence[Identities], deletions: list[str]) -> None:
+        """On the source, list the keys that will leave and remove the changes that were applied."""
+        if deletions or (moving and self.key_lists):
             with self._space.writing(self._source) as source:
-                for identities in routed.values():
+                for identities in moving:
                     self._list_keys(self._source, identities)
-                for sql in batch.deletions:
+                for sql in deletions:
                     source.session.execute(sql)
+
+    def _send(self, shard: str, identities: Identities, *, read_back: bool = False) -> None:
+        for _ in range(CONFLICTS_MAX):
+            try:
+                return self._replace(shard, identities, read_back=read_back)
+            except IntegrityError:
+                self._delete_outdated(shard)
+        return self._replace(shard, identities, read_back=read_back)
 
     def _replace(self, shard: str, identities: Identities, *, read_back: bool) -> None:
         source = self._space.rows(self._source)
@@ -178,13 +188,10 @@ class Copier:
                     target.delete(self.tables[name], outdated)
         self._log.close()
 
-    def _differing(self, table: Table, page: list[Row]) -> list[Row]:
-        found: list[Row] = []
-        for target, identities in self._route({table.name: page}).items():
-            ours = self._read_checksums(self._source, table, identities[table.name])
-            theirs = self._read_checksums(target, table, identities[table.name])
-            found += [row for row, _ in ours.items() ^ theirs.items()]
-        return found
+    def _differing(self, shard: str, table: Table, wanted: list[Row]) -> list[Row]:
+        ours = self._read_checksums(self._source, table, wanted)
+        theirs = self._read_checksums(shard, table, wanted)
+        return list({row for row, _ in ours.items() ^ theirs.items()})
 
     def _read_checksums(self, shard: str, table: Table, wanted: list[Row]) -> Counter[Row]:
         return _checksums(table, self._space.rows(shard).read(table, wanted, stored(table)))
