@@ -41,6 +41,8 @@ nav:
       - guides/sharded-transactions.md
       - guides/conflicts.md
       - guides/mariadb-sites.md
+      - guides/sharding.md
+      - guides/rebalancing.md
       - guides/cascading.md
       - guides/purpose-replicas.md
       - guides/regions.md
@@ -96,6 +98,7 @@ nav:
       - formats/object-store.md
       - formats/page.md
       - formats/pull.md
+      - formats/shard-map.md
       - formats/snapshot.md
       - formats/wal.md
       - formats/server-backups.md

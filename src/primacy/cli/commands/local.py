@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from primacy.cli.commands.local_backup import use_archive, warn_unless_archived
-from primacy.cli.commands.local_group import down_group, member_and_node, up_group
+from primacy.cli.commands.local_group import ARCHIVE_WITHIN_S, down_group, member_and_node, up_group
 from primacy.cli.format import complain, say, say_json
 from primacy.cli.options import (
     BackupOption,
@@ -37,8 +37,6 @@ from primacy.local.setup import existing, is_local, orphans, prepared
 from primacy.local.shutdown import hand_over
 from primacy.multiprimary.records import Topology
 from primacy.runtime.files import lock_directory
-
-ARCHIVE_WITHIN_S = 8.0
 
 DirectoryOption = Annotated[
     Path | None,

@@ -12,6 +12,8 @@ from primacy.errors import NotFound
 from primacy.local.group import Group, GroupRecord
 from primacy.local.options import ClusterOptions
 
+ARCHIVE_WITHIN_S = 8.0
+
 
 def up_group(
     root: Path,
@@ -47,6 +49,8 @@ def down_group(root: Path, record: GroupRecord, *, kill: bool, as_json: bool) ->
     running = _running(group)
     if not kill:
         for member in reversed(group.members.values()):
+            if any(map(member.processes.is_agent_alive, member.processes.nodes)):
+                warn_unless_archived(member, member.config.backup.log_every_s + ARCHIVE_WITHIN_S)
             run_to_end(member.processes.shut_down(member.processes.nodes))
     group.close()
     if as_json:

@@ -142,8 +142,8 @@ class Mover:
         else:
             copier = Copier(self.space, self._move)
             shards, tables, lists = copier.targets, list(copier.tables.values()), copier.key_lists
+        self.space.claim(shards, tables)
         for shard in shards:
-            self.space.claim(shard, tables)
             for table in tables:
                 self.space.purge(shard, table, lists.get(table.name))
 
@@ -154,8 +154,7 @@ class Mover:
     @contextmanager
     def _copier(self) -> Iterator[Copier]:
         with closing(Copier(self.space, self._move)) as copier:
-            for shard in (self._move.source, *copier.targets):
-                self.space.claim(shard, list(copier.tables.values()))
+            self.space.claim([self._move.source, *copier.targets], list(copier.tables.values()))
             yield copier
 
     def _save(self, **values: object) -> None:

@@ -28,11 +28,15 @@ class Workspace:
         self.control.check_running()
         self.control.call(self.run.progress(text, fraction))
 
-    def claim(self, shard: str, tables: list[Table]) -> None:
-        """Get ready to write to `tables`. From now on the shard refuses earlier movers."""
-        self.rows(shard).bypass_checks(self.control.catalog(shard), tables)
-        with self.writing(shard):
-            pass
+    def claim(self, shards: list[str], tables: list[Table]) -> None:
+        """Get ready to write to `tables`. From now on the shards refuse earlier movers."""
+        if not tables:
+            return
+        catalog = self.control.catalog(shards[0])
+        for shard in shards:
+            self.rows(shard).bypass_checks(catalog, tables)
+            with self.writing(shard):
+                pass
 
     @contextmanager
     def writing(self, shard: str) -> Iterator[ShardRows]:

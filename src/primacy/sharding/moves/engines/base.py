@@ -159,7 +159,9 @@ class ShardRows(ABC):
         return f"({self._inputs(columns)}) > {self._marks(columns)}", last
 
     def _is_listed(self, table: Table, name: str) -> str:
-        return f"EXISTS (SELECT 1 FROM {name} AS h WHERE h.k = t.{self.quote(table.key)})"
+        # EXISTS could be planned as a join that reads the whole list for every page.
+        lookup = f"SELECT 1 FROM {name} AS h WHERE h.k = t.{self.quote(table.key)} LIMIT 1"
+        return f"(({lookup}) IS NOT NULL)"
 
     @abstractmethod
     def bypass_checks(self, catalog: Catalog, tables: Sequence[Table]) -> None:
