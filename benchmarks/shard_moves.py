@@ -28,6 +28,7 @@ from primacy.sharding.map.storage import read_map
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.moves.job import MoveJobs
 from primacy.sharding.moves.planner import Planner
+from primacy.sharding.sessions import open_session
 
 ROWS = 2000
 SETTINGS = {"cluster": {"lease_ttl_s": 20}}
@@ -94,12 +95,14 @@ def server_cpu_s(group: Group) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def write_cost_us(group: Group, db: Any, count: int) -> tuple[float, float]:
+def cost_us(group: Group, connections: list[Any], count: int) -> tuple[float, float]:
     """Server and client CPU for one write to the table that is spread over `count` shards."""
-    keys = random.Random(1).sample(range(ROWS), 1000)
+    keys = random.Random(1).sample(range(ROWS), 700)
+    mark = "?" if group.first.config.cluster.engine == "sqlite" else "%s"
+    sql = f"UPDATE t{count} SET v = v + 1 WHERE k{count} = {mark}"
     server_s, client_s = server_cpu_s(group), time.process_time()
     for key in keys:
-        db.execute(f"UPDATE t{count} SET v = v + 1 WHERE k{count} = ?", (key,))
+        connections[key * count // ROWS].execute(sql, (key,))
     client_s = time.process_time() - client_s
     return (server_cpu_s(group) - server_s) * 1e6 / len(keys), client_s * 1e6 / len(keys)
 
@@ -114,11 +117,17 @@ def scaling(engine: str, rounds: int) -> None:
             create(url, TableRequest(f"t{count}", "range", f"k{count}", bounds))
         db: Any = primacy.connect(group.url, isolation_level=None)
         with closing(db):
-            costs = [{n: write_cost_us(group, db, n) for n in counts} for _ in range(rounds)]
+            direct = [open_session(member.url) for member in group.members.values()]
+            costs = [
+                {n: cost_us(group, [db] * n, n) + cost_us(group, direct, n) for n in counts}
+                for _ in range(rounds)
+            ]
             current = db.shard_map
     for count in counts:
-        server_us, client_us = map(median, zip(*(each[count] for each in costs), strict=True))
-        print(f"{count} shards: server {server_us:.0f} µs, client {client_us:.0f} µs per write")
+        server, client, plain, _ = map(median, zip(*(each[count] for each in costs), strict=True))
+        print(
+            f"{count} shards: server {server:.0f} µs (direct {plain:.0f}), client {client:.0f} µs"
+        )
     for count in (1, 4, 64, 1024):
         wide = replace(current, keyspaces={"hash": even_keyspace(list(map(str, range(count))))})
         table, keys, began_s = wide.tables["t"], range(200_000), time.process_time()

@@ -8,6 +8,7 @@ import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from tests.servers import program
@@ -17,15 +18,16 @@ from primacy.cli.main import exit_code_of
 from primacy.clock import SystemClock
 from primacy.coordination.jobs import Jobs
 from primacy.driver.exceptions import Conflict
-from primacy.errors import Rejected, Unavailable
+from primacy.errors import LeaseLost, Rejected, Unavailable
 from primacy.local.options import ClusterOptions
 from primacy.local.shards import local_shards
-from primacy.sharding.control import operate
+from primacy.sharding.control import Control, operate
 from primacy.sharding.map.storage import read_map, reopen
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.moves.engines import rows_of
 from primacy.sharding.moves.job import MoveJobs
 from primacy.sharding.moves.planner import Planner
+from primacy.sharding.moves.workspace import Workspace
 from primacy.sharding.sessions import StaleMap, open_session
 
 pytestmark = pytest.mark.integration
@@ -213,6 +215,13 @@ def test_verification_repairs_the_copy_and_cancelling_removes_it(db):
     db.on("s2", "DELETE FROM undone WHERE undone_id = 12")
     db.crash_after(job, "verify")
     assert db.on("s2", "SELECT count(*), max(v) FROM undone") == [(10, 0)]
+
+    def write_as_former_mover(control):
+        with Workspace(control, SimpleNamespace(job=job, token=1), 0).writing("s2") as rows:
+            rows.session.execute("DELETE FROM undone")
+
+    with pytest.raises(LeaseLost):
+        db.with_store(lambda store: operate(store, db.url, write_as_former_mover))
     assert "is moving rows" in db.run("shard rebalance", 1)
     with pytest.raises((Rejected, Conflict, Unavailable)):
         db.sql("DROP TABLE undone")
@@ -230,6 +239,37 @@ def test_a_unique_value_can_pass_between_rows_during_a_move(db, monkeypatch):
         db.sql(f"UPDATE seats SET u = {u} WHERE hall = 10 AND n = {n}")
     db.run(f"jobs resume {job.id}")
     assert db.on("s2", "SELECT n, u FROM seats ORDER BY n") == [(1, 2), (2, 1)]
+
+
+@pytest.mark.parametrize(
+    ("table", "write", "rows"),
+    [("late", "INSERT INTO late VALUES (50, 7)", 11), ("hot", "UPDATE hot SET v = 7", 10)],
+)
+def test_the_last_write_before_the_cutover_is_moved(db, monkeypatch, table, write, rows):
+    db.create(table)
+    switch, writes = Control.switch, [write]
+
+    def write_first(control, shards, *rest):
+        if shards and writes:
+            db.on("s1", writes.pop())
+        return switch(control, shards, *rest)
+
+    monkeypatch.setattr(Control, "switch", write_first)
+    db.run(f"shard split --table {table} --at 10")
+    assert db.stored(table) == [10, rows]
+    assert db.on("s2", f"SELECT max(v) FROM {table}") == [(7,)]
+
+
+@pytest.mark.soak
+def test_an_idle_transaction_does_not_block_a_move_forever(db):
+    db.create("idle")
+    with contextlib.closing(db.connect()) as other:
+        other.execute("BEGIN")
+        other.execute("UPDATE idle SET v = 1 WHERE idle_id = 15")
+        db.run("shard split --table idle --at 10")
+        with pytest.raises(primacy.OperationalError):
+            other.commit()
+    assert db.sql("SELECT count(*), max(v) FROM idle") == [(20, 0)]
 
 
 def test_a_mover_that_paused_with_the_source_closed_cannot_swap(db):

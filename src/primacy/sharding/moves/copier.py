@@ -84,7 +84,7 @@ class Copier:
         count = 0
         for batch in self._log.pending(self._position):
             self._control.check_running()
-            self._apply(batch)
+            self._apply(batch, is_paused=deadline_s < math.inf)
             self._position = batch.position
             count += sum(map(len, batch.identities.values()))
             if count > BATCH_ROWS and deadline_s == math.inf:
@@ -133,11 +133,17 @@ class Copier:
             )
         return self._after.keyspaces[table.keyspace].owner(position)
 
-    def _apply(self, batch: Batch) -> None:
+    def _apply(self, batch: Batch, *, is_paused: bool = False) -> None:
         routed = self._route(batch.identities)
         for target, identities in routed.items():
             self._send(target, identities)
-        self._record(list(routed.values()), batch.deletions)
+        # During the pause, save a commit if possible: changes left in the log are only repeated.
+        if not (is_paused and all(map(self._are_listed, routed.values()))):
+            self._record(list(routed.values()), batch.deletions)
+
+    def _are_listed(self, identities: Identities) -> bool:
+        source = self._space.rows(self._source)
+        return all(source.has_keys(*each) for each in self._keys(identities))
 
     def _record(self, moving: Sequence[Identities], deletions: list[str]) -> None:
         """On the source, list the keys that will leave and remove the changes that were applied."""
@@ -176,9 +182,13 @@ class Copier:
                     )
 
     def _list_keys(self, shard: str, identities: Identities) -> None:
+        for each in self._keys(identities):
+            self._space.rows(shard).list_keys(*each)
+
+    def _keys(self, identities: Identities) -> Iterator[tuple[str, Table, set[object]]]:
         for name in identities.keys() & self.key_lists.keys():
-            keys = dict.fromkeys(_key(self.tables[name], row) for row in identities[name])
-            self._space.rows(shard).list_keys(self.key_lists[name], self.tables[name], keys)
+            table = self.tables[name]
+            yield self.key_lists[name], table, {_key(table, row) for row in identities[name]}
 
     def _delete_outdated(self, shard: str) -> None:
         """Free unique values that outdated copies still hold. Their changes stay pending."""

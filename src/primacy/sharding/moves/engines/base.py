@@ -5,8 +5,10 @@ share it are handled together. Values are read in a form that can be written bac
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, ClassVar
+
+from msgspec.structs import replace
 
 from primacy.errors import Rejected
 from primacy.sharding.map.model import INTERNAL_PREFIX, Column, Table
@@ -127,6 +129,13 @@ class ShardRows(ABC):
         """Add keys to a table made by `create_key_list`."""
         source, values = self._values([column(table, table.key)], list(zip(keys)))
         self.session.execute(self._insert_new.format(name, source), values)
+
+    def has_keys(self, name: str, table: Table, keys: Collection[Any]) -> bool:
+        """Whether a key list contains exactly these spellings of all the keys."""
+        columns = [replace(column(table, table.key), name="k")]
+        where, values = self._among(columns, rows := list(zip(keys)))
+        sql = f"SELECT {self.outputs(columns)} FROM {name} AS t WHERE {where}"
+        return set(rows) <= set(self.session.query(sql, values))
 
     def create_token(self, name: str) -> None:
         self.session.execute(
