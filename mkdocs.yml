@@ -38,11 +38,11 @@ nav:
       - guides/adopting.md
       - guides/haproxy.md
       - guides/multi-primary.md
+      - guides/sharding.md
       - guides/sharded-transactions.md
+      - guides/rebalancing.md
       - guides/conflicts.md
       - guides/mariadb-sites.md
-      - guides/sharding.md
-      - guides/rebalancing.md
       - guides/cascading.md
       - guides/purpose-replicas.md
       - guides/regions.md

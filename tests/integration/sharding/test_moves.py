@@ -25,10 +25,11 @@ from primacy.sharding.control import Control, operate
 from primacy.sharding.map.storage import read_map, reopen
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.moves.engines import rows_of
-from primacy.sharding.moves.job import MoveJobs
+from primacy.sharding.moves.job import GROUP, KIND, MoveJobs
 from primacy.sharding.moves.planner import Planner
 from primacy.sharding.moves.workspace import Workspace
 from primacy.sharding.sessions import StaleMap, open_session
+from primacy.web.dashboard import panels
 
 pytestmark = pytest.mark.integration
 SERVERS = pytest.mark.servers
@@ -104,8 +105,10 @@ class Database:
     def split_job(self, table):
         planner = Planner(self.with_store(read_map), lambda _: [], table)
         planner.split("s1", "s2", "10")
+        # Without auto_resume, so that the agent does not compete with the test.
+        arguments = KIND, "Split", {"moves": planner.moves, "max_pause_s": 2}
         return self.with_store(
-            lambda store: MoveJobs(store, self.url).create("Split", planner.moves)
+            lambda store: Jobs(store, SystemClock()).create(*arguments, group=GROUP)
         )
 
     def crash_after(self, job, name):
@@ -154,7 +157,8 @@ def test_a_new_shard_has_the_schema_and_the_reference_rows(db):
     assert db.on("s2", "SELECT * FROM reds") == [(1,)]
     status = db.run("shard status")
     assert [each["rows"]["colors"] for each in status["shards"].values()] == [2, 2]
-    assert db.run("status")["sharding"]["tables"] == status["tables"]
+    tables = db.with_store(lambda store: panels.shards(SimpleNamespace(store=store)))[1]
+    assert ["colors", "", "reference"] in tables.rows
 
 
 def test_a_cluster_is_a_shard_only_once(db):
