@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import msgspec
 
-from primacy.backup.catalog import BASES, HEADS, Base, Catalog, Head, parse_log_name
+from primacy.backup.catalog import BASES, HEADS, Base, Catalog, Head, newest_writer
 from primacy.backup.envelope import Envelope, damaged
 from primacy.backup.storage import Storage, spool
 from primacy.errors import Corrupt, NotFound, Rejected
@@ -121,7 +121,7 @@ class Archive:
         heads = [each for each in self.storage.list(HEADS) if re.fullmatch(HEADS + r"\d+", each)]
         head = self.load(max(heads), Head) if heads else None
         objects = self.storage.list()
-        newest = max((each.writer for each in map(parse_log_name, objects) if each), default=0)
+        newest = newest_writer(objects)
         if newest > (head.epoch if head else 0):
             raise damaged(f"{HEADS}{newest:012d}", "it is missing")
         if head is None:

@@ -5,7 +5,7 @@ the objects of earlier primaries count, so anything that a deposed primary adds 
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
@@ -18,6 +18,7 @@ from primacy.model import Epoch, Position
 HEADS, BASES, LOGS, KEYS, VERIFIED = "head/", "base/", "log/", "keys/", "verified/"
 
 _LOG_NAME = re.compile(LOGS + r"(\d+)_(\d+)-(\d+)_(\d+)-(\d+)_(\d+)")
+_WRITER = re.compile(rf"(?:{LOGS}|{KEYS})(\d{{12}})_")
 _KEYS_NAME = re.compile(KEYS + r"\d+_(\d+)")
 
 
@@ -26,7 +27,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
 
     epoch: Epoch
     claim: str
-    """Identifies the election, in case a copy of the cluster reaches the same epoch."""
+    """Identifies the election; see `primacy.backup.claims`."""
     epoch_ends: dict[Epoch, int]
     """The last sequence of each earlier epoch in the history."""
     limits: dict[Epoch, Position]
@@ -35,6 +36,8 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     end_s: float
     restarts: tuple[int, ...] = ()
     """Sequences at which archiving began without the log before them."""
+    newest_keys: str = ""
+    """The name of the last copy of the store's keys, which reveals that it is missing."""
 
     @property
     def name(self) -> str:
@@ -87,6 +90,11 @@ class LogObject:
 def log_name(writer: Epoch, after: Position, last: Position, time_s: float) -> str:
     span = "_".join(f"{each.epoch}-{each.sequence:016d}" for each in (after, last))
     return f"{LOGS}{writer:012d}_{span}_{round(time_s * 1e6)}"
+
+
+def newest_writer(names: Iterable[str]) -> int:
+    """The highest epoch in which one of these objects was written."""
+    return max((int(found[1]) for found in map(_WRITER.match, names) if found), default=0)
 
 
 def parse_log_name(name: str) -> LogObject | None:
@@ -159,6 +167,13 @@ class Catalog:
         """The name and time of each copy of the store's keys, oldest first."""
         found = filter(None, map(_KEYS_NAME.fullmatch, sorted(self.objects)))
         return [(each[0], int(each[1]) / 1e6) for each in found]
+
+    @property
+    def missing_keys(self) -> list[str]:
+        """Describes the newest copy of the store's keys, if it has been lost."""
+        name = self.head.newest_keys
+        is_lost = name > max((each for each, _ in self.key_copies), default="")
+        return [f"{name}, the newest copy of the store's keys, is missing"] if is_lost else []
 
     def verified_s(self, base: Base) -> float | None:
         mark = self.objects.get(VERIFIED + base.id)

@@ -20,13 +20,14 @@ def verify(
     archive: Archive, plan: Plan, engine: Restorer, parent: Path | None, report: Report
 ) -> tuple[LogPoint, str]:
     """Check every object that a restore could need, then restore `plan` and check the result."""
-    if problems := [*plan.catalog.problems, *_damage(archive, plan.catalog, report)]:
+    catalog = plan.catalog
+    if problems := [*catalog.problems, *catalog.missing_keys, *_damage(archive, catalog, report)]:
         more = f"; and {len(problems) - PROBLEMS_SHOWN} more" * (len(problems) > PROBLEMS_SHOWN)
         raise Corrupt(
             "; ".join(problems[:PROBLEMS_SHOWN]) + more,
             hint="Take a new base backup with `primacy backup create`.",
         )
-    keys_at(archive, plan.catalog, None)
+    keys_at(archive, catalog, None)
     with scratch_directory(parent) as scratch:
         reached = replay(archive, plan, engine, scratch / "data", report)
         return reached, engine.check(scratch / "data", report)

@@ -5,7 +5,7 @@ import tempfile
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -145,7 +145,7 @@ def replay(archive: Archive, plan: Plan, engine: Restorer, into: Path, report: R
 
     chunks = read_chunks(archive, plan.logs, base.sequence, report)
     reached = engine.restore(base.info, file_of(parts()), chunks, plan.target, into, report)
-    return LogPoint(reached.position, reached.time_s or base.time_s)
+    return replace(reached, time_s=reached.time_s or base.time_s)
 
 
 def check_output(output: Path) -> None:
@@ -178,6 +178,10 @@ def keys_at(archive: Archive, catalog: Catalog, time_s: float | None) -> StoreCo
     if not (copies := catalog.key_copies):
         raise damaged("keys/*", "every copy of the store's keys is missing")
     earlier = [name for name, at_s in copies if time_s is None or at_s <= time_s]
-    revision = archive.load(copies[-1][0], StoreCopy).revision
-    chosen = archive.load(earlier[-1] if earlier else copies[0][0], StoreCopy)
+    try:
+        revision = archive.load(copies[-1][0], StoreCopy).revision
+        chosen = archive.load(earlier[-1] if earlier else copies[0][0], StoreCopy)
+    except Corrupt as error:
+        hint = "Replace it from a copy, or remove it to restore earlier keys."
+        raise Corrupt(error.what, hint=hint) from error
     return msgspec.structs.replace(chosen, epoch=catalog.head.epoch, revision=revision)

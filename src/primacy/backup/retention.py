@@ -9,6 +9,7 @@ from primacy.backup.catalog import BASES, HEADS, VERIFIED, Base, Catalog, LogObj
 from primacy.backup.storage import STAGING
 from primacy.backup.streams import file_of, pieces_of
 from primacy.engines.seed import Report
+from primacy.errors import Corrupt
 
 DAY_S = 86_400
 HOUR_S = 3600
@@ -34,15 +35,23 @@ def expired(catalog: Catalog, cutoff_s: float, now_s: float) -> list[str]:
     """
     if (oldest := oldest_needed(catalog, cutoff_s)) is None:
         return []
-    older = catalog.bases[: catalog.bases.index(oldest)]
+    # If the backup for `cutoff_s` is incomplete, keep what depends on it: it may be repaired.
+    has_expired = oldest.time_s <= cutoff_s
+    older = catalog.bases[: catalog.bases.index(oldest)] if has_expired else []
     discarded = [b for b in catalog.manifests if b not in catalog.bases]
     stale_s = min(cutoff_s, now_s - DAY_S)
     removed = older + [each for each in discarded if each.time_s < stale_s]
     names = [each.name for each in removed]
     names += _base_objects(catalog, {each.id for each in removed}, now_s)
-    names += [each.name for each in catalog.all_logs if each.last.sequence < oldest.sequence]
+    if has_expired:
+        names += [
+            name
+            for name in catalog.unreadable
+            if name < oldest.name and _BASE_OBJECT.fullmatch(name)
+        ]
+        names += [each.name for each in catalog.all_logs if each.last.sequence < oldest.sequence]
     names += _merged_away(catalog, now_s)
-    names += _key_copies(catalog, oldest.time_s, now_s)
+    names += _key_copies(catalog, min(oldest.time_s, cutoff_s), now_s)
     names += [
         name
         for name, stored in catalog.objects.items()
@@ -89,7 +98,7 @@ def prune(
 ) -> list[str]:
     """Delete the expired objects. Before a backup is removed, its successor is read in full."""
     names, oldest = expired(catalog, cutoff_s, now_s), oldest_needed(catalog, cutoff_s)
-    if oldest is not None and oldest != catalog.bases[0]:
+    if oldest is not None and catalog.bases[0].name in names:
         for _ in chain.from_iterable(map(archive.read, oldest.part_names)):
             report(f"checking base backup {oldest.id}")
     for number, name in enumerate(names, 1):
@@ -111,12 +120,18 @@ def merge_logs(archive: Archive, catalog: Catalog, now_s: float) -> None:
             total = 0
         groups[-1].append(each)
         total += size
+    damage = None
     for group in groups:
         if len(group) > 1:
             time_s = max(each.time_s for each in group)
             name = log_name(group[0].writer, group[0].after, group[-1].last, time_s)
             data = file_of(chain.from_iterable(archive.read(each.name) for each in group))
-            archive.write(name, pieces_of(data))
+            try:
+                archive.write(name, pieces_of(data))
+            except Corrupt as error:  # Later windows must still be merged.
+                damage = damage or error
+    if damage:
+        raise damage
 
 
 def _window(log: LogObject) -> float:

@@ -32,8 +32,8 @@ _OFFSET = re.compile(r"(?:UTC|GMT)?([+-])(\d\d?)(?::?([0-5]\d))?")
 _WEEKDAY = re.compile(r"^(mon|tue|wed|thu|fri|sat|sun)[a-z]* ")
 _DATES = ("%Y-%m-%d", "%Y/%m/%d", "%d.%m.%Y", "%d %b %Y", "%d %B %Y", "%b %d %Y", "%B %d %Y")
 _POSITION = re.compile(
-    r"(?:(?P<epoch>\d+)/|[\w-]+@(?P<gtid_epoch>\d+):|\d+-\d+-)?(?P<sequence>\d+)"
-    r"|lsn:(?P<high>[0-9a-f]{1,8})/(?P<low>[0-9a-f]{1,8})"
+    r"(?:(?P<epoch>[1-9]\d*)/|[\w-]+@(?P<gtid_epoch>\d+):|0-\d+-)?(?P<sequence>\d+)"
+    r"|(?:lsn:)?(?P<high>[0-9a-f]{1,8})/(?P<low>[0-9a-f]{1,8})"
 )
 
 
@@ -122,8 +122,8 @@ def parse_position(text: str) -> tuple[int | None, int]:
     if found is None:
         raise Rejected(
             f"{text[:TEXT_MAX]!r} is not a position",
-            hint="Use EPOCH/SEQUENCE as `primacy backup find` prints it, a SQLite or MariaDB GTID,"
-            " or lsn:0/16B3748.",
+            hint="Use EPOCH/SEQUENCE as `primacy backup find` prints it, a SQLite GTID,"
+            " a MariaDB GTID of domain 0, or lsn:0/16B3748.",
         )
     if found["high"]:
         return None, int(found["high"], 16) << 32 | int(found["low"], 16)

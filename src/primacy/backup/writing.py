@@ -2,9 +2,8 @@
 
 import secrets
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
-from itertools import chain
 from pathlib import Path
 from typing import IO, cast
 
@@ -12,10 +11,11 @@ from msgspec.structs import astuple, replace
 
 from primacy.backup.archive import Archive, EmptyArchive
 from primacy.backup.catalog import Base, Head, log_name, part_name, successor
+from primacy.backup.claims import Claims
 from primacy.backup.storage import spool
 from primacy.backup.streams import PartWriter, pieces_of
 from primacy.clock import Clock
-from primacy.engines.archiving import BackupSource, LogPurged
+from primacy.engines.archiving import BackupSource, LogPoint
 from primacy.errors import Conflict
 from primacy.model import Position
 
@@ -27,27 +27,30 @@ CHUNK_HEADER = struct.Struct(">5Q")
 class LogArchiver:
     """Archives the acknowledged log of one epoch's primary. After an error, create a new one."""
 
-    def __init__(self, archive: Archive, source: BackupSource, end: Position, claim: str) -> None:
+    def __init__(
+        self, archive: Archive, source: BackupSource, end: Position, claims: Claims
+    ) -> None:
         """`end` is an acknowledged position of the epoch. A new archive starts there."""
         self._archive, self._source, self._epoch = archive, source, end.epoch
         self.head = Head(
             epoch=end.epoch,
-            claim=claim,
+            claim=claims.by_epoch[end.epoch],
             epoch_ends=source.epoch_ends(),
             limits={},
             end=end,
             end_s=0.0,
             restarts=(end.sequence,),
         )
-        self.head = self._resumed()
+        self.head = self._resumed(claims)
+        self.newest_keys = self.head.newest_keys
         self.save_head()
 
-    def _resumed(self) -> Head:
+    def _resumed(self, claims: Claims) -> Head:
         try:
             catalog = self._archive.catalog()
         except EmptyArchive:
             return self.head
-        if catalog.head.epoch < self._epoch:
+        if catalog.head.epoch < self._epoch and claims.may_take_over(catalog, self.head):
             return successor(catalog, self.head)
         self.check_newest(catalog.head)
         return replace(catalog.head, end=catalog.end, end_s=catalog.end_s)
@@ -56,39 +59,49 @@ class LogArchiver:
         if (newest.epoch, newest.claim) != (self._epoch, self.head.claim):
             raise Conflict(
                 f"another primary, of epoch {newest.epoch}, has taken over the archive",
-                hint="If this cluster is a copy of another one, give it its own backup.url.",
+                hint="If this cluster runs on copied or rolled-back disks, give it a new"
+                " backup.url.",
             )
 
     def step(self, until: Position) -> bool:
-        """Archive one chunk, and return whether more may be waiting before `until`."""
+        """Archive one chunk, and return whether more may be waiting. Raises `LogPurged`."""
         after = self.head.end
         if after.sequence >= until.sequence:
             return False
         with spool() as file:
-            try:
-                point = self._source.read_log(after, until, file)
-            except LogPurged:
-                restarts = (*self.head.restarts, until.sequence)
-                self.head = replace(self.head, end=until, restarts=restarts)
-                self.save_head()
+            point = self._source.read_log(after, until, file)
+            if point.position.sequence == after.sequence:
                 return False
-            last = point.position
-            if last.sequence == after.sequence:
-                return False
-            if not self.head.contains(last):
-                raise Conflict(
-                    f"the server has left epoch {self._epoch}", hint="Archiving resumes."
-                )
-            time_s = point.time_s or self.head.end_s
-            header = CHUNK_HEADER.pack(*astuple(after), *astuple(last), file.seek(0, 2))
-            file.seek(0)
-            name = log_name(self._epoch, after, last, time_s)
-            self._archive.write(name, chain([header], pieces_of(file)))
+            self._append(point, chunk_pieces(after, point.position, file))
+        return point.position.sequence < until.sequence
+
+    def adopt(self, name: str, point: LogPoint) -> None:
+        """Move the next chunk, which a replica has uploaded as `name`, into the log."""
+        self._append(point, self._archive.read(name))
+        self._archive.storage.delete(name)
+
+    def skip_to(self, position: Position) -> None:
+        """Leave a gap, because no node has the log before `position`."""
+        restarts = (*self.head.restarts, position.sequence)
+        self.head = replace(self.head, end=position, restarts=restarts)
+        self.save_head()
+
+    def _append(self, point: LogPoint, pieces: Iterable[bytes]) -> None:
+        last, time_s = point.position, point.time_s or self.head.end_s
+        if not self.head.contains(last):
+            raise Conflict(f"the server has left epoch {self._epoch}", hint="Archiving resumes.")
+        self._archive.write(log_name(self._epoch, self.head.end, last, time_s), pieces)
         self.head = replace(self.head, end=last, end_s=time_s)
-        return last.sequence < until.sequence
 
     def save_head(self) -> None:
-        self._archive.save(self.head)
+        self._archive.save(replace(self.head, newest_keys=self.newest_keys))
+
+
+def chunk_pieces(after: Position, last: Position, file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the archived form of the chunk that an engine has written to `file`."""
+    yield CHUNK_HEADER.pack(*astuple(after), *astuple(last), file.seek(0, 2))
+    file.seek(0)
+    yield from pieces_of(file)
 
 
 def upload_base(

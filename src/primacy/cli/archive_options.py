@@ -47,9 +47,8 @@ class Opened:
     """Whether `config` names this archive."""
 
     def restorer(self) -> Restorer:
-        signal.signal(
-            signal.SIGTERM, signal.default_int_handler
-        )  # So that scratch data is removed.
+        # Treat SIGTERM like Ctrl-C, so that scratch data is removed.
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
         engine, config = self.archive.label.engine, self.config
         is_same = config is not None and config.cluster.engine == engine
         return backup_adapter(engine).restorer(config if is_same else None)

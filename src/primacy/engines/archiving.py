@@ -5,7 +5,7 @@ and checks them, and decides which belong to the cluster's history. An engine on
 replays them. All methods block, stream their data, and raise `PrimacyError` or `OSError`.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Protocol
@@ -19,7 +19,7 @@ CHUNK_BYTES = 16 << 20
 
 
 class LogPurged(Conflict):
-    """The server no longer has the requested log. The archive restarts with a new base backup."""
+    """This server does not have the requested log, although another node may."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +28,14 @@ class LogPoint:
 
     position: Position
     time_s: float | None = None
+    warnings: tuple[str, ...] = ()
+    """What the user should know about a restore that ended here."""
+
+
+def prepared_warnings(names: Iterable[str], outcome: str) -> tuple[str, ...]:
+    """Report the two-phase transactions that were undecided at the target, if there are any."""
+    listed = ", ".join(sorted(names))
+    return (f"transactions were prepared at the target ({listed}); {outcome}",) if listed else ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +97,7 @@ class BackupSource(Protocol):
         ...
 
     def read_log(self, after: Position, until: Position, out: IO[bytes]) -> LogPoint:
-        """Write the primary's log that follows `after`, and return where the chunk ends.
+        """Write this node's log that follows `after`, and return where the chunk ends.
 
         It ends at `until` at the latest, and may end earlier, for example at a change of epoch.
         Returning `after` means that nothing was written. `after` is the end of an earlier chunk,

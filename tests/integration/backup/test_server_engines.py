@@ -2,7 +2,6 @@
 
 import io
 import json
-import os
 import subprocess
 import sys
 import threading
@@ -16,7 +15,7 @@ from urllib.parse import urlsplit
 import psycopg
 import pymysql
 import pytest
-from tests import servers
+from tests.integration.backup.conftest import ENGINES
 from tests.integration.postgresql.conftest import eventually
 
 import primacy
@@ -30,17 +29,10 @@ pytestmark = [
     pytest.mark.servers,
     pytest.mark.filterwarnings("ignore:.*not taken over"),
 ]
-ENGINES = ("postgresql", "mariadb", "mysql")
 NEWEST = ("postgresql-18", "mysql-newest")
 
 
-@pytest.fixture(params=ENGINES)
-def engine(request, monkeypatch):
-    monkeypatch.setenv("PATH", str(servers.directory(request.param) / "bin"), prepend=os.pathsep)
-    return request.param.partition("-")[0]
-
-
-def start(engine, variables=None, **options):
+def start(engine, variables=None, more=(), **options):
     section = {"settings": variables or {}}
     if engine == "postgresql":
         section["initdb_options"] = ["--wal-segsize=16"]
@@ -49,7 +41,7 @@ def start(engine, variables=None, **options):
         section["settings"] |= {"innodb_redo_log_capacity": "8M", "performance_schema": "OFF"}
     settings = {"cluster": {"lease_ttl_s": 8.0}, "router": {"hold_s": 60.0}, engine: section}
     return primacy.local_cluster(
-        engine=engine, settings=settings, partitions=False, timeout_s=240, **options
+        engine=engine, settings=settings | dict(more), partitions=False, timeout_s=240, **options
     )
 
 

@@ -159,6 +159,24 @@ def test_single_node_through_an_outage_to_a_restored_cluster(run):
     assert not list(Path("out").iterdir())
 
 
+def test_replica_supplies_the_log_that_a_cloned_primary_lacks(run):
+    with cluster_of(backup="archive") as cluster:
+        Path("archive/archive.json").rename("label")
+        sql(cluster, "CREATE TABLE t (x)", "CREATE TABLE blobs (b)", BLOBS.format(10))
+        sql(cluster, "INSERT INTO t VALUES (1)")
+        cloned = cluster.replicas[0]
+        run("reinit", cloned, "--yes", on=cluster)
+        cluster.wait_until_ready()
+        cluster.switchover(cloned)
+        sql(cluster, "INSERT INTO t VALUES (2)")
+        Path("label").rename("archive/archive.json")
+        cluster.wait_until_archived()
+    listed = run("backup", "list", "archive")
+    assert (len(listed["backups"]), listed["gaps"]) == (1, [])
+    run("restore", "archive", "-o", "latest.db")
+    assert column("latest.db") == [1, 2]
+
+
 @pytest.mark.soak
 def test_restored_cluster_grows_and_its_archive_follows_a_lossy_recovery(run):
     with cluster_of(backup="first", nodes=1) as cluster:

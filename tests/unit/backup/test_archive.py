@@ -9,12 +9,13 @@ import pytest
 
 from primacy.backup import retention
 from primacy.backup.archive import Archive, check_owner, create_label, read_label
+from primacy.backup.claims import Claims
 from primacy.backup.envelope import FRAME_BYTES, Envelope
 from primacy.backup.location import parse_location
 from primacy.backup.restoring import check_position, plan_restore, read_chunks
 from primacy.backup.storage import Storage
 from primacy.backup.writing import LogArchiver, upload_base
-from primacy.engines.archiving import BaseInfo, LogPoint, LogPurged, Target
+from primacy.engines.archiving import BaseInfo, LogPoint, Target
 from primacy.errors import Conflict, Corrupt, Rejected
 from primacy.model import Position
 
@@ -28,9 +29,10 @@ def ignore(_):
 class Primary:
     """`log` has the epoch of each record. Record n commits at START_S + n."""
 
-    def __init__(self, archive, epoch=1, log=(), claim=""):
-        self.archive, self.epoch, self.log, self.purged = archive, epoch, [*log, epoch], 0
-        self.archiver = LogArchiver(archive, self, self.end, claim)
+    def __init__(self, archive, epoch=1, log=(), claims=(), archived_s=0):
+        self.archive, self.epoch, self.log = archive, epoch, [*log, epoch]
+        known = dict.fromkeys(range(epoch + 1), "id:original") | dict(claims)
+        self.archiver = LogArchiver(archive, self, self.end, Claims(known, archived_s))
 
     @property
     def end(self):
@@ -40,8 +42,6 @@ class Primary:
         return {epoch: n for n, epoch in enumerate(self.log, 1) if epoch != self.epoch}
 
     def read_log(self, after, until, out):
-        if after.sequence < self.purged:
-            raise LogPurged("purged", hint="")
         out.write(bytes(self.log[after.sequence : until.sequence]))
         return LogPoint(until, START_S + until.sequence)
 
@@ -129,9 +129,53 @@ def test_other_clusters_and_older_epochs_are_refused(archive, primary):
     with pytest.raises(Rejected, match="another cluster"):
         check_owner(read_label(archive.storage), "second", "")
     Primary(archive, 2, primary.log)
-    for epoch, claim in [(1, ""), (2, "a copy")]:
+    for epoch, claims in [(1, {}), (2, {2: "id:copy"}), (3, {2: "id:copy"})]:
         with pytest.raises(Conflict, match="taken over"):
-            Primary(archive, epoch, primary.log, claim)
+            Primary(archive, epoch, primary.log, claims)
+
+
+def test_old_disk_snapshot_cannot_discard_the_archived_log(archive, primary):
+    snapshot, taken_s = list(primary.log), archive.catalog().end_s
+    primary.write(500)
+    with pytest.raises(Conflict, match="rolled-back"):
+        Primary(archive, 2, snapshot, archived_s=taken_s)
+    assert restored(archive) == primary.log
+    Primary(archive, 2, snapshot, {2: "recovered:x"}, archived_s=taken_s)
+    assert restored(archive) == snapshot
+
+
+def test_loss_of_the_newest_keys_or_of_a_whole_epoch_is_noticed(archive, primary):
+    second = Primary(archive, 2, primary.log)
+    name = second.archiver.newest_keys = "keys/000000000002_7000"
+    second.archiver.save_head()
+    assert name in archive.catalog().missing_keys[0]
+    archive.write(name, [b"{}"])
+    assert not archive.catalog().missing_keys
+    archive.storage.delete(second.archiver.head.name)
+    with pytest.raises(Corrupt, match="head/000000000002"):
+        restored(archive)
+
+
+@pytest.mark.parametrize("suffix", ["manifest", "000000"])
+def test_pruning_leaves_an_incomplete_backup_repairable(archive, primary, tmp_path, suffix):
+    (path,) = tmp_path.glob(f"base/*.{suffix}")
+    primary.backup()
+    moved = path.rename(tmp_path / "moved")
+    retention.prune(archive, archive.catalog(), START_S + 2, time.time())
+    moved.rename(path)
+    assert restored(archive, 2) == [1, 1]
+
+
+def test_damage_neither_stops_merging_nor_outlives_the_retention(archive, primary, tmp_path):
+    for directory in ("base", "log"):
+        max((tmp_path / directory).iterdir()).write_bytes(b"x")
+    primary.write(retention.WINDOW_S, 1, 1)
+    primary.backup()
+    with pytest.raises(Corrupt):
+        retention.merge_logs(archive, archive.catalog(), time.time())
+    assert archive.catalog().logs[-1].after.sequence == 10
+    retention.prune(archive, archive.catalog(), time.time(), time.time())
+    assert not archive.catalog().problems
 
 
 def test_every_missing_or_damaged_object_is_named(archive, primary, tmp_path):
@@ -154,8 +198,9 @@ def test_target_outside_the_range_is_refused(archive, primary, target):
 
 
 def test_purged_log_splits_the_range(archive, primary):
-    primary.purged = 12
-    primary.write(5, 1)
+    primary.log += [1] * 5
+    primary.archiver.skip_to(primary.end)
+    primary.write(1)
     with pytest.raises(Corrupt, match="1/10 to 1/15 was purged"):
         restored(archive)
     primary.backup()

@@ -61,8 +61,10 @@ def test_invalid_or_ambiguous_time_is_refused(text):
 
 
 def test_positions():
-    texts = ["3/42", "b@3:42", " 42", "0-2-42", "lsn:0/2A"]
-    assert [parse_position(each) for each in texts] == [(3, 42)] * 2 + [(None, 42)] * 3
+    texts = ["3/42", "b@3:42", " 42", "0-2-42", "lsn:0/2A", "0/2A"]
+    assert [parse_position(each) for each in texts] == [(3, 42)] * 2 + [(None, 42)] * 4
+    with pytest.raises(Rejected, match="domain 0"):
+        parse_position("5-2-42")
 
 
 @pytest.mark.parametrize("url", URLS)
@@ -96,3 +98,6 @@ def test_credentials_file(tmp_path, encoding):
     path = tmp_path / "credentials"
     path.write_text('# S3\r\nexport A_B = "x/y=="  # note\r\n\r\nC=d#e', encoding)
     assert read_credentials(path) == {"a_b": "x/y==", "c": "d#e"}
+    path.write_text("# To be filled in.\n", encoding)
+    with pytest.raises(Rejected, match="no credentials"):
+        read_credentials(path)

@@ -2,7 +2,7 @@
 
 import shlex
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -17,7 +17,7 @@ from primacy.cli.archive_options import (
     opened,
     recent_catalog,
 )
-from primacy.cli.format import complain, say, say_json
+from primacy.cli.format import complain, printable, say, say_json
 from primacy.cli.options import ConfigOption, JsonOption
 from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
@@ -68,6 +68,9 @@ def restore(  # noqa: PLR0913 - one parameter per option.
         complain(f"warning: {problem}; this restore does not need it")
     engine = found.restorer()
     reached, keys = restoring.restore(found.archive, plan, engine, output, progress_printer())
+    warnings: list[Any] = [*reached.warnings, *catalog.missing_keys]
+    for warning in warnings:
+        complain(printable(f"warning: {warning}"))
     time = format_time(reached.time_s or 0)
     if as_json:
         say_json(
@@ -80,6 +83,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
                 "time": time,
                 "store_file": str(companion(output)),
                 "store_keys": len(keys.keys),
+                "warnings": warnings,
             }
         )
         return

@@ -52,6 +52,10 @@ def read_credentials(path: Path) -> dict[str, str]:
                 f"line {number} of {path} is not NAME=VALUE",
                 hint="Write lines such as AWS_ACCESS_KEY_ID=...",
             )
+    if not credentials:
+        raise Rejected(
+            f"{path} contains no credentials", hint="Write lines such as AWS_ACCESS_KEY_ID=..."
+        )
     return credentials
 
 

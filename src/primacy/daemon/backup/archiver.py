@@ -12,6 +12,7 @@ import msgspec
 from primacy.backup import retention
 from primacy.backup.archive import Archive
 from primacy.backup.catalog import KEYS, Catalog
+from primacy.backup.claims import Claims, claim_epoch
 from primacy.backup.keys import StoreCopy, is_backed_up
 from primacy.backup.state import CHANGED_KEY, STATE_KEY, BackupState, announce_change, read_state
 from primacy.backup.writing import LogArchiver
@@ -22,8 +23,9 @@ from primacy.coordination.pagination import read_snapshot
 from primacy.daemon.backup.access import in_thread, own_archive
 from primacy.daemon.backup.base_job import active_job, request_backup
 from primacy.daemon.backup.engines import backup_adapter
+from primacy.daemon.backup.missing_log import fetch_chunk
 from primacy.daemon.components import Components
-from primacy.engines.archiving import BackupSource
+from primacy.engines.archiving import BackupSource, LogPurged
 from primacy.errors import Compacted, PrimacyError, Unavailable
 from primacy.model import Position, Revision
 from primacy.replication.records import (
@@ -101,13 +103,17 @@ class Archiver:
         config, self._is_range_open = self._parts.config, False
         archive = await own_archive(config, self._store)
         source = backup_adapter(config.cluster.engine).backup_source(config, self._parts.node)
-        claim = f"{config.cluster.id}:{self._election.create}:{self._election.lease}"
-        log = await in_thread(LogArchiver, archive, source, await self._acknowledged(source), claim)
+        by_epoch = await claim_epoch(self._store, config.cluster.id, self._epoch)
+        claims = Claims(by_epoch, self._state.archived_s)
+        end = await self._acknowledged(source)
+        log = await in_thread(LogArchiver, archive, source, end, claims)
         self._update(archived=log.head.end)
         has_keys = asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._archive_log(log, source))
-            tasks.create_task(self._retrying("keys", lambda: self._copy_keys(archive, has_keys)))
+            tasks.create_task(
+                self._retrying("keys", lambda: self._copy_keys(archive, log, has_keys))
+            )
             await has_keys.wait()  # A restore needs one copy of the keys.
             tasks.create_task(self._retrying("schedule", lambda: self._schedule(archive, log)))
             await self._retrying("retention", lambda: self._maintain(archive), MAINTAIN_EVERY_S)
@@ -123,27 +129,34 @@ class Archiver:
         while True:
             before, began_s, wall_s = log.head, self._clock.now_s(), self._clock.wall_s()
             until = await self._acknowledged(source)
-            while await in_thread(log.step, until):
+            while await self._archive_chunk(log, until):
                 self._update(archived=log.head.end, archived_s=log.head.end_s)
             if (head := log.head) != before:
                 await in_thread(log.save_head)
-            if head.restarts != before.restarts:
-                self._is_range_open = False
-                self._update(last_gap_s=wall_s)
-                fields = {"after": str(before.end), "until": str(head.end)}
-                self._parts.events(Event("backup-gap", dict(fields)))
             if self._is_range_open:
                 self._update(recoverable_to_s=max(head.end_s, self._state.recoverable_to_s or 0))
             self._update(archived=head.end, archived_s=head.end_s, current_at_s=wall_s)
             self._report("log")
             await self._clock.sleep(began_s + self._settings.log_every_s - self._clock.now_s())
 
+    async def _archive_chunk(self, log: LogArchiver, until: Position) -> bool:
+        """Return whether more may be waiting before `until`."""
+        with suppress(LogPurged):
+            return await in_thread(log.step, until)
+        if await fetch_chunk(self._parts, self._store, log, until):
+            return True
+        after = log.head.end
+        await in_thread(log.skip_to, until)
+        self._is_range_open = False
+        self._update(last_gap_s=self._clock.wall_s())
+        self._parts.events(Event("backup-gap", {"after": str(after), "until": str(until)}))
+        return False
+
     async def _schedule(self, archive: Archive, log: LogArchiver) -> None:
         jobs, seen = Jobs(self._store, self._clock), None
         while True:
-            job = await active_job(
-                jobs
-            )  # First, because a job announces its backup before it ends.
+            # Read the job first, because it announces its backup before it ends.
+            job = await active_job(jobs)
             changes = (await self._store.range(CHANGED_KEY)).items
             version = (changes, log.head.restarts, self._clock.now_s() // MAINTAIN_EVERY_S)
             if version != seen:
@@ -184,7 +197,7 @@ class Archiver:
             await in_thread(retention.merge_logs, archive, catalog, now_s)
             self._report("retention")
 
-    async def _copy_keys(self, archive: Archive, has_keys: asyncio.Event) -> None:
+    async def _copy_keys(self, archive: Archive, log: LogArchiver, has_keys: asyncio.Event) -> None:
         while True:
             found = await read_snapshot(self._store, "")
             name = f"{KEYS}{self._epoch:012d}_{round(self._clock.wall_s() * 1e6)}"
@@ -197,6 +210,7 @@ class Archiver:
             )
             data = msgspec.json.encode(copy)
             await in_thread(archive.write, name, [data])
+            log.newest_keys = name
             has_keys.set()
             self._report("keys")
             pause_s = max(self._settings.log_every_s, len(data) / KEYS_BYTES_PER_S)

@@ -1,7 +1,7 @@
 """The backup side process of a data node.
 
-On every node it retains unarchived log and takes the base backups that fall to that node. On the
-primary it also runs the `Archiver`.
+On every node it retains unarchived log, supplies it to a primary that lacks it, and takes the base
+backups that fall to that node. On the primary it also runs the `Archiver`.
 """
 
 import asyncio
@@ -18,6 +18,7 @@ from primacy.daemon.backup import base_job
 from primacy.daemon.backup.access import in_thread
 from primacy.daemon.backup.archiver import Archiver
 from primacy.daemon.backup.engines import backup_adapter
+from primacy.daemon.backup.missing_log import LogSupplier
 from primacy.daemon.components import Components, store_client
 from primacy.errors import PrimacyError
 from primacy.replication.records import (
@@ -52,6 +53,7 @@ async def serve(parts: Components, _listener: socket.socket | None) -> None:
             tasks.create_task(node.repeat("hold", node.hold_log, HOLD_EVERY_S))
             tasks.create_task(node.repeat("base", node.take_backup, POLL_S))
             tasks.create_task(node.repeat("log", node.archive_while_primary, POLL_S))
+            tasks.create_task(node.repeat("supply", LogSupplier(parts, store).answer, POLL_S))
         else:
             tasks.create_task(node.repeat("hold", node.turn_off, HOLD_EVERY_S))
 

@@ -15,7 +15,8 @@ from typing import IO
 from primacy.engines.archiving import BaseInfo, Chunk, Target
 from primacy.engines.mariadb.backup.binlog import HEADER, MYSQL_GTID, Span, checksum_bytes
 from primacy.engines.mariadb.backup.log_reader import LogReader
-from primacy.engines.mariadb.backup.restorer import MariaDbRestorer, RelayLog
+from primacy.engines.mariadb.backup.relay_log import RelayLog
+from primacy.engines.mariadb.backup.restorer import MariaDbRestorer
 from primacy.engines.mariadb.backup.source import MariaDbBackupSource
 from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.observe import Status, Upstream
@@ -62,13 +63,16 @@ class MySqlLogReader(LogReader):
             return previous + 1 if span.gtid.startswith(_PREFIX, 1) else None
         return previous + 1 if _TAGGED_PREFIX in span.gtid[:12] else None
 
-    def _time_s(self, path: Path, span: Span) -> float:
+    def measure_times(self) -> None:
+        """MySQL's log has the commit times."""
+
+    def _time(self, path: Path, span: Span, *, is_own: bool) -> tuple[float, bool]:
         if span.kind != MYSQL_GTID:
-            return super()._time_s(path, span)
+            return super()._time(path, span, is_own=is_own)
         time_us = int.from_bytes(span.gtid[42:49], "little")
         if time_us & _HAS_ORIGINAL_TIME:
             time_us = int.from_bytes(span.gtid[49:56], "little")
-        return time_us / 1e6
+        return time_us / 1e6, True
 
 
 class MySqlBackupSource(MariaDbBackupSource):
@@ -80,7 +84,7 @@ class MySqlBackupSource(MariaDbBackupSource):
     def _committed(self, sql: Connection) -> int:
         return _executed(sql)
 
-    def _copy(self, sql: Connection, out: IO[bytes], scratch: Path) -> int:
+    def _copy(self, sql: Connection, out: IO[bytes], scratch: Path) -> tuple[int, str]:
         folder = self._settings.layout.temporary / "backup-copy"  # The server must write to it.
         shutil.rmtree(folder, ignore_errors=True)
         require_space(self._settings)
@@ -95,7 +99,7 @@ class MySqlBackupSource(MariaDbBackupSource):
             run_tool(argv, scratch, sink=out)
         finally:
             shutil.rmtree(folder, ignore_errors=True)
-        return last
+        return last, ""
 
 
 class MySqlRestorer(MariaDbRestorer):
@@ -132,7 +136,8 @@ class MySqlRestorer(MariaDbRestorer):
         checksum = zlib.crc32(event).to_bytes(4, "little")[:checksum_size]
         return super()._file_header(description) + event + checksum
 
-    def _progress(self, sql: Connection) -> tuple[Upstream | None, int]:
+    def _progress(self, sql: Connection, domain: int) -> tuple[Upstream | None, int]:
+        del domain
         return read_upstream(sql), _executed(sql)
 
 

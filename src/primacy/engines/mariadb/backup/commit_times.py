@@ -3,43 +3,50 @@
 The log itself has only the second in which a statement began, which a client can also set.
 """
 
+import math
 import threading
-from collections import deque
+from array import array
+from bisect import bisect_left
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
+from primacy.clock import SystemClock
+from primacy.engines.mariadb.logs import binary_logs
+
 POLL_S = 0.01
-IDLE_POLLS = 3000
-SAMPLES_MAX = 60_000
+LATE_S = 0.05
+IDLE_POLLS = 30_000
+SAMPLES_MAX = 1_000_000
+"""17 MB, and more than two hours of uninterrupted writes."""
 
 
 class CommitTimes:
-    """Samples one file at a time, in a thread that ends 30 s after the last call of `watch`."""
+    """Samples the newest file, in a thread that ends five minutes after the last `watch`."""
 
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._growth: deque[tuple[str, int, int, float]] = deque(maxlen=SAMPLES_MAX)
-        """A file's name, its size before and after, and its modification time."""
-        self._path, self._size, self._polls_left = Path(), 0, 0
+    def __init__(self, directory: Path) -> None:
+        self._directory, self._clock, self._lock = directory, SystemClock(), threading.Lock()
+        # For each time that the log grew: its end, its modification time, and whether the poll
+        # before was recent.
+        self._ends, self._times, self._is_timely = array("Q"), array("d"), bytearray()
+        self._path: Path | None = None
+        self._polled_s, self._polls_left = -math.inf, 0
 
-    def watch(self, path: Path) -> None:
+    def watch(self) -> None:
         with self._lock:
-            if path != self._path or not self._polls_left:
-                self._path, self._size = path, path.stat().st_size
             if not self._polls_left:
+                self._path = None
                 threading.Thread(target=self._poll, name="commit-times", daemon=True).start()
             self._polls_left = IDLE_POLLS
             self._sample()
 
-    def time_s(self, path: Path, end: int) -> float | None:
-        """Return when a file reached the size `end`, if that was seen. Forgets earlier samples."""
+    def reached(self, path: Path, size: int) -> tuple[float, bool]:
+        """Return a time by which a file had this size, and whether it had only just reached it."""
         with self._lock:
-            while self._growth:
-                name, before, after, time_s = self._growth[0]
-                if (name, after) >= (path.name, end):
-                    return time_s if name == path.name and before < end else None
-                self._growth.popleft()
-            return None
+            at = bisect_left(self._ends, end := _place(path, size))
+            if at == len(self._ends):
+                return math.inf, False
+            return self._times[at], at > 0 and (self._ends[at] == end or bool(self._is_timely[at]))
 
     def _poll(self) -> None:
         timer = threading.Event()
@@ -51,8 +58,41 @@ class CommitTimes:
                     return
 
     def _sample(self) -> None:
-        with suppress(OSError):
-            status = self._path.stat()
-            if status.st_size > self._size:
-                self._growth.append((self._path.name, self._size, status.st_size, status.st_mtime))
-            self._size = status.st_size
+        """Start afresh if the file has shrunk or vanished, because the log was then replaced."""
+        path, self._path = self._path, None
+        now_s = self._clock.now_s()
+        is_timely, self._polled_s = now_s - self._polled_s < LATE_S, now_s
+        with suppress(OSError, IndexError):
+            if path is None:
+                self._forget(len(self._ends))
+                path = binary_logs(self._directory)[-1]
+            following = _following(path)
+            is_rotated = following.exists()  # First, so that the size below is the final one.
+            status = path.stat()
+            end, previous = _place(path, status.st_size), self._ends[-1] if self._ends else 0
+            if end > previous:
+                self._ends.append(end)
+                self._times.append(status.st_mtime)
+                self._is_timely.append(is_timely)
+            if end >= previous:
+                self._path = following if is_rotated else path
+        if len(self._ends) > SAMPLES_MAX:
+            self._forget(SAMPLES_MAX // 10)
+
+    def _forget(self, count: int) -> None:
+        del self._ends[:count], self._times[:count], self._is_timely[:count]
+
+
+@cache
+def commit_times(directory: Path) -> CommitTimes:
+    """The process's one sampler, whose samples outlast failovers and outages of the archive."""
+    return CommitTimes(directory)
+
+
+def _place(path: Path, size: int) -> int:
+    """A number that orders the bytes of all files."""
+    return int(path.suffix[1:]) << 40 | size
+
+
+def _following(path: Path) -> Path:
+    return path.with_suffix(f".{int(path.suffix[1:]) + 1:06}")

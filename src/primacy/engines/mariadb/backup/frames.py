@@ -11,8 +11,8 @@ from typing import IO
 
 from primacy.errors import Corrupt
 
-FRAME = struct.Struct("<QdQ")
-"""The sequence, the Unix time of the commit, and the size of the events."""
+FRAME = struct.Struct("<QdQ?")
+"""The sequence, the Unix time of the commit, the size of the events, and `is_estimate`."""
 PIECE_BYTES = 1 << 20
 
 
@@ -24,6 +24,8 @@ class Frame:
     time_s: float
     remaining: int
     stream: IO[bytes]
+    is_estimate: bool = False
+    """Whether the transaction may have committed noticeably before `time_s`."""
 
     def read(self, size: int) -> bytes:
         self.remaining -= size
@@ -37,14 +39,15 @@ class Frame:
                 out.write(piece)
 
     def write(self, out: IO[bytes]) -> None:
-        out.write(FRAME.pack(self.sequence, self.time_s, self.remaining))
+        out.write(FRAME.pack(self.sequence, self.time_s, self.remaining, self.is_estimate))
         self.copy(out, self.remaining)
 
 
 def read_frames(stream: IO[bytes], last_sequence: int) -> Iterator[Frame]:
     while first := stream.read(1):
-        sequence, time_s, size = FRAME.unpack(first + _exactly(stream, FRAME.size - 1))
-        frame = Frame(sequence, time_s, size, stream)
+        header = first + _exactly(stream, FRAME.size - 1)
+        sequence, time_s, size, is_estimate = FRAME.unpack(header)
+        frame = Frame(sequence, time_s, size, stream, is_estimate)
         if sequence <= last_sequence:
             yield frame
         frame.copy(None, frame.remaining)

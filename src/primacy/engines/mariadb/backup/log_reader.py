@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from primacy.engines.archiving import LogPurged
-from primacy.engines.mariadb.backup.binlog import MAGIC, BinlogFile, Span
-from primacy.engines.mariadb.backup.commit_times import CommitTimes
+from primacy.engines.mariadb.backup.binlog import MAGIC, MARIADB_GTID, BinlogFile, Span
+from primacy.engines.mariadb.backup.commit_times import commit_times
 from primacy.engines.mariadb.backup.frames import Frame
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.gtid import DOMAIN
@@ -38,44 +38,56 @@ class LogReader:
         self._settings = settings
         self._cursor: _Cursor | None = None
         self._committed = _Cursor(0, Path(), 0)
-        self._times = CommitTimes()
+        self._times = commit_times(settings.layout.data)
+
+    def measure_times(self) -> None:
+        """Measure commit times for the next few minutes."""
+        self._times.watch()
 
     def copy(
-        self, after: int, until: int, out: IO[bytes], bytes_max: float
+        self, after: int, until: int, out: IO[bytes], bytes_max: float, *, is_own: bool = False
     ) -> tuple[int, float | None]:
-        """Write frames, and return the sequence and time of the last. Raises `LogPurged`."""
+        """Write frames, and return the sequence and time of the last. Raises `LogPurged`.
+
+        `is_own` says that this server was the primary when the transactions committed.
+        """
         files = binary_logs(self._settings.layout.data)
         cursor = self._cursor
         if cursor is None or cursor.sequence != after or cursor.path not in files:
             cursor = self.locate(after)
         last, time_s, size, file, opened = after, None, 0, None, None
         with ExitStack() as stack:
-            for sequence, entries in self._transactions(cursor, files):
+            for sequence, entries in self._transactions(cursor, files, after):
                 if sequence <= after:
                     continue
                 if sequence > until or size >= bytes_max:
                     break
-                last, time_s = sequence, self._time_s(entries[-1].path, entries[-1].span)
-                for path, description, span in entries:
+                last = sequence
+                for entry in entries:
+                    path, description, span = entry
+                    # A restore of MySQL can only end with a transaction that has a sequence.
+                    timed = entry if span.kind == MARIADB_GTID else entries[-1]
+                    time_s, is_exact = self._time(timed.path, timed.span, is_own=is_own)
+                    is_estimate = not is_exact or timed is not entry
                     if file is None or path != opened:
                         stack.close()
                         file, opened = stack.enter_context(path.open("rb")), path
                         number = int(path.suffix[1:])
                         Frame(0, number, len(description), io.BytesIO(description)).write(out)
                     file.seek(span.start)
-                    Frame(sequence, time_s, span.end - span.start, file).write(out)
+                    Frame(sequence, time_s, span.end - span.start, file, is_estimate).write(out)
                     size += span.end - span.start
                     cursor = _Cursor(sequence, path, span.end)
         self._cursor = cursor
         return last, time_s
 
     def sequence_at(self, path: Path, offset: int) -> int:
-        """Return the last transaction that ends by `offset`, and measure commit times from now on.
+        """Return the last transaction that ends by `offset`.
 
         If the file has none, the previous answer or 0 is returned: the server starts a new file
         before the last commit in the old one has been acknowledged.
         """
-        self._times.watch(path)
+        self.measure_times()
         cursor = self._committed
         with path.open("rb") as file, suppress(EOFError):
             for span in BinlogFile(file).spans(
@@ -89,23 +101,33 @@ class LogReader:
         return cursor.sequence
 
     def locate(self, after: int) -> _Cursor:
-        """Return the start of the newest file that is needed to read what follows `after`."""
+        """Return the start of the newest file that is needed to read what follows `after`.
+
+        That is the file that contains `after`, since it can end with foreign transactions.
+        """
+        found = None
         for path in reversed(binary_logs(self._settings.layout.data)):
             with path.open("rb") as file, suppress(EOFError):
                 if (start := self._start(BinlogFile(file).previous)) <= after:
-                    return _Cursor(start, path, len(MAGIC))
-        raise _purged(after)
+                    found = _Cursor(start, path, len(MAGIC))
+                if start < after:
+                    break
+        if found is None:
+            raise _purged(after)
+        return found
 
     def _transactions(
-        self, cursor: _Cursor, files: list[Path]
+        self, cursor: _Cursor, files: list[Path], after: int
     ) -> Iterator[tuple[int, list[_Entry]]]:
         """Transactions with a foreign GTID have no sequence, and go with the next that has one."""
-        sequence, entries = cursor.sequence, []
+        sequence, entries = cursor.sequence, list[_Entry]()
         for path in (each for each in files if each >= cursor.path):
             with path.open("rb") as file, suppress(EOFError):
                 log = BinlogFile(file)
-                if path != cursor.path and self._start(log.previous) != sequence:
-                    raise _purged(sequence)
+                if path != cursor.path and (start := self._start(log.previous)) != sequence:
+                    if max(start, sequence) > after:
+                        raise _purged(sequence)
+                    sequence, entries = start, []
                 for span in log.spans(cursor.offset if path == cursor.path else len(MAGIC)):
                     entries.append(_Entry(path, log.description, span))
                     if (own := self._sequence(span, sequence)) is not None:
@@ -124,9 +146,16 @@ class LogReader:
         sequence, domain = struct.unpack_from("<QI", span.gtid)
         return sequence if domain == DOMAIN else None
 
-    def _time_s(self, path: Path, span: Span) -> float:
-        """Without a measurement, assume the end of the second that the log states."""
-        return self._times.time_s(path, span.end) or min(span.time_s + 0.999, path.stat().st_mtime)
+    def _time(self, path: Path, span: Span, *, is_own: bool) -> tuple[float, bool]:
+        """Return the time of a commit, and whether it is exact.
+
+        A replica measures when it applied the transaction. If that was late or was not measured,
+        the end of the second that the log states is the better estimate.
+        """
+        time_s, is_timely = self._times.reached(path, span.end)
+        if is_own and is_timely:
+            return time_s, True
+        return min(time_s, span.time_s + 0.999, path.stat().st_mtime), False
 
 
 def _purged(after: int) -> LogPurged:

@@ -9,29 +9,36 @@ import re
 import secrets
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import IO
 
-from primacy.engines.archiving import BaseInfo, Chunk, LoggedTransaction, LogPoint, Target
+from primacy.engines.archiving import (
+    BaseInfo,
+    Chunk,
+    LoggedTransaction,
+    LogPoint,
+    Target,
+    prepared_warnings,
+)
 from primacy.engines.mariadb.accounts import Login
 from primacy.engines.mariadb.backup import summary
 from primacy.engines.mariadb.backup.binlog import MAGIC
-from primacy.engines.mariadb.backup.frames import read_frames
+from primacy.engines.mariadb.backup.relay_log import RelayLog
 from primacy.engines.mariadb.backup.source import LONG_STATEMENT_S, connected
 from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.directory import FORMAT_VARIABLES
 from primacy.engines.mariadb.event_scheduler import set_states
 from primacy.engines.mariadb.event_states import read_events
-from primacy.engines.mariadb.gtid import sequence_of
+from primacy.engines.mariadb.gtid import parse_list
 from primacy.engines.mariadb.observe import Upstream, read_upstream
 from primacy.engines.mariadb.seed import remove_history
 from primacy.engines.mariadb.settings import Programs
 from primacy.engines.seed import Report
 from primacy.engines.tools import Tool, run_tool, start_tool, sync_tree
 from primacy.errors import Corrupt, Rejected
-from primacy.model import Position
 
 POLL_S = 0.1
 IDLE_POLLS_MAX = 300
@@ -52,44 +59,6 @@ _TABLES = (
     " AND TABLE_SCHEMA NOT IN ('mysql', 'sys', 'performance_schema', 'primacy')"
 )
 _EARLIER_POINT = "Restore to an earlier point, and take a new base backup."
-
-
-class RelayLog:
-    """Writes frames as relay log files, one for each binary log file that they came from."""
-
-    def __init__(self, directory: Path, file_header: Callable[[bytes], bytes]) -> None:
-        self._file_header = file_header
-        self._directory = directory
-        self._origin: tuple[float, bytes] | None = None
-        self.files: list[Path] = []
-        self.point: LogPoint | None = None
-
-    def add(self, chunk: Chunk, after: int, target: Target) -> bool:
-        """Append the transactions that follow `after`. Return whether the target was passed."""
-        origin, file = (0.0, b""), None
-        with ExitStack() as stack:
-            for frame in read_frames(chunk.data, chunk.last.sequence):
-                if not frame.sequence:
-                    stack.close()
-                    origin, file = (frame.time_s, frame.read(frame.remaining)), None
-                elif frame.sequence > after:
-                    if target.sequence is not None and frame.sequence > target.sequence:
-                        return True
-                    if target.time_s is not None and frame.time_s > target.time_s:
-                        return True
-                    file = file or stack.enter_context(self._file_for(origin).open("ab"))
-                    frame.copy(file, frame.remaining)
-                    self.point = LogPoint(Position(chunk.last.epoch, frame.sequence), frame.time_s)
-        return False
-
-    def _file_for(self, origin: tuple[float, bytes]) -> Path:
-        if origin != self._origin:
-            self._origin = origin
-            self.files.append(self._directory / f"relay.{len(self.files) + 1:06}")
-            self.files[-1].write_bytes(self._file_header(origin[1]))
-            with (self._directory / "relay.index").open("a") as index:
-                index.write(f"./{self.files[-1].name}\n")
-        return self.files[-1]
 
 
 class MariaDbRestorer:
@@ -121,19 +90,20 @@ class MariaDbRestorer:
         output.mkdir(mode=0o700)
         self._require_version(info.details["version"], output)
         self._format = [f"--{name}={info.details[name]}" for name in FORMAT_VARIABLES]
-        relay = RelayLog(output, self._file_header)
+        relay = RelayLog(output, self._file_header, info)
         self._unpack(info, base, output, relay)
         for chunk in chunks:
             if relay.add(chunk, info.position.sequence, target):
                 break
         report("starting a temporary server")
         with self._server(output) as (server, sql):
-            if relay.point is not None:
-                self._replay(server, sql, relay.point.position.sequence, report)
+            if relay.last is not None:
+                self._replay(server, sql, *relay.last, report)
             _restore_event_states(sql)
+            warnings = relay.warnings(target) + _prepared_warnings(sql)
         remove_history(output)
         sync_tree(output)
-        return relay.point or LogPoint(info.position)
+        return replace(relay.point, warnings=warnings)
 
     def check(self, output: Path, report: Report) -> str:
         with self._server(output.absolute()) as (_, sql):
@@ -168,16 +138,19 @@ class MariaDbRestorer:
     def _file_header(self, description: bytes) -> bytes:
         return MAGIC + description
 
-    def _progress(self, sql: Connection) -> tuple[Upstream | None, int]:
-        """Return the applier's state and the last sequence that it applied."""
-        return read_upstream(sql), sequence_of(str(value(sql, "SELECT @@gtid_slave_pos")))
+    def _progress(self, sql: Connection, domain: int) -> tuple[Upstream | None, int]:
+        """Return the applier's state and the last sequence that it applied in a GTID domain."""
+        applier, gtids = read_upstream(sql), parse_list(str(value(sql, "SELECT @@gtid_slave_pos")))
+        return applier, next((each.sequence for each in gtids if each.domain == domain), 0)
 
-    def _replay(self, server: Tool, sql: Connection, last: int, report: Report) -> None:
+    def _replay(
+        self, server: Tool, sql: Connection, domain: int, last: int, report: Report
+    ) -> None:
         for statement in (*self.attach_statements, "START REPLICA SQL_THREAD"):
             rows(sql, statement)
         idle_polls = 0
         while True:
-            applier, applied = self._progress(sql)
+            applier, applied = self._progress(sql, domain)
             if applied == last:
                 break
             idle_polls = idle_polls + 1 if _is_idle(sql) else 0
@@ -228,6 +201,12 @@ def _is_idle(sql: Connection) -> bool:
         str(row["State"]) for row in rows(sql, "SHOW PROCESSLIST") if row["User"] == "system user"
     ]
     return all(re.search("read all relay log|event from Coordinator", each) for each in states)
+
+
+def _prepared_warnings(sql: Connection) -> tuple[str, ...]:
+    found = (row["data"] for row in rows(sql, "XA RECOVER"))
+    names = (x.decode(errors="replace") if isinstance(x, bytes) else str(x) for x in found)
+    return prepared_warnings(names, "they hold their locks until you run XA COMMIT or XA ROLLBACK")
 
 
 def _restore_event_states(sql: Connection) -> None:

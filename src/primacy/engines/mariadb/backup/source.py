@@ -20,6 +20,7 @@ from primacy.engines.mariadb.connection import (
     integer,
     open_socket,
     rows,
+    value,
 )
 from primacy.engines.mariadb.directory import FORMAT_VARIABLES
 from primacy.engines.mariadb.errors import translated
@@ -33,6 +34,7 @@ from primacy.model import Epoch, Position
 from primacy.runtime.files import replace_file
 
 LONG_STATEMENT_S = 7 * DAY_S
+_BACKUP_END = re.compile(r"filename '(.+?)', position '(\d+)', GTID of the last change '([\d,-]+)'")
 
 
 @contextmanager
@@ -62,11 +64,11 @@ class MariaDbBackupSource:
         with self._connect(LONG_STATEMENT_S) as sql:
             rows(sql, "SET SESSION wait_timeout = %s", LONG_STATEMENT_S)
             self._clean_status(sql)
-            sequence = self._copy(sql, out, scratch)
+            sequence, gtids = self._copy(sql, out, scratch)
             status = self._clean_status(sql)
             columns = ", ".join(f"@@{name} AS {name}" for name in ("version", *FORMAT_VARIABLES))
             details = {name: str(each) for name, each in rows(sql, f"SELECT {columns}")[0].items()}
-        return BaseInfo(status.position_of(sequence), details)
+        return BaseInfo(status.position_of(sequence), {**details, "gtids": gtids})
 
     def acknowledged(self) -> Position:
         with self._connect() as sql:
@@ -87,14 +89,17 @@ class MariaDbBackupSource:
                 raise Unavailable(f"{each} is not in this server's history", hint="Try again.")
         epoch_ends = _epoch_ends(status).values()
         limit = min([until.sequence, *(end for end in epoch_ends if end > after.sequence)])
-        last, time_s = self._reader.copy(after.sequence, limit, out, CHUNK_BYTES)
+        is_own = not status.is_read_only and limit > max(epoch_ends, default=0)
+        last, time_s = self._reader.copy(after.sequence, limit, out, CHUNK_BYTES, is_own=is_own)
         return LogPoint(status.position_of(last), time_s)
 
     def hold_log(self, after: Position | None) -> None:
         """Turn the server's expiry off, and purge the files that are both expired and archived."""
         marker = self._settings.layout.log_hold
-        if after is not None and not marker.exists():
-            replace_file(marker, [])
+        if after is not None:
+            self._reader.measure_times()
+            if not marker.exists():
+                replace_file(marker, [])
         with self._connect() as sql:
             expiry_s = self._expiry_s()
             rows(
@@ -118,9 +123,8 @@ class MariaDbBackupSource:
         days = float(variables.get("expire_logs_days", self._settings.log_days))
         return int(variables.get("binlog_expire_logs_seconds", days * DAY_S))
 
-    def _copy(self, sql: Connection, out: IO[bytes], scratch: Path) -> int:
-        """Write the backup, and return the sequence of its last transaction."""
-        del sql
+    def _copy(self, sql: Connection, out: IO[bytes], scratch: Path) -> tuple[int, str]:
+        """Write the backup. Return its sequence, and the MariaDB GTIDs at which it ends."""
         layout, options = self._settings.layout, scratch.absolute() / "client.cnf"
         replace_file(options, [client_file(self._login, socket=layout.socket, data=layout.data)])
         argv = [self._settings.programs.backup, f"--defaults-file={options}", "--backup"]
@@ -130,12 +134,15 @@ class MariaDbBackupSource:
             f"--tmpdir={options.parent}",
         ]
         output = run_tool(argv, scratch, sink=out)
-        if not (found := re.search(r"GTID of the last change '([\d,-]+)'", output)):
+        if not (found := _BACKUP_END.search(output)):
             raise Unavailable(
                 "mariadb-backup did not report its position",
                 hint="Check that it has the same version as the server.",
             )
-        return sequence_of(found[1])
+        # The reported GTIDs omit those written under another server's id, and a site's domain 0.
+        logged = value(sql, "SELECT BINLOG_GTID_POS(%s, %s)", Path(found[1]).name, int(found[2]))
+        gtids = f"{found[3]},{logged or ''}"
+        return sequence_of(gtids), gtids
 
     def _committed(self, sql: Connection) -> int:
         """The position of snapshots moves on only after a commit has been acknowledged."""

@@ -15,7 +15,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
-from primacy.engines.archiving import BaseInfo, Chunk, LoggedTransaction, LogPoint, Target
+from primacy.engines.archiving import (
+    BaseInfo,
+    Chunk,
+    LoggedTransaction,
+    LogPoint,
+    Target,
+    prepared_warnings,
+)
 from primacy.engines.postgresql.backup.chunks import WalChunk
 from primacy.engines.postgresql.backup.summary import Summariser
 from primacy.engines.postgresql.programs import find_bin_dir
@@ -40,11 +47,15 @@ _DATABASES = (
     "SELECT encode(textsend(datname), 'hex') AS result FROM pg_database"
     " WHERE datallowconn AND datconnlimit <> -2"
 )
+_PREPARED = "SELECT encode(textsend(gid), 'hex') AS result FROM pg_prepared_xacts"
 _READ_TABLES = (
     "SET enable_indexscan = off; SET enable_bitmapscan = off;"
     " SELECT count(query_to_xml(format('SELECT count(*) FROM ONLY %s', oid::regclass),"
     " true, true, '')) AS result FROM pg_class WHERE relkind = 'r' AND relpersistence <> 't'"
     " AND oid >= 16384 AND relnamespace::regnamespace::text <> 'primacy'"
+    # A prepared transaction's exclusive lock would block the check forever.
+    " AND NOT EXISTS (SELECT FROM pg_locks WHERE relation = pg_class.oid"
+    " AND mode = 'AccessExclusiveLock')"
 )
 _OLDER_BACKUP = "Restore to an earlier point, and take a new base backup."
 
@@ -80,9 +91,11 @@ class PostgresRestorer:
                 break
         segments.finish(end)
         report(f"replaying WAL up to {format_lsn(end)}")
-        self._recover(output, segments.history.timeline_at(end), end)
+        prepared = self._recover(output, segments.history.timeline_at(end), end)
         sync_tree(output)
-        return LogPoint(segments.history.position(end), time_s)
+        outcome = "they hold their locks until you run COMMIT PREPARED or ROLLBACK PREPARED"
+        warnings = prepared_warnings(prepared, outcome)
+        return LogPoint(segments.history.position(end), time_s, warnings)
 
     def check(self, output: Path, report: Report) -> str:
         tables = 0
@@ -113,7 +126,8 @@ class PostgresRestorer:
                 hint=f"Install version {version} and put its programs on PATH.",
             )
 
-    def _recover(self, output: Path, timeline: int, end: int) -> None:
+    def _recover(self, output: Path, timeline: int, end: int) -> list[str]:
+        """Replay the WAL, and return the names of the transactions that remain prepared."""
         for name in ("standby.signal", "promote"):
             (output / name).unlink(missing_ok=True)
         (output / "recovery.signal").touch(mode=0o600)
@@ -121,7 +135,7 @@ class PostgresRestorer:
             for path in (output, *output.rglob("*")):
                 os.lchown(path, *owner)
         options = ("--restore-command=exit 1", f"--recovery-target-timeline={timeline}")
-        self._query(output, "postgres", "", *options)
+        prepared = self._query(output, "postgres", _PREPARED, *options)
         text = (output / "pg_wal" / history_name(timeline + 1)).read_text()
         reached = History.parse(timeline + 1, text).starts[-1][1]
         if reached != end:
@@ -130,6 +144,7 @@ class PostgresRestorer:
                 f" {format_lsn(end)}",
                 hint=_OLDER_BACKUP,
             )
+        return [bytes.fromhex(each).decode(errors="replace") for each in prepared]
 
     def _query(self, pgdata: Path, database: str, sql: str, *options: str) -> list[str]:
         """Run one line of SQL, and return the values of its column `result`."""

@@ -9,12 +9,20 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import IO
 
 import apsw
 
-from primacy.engines.archiving import BaseInfo, Chunk, LoggedTransaction, LogPoint, Target
+from primacy.engines.archiving import (
+    BaseInfo,
+    Chunk,
+    LoggedTransaction,
+    LogPoint,
+    Target,
+    prepared_warnings,
+)
 from primacy.engines.seed import Report
 from primacy.engines.sqlite.export import make_plain
 from primacy.engines.sqlite.functions import register_functions
@@ -30,6 +38,7 @@ from primacy.replication.gtid import GtidSet
 from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import Point, decode
 from primacy.replication.log.transactions import Transaction, transactions
+from primacy.sqlwire.shards import PREPARED_TABLE
 from primacy.telemetry import ignore
 
 BATCH_BYTES = 1 << 20
@@ -76,8 +85,9 @@ class SqliteRestorer:
             what = f"the log after {reached.position} cannot be replayed: {reason}"
             raise Corrupt(what, hint=_HINT) from error
         report("syncing the file")
+        warnings = prepared_warnings(_prepared(output), "their changes are not included")
         make_plain(output, keep_site=True, keep_shard=True)
-        return reached
+        return replace(reached, warnings=warnings)
 
     def check(self, output: Path, report: Report) -> str:
         report("running PRAGMA integrity_check")
@@ -111,6 +121,13 @@ class SqliteRestorer:
                         time_s = each.header.commit_time_us / 1e6
                         yield LoggedTransaction(before, time_s, statements)
                 log.purge(keep_bytes=0, before_index=after + 1)
+
+
+def _prepared(path: Path) -> set[str]:
+    with closing(apsw.Connection(str(path))) as database:
+        if not database.table_exists("main", PREPARED_TABLE):
+            return set()
+        return {name for (name,) in database.execute(f"SELECT id FROM {PREPARED_TABLE}")}
 
 
 @contextmanager

@@ -1,0 +1,48 @@
+"""Distinguishes a cluster from a copy of its disks, which has the same owner id.
+
+Each primary records a random claim in the store before it puts that claim into its head.
+"""
+
+import secrets
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from primacy.backup.catalog import Catalog, Head
+from primacy.backup.state import PREFIX
+from primacy.coordination.api import Put, Store, Txn, absent
+from primacy.coordination.pagination import read_snapshot
+from primacy.model import Epoch
+
+CLAIMS_PREFIX = PREFIX + "claims/"
+UNRECORDED_MAX_S = 120.0
+"""How far a primary's archive can be ahead of what that primary has recorded in the store."""
+
+
+@dataclass(frozen=True, slots=True)
+class Claims:
+    """What a cluster's store knows about the writers of its archive."""
+
+    by_epoch: Mapping[Epoch, str]
+    archived_s: float
+    """The time of the last commit that is known to be archived, or 0."""
+
+    def may_take_over(self, catalog: Catalog, new: Head) -> bool:
+        old = catalog.head
+        if _cluster_id(old) != _cluster_id(new):
+            return True  # `primacy recover` changes the id, and can lose recent keys.
+        is_outdated = 0 < self.archived_s < catalog.end_s - UNRECORDED_MAX_S
+        if is_outdated and not new.contains(catalog.end):
+            return False
+        return self.by_epoch.get(old.epoch) == old.claim
+
+
+def _cluster_id(head: Head) -> str:
+    return head.claim.rpartition(":")[0]
+
+
+async def claim_epoch(store: Store, cluster_id: str, epoch: Epoch) -> dict[Epoch, str]:
+    """Record a claim for the epoch unless it has one, and return the claims of all epochs."""
+    key, claim = f"{CLAIMS_PREFIX}{epoch}", f"{cluster_id}:{secrets.token_hex(8)}"
+    await store.txn(Txn((absent(key),), (Put(key, claim.encode()),)))
+    items = (await read_snapshot(store, CLAIMS_PREFIX)).items
+    return {Epoch(int(each.key.removeprefix(CLAIMS_PREFIX))): each.value.decode() for each in items}

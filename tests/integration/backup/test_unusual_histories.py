@@ -1,0 +1,135 @@
+"""Restores after outages, lost tails, prepared transactions and foreign GTIDs, on real servers."""
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from tests.integration.backup.test_server_engines import (
+    admin,
+    cli,
+    execute,
+    find,
+    sql,
+    start,
+    superuser_session,
+)
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.servers,
+    pytest.mark.soak,
+    pytest.mark.filterwarnings("ignore:.*not taken over"),
+]
+ROWS = "SELECT x FROM t ORDER BY x"
+
+
+def insert(value):
+    return f"INSERT INTO t VALUES ({value})"
+
+
+def prepare(cluster, name, value):
+    """Leave a transaction prepared, and return the statement that commits it."""
+    if cluster.config.cluster.engine == "postgresql":
+        sql(cluster, "BEGIN", insert(value), f"PREPARE TRANSACTION '{name}'")
+        return f"COMMIT PREPARED '{name}'"
+    sql(cluster, f"XA START '{name}'", insert(value), f"XA END '{name}'", f"XA PREPARE '{name}'")
+    return f"XA COMMIT '{name}'"
+
+
+def test_prepared_transactions_survive_a_backup_and_a_restore(engine, tmp_path):
+    archive, output = tmp_path / "archive", tmp_path / "restored"
+    with start(engine, backup=archive, nodes=1) as cluster:
+        sql(cluster, "CREATE TABLE t (x int PRIMARY KEY)")
+        commit, *undecided = prepare(cluster, "decided", 1), prepare(cluster, "early", 2)
+        cli("backup", "create", "--config", cluster.config_path)
+        sql(cluster, commit)
+        undecided.append(prepare(cluster, "late", 3))
+        cluster.wait_until_archived()
+    assert "1 table" in cli("backup", "verify", archive)["check"]
+    result = cli("restore", archive, "--output", output)
+    with start(engine, source=output, nodes=2) as restored:
+        assert sql(restored, ROWS) == [1]
+        sql(restored, *undecided)
+        restored.switchover()
+        assert sql(restored, ROWS) == [1, 2, 3]
+    assert "early, late" in result["warnings"][0]
+
+
+def test_replica_supplies_the_log_that_a_cloned_primary_lacks(engine, tmp_path):
+    archive, output = tmp_path / "archive", tmp_path / "restored"
+    with start(engine, backup=archive) as cluster:
+        label = (archive / "archive.json").rename(tmp_path / "label")
+        sql(cluster, "CREATE TABLE t (x int)")
+        time.sleep(1 - time.time() % 1)  # MariaDB logs the same second for both rows.
+        sql(cluster, insert(1))
+        time.sleep(0.5)
+        moment = time.time()
+        time.sleep(0.1)
+        sql(cluster, insert(2))
+        cloned = cluster.replicas[0]
+        cli("reinit", cloned, "--yes", "--config", cluster.config_path)
+        cluster.wait_until_ready()
+        cluster.switchover(cloned)
+        label.rename(archive / "archive.json")
+        cluster.wait_until_archived()
+    listed = cli("backup", "list", archive)
+    assert (len(listed["backups"]), listed["gaps"]) == (1, [])
+    cli("backup", "verify", archive)
+    cli("restore", archive, "--to-time", moment, "--output", output)
+    with start(engine, source=output, nodes=1) as restored:
+        assert sql(restored, ROWS) == [1]
+
+
+def test_archived_tail_that_a_failover_discards_is_not_restored(engine, tmp_path):
+    archive, output = tmp_path / "archive", tmp_path / "restored"
+    with start(engine, more={"durability": {"acks": 0}}, backup=archive) as cluster:
+        sql(cluster, "CREATE TABLE t (x int)", insert(1))
+        cluster.wait_until_archived()
+        primary, (survivor, other) = cluster.primary, cluster.replicas
+        cluster.stop(survivor)
+        sql(cluster, insert(2))
+        cli("backup", "create", "--config", cluster.config_path)
+        cluster.kill(primary)
+        cluster.kill(other)
+        (cluster.config.state_dir(other) / "data").rename(tmp_path / "lost")
+        for node in (survivor, other):
+            cluster.start(node, wait=False)
+        cluster.wait_until_ready()
+        assert sql(cluster, insert(3), ROWS) == [1, 3]
+        cluster.wait_until_archived()
+    listed = cli("backup", "list", archive)
+    assert (len(listed["backups"]), listed["gaps"]) == (1, [])
+    cli("restore", archive, "--output", output)
+    with start(engine, source=output, nodes=1) as restored:
+        assert sql(restored, ROWS) == [1, 3]
+
+
+@pytest.mark.parametrize("engine", ["mariadb"], indirect=True)
+def test_writes_in_another_gtid_domain_are_restored_exactly_once(engine, tmp_path):
+    archive, output, stop = tmp_path / "archive", tmp_path / "restored", threading.Event()
+    domain = "SET gtid_domain_id = 7"
+
+    def write():
+        with superuser_session(cluster) as connection:
+            while not stop.wait(0.01):
+                execute(connection, [domain, insert(1)])
+
+    with start(engine, backup=archive, nodes=1) as cluster, ThreadPoolExecutor() as pool:
+        sql(cluster, "CREATE TABLE t (x int)")
+        writing = pool.submit(write)
+        try:
+            cli("backup", "create", "--config", cluster.config_path)
+        finally:
+            stop.set()
+            writing.result()
+        cluster.wait_until_archived()
+        admin(cluster, domain, insert(2), "FLUSH LOCAL BINARY LOGS", insert(3), "DO SLEEP(0.2)")
+        expected, moment = sql(cluster, ROWS), time.time()
+        admin(cluster, "DO SLEEP(0.1)", domain, "DROP TABLE t")
+        before = find(archive, "drop table t")["before"]
+    cli("restore", archive, "--to-time", moment, "--output", output)
+    with start(engine, source=output, nodes=1) as restored:
+        assert sql(restored, ROWS) == expected
+    result = cli("restore", archive, "--to-position", before, "--output", tmp_path / "other")
+    assert "other domains" in result["warnings"][0]
