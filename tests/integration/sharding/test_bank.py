@@ -52,7 +52,7 @@ class Run:
         return mover
 
     def latest_map(self):
-        with closing(primacy.connect(self.group.url)) as db:
+        with closing(primacy.connect(self.group.url, connect_timeout_s=90)) as db:
             return db.shard_map
 
     def wait_for_move(self, before):

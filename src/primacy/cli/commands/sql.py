@@ -28,7 +28,7 @@ from primacy.driver.connection import Connection
 from primacy.driver.exceptions import at_line
 from primacy.driver.scripts import is_complete, numbered_statements
 from primacy.driver.target import target_of
-from primacy.errors import PrimacyError, Rejected
+from primacy.errors import PrimacyError, Rejected, Unavailable
 from primacy.sharding import MAP_KEY
 from primacy.sqlwire.protocol import TIME_LIMIT_MAX_S
 from primacy.sqlwire.shards import FENCE_TABLE
@@ -90,7 +90,7 @@ def sql(  # noqa: PLR0913 - one parameter per option is typer's way.
     try:
         shell = _shell(connection, is_json=as_json)
         if is_from_config:
-            _warn_of_single_shard(connection)
+            _warn_of_single_shard(connection, config)
         if command:
             for text in command:
                 _run_script(shell, decode_text(os.fsencode(text), "the SQL", keep_newlines=True))
@@ -138,12 +138,12 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
     return (replace(sharded, user=user, secret="") if user else sharded).render()
 
 
-async def _holds_shard_map(config: Config) -> bool:
-    """False if the store cannot be read, so that an ordinary cluster can still be reached."""
+async def _holds_shard_map(config: Config) -> bool | None:
+    """None if the store cannot be read, so that an ordinary cluster can still be reached."""
     with suppress(PrimacyError, TimeoutError):
         async with asyncio.timeout(STORE_TIMEOUT_S), store_of(config) as store:
             return bool((await store.range(MAP_KEY)).items)
-    return False
+    return None
 
 
 def _shell(connection: object, *, is_json: bool) -> Shell:
@@ -154,10 +154,15 @@ def _shell(connection: object, *, is_json: bool) -> Shell:
     return ShardedShell(connection, is_json=is_json)
 
 
-def _warn_of_single_shard(connection: object) -> None:
+def _warn_of_single_shard(connection: object, config: Path | None) -> None:
     """A configuration file must not lead to a part of a sharded database unnoticed."""
     sql = f"SELECT 1 FROM sqlite_schema WHERE name = '{FENCE_TABLE}'"
     if isinstance(connection, Connection) and connection.execute(sql).fetchall():
+        if run_to_end(_holds_shard_map(loaded(config))) is not False:
+            raise Unavailable(
+                "this cluster is a shard, and its store did not answer",
+                hint="Try again, or pass the URL that `primacy shard url` prints.",
+            )
         complain(
             "warning: connected to one shard only; `primacy shard url` gives the whole database"
         )

@@ -86,11 +86,22 @@ class MapWatcher:
             future.cancel()
 
     def refresh(self, timeout_s: float) -> ShardMap:
+        reason = "no answer"
+
+        async def read(store: Any) -> ShardMap:
+            nonlocal reason
+            while True:
+                try:
+                    return await read_map(store)
+                except errors.Unavailable as error:
+                    reason = error.what
+                await SystemClock().sleep(0.1)
+
         try:
-            self._offer(self.with_store(lambda store: asyncio.wait_for(read_map(store), timeout_s)))
+            self._offer(self.with_store(lambda store: asyncio.wait_for(read(store), timeout_s)))
         except TimeoutError:
             raise exceptions.Unavailable(
-                f"the store with the shard map did not answer in {timeout_s:g} s",
+                f"the shard map could not be read in {timeout_s:g} s: {reason}",
                 hint="Check the URL, and the cluster with `primacy status`.",
             ) from None
         return self.current

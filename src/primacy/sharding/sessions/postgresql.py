@@ -132,7 +132,7 @@ class PostgresSession(ShardSession):
         return False
 
     def _translate(self, error: Exception) -> Exception:
-        if isinstance(error, TypeError):
+        if isinstance(error, TypeError | UnicodeEncodeError):
             return ProgrammingError(str(error), hint="Check the statement's parameters.")
         if not isinstance(error, psycopg.Error):
             return error
