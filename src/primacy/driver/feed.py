@@ -1,5 +1,6 @@
 """Reads the change feed of a SQLite cluster. See `docs/guides/changes.md`."""
 
+import logging
 import re
 import time
 from collections.abc import Iterable, Iterator
@@ -36,6 +37,10 @@ from primacy.sqlwire.feed import (
 WAIT_S = 1.0
 RETRY_PAUSE_S = 0.2
 
+_WITHOUT_ROWS = (
+    "The write at %s was logged as a statement, so the change feed lacks its rows. To get rows, use"
+    ' sqlite.logging = "row" and STORED instead of VIRTUAL columns.'
+)
 _INTERNAL_SQL = re.compile(r'(?:[A-Z]+ )+"?_primacy_')
 _ANSWERS: "msgspec.msgpack.Decoder[Page | Batch | Blocked | Gap]" = msgspec.msgpack.Decoder(
     Page | Batch | Blocked | Gap
@@ -82,6 +87,7 @@ class ChangeFeed:
         """Everything up to here has been delivered."""
         self._connection = connection
         self._follow = follow
+        self._has_warned = False
         self._tables = {name.lower() for name in ([tables] if isinstance(tables, str) else tables)}
         self._changes = self._read()
 
@@ -94,6 +100,9 @@ class ChangeFeed:
         except BaseException:
             self._changes = self._read()
             raise
+        if change.op == "statement" and not self._has_warned:
+            logging.getLogger(__name__).warning(_WITHOUT_ROWS, change.position)
+            self._has_warned = True
         self.position = change.position
         return change
 

@@ -13,9 +13,7 @@ from primacy.model import Epoch
 from primacy.multiprimary.records import LOSS_KEY, read
 from primacy.replication.records import DURABILITY_KEY, FAILOVER_KEY, DurabilityRecord, encoded
 from primacy.runtime.files import replace_file
-from primacy.sqlwire.feed import BLOCKED_FILE
-
-LINEAGE_FILE = "site-lineage"
+from primacy.sqlwire.feed import BLOCKED_FILE, LINEAGE_FILE
 
 
 async def current_lineage(store: Store, cluster_id: str) -> str:
@@ -29,7 +27,7 @@ async def prepare_epoch(
     if not (state_dir / BLOCKED_FILE).exists():
         return
     before, _ = await read(store, DURABILITY_KEY, DurabilityRecord)
-    was_asynchronous = before is not None and before.is_lossy and before.primary.node != node
+    was_asynchronous = before is not None and before.acks == 0 and before.primary.node != node
     if was_asynchronous or (await store.range(FAILOVER_KEY)).items:
         await store.txn(Txn(then=(Put(LOSS_KEY, encoded(epoch)),)))
     lineage = await current_lineage(store, cluster_id)

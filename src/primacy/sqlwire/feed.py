@@ -19,6 +19,9 @@ WAIT_MAX_S = 10.0
 BLOCKED_FILE = "blocked-sites"
 """In the state directory of a linked site's nodes: the sites whose links are paused or removed."""
 
+LINEAGE_FILE = "site-lineage"
+"""In the same directory. When its text changes, the site continues under a new origin."""
+
 _POSITION = re.compile(r"([^@:\s]{1,100}@\d{1,18}:(\d{1,18}))(?:-([0-9a-f]{8}))?(?:\+(\d{1,9}))?")
 
 

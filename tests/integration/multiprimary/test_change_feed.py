@@ -79,6 +79,16 @@ def test_command_prints_json_and_refuses_bad_positions(cluster, db, capsys):
             read(cluster, foreign)
 
 
+def test_write_without_rows_causes_one_warning(cluster, db, caplog):
+    db.execute("CREATE TABLE computed(v, double AS (2 * v))")
+    start = db.token
+    db.executescript("INSERT INTO computed VALUES (1); UPDATE computed SET v = 2")
+
+    assert [each.op for each in read(cluster, start)] == ["statement", "statement"]
+    assert caplog.text.count("lacks its rows") == 1
+
+
+@pytest.mark.soak
 def test_large_transaction_is_read_in_bounded_memory(cluster, db):
     db.execute("CREATE TABLE big(id INTEGER PRIMARY KEY, v)")
     start = db.token

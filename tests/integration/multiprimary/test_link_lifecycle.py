@@ -6,6 +6,7 @@ from itertools import permutations
 from urllib.request import urlopen
 
 import pytest
+import tomlkit
 from tests.integration.multiprimary.sites import (
     LONG_LEASE,
     command,
@@ -117,28 +118,32 @@ def test_sites_with_sql_users_and_no_tls_need_their_own_url(start, tmp_path):
 
 
 @pytest.mark.soak
-def test_ring_routes_around_a_dead_site_and_takes_it_back():
+@pytest.mark.parametrize(("fault", "repair"), [("stop", "start"), ("freeze", "heal")])
+def test_ring_routes_around_a_dead_site_and_takes_it_back(fault, repair):
     ring = {"topology": "ring"}
     with local_group("sites", 3, nodes=1, parameters=ring, settings=LONG_LEASE) as group:
         one, two, three = group.members.values()
         write(two, TABLE)
         verify(one)
-        two.stop("a")
+        getattr(two, fault)("a")
         write(one, "INSERT INTO t(v) VALUES (1)")
         wait_for(lambda: rows(three, VALUES), [(1,)])
         wait_for(lambda: links(three), {"site1": "running", "site2": "unreachable"})
         with urlopen(f"http://{three.config.api_door('a')}/metrics") as metrics:
             assert b'link="site2",node="a",state="unreachable"} 1.0' in metrics.read()
 
-        two.start()
+        getattr(two, repair)()
 
         wait_for(lambda: links(three), {"site1": "standby", "site2": "running"})
         verify(two)
 
 
 @pytest.mark.soak
-def test_site_gets_its_lost_writes_back_under_a_new_origin(start):
-    degrading = {"durability": {"on_timeout": "degrade", "timeout_s": 1}}
+@pytest.mark.parametrize("failover", ["refuse", "lossy"])
+def test_site_gets_its_lost_writes_back_under_a_new_origin(start, failover):
+    degrading = {
+        "durability": {"on_timeout": "degrade", "timeout_s": 1, "degrade_failover": failover}
+    }
     settings = degrading | {"cluster": {"lease_ttl_s": 6}, "nodes": {"c": {"database": False}}}
     east, west = start("east", nodes=3, settings=settings), start("west")
     origin = command(east, "link", "add", "west", west.config_path)["origin"]
@@ -152,7 +157,8 @@ def test_site_gets_its_lost_writes_back_under_a_new_origin(start):
     wait_for(lambda: exit_code_of(["kv", "list", "x", "-c", str(east.config_path)]), 0)
 
     accept = ["failover", "--accept-loss", lost, "-c", str(east.config_path)]
-    wait_for(lambda: exit_code_of(accept), 0)
+    if failover == "refuse":
+        wait_for(lambda: exit_code_of(accept), 0)
     write(east, "INSERT INTO t(v) VALUES ('new')")
     assert rows(east, VALUES) == [("new",)]
     command(west, "link", "resume")
@@ -179,6 +185,42 @@ def test_restored_site_rejoins_under_a_new_origin(start, tmp_path):
     assert command(east, "link", "add", "west", west.config_path)["origin"] != origin
     verify(west)
     assert rows(east, VALUES) == [("after the backup",), ("after the restore",)]
+
+
+@pytest.mark.soak
+def test_restored_site_with_unsent_writes_catches_up_and_tells_the_other(start, tmp_path):
+    east, west = start("east", backup=str(tmp_path / "archive")), start("west")
+    command(east, "link", "add", "west", west.config_path)
+    write(east, TABLE)
+    verify(west)
+    command(east, "link", "pause")
+    write(east, "INSERT INTO t(v) VALUES ('unsent')")
+    write(west, "INSERT INTO t(v) VALUES ('west')")
+    east.wait_until_archived()
+    command(east, "restore", "--output", tmp_path / "restored")
+    east.close()
+
+    east = start("east", source=tmp_path / "restored")
+    command(east, "link", "add", "west", west.config_path)
+
+    wait_for(lambda: rows(east, VALUES), [("unsent",), ("west",)])
+    wait_for(lambda: links(west, "reason"), {"east": "expired"})
+
+
+@pytest.mark.soak
+def test_site_cannot_return_to_asynchronous_replication(start, tmp_path, capsys):
+    east = start("east", nodes=3)
+    command(east, "link", "copy", tmp_path / "copy")
+    document = tomlkit.parse(east.config_path.read_text())
+    document.setdefault("durability", {})["acks"] = 0
+    (changed := tmp_path / "changed.toml").write_text(tomlkit.dumps(document))
+
+    command(east, "config", "apply", changed, code=2)
+    command(east, "durability", "set", "--acks", 1)
+    command(east, "config", "apply", changed, "--no-restart")
+    command(east, "durability", "reset", code=2)
+
+    assert capsys.readouterr().err.count("needs acks >= 1") == 2
 
 
 @pytest.mark.soak

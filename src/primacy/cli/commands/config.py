@@ -40,15 +40,18 @@ from primacy.config.sections import PROFILES
 from primacy.coordination.api import Put, Store, Txn, unchanged
 from primacy.daemon.adapter import server_setting_problems
 from primacy.daemon.config_sync import PREVIOUS, parsed
+from primacy.daemon.links.control import check_site, is_site
 from primacy.daemon.store_access import roster, singles_of, store_of
 from primacy.errors import Conflict, PrimacyError, Unavailable
 from primacy.model import NodeId, Revision
+from primacy.multiprimary.records import read
 from primacy.replication.records import (
     CONFIG_KEY,
     CONFIG_SEEN_PREFIX,
     POLICY_KEY,
     ConfigRecord,
     ConfigSeen,
+    DurabilityPolicy,
     decoded,
     encoded,
 )
@@ -115,7 +118,7 @@ def apply(
     try:
         base = digest(read_config_text(path))
         if changed:
-            run_to_end(_distribute(before, ConfigChange(text, base), tell))
+            run_to_end(_distribute(before, after, ConfigChange(text, base), tell))
             parts = _parts(needs_server_restart(changed))
         else:
             parts = run_to_end(_unfinished(before, path, base, tell))
@@ -158,8 +161,10 @@ class ConfigChange:
     """The digest of the file that it was made from."""
 
 
-async def _distribute(config: Config, change: ConfigChange, tell: Tell) -> None:
+async def _distribute(config: Config, after: Config, change: ConfigChange, tell: Tell) -> None:
     async with store_of(config) as store:
+        if await is_site(store, config):
+            check_site(after, (await read(store, POLICY_KEY, DurabilityPolicy))[0])
         await distribute(store, config.members, change, SystemClock(), tell=tell)
         if (await store.range(POLICY_KEY)).items:
             tell("[durability] is overridden by `primacy durability set` until you reset it")

@@ -44,6 +44,8 @@ DegradeFailover = Literal["refuse", "lossy"]
 SETTINGS = ("acks", "ack_on", "on_timeout", "timeout_s", "degrade_failover")
 """Of the policy, by the names that the configuration has for them."""
 
+_SITE_NEEDS_ACKS = "acks = 0: a linked site with replicas needs acks >= 1"
+
 WITHIN_S = 30.0
 """How long a caller waits who does not say: a replica that has to catch up first takes longer."""
 TIMEOUT_MAX_S = 3600.0
@@ -93,7 +95,7 @@ async def set_policy(
     record = merged(standing.policy or configured, wish, wall_s=desk.clock.wall_s())
     problems = policy_problems(record, capabilities, desk.roster.voting_data_nodes)
     if record.acks == 0 and await _is_site_with_replicas(desk):
-        problems.append("acks = 0: a linked site with replicas needs acks >= 1")
+        problems.append(_SITE_NEEDS_ACKS)
     if desk.roster.ack_sites and record.acks > (most := desk.roster.acks_max):
         problems.append(f"acks = {record.acks}: only {most} can come from other sites")
     if problems:
@@ -112,6 +114,8 @@ async def reset_policy(
     """The configuration's values again. Wait until the cluster acts by them."""
     standing = await read_standing(desk.store)
     if standing.policy is not None:
+        if await _is_site_with_replicas(desk) and _configured(desk).acks == 0:
+            raise Rejected(_SITE_NEEDS_ACKS, hint="Change durability.acks in the file first.")
         await _write(desk.store, standing, Delete(POLICY_KEY))
     return await wait_until_in_force(desk, within_s=within_s, tell=tell)
 

@@ -16,12 +16,11 @@ from primacy.engines.sqlite.export import check_target, export_database
 from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.multiprimary.api import Fingerprint, LinkRun, Summary
-from primacy.multiprimary.lineage import LINEAGE_FILE
 from primacy.multiprimary.receiver import Receiver, check_peer_state, state_of
 from primacy.multiprimary.records import RecentConflict, SiteRecord
 from primacy.multiprimary.site import Site
 from primacy.runtime.files import replace_file
-from primacy.sqlwire.feed import BLOCKED_FILE
+from primacy.sqlwire.feed import BLOCKED_FILE, LINEAGE_FILE
 
 RECENT_CONFLICTS = 10
 PEER_TIMEOUTS_S = {"connect_timeout_s": 4.0, "timeout_s": 8.0}

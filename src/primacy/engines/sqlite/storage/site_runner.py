@@ -13,6 +13,7 @@ from primacy.engines.sqlite.storage.schema import SITE
 from primacy.engines.sqlite.storage.statements import Facts, Form, Plan
 from primacy.errors import Rejected
 from primacy.runtime.features import Level
+from primacy.sqlwire.feed import LINEAGE_FILE
 from primacy.sqlwire.keywords import first_word
 
 if TYPE_CHECKING:
@@ -20,9 +21,6 @@ if TYPE_CHECKING:
 
 SITE_CALL = "CALL primacy_site(?)"
 """Its parameter is an encoded `merge.messages.Request`, and its result an encoded `Reply`."""
-
-LINEAGE_FILE = "site-lineage"
-"""In the state directory. When its text changes, the site continues under a new origin."""
 
 _CALL_PLAN = Plan(form=Form.WRITE, columns=("reply",))
 _SCHEMA_FORMS = (Form.DEFINE, Form.CREATE_FROM_QUERY, Form.RUN_AGAIN, Form.LOAD_SCHEMA)

@@ -11,10 +11,10 @@ from tests.unit.engines.sqlite.storage.pair import OldClock
 from primacy.engines.sqlite.backup.restorer import SqliteRestorer
 from primacy.engines.sqlite.storage.connection import Logging, StorageSettings
 from primacy.engines.sqlite.storage.importing import import_file
-from primacy.engines.sqlite.storage.site_runner import LINEAGE_FILE
 from primacy.errors import Rejected
 from primacy.multiprimary import callbacks
 from primacy.multiprimary.site import MergeStopped, Site
+from primacy.sqlwire.feed import LINEAGE_FILE
 
 TABLE = ("CREATE TABLE t(id INTEGER PRIMARY KEY, v, w)", "INSERT INTO t VALUES(1, 0, 0)")
 ROWS = "SELECT * FROM t"
