@@ -1,0 +1,182 @@
+"""DDL, generated ids and the query commands, through a connection to real shards."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from itertools import count
+
+import pytest
+from tests import servers
+from typer.testing import CliRunner
+
+import primacy
+from primacy.cli.commands.shard import app
+from primacy.driver.exceptions import Error, NotSupportedError, OutcomeUnknown, Unavailable
+from primacy.local.shards import local_shards
+from primacy.sharding.query.ddl.change import SchemaChanger
+from primacy.sharding.sessions import open_session
+
+pytestmark = pytest.mark.integration
+ENGINES = [
+    "sqlite",
+    pytest.param("postgresql", marks=pytest.mark.servers),
+    pytest.param("mariadb", marks=[pytest.mark.servers, pytest.mark.soak]),
+    pytest.param("mysql", marks=[pytest.mark.servers, pytest.mark.soak]),
+]
+CLEAN = {"pending": None, "drift": []}
+
+
+@pytest.fixture(scope="module", params=ENGINES)
+def group(request):
+    engine, settings = request.param, {"cluster": {"lease_ttl_s": 30}}
+    if engine == "mysql":
+        settings["mysql"] = {"server": servers.program("mysql", "mysqld")}
+    serial = {"sqlite": "integer", "postgresql": "serial"}.get(engine, "int AUTO_INCREMENT")
+    with local_shards(2, engine=engine, nodes=1, settings=settings, partitions=False) as made:
+        for name in ("users", "planned"):
+            command(made, "table", name, "--key", "id", "--by", "hash")
+        with connect(made) as db:
+            db.execute(f"CREATE TABLE users (id {serial} PRIMARY KEY, n int, email varchar(40))")
+            db.executemany("INSERT INTO users (n) VALUES (?)", [(n,) for n in range(20)])
+        yield made
+
+
+@pytest.fixture
+def db(group):
+    with connect(group) as connection:
+        yield connection
+
+
+def connect(group, timeout_s=90):
+    return closing(primacy.connect(group.url, autocommit=True, timeout_s=timeout_s))
+
+
+def command(group, *arguments):
+    result = CliRunner().invoke(
+        app, [*arguments, "--url", group.url, "--json"], catch_exceptions=False
+    )
+    return json.loads(result.stdout)
+
+
+def on_second_shard(group, sql):
+    with open_session(group.members["s2"].url) as session:
+        return session.query(sql)
+
+
+def test_other_connections_see_a_new_column(group, db):
+    query = "SELECT * FROM users ORDER BY -id LIMIT 1"
+    before = db.execute(query).fetchone()
+    with connect(group) as other:
+        other.execute("ALTER TABLE users ADD COLUMN age int DEFAULT 7")
+    assert db.execute(query).fetchone() == (*before, 7)
+    assert command(group, "schema") == CLEAN
+
+
+def test_unenforceable_changes_are_refused_and_leave_nothing(group, db):
+    statements = {
+        "CREATE UNIQUE INDEX by_email ON users (email)": "cannot be enforced",
+        "CREATE TABLE planned (id int PRIMARY KEY, n int UNIQUE)": "cannot be enforced",
+        "CREATE TABLE planned (id int, n int, FOREIGN KEY (n) REFERENCES users (id))": "foreign",
+        "CREATE TABLE planned (other int)": "no column",
+        "ALTER TABLE users RENAME TO people": "renamed",
+        "ALTER TABLE users RENAME COLUMN id TO k": "shard key",
+        "CREATE TABLE copied AS SELECT * FROM users": "different rows",
+    }
+    if db.engine != "sqlite":
+        statements["ALTER TABLE users ADD CONSTRAINT u UNIQUE (email)"] = "cannot be enforced"
+        statements["ALTER TABLE users ADD code char(3) UNIQUE"] = "cannot be enforced"
+    for sql, reason in statements.items():
+        with pytest.raises(NotSupportedError, match=reason):
+            db.execute(sql)
+    assert command(group, "schema") == CLEAN
+    db.execute("CREATE UNIQUE INDEX by_email ON users (email, id)")
+
+
+def test_change_that_one_shard_rejects(group, db):
+    on_second_shard(group, "CREATE TABLE clash (a int)")
+    assert command(group, "schema")["drift"] == ["table clash is missing on s1"]
+    with pytest.raises(Error, match="already exists") as raised:
+        db.execute("CREATE TABLE clash (b int)")
+    is_undone = db.engine in ("sqlite", "postgresql")
+    assert isinstance(raised.value, OutcomeUnknown) != is_undone
+    on_second_shard(group, "DROP TABLE clash")
+    assert (command(group, "schema") == CLEAN) == is_undone
+    db.execute("CREATE TABLE clash (b int)")
+    assert command(group, "schema") == CLEAN
+
+
+@pytest.mark.parametrize("how", ["repeat", "resume", "other"])
+def test_interrupted_change_is_finished(group, db, monkeypatch, how):
+    sql = f"ALTER TABLE users ADD COLUMN by_{how} int"
+
+    def die_after_one_shard(*_):
+        on_second_shard(group, sql)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, connect(group) as dying:
+        for method in ("_in_transactions", "_one_then_all"):
+            patch.setattr(SchemaChanger, method, die_after_one_shard)
+        with pytest.raises(KeyboardInterrupt):
+            dying.execute(sql)
+    assert command(group, "schema") == {
+        "pending": sql,
+        "drift": ["table users differs between s1 and s2"],
+    }
+    if how == "resume":
+        command(group, "schema", "--resume")
+    else:
+        db.execute(sql if how == "repeat" else "CREATE INDEX by_n ON users (n)")
+    assert command(group, "schema") == CLEAN
+    assert db.execute(f"SELECT count(by_{how}) FROM users").fetchall() == [(0,)]
+
+
+def test_concurrent_clients_migrate_and_get_distinct_ids(group, db):
+    def work(_):
+        with connect(group) as own:
+            own.execute("CREATE TABLE IF NOT EXISTS settings (id int PRIMARY KEY)")
+            own.execute("INSERT INTO users (n) VALUES (-1), (-1)")
+            return [own.next_id() for _ in range(50)]
+
+    with ThreadPoolExecutor(3) as pool:
+        assert len({each for ids in pool.map(work, range(3)) for each in ids}) == 150
+    assert db.execute("DELETE FROM users WHERE n = -1").rowcount == 6
+
+
+def test_failed_insert_changes_no_shard(db):
+    for duplicate in range(1, 5):
+        with pytest.raises(db.IntegrityError):
+            db.execute(
+                "INSERT INTO users (id) VALUES (901), (902), (903), (904), (?)", (duplicate,)
+            )
+    assert db.execute("SELECT count(*) FROM users").fetchall() == [(20,)]
+
+
+def test_insert_select_reads_more_than_one_batch_of_its_own_table(db):
+    db.begin()
+    db.execute("INSERT INTO users (n) SELECT a.n FROM users a, users b, users c WHERE c.n < 7")
+    assert (
+        db.execute("INSERT INTO users (n, email, id) SELECT n, email, -id FROM users").rowcount
+        == 2820
+    )
+    assert db.execute("INSERT INTO users (n, email) SELECT n, email FROM users").rowcount == 5640
+    db.rollback()
+
+
+def test_explain(group):
+    point = command(group, "explain", "SELECT * FROM users WHERE id = ?", "3")
+    assert (len(point["shards"]), point["steps"][0]["action"]) == (1, "pass through")
+    assert command(group, "explain", "SELECT avg(n) FROM users")["shards"] == ["s1", "s2"]
+    assert command(group, "explain", "DROP TABLE users")["shards"] == ["s1", "s2"]
+
+
+def test_shard_that_is_down_gives_an_error(group, db):
+    """Last in this file, because the shard stays down."""
+    key = next(
+        n for n in count(1) if db.explain(f"SELECT 1 FROM users WHERE id = {n}")[0].shards == ["s1"]
+    )
+    group.members["s2"].kill()
+    with connect(group, timeout_s=0.5) as hurried:
+        for sql in ("SELECT * FROM users", "SELECT count(*) FROM users a JOIN users b USING (n)"):
+            with pytest.raises(Unavailable):
+                hurried.execute(sql)
+    assert db.execute("SELECT id FROM users WHERE id = ?", (key,)).fetchall() == [(key,)]
