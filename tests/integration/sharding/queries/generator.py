@@ -145,7 +145,10 @@ class Generator:
         elif self.maybe(0.25):
             items.append(self.window(scope))
         named = [f"{each} AS c{n}" for n, each in enumerate(items)]
-        sql = f"SELECT {self.pick('', '', '', 'DISTINCT ')}{', '.join(named)} {rows}"
+        distinct = self.pick("", "", "", "DISTINCT ")
+        if self.engine == "mariadb" and "GROUP BY" in rows:
+            distinct = ""  # The unsharded server itself returns wrong aggregates for these.
+        sql = f"SELECT {distinct}{', '.join(named)} {rows}"
         return (sql + self.order(items), True) if self.maybe(0.6) else (sql, False)
 
     def order(self, items):

@@ -35,6 +35,11 @@ SELECT n, rank() OVER (ORDER BY sum(id)), sum(count(*)) OVER () FROM orders GROU
 SELECT id, lag(n) OVER w, row_number() OVER w FROM orders WINDOW w AS (ORDER BY id);
 SELECT * FROM (SELECT id, row_number() OVER (PARTITION BY customer ORDER BY id) r FROM orders) x
   WHERE r = 1;
+SELECT id FROM orders WHERE id NOT IN
+  (SELECT n FROM (SELECT n FROM events ORDER BY id LIMIT 9) e WHERE n > 4);
+SELECT id FROM orders o WHERE n NOT IN (SELECT id FROM events e WHERE e.day = o.day);
+SELECT id FROM orders WHERE id NOT IN
+  (SELECT n FROM (SELECT * FROM (SELECT n FROM events ORDER BY id LIMIT 9) a WHERE n > 4) b);
 SELECT avg(c) FROM (SELECT count(*) c FROM orders GROUP BY customer) x;
 SELECT count(*) FROM (SELECT DISTINCT name FROM orders) x;
 SELECT * FROM spending ORDER BY total, id;

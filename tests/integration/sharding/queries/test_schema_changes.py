@@ -60,7 +60,7 @@ def command(group, *arguments):
 
 def on_second_shard(group, sql):
     with open_session(group.members["s2"].url) as session:
-        return session.query(sql)
+        session.execute(sql)
 
 
 def test_other_connections_see_a_new_column(group, db):

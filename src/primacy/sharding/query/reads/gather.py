@@ -12,7 +12,7 @@ from primacy.sharding.query.api import Description, Result
 from primacy.sharding.query.context import Run, Step
 from primacy.sharding.query.intermediate import TRANSPORTS
 from primacy.sharding.query.reads.aggregates import AggregateSplit
-from primacy.sharding.query.reads.inputs import CannotSplit, Input
+from primacy.sharding.query.reads.inputs import NO_LIMIT, CannotSplit, Input
 from primacy.sharding.query.reads.projection import ProjectionSplit
 from primacy.sharding.query.reads.rows import RowSplit
 from primacy.sharding.query.reads.select import SelectParts
@@ -29,6 +29,23 @@ class Rewriter:
         self.inputs: list[Input] = []
 
     def rewrite(self, node: Node, editor: Editor) -> None:
+        names = self._names
+        is_distinct_grouping = node.args.get("distinct") and node.args.get("group")
+        if (
+            names.engine == "mariadb"
+            and is_distinct_grouping
+            and names.aggregates(*node.expressions)
+        ):
+            raise refused(
+                "MariaDB can miscalculate SELECT DISTINCT with GROUP BY over gathered rows",
+                "Apply DISTINCT in an outer query.",
+            )
+        self._replace_tables(node, editor)
+        if names.engine == "mysql" and _is_member_list(node):
+            # MySQL can lose the WHERE clause when NOT IN looks up a value in a derived table.
+            editor.replace(node, f"SELECT * FROM ({editor.of(node)} LIMIT {NO_LIMIT}) _members")
+
+    def _replace_tables(self, node: Node, editor: Editor) -> None:
         if isinstance(node, exp.Select) and (split := self._split(node)):
             self.inputs.append(split[0])
             editor.replace(node, split[1])
@@ -110,6 +127,15 @@ class Rewriter:
             if is_own and not subqueries(condition) and not names.is_volatile(condition):
                 found.append(condition)
         return found
+
+
+def _is_member_list(select: Node) -> bool:
+    if not isinstance(select, exp.Select) or select.args.get("limit"):
+        return False
+    operand: Node = select
+    while isinstance(operand.parent, exp.Subquery | exp.SetOperation):
+        operand = operand.parent
+    return operand.arg_key == "query" or isinstance(operand.parent, exp.Any | exp.All)
 
 
 def explain_inputs(
