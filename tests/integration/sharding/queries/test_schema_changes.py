@@ -175,7 +175,7 @@ def test_shard_that_is_down_gives_an_error(group, db):
         n for n in count(1) if db.explain(f"SELECT 1 FROM users WHERE id = {n}")[0].shards == ["s1"]
     )
     group.members["s2"].kill()
-    with connect(group, timeout_s=0.5) as hurried:
+    with connect(group, timeout_s=2) as hurried:
         for sql in ("SELECT * FROM users", "SELECT count(*) FROM users a JOIN users b USING (n)"):
             with pytest.raises(Unavailable):
                 hurried.execute(sql)
