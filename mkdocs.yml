@@ -23,6 +23,7 @@ nav:
       - guides/libsql.md
       - guides/local-reads.md
       - guides/read-scaling.md
+      - guides/sharded-queries.md
       - guides/testing.md
   - Coordination:
       - guides/locks.md

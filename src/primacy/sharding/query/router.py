@@ -17,6 +17,7 @@ from primacy.sharding.query.planner import plan_statement
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.parameters import Template, Values, displayed, marker, template_of
 from primacy.sharding.query.writes.insert import InsertPlan
+from primacy.sqlwire.keywords import first_word
 
 MEMORY_BYTES = 64 << 20
 STATEMENT_CHARS_MAX = 16_000_000
@@ -111,10 +112,11 @@ class Router:
     ) -> list[Step]:
         statement = self.plan(sql, parameters, shard_map, shards)
         run = Run(statement.context, shards, statement.template.values(parameters))
-        return [
-            replace(each, sql=displayed(each.sql).strip())
-            for each in run.explain(statement.template.text)
-        ]
+        text = statement.template.text
+        shard = statement.context.plan(text).single_shard(run.values)
+        if shard and not statement.writes and first_word(text) in ("SELECT", "WITH"):
+            shards.read([run.request(shard, f"EXPLAIN {text}")])  # Reports a mistake in it.
+        return [replace(each, sql=displayed(each.sql).strip()) for each in run.explain(text)]
 
     def next_id(self, shards: Shards) -> int:
         """An integer that no other call returns, on any connection to this database."""

@@ -117,6 +117,7 @@ y: INSERT INTO customers (id, n) VALUES (1, 8), (2, 8), (3, 8) AS new
   ON DUPLICATE KEY UPDATE n = new.n;
 say: REPLACE INTO customers (id, n) VALUES (3, 1), (4, 1), (130, 1);
 p: INSERT INTO customers (id) VALUES (140.6);
+p: INSERT INTO customers SELECT generate_series(150, 153), 4;
 UPDATE orders SET n = n + 1;
 UPDATE orders SET tag = 'x' WHERE customer IN (3, 4, 5, 6) OR n = 2;
 UPDATE customers SET n = (SELECT count(*) FROM orders WHERE orders.customer = customers.id);

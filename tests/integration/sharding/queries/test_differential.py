@@ -1,14 +1,21 @@
 """A sharded database answers as an unsharded one does, on each engine."""
 
 import re
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from random import Random
 
 import pytest
 from tests.integration.sharding.queries import dataset
 from tests.integration.sharding.queries.generator import Generator
 from tests.integration.sharding.queries.statements import QUERIES, WRITES, for_engine
 
-from primacy.driver.exceptions import DataError, IntegrityError, NotSupportedError, ProgrammingError
+from primacy.driver.exceptions import (
+    DataError,
+    Error,
+    IntegrityError,
+    NotSupportedError,
+    ProgrammingError,
+)
 from primacy.sharding.query.router import Router
 
 pytestmark = pytest.mark.integration
@@ -41,6 +48,19 @@ def test_generated_queries(either, count):
     first = count * (2 if either.map.hidden else 1)
     queries = (Generator(seed, either.engine).query() for seed in range(first, first + count))
     assert_none(either.difference(sql, is_ordered=is_ordered) for sql, is_ordered in queries)
+
+
+def test_damaged_statements_raise_only_database_errors(pair):
+    random, planned = Random(0), 0
+    for sql in [*for_engine(QUERIES + WRITES, pair.engine)] * 3:
+        parts = re.findall(r"\w+|\S", sql)
+        start = random.randrange(len(parts))
+        parts[start : start + random.choice([0, 1, 2, 99])] = random.choices(
+            parts, k=random.randrange(2)
+        )
+        with suppress(Error):
+            planned += bool(pair.explain(" ".join(parts)))
+    assert planned > 20
 
 
 def test_writes(either):

@@ -163,6 +163,8 @@ def test_insert_select_reads_more_than_one_batch_of_its_own_table(db):
 
 
 def test_explain(group):
+    with pytest.raises(Error, match="missing"):
+        command(group, "explain", "SELECT * FROM missing")
     point = command(group, "explain", "SELECT * FROM users WHERE id = ?", "3")
     assert (len(point["shards"]), point["steps"][0]["action"]) == (1, "pass through")
     assert command(group, "explain", "SELECT avg(n) FROM users")["shards"] == ["s1", "s2"]

@@ -98,6 +98,8 @@ def parse(text: str, engine: str) -> Node:
         raise Unparsable("a string or name is not terminated") from None
     if not isinstance(tree, exp.Query | exp.Values | exp.DML):
         raise Unparsable("its form is unknown")
+    if isinstance(tree, exp.DML) and not tree.this:
+        raise Unparsable("it names no table to change")
     keywords = [token.start for token in found if token.token_type == TokenType.SELECT]
     for select in tree.find_all(exp.Select):
         _locate(select, keywords)

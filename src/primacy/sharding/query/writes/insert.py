@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
+from dataclasses import replace
 
 from primacy.driver.exceptions import DataError, IntegrityError, StatementRefused
 from primacy.sharding.map.keys import InvalidKey
@@ -198,6 +199,14 @@ class InsertPlan(Plan):
         )
 
     def execute(self, run: Run) -> Result:
+        insert = self._insert
+        if insert.query and insert.columns is None and self._context.engine == "postgresql":
+            # The query may fill only the leading columns.
+            empty = run.on_coordinator(f"SELECT * FROM ({insert.query}) _q LIMIT 0")
+            names = [each.name for each in self._columns[: len(empty.description or ())]]
+            return InsertPlan(
+                self._context, replace(insert, columns=names), self._relation
+            ).execute(run)
         if self._insert.query:
             with run.shards.atomic():
                 rows = fetch_values(run, self._insert.query, self._width, is_kept=False)
