@@ -23,7 +23,7 @@ class MemorySession:
     """The part of a shard session that these tests use, on SQLite in memory."""
 
     def __init__(self):
-        self.database = apsw.Connection(":memory:")
+        self.database = apsw.Connection(":memory:", statementcachesize=0)
         register_functions(self.database)
 
     def execute(self, sql, parameters=None, **_):

@@ -10,6 +10,7 @@ from tests.integration.sharding.queries.generator import Generator
 from tests.integration.sharding.queries.statements import QUERIES, WRITES, for_engine
 
 from primacy.driver.exceptions import (
+    Conflict,
     DataError,
     Error,
     IntegrityError,
@@ -71,6 +72,17 @@ def test_writes(either):
     for table in ("customers", "events"):
         for row in either.whole.query(f"SELECT id FROM {table}"):
             assert either.query(f"SELECT id FROM {table} WHERE id = ?", row) == [row]
+
+
+def test_column_that_only_one_shard_has_does_not_distort_results(pair):
+    expected = pair.query(sql := "SELECT * FROM events ORDER BY -id")
+    pair.sessions["s2"].execute("ALTER TABLE events ADD COLUMN extra int")
+    try:
+        assert pair.query(sql) == expected
+        with pytest.raises(Conflict, match="different columns"):
+            pair.query("SELECT * FROM events")
+    finally:
+        pair.sessions["s2"].execute("ALTER TABLE events DROP COLUMN extra")
 
 
 def copies(pair, table):

@@ -7,6 +7,7 @@ from itertools import chain, groupby, islice
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from primacy.driver.exceptions import Conflict
 from primacy.sharding.query.api import Description, Result, Row
 from primacy.sharding.query.context import Run, Step, close_all
 from primacy.sharding.query.intermediate.base import ColumnType
@@ -96,6 +97,12 @@ class Merge:
                 results = run.shards.write(requests)
         else:
             results = run.shards.read(requests, stream=not is_small)
+        if len({len(each.description or ()) for each in results}) > 1:
+            close_all(results)
+            raise Conflict(
+                "the shards returned different columns",
+                hint="Try again, and check for drift with `primacy shard schema`.",
+            )
         description = self.description or (results[0].description or ())[: self.width]
         rows = self._rows(results, start, stop)
         return Result(description, list(rows) if is_small else rows)

@@ -20,9 +20,22 @@ class RowSplit:
         self._is_distinct = select.placement.has_duplicates_across_shards(select.node)
         self._hidden: list[str] = []
         self._terms = [self._sort_term(each) for each in select.order]
-        items = ", ".join([*map(self._editor.of, select.node.expressions), *self._hidden])
+        items = ", ".join([*self._items(), *self._hidden])
         rest = select.clauses(self._editor, "from_", "joins", "where", "group", "having", "windows")
         self._body = f"{select.head(self._editor)} {items}{rest}"
+
+    def _items(self) -> list[str]:
+        """Stars are written out, so that a column being added does not shift the positions."""
+        names, node = self._select.names, self._select.node
+        if (outputs := names.outputs(node)) is None:
+            return [self._editor.of(each) for each in node.expressions]
+        items = []
+        for each in outputs:
+            if each.node:
+                items.append(self._editor.of(each.node))
+            elif each.reference:
+                items.append(names.sql_of(each.reference))
+        return items
 
     def _sort_term(self, ordered: exp.Ordered) -> SortTerm:
         select = self._select
