@@ -87,6 +87,8 @@ class Generator:
     def subquery_condition(self, scope, depth):
         table, inner = self.source(depth)
         link, negation = f"{self.key([inner])} = {self.key(scope)}", self.pick("", "NOT ")
+        if self.engine == "mysql" and "GROUP BY" in table:
+            negation = ""  # The unsharded server itself can lose the WHERE clause under NOT IN.
         rows = f"FROM {table} WHERE {self.condition([inner], depth)}"
         return self.pick(
             f"{negation}EXISTS (SELECT 1 {rows} AND {link})",
