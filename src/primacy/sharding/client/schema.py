@@ -5,7 +5,6 @@ from contextlib import closing
 from primacy.sharding.client.executor import Executor
 from primacy.sharding.client.maps import subscribe
 from primacy.sharding.client.options import options_of
-
 from primacy.sharding.query.catalog import load_catalog
 from primacy.sharding.query.ddl.change import schema_lock
 from primacy.sharding.query.ddl.journal import read_pending
