@@ -25,6 +25,8 @@ from primacy.sqlwire.protocol import INTEGER_MAX
 WAIT_S = 1.0
 GATHER_S = 0.05
 """A link that has caught up pauses this long, so that it applies many changes in one commit."""
+BUSY_GATHER_S, BUSY_MESSAGES = 0.2, 20
+"""The pause after a batch of at least this many messages. Each request slows the peer's writer."""
 SAVE_EVERY_S = 60.0
 """How often the position in the peer's log is stored when there is nothing to apply."""
 SPOOL_BYTES = 4 << 20
@@ -127,7 +129,7 @@ class Receiver:
         run.is_caught_up = batch.is_newest
         run.complete_until_s = self._clock.wall_s() if batch.is_newest else batch.time_us / 1e6
         if batch.is_newest:
-            run.stop.wait(GATHER_S)
+            run.stop.wait(BUSY_GATHER_S if len(batch.messages) >= BUSY_MESSAGES else GATHER_S)
 
     def _fetch(self, spool: IO[bytes]) -> Batch:
         request = Request(
