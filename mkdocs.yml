@@ -17,13 +17,11 @@ nav:
   - Applications:
       - guides/driver.md
       - guides/existing-data.md
-      - guides/backups.md
       - guides/changes.md
       - guides/frameworks.md
       - guides/libsql.md
       - guides/local-reads.md
       - guides/read-scaling.md
-      - guides/sharded-queries.md
       - guides/testing.md
   - Coordination:
       - guides/locks.md
@@ -38,16 +36,7 @@ nav:
       - guides/containers.md
       - guides/adopting.md
       - guides/haproxy.md
-      - guides/multi-primary.md
-      - guides/sharding.md
-      - guides/sharded-transactions.md
-      - guides/rebalancing.md
-      - guides/conflicts.md
-      - guides/mariadb-sites.md
       - guides/cascading.md
-      - guides/purpose-replicas.md
-      - guides/regions.md
-      - guides/objectives.md
   - Engines:
       - engines/sqlite.md
       - engines/postgresql.md
@@ -58,10 +47,24 @@ nav:
       - guides/membership.md
       - guides/upgrading.md
       - guides/dashboard.md
-      - guides/doctor.md
       - guides/diverged.md
       - guides/unexpected-acknowledgers.md
       - runbooks/README.md
+  - Backups and disaster recovery:
+      - guides/backups.md
+      - guides/purpose-replicas.md
+      - guides/regions.md
+      - guides/objectives.md
+      - guides/doctor.md
+  - Multi-primary:
+      - guides/multi-primary.md
+      - guides/conflicts.md
+      - guides/mariadb-sites.md
+  - Sharding:
+      - guides/sharding.md
+      - guides/sharded-queries.md
+      - guides/sharded-transactions.md
+      - guides/rebalancing.md
   - Reference:
       - reference/commands.md
       - reference/configuration.md
