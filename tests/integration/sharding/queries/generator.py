@@ -87,12 +87,12 @@ class Generator:
     def subquery_condition(self, scope, depth):
         table, inner = self.source(depth)
         link, negation = f"{self.key([inner])} = {self.key(scope)}", self.pick("", "NOT ")
-        if self.engine == "mysql" and "GROUP BY" in table:
-            negation = ""  # The unsharded server itself can lose the WHERE clause under NOT IN.
+        # An unsharded MySQL can itself lose the WHERE clause if IN uses an index on this table.
+        unindexed = " + 0" if self.engine == "mysql" and "GROUP BY" in table else ""
         rows = f"FROM {table} WHERE {self.condition([inner], depth)}"
         return self.pick(
             f"{negation}EXISTS (SELECT 1 {rows} AND {link})",
-            f"{self.key(scope)} {negation}IN (SELECT {self.key([inner])} {rows})",
+            f"{self.key(scope)} {negation}IN (SELECT {self.key([inner])}{unindexed} {rows})",
             f"{self.number(scope)} > (SELECT avg({inner[0]}.n) {rows})",
             f"(SELECT count(*) {rows} AND {link}) < 2",
         )
