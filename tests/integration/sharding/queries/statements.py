@@ -42,6 +42,20 @@ SELECT id FROM orders WHERE id NOT IN
   (SELECT n FROM (SELECT * FROM (SELECT n FROM events ORDER BY id LIMIT 9) a WHERE n > 4) b);
 SELECT avg(c) FROM (SELECT count(*) c FROM orders GROUP BY customer) x;
 SELECT count(*) FROM (SELECT DISTINCT name FROM orders) x;
+SELECT count(DISTINCT customer), count(DISTINCT n) FROM orders;
+SELECT tag, sum(DISTINCT n), count(DISTINCT customer) FROM orders GROUP BY tag;
+SELECT id FROM customers WHERE id IN (SELECT n FROM orders UNION SELECT n FROM events);
+sp: SELECT lock, xor FROM (SELECT n AS lock, 'lock' AS xor FROM orders) o GROUP BY lock, xor;
+s: SELECT offset, count(*) FROM (SELECT n AS offset FROM orders) GROUP BY offset;
+s: SELECT id, (SELECT count(*) FROM events WHERE events.n = orders.n) c FROM orders WHERE c > 1;
+s: SELECT n AS x FROM orders WHERE EXISTS (SELECT 1 FROM events WHERE n = x + 3);
+s: SELECT n AS x FROM orders ORDER BY (SELECT count(*) FROM regions WHERE n = x), id;
+s: SELECT (SELECT sum(value * n) FROM json_each('[1,2]')), count(*) OVER () FROM orders;
+p: SELECT (SELECT sum(g) FROM generate_series(1, n) g), count(*) OVER () FROM orders;
+s: SELECT json_object('n', json_array(n), 'count', count(*)) FROM orders GROUP BY json_array(n);
+s: SELECT json_array((SELECT json_array(n) FROM orders WHERE id = 2));
+s: SELECT o.id FROM orders o UNION SELECT e.n FROM events e ORDER BY o.id;
+s: SELECT n, count(*) FROM orders GROUP BY n UNION SELECT id, 1 FROM events ORDER BY count(*), n;
 SELECT * FROM spending ORDER BY total, id;
 SELECT total FROM spending WHERE id = 5;
 WITH a AS (SELECT n, sum(id) s FROM orders GROUP BY n), b AS (SELECT max(s) m FROM a)

@@ -219,6 +219,7 @@ def test_copies_of_a_reference_table_get_the_same_random_values_and_times(pair):
     [
         ("DELETE FROM orders LIMIT 1", NotSupportedError, "each shard separately"),
         ("SELECT rowid FROM orders", NotSupportedError, "within one shard"),
+        ("UPDATE tickets SET rowid = 3 WHERE id = 1", NotSupportedError, "cannot be assigned"),
         ("SELECT last_insert_id()", NotSupportedError, "only about one shard"),
         ("SELECT 1 FROM orders WHERE >", NotSupportedError, "cannot be routed"),
         (f"SELECT {'(' * 900}1{')' * 900} FROM orders", NotSupportedError, "cannot be routed"),

@@ -326,8 +326,37 @@ class Names:
                 owner = source.cte.find_ancestor(exp.Query, *SCOPES)
                 if owner is query or not is_within(owner, query):
                     return False
-        references = filter(None, map(self.resolve, query.find_all(exp.Column)))
+        columns = list(query.find_all(exp.Column))
+        outer = [each for each in self.scopes if is_within(query.parent, each.node)]
+        for column in filter(self.is_uncertain, columns):
+            if any(self._may_define(each, column, query) for each in outer):
+                return False
+        references = filter(None, map(self.resolve, columns))
         return all(is_within(source.node, query) for source, _ in references)
+
+    def is_uncertain(self, column: exp.Column) -> bool:
+        """Whether a bare name is unresolved, or only assumed to come from a table function."""
+        if column.table or self.alias_target(column):
+            return False
+        reference = self.resolve(column)
+        return reference is None or reference[0].columns is None
+
+    def may_be_alias_of(self, select: Node, column: exp.Column) -> bool:
+        """Whether a name in a subquery may denote an item of the enclosing select list."""
+        return (
+            column.parent_select is not select
+            and any(self.same(each.alias, column.name) for each in select.expressions)
+            and self.is_uncertain(column)
+        )
+
+    def _may_define(self, scope: Scope, column: exp.Column, inner: Node) -> bool:
+        """Whether a name in `inner` may be a column, whole row or alias of an enclosing query."""
+        name = self.name(column)
+        return self.may_be_alias_of(scope.node, column) or any(
+            each.columns is None or self.column_in(each, name) or self.same(each.alias, name)
+            for each in scope.sources
+            if not is_within(inner, each.node)
+        )
 
 
 def is_star(item: Node) -> bool:

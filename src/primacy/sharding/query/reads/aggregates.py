@@ -63,7 +63,19 @@ class AggregateSplit(ProjectionSplit):
             super().column(reference)
         self._groups = dict(self.positions)
         self._probed: dict[int, str] = {}
+        self._counts_keys = all(self._is_key_count(c) for c in calls if c.find(exp.Distinct))
         self._calls = {id(each): self._split(each) for each in calls}
+
+    def _is_key_count(self, call: Node) -> bool:
+        """Whether the call counts distinct shard keys, so that the shards' counts can be added.
+
+        Any other DISTINCT aggregate rules that out. The shards then also group by its argument,
+        and one key can be in several of those groups.
+        """
+        arguments = next(call.find_all(exp.Distinct)).expressions
+        return function_name(call) == "count" and self.select.placement.includes_key(
+            self.select.node, arguments
+        )
 
     def _split(self, node: Node) -> _Call:
         select, function = self.select, function_name(node)
@@ -84,9 +96,7 @@ class AggregateSplit(ProjectionSplit):
         condition = (
             "" if call is node else f" FILTER (WHERE {select.standalone(node.expression.this)})"
         )
-        if prefix and not (
-            function == "count" and select.placement.includes_key(select.node, arguments)
-        ):
+        if prefix and not self._counts_keys:
             if condition:
                 raise CannotSplit
             return _Call(

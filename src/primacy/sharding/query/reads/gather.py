@@ -18,7 +18,16 @@ from primacy.sharding.query.reads.rows import RowSplit
 from primacy.sharding.query.reads.select import SelectParts
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import words
-from primacy.sharding.query.sql.syntax import Editor, Node, clauses, has_span, subqueries
+from primacy.sharding.query.sql.syntax import (
+    Editor,
+    Node,
+    clauses,
+    function_name,
+    has_span,
+    is_within,
+    own_nodes,
+    subqueries,
+)
 
 
 class Rewriter:
@@ -66,12 +75,31 @@ class Rewriter:
             return None
         if not self._placement.has_partitioned_rows(select.scope):
             return None
-        with suppress(CannotSplit):
-            return RowSplit(select).gather()
-        for split in (AggregateSplit, ProjectionSplit):
+        is_sqlite = select.engine == "sqlite"
+        if is_sqlite and self._is_matched_by_order(node):
+            return None
+        if not (is_sqlite and _nests_json(node)):
             with suppress(CannotSplit):
-                return split(select).gather(self.rewrite)
+                return RowSplit(select).gather()
+            with suppress(CannotSplit):
+                return AggregateSplit(select).gather(self.rewrite)
+        with suppress(CannotSplit):
+            return ProjectionSplit(select).gather(self.rewrite)
         return None
+
+    def _is_matched_by_order(self, arm: Node) -> bool:
+        """Whether the ORDER BY of a UNION repeats an expression, which must then stay as it is."""
+        compound = arm
+        while isinstance(compound.parent, exp.SetOperation):
+            compound = compound.parent
+        if compound is arm or not (order := compound.args.get("order")):
+            return False
+        outputs = [each.name for each in self._names.outputs(compound) or ()]
+        return not all(
+            term.is_int
+            or (isinstance(term, exp.Column) and not term.table and term.name in outputs)
+            for term in (each.this for each in order.expressions)
+        )
 
     def _repair(self, select: SelectParts, editor: Editor) -> None:
         """Keep the column names and the grouping of a SELECT whose tables have been replaced."""
@@ -129,6 +157,20 @@ class Rewriter:
         return found
 
 
+def _nests_json(select: Node) -> bool:
+    """Whether one JSON function uses the result of another.
+
+    SQLite marks such a result as JSON. Once gathered, it would be quoted like any other text.
+    """
+
+    def is_json(node: Node) -> bool:
+        return isinstance(node, exp.JSONExtract) or function_name(node).startswith("json")
+
+    calls = list(filter(is_json, select.root().walk()))
+    results = filter(is_json, own_nodes(*select.expressions))
+    return any(is_within(each.parent, call) for each in results for call in calls)
+
+
 def _is_member_list(select: Node) -> bool:
     if not isinstance(select, exp.Select) or select.args.get("limit"):
         return False
@@ -161,7 +203,8 @@ class SubqueriesFirst:
         names, editor = placement.names, Editor(placement.names.text)
         self._inputs: list[Input] = []
         for query in subqueries(*clauses(names.tree, "where")):
-            if placement.is_grouped(query) and not names.is_volatile(query):
+            is_select = isinstance(query, exp.Select)
+            if is_select and placement.is_grouped(query) and not names.is_volatile(query):
                 rewriter, trial = (
                     Rewriter(run, placement, present=("reference",)),
                     Editor(names.text),

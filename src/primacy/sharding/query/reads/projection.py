@@ -47,6 +47,8 @@ class ProjectionSplit:
         ):
             if (reference := names.resolve(node)) is None or not has_span(node):
                 raise CannotSplit
+            if names.is_uncertain(node):
+                raise CannotSplit
             if reference[0] in self.select.scope.sources:
                 if is_star(node) or not names.column_in(*reference):
                     raise CannotSplit

@@ -18,6 +18,7 @@ from primacy.sharding.query.sql.syntax import (
     has_span,
     is_within,
     span,
+    subqueries,
     unwrapped,
 )
 
@@ -55,8 +56,13 @@ class SelectParts:
         """The text of expressions, with aliases of the select list written out."""
         editor = Editor(self.names.text)
         for column in (each for node in nodes for each in node.find_all(exp.Column)):
+            if self.names.may_be_alias_of(self.node, column):
+                raise CannotSplit
             if (target := self.names.alias_target(column)) and target.parent is self.node:
-                if self.names.is_volatile(target):
+                is_local = all(
+                    self.placement.is_local(each, self.scope.sources) for each in subqueries(target)
+                )
+                if not is_local or self.names.is_volatile(target):
                     raise CannotSplit
                 editor.replace(column, f"({self.names.text_of(unwrapped(target))})")
         return editor.of(*nodes)

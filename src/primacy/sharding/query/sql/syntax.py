@@ -7,10 +7,12 @@ sqlglot's generator changes some casts, literals and functions even within one d
 from collections.abc import Callable, Iterator
 from functools import cache
 from inspect import isfunction
+from itertools import pairwise
 from typing import Any
 
 from sqlglot import Dialect, TokenType, exp
 from sqlglot.errors import ParseError, SqlglotError
+from sqlglot.tokenizer_core import Token
 
 from primacy.sharding.query.refusal import refused
 
@@ -37,6 +39,13 @@ _CLAUSES = (
     "offset",
 )
 _ORDINARY_CALLS = ("CEIL", "FLOOR", "DECODE", "INITCAP", "DATE_PART", "JSON_AGG", "IF", "IIF")
+# Words that sqlglot reserves, but that are ordinary names in the engine's queries.
+_ORDINARY_NAMES = {
+    "sqlite": "CUBE FETCH GRANT ILIKE LATERAL LOCK REVOKE QUALIFY RLIKE ROLLUP TABLESAMPLE XOR",
+    "postgresql": "GLOB LOCK QUALIFY REGEXP REVOKE RLIKE ROLLBACK XOR",
+}
+_NAMES_IN_LISTS = ("OFFSET", "WINDOW")
+_LIST_MARKS = (TokenType.GROUP_BY, TokenType.COMMA)
 
 
 class Unparsable(Exception):
@@ -90,6 +99,7 @@ def parse(text: str, engine: str) -> Node:
     dialect, parser = _parser(engine)
     try:
         found = dialect.tokenize(text)
+        _mark_names(text, found, engine)
         tree: Node = parser(dialect=dialect).parse(found, text)[0]
     except ParseError as error:
         near = error.errors[0].get("highlight") if error.errors else ""
@@ -104,6 +114,14 @@ def parse(text: str, engine: str) -> Node:
     for select in tree.find_all(exp.Select):
         _locate(select, keywords)
     return tree
+
+
+def _mark_names(text: str, found: list[Token], engine: str) -> None:
+    names = _ORDINARY_NAMES.get(engine, "").split()
+    for before, token in pairwise(found):
+        word = text[token.start : token.end + 1].upper()
+        if word in names or (word in _NAMES_IN_LISTS and before.token_type in _LIST_MARKS):
+            token.token_type = TokenType.VAR
 
 
 def _locate(select: exp.Select, keywords: list[int]) -> None:

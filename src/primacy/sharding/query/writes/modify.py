@@ -49,9 +49,16 @@ class ModifyPlan(Plan):
         self._assigned = {
             name.lower(): value for name, value in assignments(set_list, names.engine)
         }
+        self._check_rowid()
         self._new_key = self._assigned.get(table.key.lower())
         if table.is_sharded and self._new_key is None:
             self.pin = self._placement.pin()
+
+    def _check_rowid(self) -> None:
+        """In SQLite, `rowid` is another name for an INTEGER PRIMARY KEY, and so for the key."""
+        for name in self._assigned.keys() & {"rowid", "_rowid_", "oid"}:
+            if self._table.is_sharded and not self._names.column_in(self._target, name):
+                raise refused(f"{name} cannot be assigned", "Use the column's own name.")
 
     def _find_target(self) -> Source:
         names, sources = self._names, self._scope.sources
