@@ -38,6 +38,10 @@ class Withdrawn(Unavailable):
     """No node took up the request in time. It was withdrawn and cannot take effect later."""
 
 
+class Untrusted(Unavailable):
+    """The server is running, but its certificate could not be verified."""
+
+
 class OutcomeUnknown(PrimacyError):
     """The answer was lost. The call may or may not have been applied."""
 

@@ -80,7 +80,7 @@ def health(picture: ClusterStatus, node: NodeId) -> str:
     """`ok`, or what is wrong, in words."""
     kind, status, store = role(picture, node), picture.nodes.get(node), picture.stores.get(node)
     if store is None:
-        return "its disk is full" if is_reporting(picture, node) else "its agent does not answer"
+        return _why_silent(picture, node)
     if store.excluded_reason is not None:
         return f"may not vote: {store.excluded_reason}"
     if kind is Role.WITNESS:
@@ -95,6 +95,12 @@ def health(picture: ClusterStatus, node: NodeId) -> str:
     if kind is Role.PRIMARY:
         return _primary_health(picture, status)
     return _replica_health(status, picture.placements.get(node, Placement()).delay_s)
+
+
+def _why_silent(picture: ClusterStatus, node: NodeId) -> str:
+    if node in picture.untrusted:
+        return "its certificate is not trusted"
+    return "its disk is full" if is_reporting(picture, node) else "its agent does not answer"
 
 
 def is_reporting(picture: ClusterStatus, node: NodeId) -> bool:
@@ -193,6 +199,8 @@ def notes(picture: ClusterStatus) -> list[str]:
 def _no_majority(picture: ClusterStatus) -> str:
     if picture.external_store:
         return f"{picture.external_store} does not answer. Writes stop when the lease expires"
+    if picture.untrusted and not picture.stores:
+        return f"the state of the cluster is unknown: {min(picture.untrusted.values())}"
     missing = _names(node for node in picture.members if node not in picture.stores)
     count = f"{len(picture.stores)} of {len(picture.members)} members answer"
     if missing and picture.stores and not any(each.term for each in picture.stores.values()):

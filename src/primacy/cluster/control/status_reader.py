@@ -10,7 +10,7 @@ from primacy.cluster.control.roster import Roster
 from primacy.cluster.control.status_snapshot import ClusterStatus, picture_of
 from primacy.coordination.api import KeyValue, RangeResult, Store, StoreStatus
 from primacy.coordination.pagination import read_all
-from primacy.errors import OutcomeUnknown, Unavailable
+from primacy.errors import OutcomeUnknown, Unavailable, Untrusted
 from primacy.model import NodeId
 from primacy.replication.records import (
     DIVERGED_PREFIX,
@@ -63,7 +63,7 @@ async def read_picture(
 
     `singles` are stores of one member each.
     """
-    stores = await read_statuses(singles)
+    stores, untrusted = await poll_members(singles)
     base = ClusterStatus(
         cluster=roster.cluster,
         members=roster.members,
@@ -72,6 +72,7 @@ async def read_picture(
         configured=roster.durability,
         read_at_s=clock.wall_s(),
         stores=stores,
+        untrusted=untrusted,
         placements=roster.placements,
         objectives=roster.objectives,
         external_store=roster.external_store,
@@ -86,20 +87,31 @@ async def read_picture(
 
 
 async def read_statuses(singles: Mapping[NodeId, Store]) -> dict[NodeId, StoreStatus]:
-    """Of the members that answer."""
-    stores: dict[NodeId, StoreStatus] = {}
-    async with asyncio.TaskGroup() as tasks:
-        for node, single in singles.items():
-            tasks.create_task(_note_status(node, single, stores))
+    """Return the status of each member that answers."""
+    stores, _ = await poll_members(singles)
     return stores
 
 
-async def _note_status(node: NodeId, store: Store, stores: dict[NodeId, StoreStatus]) -> None:
-    try:
-        async with asyncio.timeout(ANSWER_WITHIN_S):
-            stores[node] = await store.status()
-    except (Unavailable, OutcomeUnknown, TimeoutError):
-        return  # Silence is what the picture shows of it.
+async def poll_members(
+    singles: Mapping[NodeId, Store],
+) -> tuple[dict[NodeId, StoreStatus], dict[NodeId, str]]:
+    """Return the members' statuses, and the reason for each certificate that was refused."""
+    stores: dict[NodeId, StoreStatus] = {}
+    untrusted: dict[NodeId, str] = {}
+
+    async def ask(node: NodeId) -> None:
+        try:
+            async with asyncio.timeout(ANSWER_WITHIN_S):
+                stores[node] = await singles[node].status()
+        except Untrusted as error:
+            untrusted[node] = str(error).rstrip(".")
+        except (Unavailable, OutcomeUnknown, TimeoutError):
+            pass
+
+    async with asyncio.TaskGroup() as tasks:
+        for node in singles:
+            tasks.create_task(ask(node))
+    return stores, untrusted
 
 
 async def _remembered(base: ClusterStatus, singles: Mapping[NodeId, Store]) -> ClusterStatus:

@@ -68,6 +68,8 @@ class ClusterStatus:
     external_store: str = ""
     stores: Mapping[NodeId, StoreStatus] = field(default_factory=dict)
     """The members that answered."""
+    untrusted: Mapping[NodeId, str] = field(default_factory=dict)
+    """The members whose certificate the reader refused, each with the reason."""
     pause: Pause | None = None
     router_problems: tuple[str, ...] = ()
     switchover: SwitchoverRequest | None = None

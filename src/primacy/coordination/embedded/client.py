@@ -56,6 +56,7 @@ from primacy.errors import (
     PrimacyError,
     Rejected,
     Unavailable,
+    Untrusted,
 )
 from primacy.model import Address, NodeId, Revision
 from primacy.net.tls import Tls
@@ -215,6 +216,8 @@ class StoreClient:
             try:
                 answer = await self._ask(each, body)
             except (Unavailable, OutcomeUnknown) as error:  # A read whose answer was lost.
+                if isinstance(error, Untrusted) and not others:
+                    raise
                 last = error.what
             else:
                 return _accepted(answer)

@@ -1,6 +1,7 @@
 """The client's end of one connection to one member. Requests are futures, watches are queues."""
 
 import asyncio
+import ssl
 from collections import OrderedDict, deque
 from collections.abc import AsyncGenerator
 from typing import cast
@@ -20,7 +21,7 @@ from primacy.coordination.embedded.protocol import (
     response_in,
 )
 from primacy.coordination.embedded.requests import RequestBody
-from primacy.errors import Corrupt, OutcomeUnknown, Unavailable
+from primacy.errors import Corrupt, OutcomeUnknown, Unavailable, Untrusted
 from primacy.model import Address
 from primacy.net.batching import BatchWriter
 from primacy.net.network import connect
@@ -227,6 +228,12 @@ async def connected(
     try:
         async with asyncio.timeout(within_s * (2 if tls else 1)):  # TLS adds a round trip.
             await connect(address, connection, tls)
+    except ssl.SSLCertVerificationError as error:
+        reason = getattr(error, "verify_message", error.strerror)
+        raise Untrusted(
+            f"the certificate of {address} is not trusted ({reason})",
+            hint="Check that the CA file is this cluster's and that the certificate is current.",
+        ) from error
     except (OSError, TimeoutError) as error:
         raise Unavailable(
             f"no member of the store answers at {address} ({type(error).__name__}: {error})",

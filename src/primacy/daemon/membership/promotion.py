@@ -61,6 +61,9 @@ class Promotion(msgspec.Struct, frozen=True, kw_only=True):
 async def plan_promotion(config: Config, text: str, context: ControlContext) -> Promotion:
     """Choose the node and the method, and work out the loss. Changes nothing."""
     picture = await _settled_picture(config, context)
+    if picture.untrusted:
+        node, reason = min(picture.untrusted.items())
+        raise Conflict(f"{node} is running, but {reason}", hint="Nothing was changed.")
     if picture.has_majority:
         if picture.pause is not None:
             raise Conflict("the cluster is paused", hint="Run `primacy resume` first.")

@@ -14,7 +14,7 @@ import tomlkit
 
 from primacy.clock import SystemClock
 from primacy.cluster import lineage
-from primacy.cluster.control.status_reader import read_statuses
+from primacy.cluster.control.status_reader import poll_members
 from primacy.config import Config, load
 from primacy.config.changes import digest
 from primacy.consensus.membership import Target
@@ -117,8 +117,8 @@ async def _check(config: Config, node: NodeId, may_run: Collection[NodeId]) -> N
     if removal_file(config, node).exists():
         raise Rejected(removal_file(config, node).read_text(), hint="Recover from a current node.")
     async with singles_of(config) as singles:
-        running = sorted((await read_statuses(singles)).keys() - may_run)
-    if running:
+        answering, untrusted = await poll_members(singles)
+    if running := sorted((answering.keys() | untrusted.keys()) - set(may_run)):
         raise Conflict(
             f"these nodes are still running: {', '.join(running)}",
             hint="Stop every node, including the survivor. If a majority can run, use"
