@@ -83,3 +83,34 @@ def test_every_preset_is_valid_on_every_engine(tmp_path, capsys, engine, preset)
     mode, config = json.loads(capsys.readouterr().out)["preset"]["mode"], load(path)
     assert (config.acks == 0) == (mode == "asynchronous")
     assert bool(config.ack_sites) == (config.durability.rpo_s == 0) == (mode == "synchronous")
+
+
+def init(path, nodes, *options):
+    hosts = [f"--node={name}=127.0.0.1" for name in nodes]
+    return exit_code_of(["init", "--name=x", f"--config={path}", *hosts, *options])
+
+
+@pytest.mark.parametrize("preset", PRESETS)
+@pytest.mark.parametrize(("nodes", "rto_s"), [("abc", 30), ("ab", None)])
+def test_a_preset_omits_an_rto_that_the_nodes_cannot_meet(tmp_path, capsys, preset, nodes, rto_s):
+    path = tmp_path / "primacy.toml"
+    assert init(path, nodes, f"--preset={preset}") == 0
+    durability = load(path).durability
+    assert (durability.rpo_s, durability.rto_s) == (PRESETS[preset].settings["rpo_s"], rto_s)
+    assert ("left out of the preset" in capsys.readouterr().err) == (rto_s is None)
+
+
+def test_init_names_an_external_store_but_never_its_password(tmp_path, capsys):
+    path = tmp_path / "primacy.toml"
+    assert init(path, "ab", "--store=etcd://app:hunter2@127.0.0.1:1") == 2
+    assert "hunter2" not in capsys.readouterr().err
+    assert init(path, "ab", "--store=etcd://127.0.0.1:1") == 0
+    assert load(path).store.url == "etcd://127.0.0.1:1"
+
+
+@pytest.mark.parametrize(("nodes", "voters"), [("abcxy", "abc"), ("abxy", "abxy")])
+def test_init_keeps_the_dr_site_out_of_the_majority_or_warns(tmp_path, capsys, nodes, voters):
+    path = tmp_path / "primacy.toml"
+    assert init(path, nodes, "--site=x=far", "--site=y=far", "--dr-site=far") == 0
+    assert load(path).voters == tuple(voters)
+    assert ("while it is unreachable" in capsys.readouterr().err) == ("x" in voters)

@@ -20,6 +20,16 @@ def region_problems(config: Config) -> Iterator[Problem]:
     yield from objective_problems(config)
 
 
+def region_warnings(config: Config) -> Iterator[str]:
+    site, voters = config.cluster.dr_site, config.voters
+    count = sum(config.nodes[name].site == site for name in voters)
+    if site and not config.store.url and 2 * count >= len(voters):
+        yield (
+            f"{count} of {len(voters)} voters are in the disaster-recovery site, so writes stop"
+            " while it is unreachable. Make them non-voters or add a witness elsewhere."
+        )
+
+
 def _purpose_problems(config: Config) -> Iterator[Problem]:
     for name, node in config.nodes.items():
         if node.purpose and not node.database:
@@ -93,7 +103,7 @@ def _why_rto_unmet(config: Config, rto_s: float) -> str:
     parts_s = {"lease": config.lease_ttl_s, "promotion": PROMOTION_S}
     if config.acks == 0:
         parts_s["durability.wait_s"] = config.durability.wait_s
-    elif not all(_has_successor(config, name) for name in config.candidates):
+    elif not all(has_successor(config, name, config.acks) for name in config.candidates):
         if config.durability.on_timeout == "block":
             return (
                 f"after a failover, too few replicas would be left for acks = {config.acks}."
@@ -106,9 +116,9 @@ def _why_rto_unmet(config: Config, rto_s: float) -> str:
     return f"replacing a dead host takes {sum(parts_s.values()):g} s ({parts})"
 
 
-def _has_successor(config: Config, failed: NodeId) -> bool:
+def has_successor(config: Config, failed: NodeId, acks: int) -> bool:
     """Whether each node that may replace `failed` has enough replicas left to accept writes."""
     others = set(config.candidates) - {failed}
     successors = acknowledgers(config, failed) & others
     counts = [len(acknowledgers(config, name) & others) for name in successors]
-    return min(counts, default=0) >= config.acks
+    return min(counts, default=0) >= acks

@@ -8,7 +8,7 @@ from primacy.cluster.policy import layout_note
 from primacy.config.engines import ENGINE_KEYS, ENGINES, ENGINES_PLANNED, foreign_doors
 from primacy.config.mysql import node_name_problems
 from primacy.config.problems import Problem
-from primacy.config.regions import region_problems
+from primacy.config.regions import region_problems, region_warnings
 from primacy.config.sections import NODES_MAX, Config
 from primacy.replication.topology import way_up
 
@@ -203,7 +203,7 @@ def warnings(config: Config) -> list[str]:
         said.append(
             f"{voters} voters tolerate no more losses than {voters - 1}: use an odd number."
         )
-    return [*said, *_durability_warnings(config), *_door_warnings(config)]
+    return [*said, *_durability_warnings(config), *region_warnings(config), *_door_warnings(config)]
 
 
 def _durability_warnings(config: Config) -> Iterator[str]:

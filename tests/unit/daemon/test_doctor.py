@@ -15,8 +15,9 @@ from primacy.cluster.diagnostics import Drill, Vitals
 from primacy.config import parse
 from primacy.daemon.doctor.checks import CHECKS, DAY_S, GIB, examine
 from primacy.daemon.doctor.evidence import Evidence
-from primacy.daemon.drill.run import judge
-from primacy.daemon.store_access import roster
+from primacy.daemon.drill.run import check_policy, judge
+from primacy.daemon.store_access import configured_durability, roster
+from primacy.errors import Rejected
 from primacy.local.options import merged
 from primacy.replication.records import DivergedRecord, HistoryRecord
 
@@ -94,6 +95,7 @@ CASES = [
     ("drill", {"drill": changed(DRILL, at_s=NOW_S - 91 * DAY_S)}),
     ("drill", {"drill": changed(DRILL, problems=["too slow"])}),
     ("disk-space", {"vitals": {"free_bytes": 5 * GIB}}),
+    ("availability disk-space", {"nodes": reports(is_disk_full=True)}),
 ]
 
 
@@ -148,3 +150,12 @@ def test_a_current_outage_counts_against_the_recovery_time():
 )
 def test_a_drill_is_judged_by_the_objectives(result, rpo_s, passes):
     assert any(judge(changed(DRILL, **result), Objectives(rpo_s=rpo_s, rto_s=10))) != passes
+
+
+@pytest.mark.parametrize(("fault", "acks"), [("crash", 0), ("host", 2)])
+def test_a_drill_that_needs_the_old_primary_back_is_refused(fault, acks):
+    config = evidence().config
+    usual = configured_durability(config)
+    check_policy(config, usual, A, fault)
+    with pytest.raises(Rejected, match=f"acks = {acks}"):
+        check_policy(config, changed(usual, acks=acks), A, fault)

@@ -6,7 +6,6 @@ is never overwritten.
 
 import os
 import secrets
-import shlex
 import textwrap
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,9 +19,15 @@ import typer
 from primacy.backup.location import parse_location
 from primacy.cli.commands.users import FILE_NAME, FILE_NAME_RULE, user_line
 from primacy.cli.format import complain, say, say_json
-from primacy.cli.options import BackupOption, ConfigOption, JsonOption, SourceOption
+from primacy.cli.next_steps import MYSQL_CLIENTS, next_steps
+from primacy.cli.options import (
+    BackupOption,
+    ConfigOption,
+    ExternalStoreOption,
+    JsonOption,
+    SourceOption,
+)
 from primacy.cli.progress import progress_printer
-from primacy.cluster.policy import Policy
 from primacy.config import (
     DEFAULT_ENGINE,
     ENGINE_KEYS,
@@ -45,9 +50,6 @@ from primacy.security import bundles
 from primacy.security.bundles import TOKEN_FILE, create_secret
 
 USERS_FILE = "primacy.users"
-
-MYSQL_CLIENTS = {"mariadb": "mariadb", "mysql": "mysql"}
-"""The command-line client of each engine that speaks the MySQL dialect."""
 
 DR_RPO_S = 10
 """Replaces a preset's RPO of zero if the only other site follows asynchronously."""
@@ -85,6 +87,9 @@ class InitOptions:
     sites: tuple[tuple[str, str], ...] = ()
     """(name, site) of the nodes that have one."""
     dr_site: str = ""
+    unmet: tuple[Problem, ...] = ()
+    """The preset's objectives that these nodes cannot meet, and that are therefore left out."""
+    store: str | None = None
 
 
 def rendered(wish: InitOptions) -> str:
@@ -100,6 +105,7 @@ def rendered(wish: InitOptions) -> str:
             "insecure": wish.is_insecure or None,
             **(wish.restored or {}),
         },
+        "store": {"url": wish.store},
         "tls": {"mode": "require" if wish.has_tls else None},
         "api": {"token_file": TOKEN_FILE if wish.has_token else None},
         "sqlite": {
@@ -131,6 +137,8 @@ def _durability(wish: InitOptions) -> dict[str, object]:
         settings["ack_from"] = "other-site"
     elif preset.mode == "synchronous" and wish.dr_site:
         settings["rpo_s"] = DR_RPO_S
+    for problem in wish.unmet:
+        del settings[problem.key.removeprefix("durability.")]
     return settings
 
 
@@ -141,14 +149,24 @@ def _explanation(name: PresetName | None) -> list[str]:
     return textwrap.wrap(f"Preset {name}: {preset.mode} replication. {preset.trade}", 96)
 
 
+def _non_voters(wish: InitOptions) -> set[str]:
+    """The disaster-recovery nodes, unless the store needs their votes or a witness uses them."""
+    standby = {name for name, site in wish.sites if site == wish.dr_site}
+    keep_votes = wish.store or wish.witnesses or len(wish.nodes) - len(standby) < 3
+    return set() if keep_votes else standby
+
+
 def _node_tables(wish: InitOptions) -> Iterator[tuple[str, dict[str, object]]]:
     hosts: list[str] = []
+    non_voters = _non_voters(wish)
     for name, host in (*wish.nodes, *wish.witnesses):
         table: dict[str, object] = {"host": host}
         has_database, place = (name, host) not in wish.witnesses, hosts.count(host)
         hosts.append(host)
         if site := dict(wish.sites).get(name):
             table["site"] = site
+        if name in non_voters:
+            table["voter"] = False
         if wish.listen:
             table["listen"] = wish.listen
         if not has_database:
@@ -167,74 +185,21 @@ def base_ports(engine: str, *, has_database: bool = True) -> dict[str, int]:
     return {key: int(Node.model_fields[key].default) for key in keys}
 
 
-def checked(text: str, directory: Path) -> Config:
-    """The value that the text gives. Raises `ConfigRejected` with every mistake."""
+def _tree(text: str) -> dict[str, object]:
     try:
-        tree = tomllib.loads(text.encode().decode())
+        return tomllib.loads(text.encode().decode())
     except ValueError as error:  # What a terminal sent in another encoding than UTF-8.
         raise ConfigRejected(
             "the command line", (Problem("file", "", f"not valid text: {error}"),)
         ) from error
-    config, problems = parse(tree, directory)
+
+
+def checked(text: str, directory: Path) -> Config:
+    """Parse the configuration. Raises `ConfigRejected` with every mistake."""
+    config, problems = parse(_tree(text), directory)
     if problems or config is None:
         raise ConfigRejected("the command line", tuple(problems))
     return config
-
-
-def next_steps(config: Config, path: Path, *, user: str = "") -> list[str]:
-    """What a person does now, in order. `user`: who has been made."""
-    hosts = sorted({node.host for node in config.nodes.values()})
-    steps: list[str] = []
-    files = [path.name, config.secret_path.name]
-    if config.api.token_file:
-        files.append(config.api.token_file)
-    if config.users_path is not None:
-        files.append(config.users_path.name)
-    if config.tls.mode != "off":
-        steps.append(
-            f"Keep {bundles.CA_KEY_FILE} safe: adding nodes and rotating certificates need it."
-        )
-    if config.tls.mode != "off" and not all(map(is_loopback, hosts)):
-        steps += [
-            f"Copy the directory {bundles.BUNDLES}/{name} to {node.host}, keeping its file modes."
-            for name, node in config.nodes.items()
-        ]
-    elif len(hosts) > 1:
-        steps.append(
-            f"Copy {', '.join(files[:-1])} and {files[-1]} (mode 0600) into one directory on"
-            f" each of {', '.join(hosts)}."
-        )
-    if config.seed_path is not None and not all(map(is_loopback, hosts)):
-        host = config.node(Policy(data_nodes=config.candidates).first_primary).host
-        seed = config.seed_path.name + "*" * bool(config.cluster.epoch_floor)
-        steps.append(f"Move {seed} into the directory of {path.name} on {host}.")
-    steps += [
-        f"On {config.nodes[name].host}: `primacy run --node {name}`." for name in config.members
-    ]
-    first = config.nodes[config.members[0]]
-    steps.append("Anywhere with these files: `primacy status`.")
-    steps.append(f"Clients connect to any node, such as {first.rw} to write or {first.ro} to read.")
-    if config.tls.mode != "off":
-        steps.append(f"Give clients {config.tls.ca_file}, with which they verify the nodes.")
-    return steps + _login_steps(config, path, user)
-
-
-def _login_steps(config: Config, path: Path, user: str) -> list[str]:
-    engine = config.cluster.engine
-    if engine == "sqlite":
-        login = f" --user {user} --password-file {user}.password" if user else ""
-        return [
-            f"Open a SQL shell: `primacy sql --config {path.name}{login}`.",
-            "Add SQL users with `primacy user add NAME`.",
-        ]
-    if engine not in MYSQL_CLIENTS:
-        return [f"Create the first user as described in docs/engines/{engine}.md."]
-    socket = config.state_dir(config.members[0]).with_name("PRIMARY") / "run" / "db.sock"
-    client = f"{MYSQL_CLIENTS[engine]} --socket={shlex.quote(str(socket))}"
-    where = "On the primary's host, as the user that runs primacy, with its node name for PRIMARY:"
-    if user:
-        return [f"{where} `{client} < {user}.sql` creates the user and database {user}."]
-    return [f"{where} log in with `{client}` and run CREATE USER and GRANT."]
 
 
 def init(  # noqa: PLR0913 - one parameter per option is typer's way.
@@ -288,6 +253,7 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
     ] = "",
     source: SourceOption = None,
     backup: BackupOption = None,
+    store: ExternalStoreOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -296,53 +262,74 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
     restored = restored_settings(source)
     restored_engine = restored.pop("engine", engine)
     engine = restored_engine if engine == DEFAULT_ENGINE else engine
-    nodes = _pairs("--node", node, problems)
-    witnesses = _pairs("--witness", witness or [], problems)
-    path = path_of(config).absolute()
-    if path.exists():
-        problems.append(Problem("--config", repr(str(path)), "exists and is never overwritten"))
-    if tls and insecure:
-        problems.append(Problem("--tls", "", "cannot be combined with --insecure"))
-    for both in sorted(dict(nodes).keys() & dict(witnesses).keys()):
-        problems.append(Problem("--witness", repr(both), "is also named by --node"))
-    sites = _pairs("--site", site or [], problems, form="NAME=SITE, such as a=east")
-    for unknown in sorted(dict(sites).keys() - dict((*nodes, *witnesses)).keys()):
-        problems.append(Problem("--site", repr(unknown), "is not the name of a node"))
-    if preset and (acks is not None or degrade):
-        problems.append(Problem("--preset", preset, "cannot be combined with --acks or --degrade"))
-    problems += _user_problems(user, engine, path.parent)
-    if problems:
-        raise ConfigRejected("the command line", tuple(problems))
-    is_one_machine = {host for _, host in (*nodes, *witnesses)} <= {"127.0.0.1", "::1", "localhost"}
     wish = InitOptions(
         name=name,
         engine=engine,
-        nodes=nodes,
-        witnesses=witnesses,
+        nodes=_pairs("--node", node, problems),
+        witnesses=_pairs("--witness", witness or [], problems),
+        sites=_pairs("--site", site or [], problems, form="NAME=SITE, such as a=east"),
+        dr_site=dr_site,
         profile=profile,
         preset=preset,
-        sites=sites,
-        dr_site=dr_site,
-        acks=_acks_wished(acks, len(nodes)),
+        acks=_acks_wished(acks, len(node)),
         on_timeout="degrade" if degrade else "block",
-        state_dir=state_dir or ("state" if is_one_machine else ""),
-        is_insecure=True,
+        state_dir=state_dir,
+        is_insecure=insecure,
+        has_tls=tls,
+        has_token=token,
         base_port=base_port,
         listen=listen,
         has_seed=source is not None,
         restored=restored,
         backup=backup,
+        store=store,
         has_users=bool(user) and engine == "sqlite",
     )
-    tables = checked(rendered(wish), path.parent).nodes.values()  # With normalised hosts.
-    is_local = all(is_loopback(host) for each in tables for host in (each.host, listen or "::1"))
-    tls = tls or not (insecure or is_local)
-    text = rendered(replace(wish, is_insecure=insecure, has_tls=tls, has_token=token or tls))
+    path = path_of(config).absolute()
+    if preset and (acks is not None or degrade):
+        problems.append(Problem("--preset", preset, "cannot be combined with --acks or --degrade"))
+    problems += [*_option_problems(wish, path), *_user_problems(user, engine, path.parent)]
+    if problems:
+        raise ConfigRejected("the command line", tuple(problems))
+    _create(_completed(wish, path.parent), path, source, user, as_json=as_json)
+
+
+def _option_problems(wish: InitOptions, path: Path) -> Iterator[Problem]:
+    nodes, witnesses = dict(wish.nodes).keys(), dict(wish.witnesses).keys()
+    if path.exists():
+        yield Problem("--config", repr(str(path)), "exists and is never overwritten")
+    if wish.has_tls and wish.is_insecure:
+        yield Problem("--tls", "", "cannot be combined with --insecure")
+    for both in sorted(nodes & witnesses):
+        yield Problem("--witness", repr(both), "is also named by --node")
+    for unknown in sorted(dict(wish.sites).keys() - nodes - witnesses):
+        yield Problem("--site", repr(unknown), "is not the name of a node")
+    if wish.preset and len(nodes) < 2:
+        yield Problem("--preset", wish.preset, "needs a replica: add a --node, or better two")
+
+
+def _completed(wish: InitOptions, directory: Path) -> InitOptions:
+    """Fill in what depends on the nodes: the state directory, the objectives and TLS."""
+    if {host for _, host in (*wish.nodes, *wish.witnesses)} <= {"127.0.0.1", "::1", "localhost"}:
+        wish = replace(wish, state_dir=wish.state_dir or "state")
+    draft, problems = parse(_tree(rendered(wish)), directory)  # This normalises the hosts.
+    if draft is None:
+        return wish  # The caller's validation reports the problems.
+    hosts = [wish.listen or "::1", *(node.host for node in draft.nodes.values())]
+    has_tls = wish.has_tls or not (wish.is_insecure or all(map(is_loopback, hosts)))
+    unmet = tuple(each for each in problems if each.key == "durability.rto_s")
+    return replace(wish, has_tls=has_tls, has_token=wish.has_token or has_tls, unmet=unmet)
+
+
+def _create(
+    wish: InitOptions, path: Path, source: Path | None, user: str, *, as_json: bool
+) -> None:
+    text = rendered(wish)
     made = checked(text, path.parent)
     for warning in stage(made, source, progress_printer()) if source else ():
         complain(f"note: {warning}")
     is_new_secret = _write_files(made, path, text, user)
-    _tell(made, path, preset, is_new_secret=is_new_secret, user=user, as_json=as_json)
+    _tell(made, path, wish, is_new_secret=is_new_secret, user=user, as_json=as_json)
 
 
 def _write_files(config: Config, path: Path, text: str, user: str) -> bool:
@@ -363,13 +350,14 @@ def _write_files(config: Config, path: Path, text: str, user: str) -> bool:
 def _tell(
     made: Config,
     path: Path,
-    preset: PresetName | None,
+    wish: InitOptions,
     *,
     is_new_secret: bool,
     user: str,
     as_json: bool,
 ) -> None:
-    steps, said = next_steps(made, path, user=user), warnings(made)
+    preset, steps = wish.preset, next_steps(made, path, user=user)
+    said = [*warnings(made), *(f"left out of the preset: {each}." for each in wish.unmet)]
     bundled = made.members if made.tls.mode != "off" else ()
     settings = made.durability.model_dump(exclude_unset=True)
     if as_json:

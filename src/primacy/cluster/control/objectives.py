@@ -37,7 +37,9 @@ def measure(
         found.append(_recovery_point(objectives.rpo_s, objectives, store))
     if objectives.rto_s is not None:
         measured_s, detail = _outage_s(store, objectives.replicas), "writes are unavailable now"
-        if measured_s is None:
+        if store.durability is None:
+            measured_s, detail = None, "no primary was seen"
+        elif measured_s is None:
             measured_s, detail = _last_failover(history)
         is_met = measured_s is None or measured_s <= objectives.rto_s
         found.append(ObjectiveAnswer("rto", objectives.rto_s, measured_s, is_met, detail))

@@ -26,6 +26,8 @@ VERIFIED_AGE_MAX_S = 8 * DAY_S
 ARCHIVE_LAG_MAX_S = 300
 FREE_SHARE_MIN = 0.1
 
+NO_STORE = "the store cannot be read"
+
 Result = tuple[Severity, str]
 
 
@@ -45,7 +47,7 @@ def examine(evidence: Evidence) -> list[Finding]:
         if check.is_about_data and evidence.config.store.only:
             continue
         if check.needs != "configuration" and not evidence.status.has_majority:
-            findings.append(Finding(check.name, "unknown", "the store does not answer"))
+            findings.append(Finding(check.name, "unknown", NO_STORE))
         elif check.needs == "vitals" and not evidence.vitals:
             findings.append(Finding(check.name, "unknown", "no node has sent measurements yet"))
         else:
@@ -83,7 +85,7 @@ def _durability(evidence: Evidence) -> Result:
         return "warning", "replication has become asynchronous because no replica acknowledges"
     if acks == 0 and rpo_s is None:
         return "warning", "replication is asynchronous, and no rpo_s says how much may be lost"
-    return "ok", f"a commit waits for {acks} replica(s)"
+    return "ok", f"a commit waits for {acks} replica(s)" if acks else "replication is asynchronous"
 
 
 def _objectives(evidence: Evidence) -> Result:
@@ -188,7 +190,7 @@ def _backup(evidence: Evidence) -> Result:
     if not evidence.config.backup.url:
         return "warning", "backups are not configured"
     if not evidence.status.has_majority:
-        return "unknown", "the store does not answer"
+        return "unknown", NO_STORE
     if state is not None and state.error:
         return "critical", f"backups are failing: {state.error}"
     if state is not None and (lag_s := state.lag_s(evidence.status.read_at_s)) > ARCHIVE_LAG_MAX_S:
@@ -210,6 +212,10 @@ def _drill(evidence: Evidence) -> Result:
 
 
 def _disk_space(evidence: Evidence) -> Result:
+    picture = evidence.status
+    # A full disk stops the node's store member, so its measurements are not among the vitals.
+    if full := [name for name, node in picture.nodes.items() if node.is_disk_full]:
+        return "critical", f"the disk of {', '.join(full)} is full"
     low = [v for v in evidence.vitals if v.free_bytes < max(GIB, FREE_SHARE_MIN * v.total_bytes)]
     problems = [
         f"{each.node} has {each.free_bytes / GIB:.1f} of {each.total_bytes / GIB:.1f} GiB free"
@@ -217,14 +223,16 @@ def _disk_space(evidence: Evidence) -> Result:
     ]
     least = min(each.free_bytes for each in evidence.vitals)
     severity: Severity = "critical" if least < GIB else "warning"
-    return _verdict(problems, severity, f"each node has at least {least / GIB:.1f} GiB free")
+    return _verdict(
+        problems, severity, f"each running node has at least {least / GIB:.1f} GiB free"
+    )
 
 
 CHECKS = (
     Check(
         "availability",
         _availability,
-        "Start the nodes that are down; see `primacy status` and `primacy why`.",
+        "Start or repair these nodes; `primacy status` and `primacy why` have the details.",
         "configuration",
         is_about_data=False,
     ),

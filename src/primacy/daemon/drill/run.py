@@ -22,15 +22,17 @@ from primacy.cluster.diagnostics import (
 )
 from primacy.cluster.features import require_level
 from primacy.config import Config
-from primacy.config.regions import acknowledgers
+from primacy.config.regions import acknowledgers, has_successor
 from primacy.coordination.api import Put, Txn, absent
 from primacy.daemon.drill.probe import Probe
 from primacy.daemon.membership.records import is_healthy, read
+from primacy.daemon.store_access import configured_durability
 from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.replication.records import (
     NODES_PREFIX,
     PRIMARY_KEY,
+    DurabilityPolicy,
     NodeStatus,
     PrimaryRecord,
     encoded,
@@ -62,6 +64,8 @@ async def check_ready(config: Config, context: ControlContext, fault: DrillFault
         problems = status.problems(picture) or _missing_members(config, picture)
         if not problems and picture.primary is not None:
             await require_level(context.store, Level.V3, "a drill")
+            policy = picture.policy or configured_durability(config)
+            check_policy(config, policy, picture.primary.node, fault)
             return picture.primary
         is_lasting = picture.pause or picture.diverged or len(picture.stores) < len(picture.members)
         if is_lasting or clock.now_s() > deadline_s:
@@ -70,6 +74,24 @@ async def check_ready(config: Config, context: ControlContext, fault: DrillFault
                 hint="Nothing was interrupted. See `primacy status`.",
             )
         await clock.sleep(10 * POLL_S)
+
+
+def check_policy(
+    config: Config, policy: DurabilityPolicy, primary: NodeId, fault: DrillFault
+) -> None:
+    """Refuse a drill that would end only because the old primary comes back."""
+    if fault == "crash" and policy.acks == 0 and config.durability.wait_s:
+        raise Rejected(
+            "with acks = 0, a crashed database is restarted instead of replaced",
+            hint="Use --fault host.",
+        )
+    is_strict = policy.on_timeout == "block"
+    if fault == "host" and is_strict and not has_successor(config, primary, policy.acks):
+        raise Rejected(
+            f"without {primary}, too few replicas would be left for acks = {policy.acks},"
+            " so writes would stop until its host returns",
+            hint="Add a node, lower acks, or use --fault switchover.",
+        )
 
 
 def _missing_members(config: Config, picture: ClusterStatus) -> list[str]:

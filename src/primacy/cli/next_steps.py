@@ -1,0 +1,67 @@
+"""The instructions that `primacy init` prints for starting the new cluster."""
+
+import shlex
+from pathlib import Path
+
+from primacy.cluster.policy import Policy
+from primacy.config import Config, is_loopback
+from primacy.security import bundles
+
+MYSQL_CLIENTS = {"mariadb": "mariadb", "mysql": "mysql"}
+"""The command-line client of each engine that speaks the MySQL dialect."""
+
+
+def next_steps(config: Config, path: Path, *, user: str = "") -> list[str]:
+    """Return the steps in order. `user` is the SQL user that `init` created, if any."""
+    hosts = sorted({node.host for node in config.nodes.values()})
+    steps: list[str] = []
+    files = [path.name, config.secret_path.name]
+    if config.api.token_file:
+        files.append(config.api.token_file)
+    if config.users_path is not None:
+        files.append(config.users_path.name)
+    if config.tls.mode != "off":
+        steps.append(
+            f"Keep {bundles.CA_KEY_FILE} safe: adding nodes and rotating certificates need it."
+        )
+    if config.tls.mode != "off" and not all(map(is_loopback, hosts)):
+        steps += [
+            f"Copy the directory {bundles.BUNDLES}/{name} to {node.host}, keeping its file modes."
+            for name, node in config.nodes.items()
+        ]
+    elif len(hosts) > 1:
+        steps.append(
+            f"Copy {', '.join(files[:-1])} and {files[-1]} (mode 0600) into one directory on"
+            f" each of {', '.join(hosts)}."
+        )
+    if config.seed_path is not None and not all(map(is_loopback, hosts)):
+        host = config.node(Policy(data_nodes=config.candidates).first_primary).host
+        seed = config.seed_path.name + "*" * bool(config.cluster.epoch_floor)
+        steps.append(f"Move {seed} into the directory of {path.name} on {host}.")
+    steps += [
+        f"On {config.nodes[name].host}: `primacy run --node {name}`." for name in config.members
+    ]
+    first = config.nodes[config.members[0]]
+    steps.append("Anywhere with these files: `primacy status`.")
+    steps.append(f"Clients connect to any node, such as {first.rw} to write or {first.ro} to read.")
+    if config.tls.mode != "off":
+        steps.append(f"Give clients {config.tls.ca_file}, with which they verify the nodes.")
+    return steps + _login_steps(config, path, user)
+
+
+def _login_steps(config: Config, path: Path, user: str) -> list[str]:
+    engine = config.cluster.engine
+    if engine == "sqlite":
+        login = f" --user {user} --password-file {user}.password" if user else ""
+        return [
+            f"Open a SQL shell: `primacy sql --config {path.name}{login}`.",
+            "Add SQL users with `primacy user add NAME`.",
+        ]
+    if engine not in MYSQL_CLIENTS:
+        return [f"Create the first user as described in docs/engines/{engine}.md."]
+    socket = config.state_dir(config.members[0]).with_name("PRIMARY") / "run" / "db.sock"
+    client = f"{MYSQL_CLIENTS[engine]} --socket={shlex.quote(str(socket))}"
+    where = "On the primary's host, as the user that runs primacy, with its node name for PRIMARY:"
+    if user:
+        return [f"{where} `{client} < {user}.sql` creates the user and database {user}."]
+    return [f"{where} log in with `{client}` and run CREATE USER and GRANT."]
