@@ -114,7 +114,11 @@ class Reader:
                 return Page(list(reply.rows), columns=list(reply.columns) or None)
             self.connection.execute(_CHECK_SCHEMA)
 
+        is_prepared = False
+
         def check_alone(_cursor: apsw.Cursor, text: str, _bindings: object) -> bool:
+            nonlocal is_prepared
+            is_prepared = True
             if not is_blank(text) and not is_blank(sql[len(text) :]):
                 raise SeveralStatements
             return True
@@ -123,7 +127,14 @@ class Reader:
         cursor.exec_trace = check_alone
         self._rules.refusal = None
         try:
-            cursor.execute(sql, parameters)
+            try:
+                cursor.execute(sql, parameters)
+            except apsw.SQLError:
+                if is_prepared:
+                    raise
+                # SQLite suspects its cached schema only if the error is an unknown name.
+                self.connection.execute(_CHECK_SCHEMA)
+                cursor.execute(sql, parameters)
             described: Sequence[tuple[str, str | None]] = cursor.get_description()
         except apsw.AuthError as error:
             raise self._rules.explain(error) from None
