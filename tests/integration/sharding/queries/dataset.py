@@ -78,7 +78,7 @@ def schema(engine):
             if each != "orders"
         ),
         f"CREATE TABLE orders (id int, customer int, {rest}, PRIMARY KEY (customer, id))",
-        f"CREATE TABLE tickets (id {serial}, title text)",
+        f"CREATE TABLE tickets (id {serial}, title text, details json)",
         f"CREATE TABLE tokens (id {serial}, n int, "
         f"secret varchar(40) DEFAULT ({random}), seen varchar(40))",
         f"CREATE TABLE samples (id int PRIMARY KEY, {samples})",

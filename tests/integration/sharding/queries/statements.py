@@ -105,6 +105,11 @@ p: SELECT g, count(o.id) FROM generate_series(1, 9) g LEFT JOIN orders o ON o.n 
 p: SELECT json_agg(c ORDER BY id) FROM customers c;
 p: SELECT n FROM orders ORDER BY n FETCH FIRST 2 ROWS WITH TIES;
 p: SELECT id FROM orders ORDER BY name COLLATE "C", id OFFSET 30;
+p: SELECT count(DISTINCT (n, tag)) FROM orders;
+p: SELECT id FROM orders ORDER BY (n, id) LIMIT 4;
+p: SELECT (jsonb_each(jsonb_build_object('n', n))).* FROM customers ORDER BY id;
+p: SELECT public.orders.n::text FROM public.orders JOIN events USING (id);
+s: SELECT json_array(n) AS j, id FROM orders ORDER BY j ->> 0, id;
 p: TABLE customers;
 ay: SELECT n, sum(amount) FROM orders GROUP BY n WITH ROLLUP;
 ay: SELECT date_format(day, '%Y-%m') m, count(DISTINCT n, tag), sum(IF(n, 1, 0)) FROM orders

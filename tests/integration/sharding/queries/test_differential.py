@@ -182,6 +182,17 @@ def test_memory_budget_limits_gathering_but_not_merging(pair, monkeypatch):
     assert len(pair.query("SELECT id, avg(n) FROM orders GROUP BY id")) == 36
 
 
+def test_grouping_by_primary_key_returns_json_columns(pair):
+    overriding = "OVERRIDING SYSTEM VALUE" * (pair.engine == "postgresql")
+    statements = [
+        f"INSERT INTO tickets {overriding} VALUES (1, 'a', '[1]'), (2, 'b', NULL), (3, 'c', '4')",
+        "SELECT t.*, count(*) FROM tickets t JOIN orders o ON o.n = t.id GROUP BY t.id",
+        "SELECT details, count(details), count(*) OVER () FROM tickets GROUP BY id",
+        "DELETE FROM tickets",
+    ]
+    assert_none(map(pair.difference, statements))
+
+
 def test_ids_are_unique_across_shards_and_clients(pair, monkeypatch):
     for _ in range(3):
         monkeypatch.setattr(pair, "router", Router(pair.engine))
@@ -190,8 +201,8 @@ def test_ids_are_unique_across_shards_and_clients(pair, monkeypatch):
     assert pair.query("SELECT count(DISTINCT id) FROM tickets") == [(24,)]
     assert all(each.query("SELECT 1 FROM tickets") for each in pair.sessions.values())
     if pair.engine != "postgresql":
-        last = pair.execute("INSERT INTO tickets VALUES (NULL, 'last')").lastrowid
-        pair.execute("INSERT INTO tickets VALUES (?, 'chosen')", (last + 1,))
+        last = pair.execute("INSERT INTO tickets (id, title) VALUES (NULL, 'last')").lastrowid
+        pair.execute("INSERT INTO tickets (id, title) VALUES (?, 'chosen')", (last + 1,))
         assert pair.query("SELECT title FROM tickets WHERE id = ?", (last,)) == [("last",)]
         assert pair.execute("INSERT INTO tickets (title) VALUES ('x')").lastrowid == last + 2
 

@@ -189,6 +189,8 @@ class Names:
             return None
         found, scope = [], self.scope(query)
         for item in query.expressions:
+            if isinstance(item, exp.Dot) and item.is_star:  # The fields of a record: (value).*
+                return None
             if not is_star(item):
                 reference = self._in_scope(scope, unwrapped(item))
                 found.append(Output(self._output_name(item, reference), item, reference))

@@ -11,7 +11,7 @@ from primacy.driver.exceptions import StatementRefused
 from primacy.sharding.query.analysis.names import Reference
 from primacy.sharding.query.api import Row
 from primacy.sharding.query.intermediate.base import EXACT, ColumnType, Transport
-from primacy.sharding.query.reads.inputs import CannotSplit, Input, Page
+from primacy.sharding.query.reads.inputs import CannotSplit, Input, Page, require_named_types
 from primacy.sharding.query.reads.merge import Merge, Reducer, SortTerm, completed, order_by
 from primacy.sharding.query.reads.projection import ProjectionSplit
 from primacy.sharding.query.reads.select import SelectParts
@@ -130,6 +130,7 @@ class AggregateSplit(ProjectionSplit):
         return self.select.transport.probe(self.select.run, self._query(columns), len(columns))
 
     def input(self) -> Input:
+        require_named_types(self._types)
         source = self.select.input(self._query(self.columns), self._types)
         source.is_one_row = not self._groups and not any(
             each.is_distinct for each in self._calls.values()

@@ -26,6 +26,12 @@ class CannotSplit(Exception):
     """This way of dividing the work does not apply, and a more general one must be tried."""
 
 
+def require_named_types(types: list[ColumnType]) -> None:
+    """PostgreSQL cannot read an anonymous record back, so its fields must be gathered instead."""
+    if any(each.name in ("record", "record[]") for each in types):
+        raise CannotSplit
+
+
 def new_marker() -> str:
     return f"m{next(_serials)}"
 

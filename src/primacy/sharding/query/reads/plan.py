@@ -14,7 +14,11 @@ from primacy.sharding.query.reads.aggregates import AggregateSplit
 from primacy.sharding.query.reads.gather import Gather, SubqueriesFirst
 from primacy.sharding.query.reads.inputs import CannotSplit, Input
 from primacy.sharding.query.reads.merge import Merge
-from primacy.sharding.query.reads.preparation import check_distributable, with_enum_order
+from primacy.sharding.query.reads.preparation import (
+    check_distributable,
+    with_enum_order,
+    with_groupable_columns,
+)
 from primacy.sharding.query.reads.rows import RowSplit
 from primacy.sharding.query.reads.select import SelectParts
 from primacy.sharding.query.refusal import refused
@@ -53,7 +57,8 @@ class ReadPlan(Plan):
         check_distributable(self._names)
         names = with_enum_order(self._names)
         placement = self._placement if names is self._names else Placement(names)
-        tree = names.tree
+        placement = with_groupable_columns(run, placement)
+        names, tree = placement.names, placement.names.tree
         if _is_concatenation(placement, tree) and not self.writes:
             return Merge(Input(placement, placement.tables, names.text), [])
         if isinstance(tree, exp.Select) and names.is_self_contained(tree):

@@ -5,7 +5,7 @@ from functools import cached_property
 from sqlglot import exp
 
 from primacy.sharding.query.intermediate.base import ColumnType
-from primacy.sharding.query.reads.inputs import CannotSplit, Input, Page
+from primacy.sharding.query.reads.inputs import CannotSplit, Input, Page, require_named_types
 from primacy.sharding.query.reads.merge import Merge, SortTerm, completed, order_by
 from primacy.sharding.query.reads.select import SelectParts
 from primacy.sharding.query.sql.syntax import Editor, clauses, span, unwrapped
@@ -66,6 +66,7 @@ class RowSplit:
 
     def gather(self) -> tuple[Input, str]:
         """Return the shards' query, and the one that finishes the SELECT."""
+        require_named_types(self._types)
         select = self._select
         text = self._body + order_by(self._terms, select.engine) + self._page.pushed
         source = select.input(text, self._types, self._page)

@@ -113,6 +113,10 @@ def parse(text: str, engine: str) -> Node:
     keywords = [token.start for token in found if token.token_type == TokenType.SELECT]
     for select in tree.find_all(exp.Select):
         _locate(select, keywords)
+    for column in tree.find_all(exp.Column):  # No recorded rule returns the operand of :: or ->.
+        parts = [each.meta for each in column.parts]
+        if parts and all("start" in each for each in parts):
+            column.meta.setdefault("span", (parts[0]["start"], parts[-1]["end"] + 1))
     return tree
 
 
