@@ -1,32 +1,30 @@
 """Declaring tables and moving rows on real clusters. The tests of one engine share two shards."""
 
-import asyncio
 import contextlib
-import io
-import json
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
+from tests.integration.sharding.moving import Database
 from tests.servers import program
 
 import primacy
-from primacy.cli.main import exit_code_of
 from primacy.clock import SystemClock
-from primacy.coordination.jobs import Jobs
+from primacy.coordination.jobs import Jobs, Step
+from primacy.coordination.lock import Lock
 from primacy.driver.exceptions import Conflict
 from primacy.errors import LeaseLost, Rejected, Unavailable
 from primacy.local.options import ClusterOptions
 from primacy.local.shards import local_shards
 from primacy.sharding.control import Control, operate
-from primacy.sharding.map.storage import read_map, reopen
-from primacy.sharding.map.url import ShardedUrl
+from primacy.sharding.map.storage import read_map, reopen, update_map
 from primacy.sharding.moves.engines import rows_of
+from primacy.sharding.moves.engines.base import ShardRows
 from primacy.sharding.moves.job import GROUP, KIND, MoveJobs
-from primacy.sharding.moves.planner import Planner
+from primacy.sharding.moves.move import Addition
 from primacy.sharding.moves.workspace import Workspace
 from primacy.sharding.sessions import StaleMap, open_session
 from primacy.web.dashboard import panels
@@ -62,77 +60,6 @@ VALUES = {
         "timestamptz": "'2026-03-29 01:30:00.000001+05'",
     },
 }
-
-
-class Database:
-    def __init__(self, group, engine):
-        self.group, self.engine, self.url = group, engine, ShardedUrl.parse(group.url)
-        self.connection = self.connect()
-
-    def connect(self):
-        return primacy.connect(self.url.render(), isolation_level=None)
-
-    def sql(self, text):
-        cursor = self.connection.execute(text)
-        return cursor.fetchall() if cursor.description else None
-
-    def on(self, shard, text):
-        with open_session(self.group.members[shard].url) as session:
-            return list(session.execute(text).rows)
-
-    def run(self, line, code=0):
-        arguments = [*line.split(), "--json", "--config", str(self.group.first.config_path)]
-        with (
-            contextlib.redirect_stdout(io.StringIO()) as out,
-            contextlib.redirect_stderr(io.StringIO()) as errors,
-        ):
-            assert exit_code_of(arguments) == code, errors.getvalue()
-        return errors.getvalue() if code else json.loads(out.getvalue())
-
-    def with_store(self, work):
-        async def run():
-            async with primacy.open_store(self.url.store) as store:
-                return await work(store)
-
-        return asyncio.run(run())
-
-    def create(self, name, rows=20):
-        """A table with ranges of its own, all on s1."""
-        self.run(f"shard table {name} --key {name}_id --by range")
-        self.sql(f"CREATE TABLE {name} ({name}_id int PRIMARY KEY, v int)")
-        self.sql(f"INSERT INTO {name} VALUES " + ",".join(f"({n}, 0)" for n in range(rows)))
-
-    def split_job(self, table):
-        planner = Planner(self.with_store(read_map), lambda _: [], table)
-        planner.split("s1", "s2", "10")
-        # Without auto_resume, so that the agent does not compete with the test.
-        arguments = KIND, "Split", {"moves": planner.moves, "max_pause_s": 2}
-        return self.with_store(
-            lambda store: Jobs(store, SystemClock()).create(*arguments, group=GROUP)
-        )
-
-    def crash_after(self, job, name):
-        """Run the job through the named step, but fail before that is recorded."""
-
-        async def run(store):
-            steps = {step.name: step for step in MoveJobs(store, self.url).steps(job)}
-
-            async def crash(job_run):
-                await steps[name].run(job_run)
-                raise InterruptedError
-
-            changed = steps | {name: replace(steps[name], run=crash)}
-            await Jobs(store, SystemClock()).run(job.id, list(changed.values()))
-
-        with pytest.raises(InterruptedError):
-            self.with_store(run)
-
-    def stored(self, table):
-        """The row count on each shard, which must hold nothing else of a move."""
-        for member in self.group.members.values():
-            with open_session(member.url) as session:
-                assert rows_of(session).leftovers() == []
-        return [self.on(each, f"SELECT count(*) FROM {table}")[0][0] for each in self.group.members]
 
 
 @pytest.fixture(scope="module", params=ENGINES)
@@ -245,20 +172,35 @@ def test_a_unique_value_can_pass_between_rows_during_a_move(db, monkeypatch):
     assert db.on("s2", "SELECT n, u FROM seats ORDER BY n") == [(1, 2), (2, 1)]
 
 
+def write_before_cutover(db, monkeypatch, writes):
+    switch = Control.switch
+
+    def write_first(control, shards, *rest):
+        while shards and writes:
+            db.on("s1", writes.pop(0))
+        return switch(control, shards, *rest)
+
+    monkeypatch.setattr(Control, "switch", write_first)
+
+
+def test_a_unique_conflict_during_the_cutover_loses_no_row(db, monkeypatch):
+    monkeypatch.setattr("primacy.sharding.moves.changes.BATCH_ROWS", 1)
+    db.run("shard table beds --key ward --by range")
+    db.sql("CREATE TABLE beds (ward int, n int, u int, PRIMARY KEY (ward, n), UNIQUE (ward, u))")
+    db.sql("INSERT INTO beds VALUES (10, 1, 1), (10, 2, 2), (10, 3, 3)")
+    writes = [f"UPDATE beds SET u = {u} WHERE n = {n}" for n, u in [(3, 9), (1, 0), (2, 1), (1, 2)]]
+    write_before_cutover(db, monkeypatch, writes)
+    db.run("shard split --table beds --at 10 --max-pause 2")
+    assert db.sql("SELECT n, u FROM beds ORDER BY n") == [(1, 2), (2, 1), (3, 9)]
+
+
 @pytest.mark.parametrize(
     ("table", "write", "rows"),
     [("late", "INSERT INTO late VALUES (50, 7)", 11), ("hot", "UPDATE hot SET v = 7", 10)],
 )
 def test_the_last_write_before_the_cutover_is_moved(db, monkeypatch, table, write, rows):
     db.create(table)
-    switch, writes = Control.switch, [write]
-
-    def write_first(control, shards, *rest):
-        if shards and writes:
-            db.on("s1", writes.pop())
-        return switch(control, shards, *rest)
-
-    monkeypatch.setattr(Control, "switch", write_first)
+    write_before_cutover(db, monkeypatch, [write])
     db.run(f"shard split --table {table} --at 10")
     assert db.stored(table) == [10, rows]
     assert db.on("s2", f"SELECT max(v) FROM {table}") == [(7,)]
@@ -318,3 +260,103 @@ def test_rebalance_and_merge_lose_no_concurrent_write(db):
             stop.set()
     assert db.on("s2", "SELECT sum(v) FROM busy") == [(writer.result(),)]
     assert db.stored("busy") == [0, 2200]
+
+
+def test_a_mover_that_wakes_after_a_cancellation_installs_no_trigger(db, monkeypatch):
+    db.create("woken")
+    job = db.split_job("woken")
+    create_token = ShardRows.create_token
+
+    def cancel_first(rows, name):
+        monkeypatch.setattr(ShardRows, "create_token", create_token)
+        db.run(f"jobs cancel {job.id}")
+        create_token(rows, name)
+
+    monkeypatch.setattr(ShardRows, "create_token", cancel_first)
+    # A frozen process does not notice that its lease has ended.
+    monkeypatch.setattr(Lock, "guarding", lambda _: contextlib.nullcontext())
+    with pytest.raises(LeaseLost):
+        db.with_store(lambda store: MoveJobs(store, db.url).run(job))
+    for shard, member in db.group.members.items():
+        with open_session(member.url) as session:
+            for drop in rows_of(session).leftovers():
+                assert "_token" in drop or "_keys" in drop, shard
+                session.execute(drop)
+    assert db.stored("woken") == [20, 0]
+
+
+def test_asynchronous_shards_refuse_a_move(db):
+    """These primaries wait for no replica, which is accepted only because they have none."""
+
+    def register_target(option=""):
+        db.run(f"shard add s2 {db.group.members['s2'].url} {option}")
+
+    db.create("lossy")
+    try:
+        register_target()
+        assert "s2 replicates asynchronously" in db.run("shard split --table lossy --at 10", 2)
+    finally:
+        register_target("--single-node")
+    assert db.stored("lossy") == [20, 0]
+
+
+def test_a_snapshot_does_not_see_moved_rows_twice(db):
+    if db.engine == "sqlite":
+        pytest.skip("a transaction holds the writer, so the mover cannot delete meanwhile")
+    db.create("seen")
+    db.crash_after(job := db.split_job("seen"), "cut over")
+    count = "SELECT count(*) FROM seen"
+    with contextlib.closing(db.connect()) as reader:
+        reader.execute("START TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        assert reader.execute(count).fetchall() == [(20,)]
+        # The two actions of the clean-up that do not wait for the reader.
+        db.on("s1", "DELETE FROM seen WHERE seen_id >= 10")
+        db.with_store(lambda store: update_map(store, lambda old: replace(old, hidden={})))
+        db.connect().close()  # Makes this process load that map.
+        rows = reader.execute(count).fetchall()
+    db.run(f"jobs resume {job.id}")
+    assert rows == [(20,)]
+
+
+def test_wide_rows_are_copied_a_few_at_a_time(db, monkeypatch):
+    db.run("shard table wide --key wide_id --by range")
+    db.sql("CREATE TABLE wide (wide_id int PRIMARY KEY, v text)")
+    db.sql("INSERT INTO wide VALUES " + ",".join(f"({n}, '{'x' * 900}')" for n in range(100)))
+    read, counts = ShardRows.read, []
+
+    def count_rows(rows, table, identities, columns):
+        if len(columns) > 1:
+            counts.append(len(identities))
+        return read(rows, table, identities, columns)
+
+    monkeypatch.setattr(ShardRows, "read", count_rows)
+    monkeypatch.setattr("primacy.sharding.moves.copier.BATCH_BYTES", 5000)
+    db.run("shard split --table wide --at 10")
+    assert db.stored("wide") == [10, 90]
+    assert max(counts) < 40
+
+
+def test_adding_a_shard_that_is_gone_can_be_cancelled(db, monkeypatch):
+    def refuse(*_):
+        raise Unavailable("no answer", hint="")
+
+    rows = Workspace.rows
+    moves = [Addition("s1", db.url.new_shard("s3", db.group.members["s2"].url))]
+
+    async def start(store):
+        jobs = Jobs(store, SystemClock())
+        job = await jobs.create(KIND, "Add", {"moves": moves}, group=GROUP)
+
+        async def begin(run):
+            await update_map(store, lambda old: replace(old, job=job.id))
+            await run.save(targets=["s3"], started=0)
+            refuse()
+
+        with pytest.raises(Unavailable):
+            await jobs.run(job.id, [Step("check", begin)])
+        return job
+
+    job = db.with_store(start)
+    monkeypatch.setattr(Workspace, "rows", lambda *a: refuse() if "s3" in a else rows(*a))
+    assert db.run(f"jobs cancel {job.id}")["state"] == "cancelled"
+    assert db.with_store(read_map).job == ""

@@ -19,7 +19,7 @@ from primacy.cli.main import exit_code_of
 from primacy.driver.exceptions import TransactionAborted
 from primacy.sharding.map.model import ShardMap
 from primacy.sharding.map.url import ShardedUrl
-from primacy.sharding.sessions import ShardSession
+from primacy.sharding.sessions import Branch, ShardSession
 from primacy.sharding.transactions.commit import Committer
 from primacy.sharding.transactions.resolver import Resolver
 
@@ -143,6 +143,15 @@ def test_paused_coordinator_cannot_commit_after_an_abort(db, pair, resolver, mon
     add(db, pair)
     with pytest.raises(primacy.Conflict):
         db.commit()
+    assert balances(db, pair) == [0, 0]
+
+
+def test_transaction_whose_decider_was_removed_is_rolled_back(db, pair, resolver):
+    with resolver.sessions.open("s2") as session:
+        session.begin(Branch("0" * 32, "removed"))
+        session.execute("UPDATE accounts SET balance = 1")
+        session.prepare()
+    until(lambda: resolver.resolve(grace_s=0) or not resolver.report().transactions)
     assert balances(db, pair) == [0, 0]
 
 

@@ -6,10 +6,13 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from primacy.cluster.features import require_level
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Report
 from primacy.errors import Conflict, NotFound, Rejected, Unavailable
 from primacy.model import Revision
+from primacy.replication.records import EPOCH_KEY
+from primacy.runtime.features import Level
 from primacy.sharding.admin.schema import publish_schema
 from primacy.sharding.control import Control, operate, require_idle
 from primacy.sharding.map.model import Shard, ShardMap
@@ -32,6 +35,8 @@ async def add_shard(
     try:
         current = await read_map(store)
     except NotFound:
+        if (await store.range(EPOCH_KEY)).items:  # A store without a cluster has no level.
+            await require_level(store, Level.V3, "sharding")
         current = ShardMap(id=secrets.token_hex(8), engine=url.engine)
     jobs, title = MoveJobs(store, url), f"Add shard {shard.name}"
     if job := await jobs.unfinished(title):

@@ -3,7 +3,7 @@
 It implements the `Shards` interface of the query layer.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -13,6 +13,7 @@ from primacy.driver import exceptions
 from primacy.driver.connection import monotonic_s
 from primacy.sharding.client.maps import MapWatcher
 from primacy.sharding.client.options import Options
+from primacy.sharding.map.model import ShardMap
 from primacy.sharding.query import api
 from primacy.sharding.query.router import Router, Statement
 from primacy.sharding.sessions import Result, ShardSession, StaleMap
@@ -56,11 +57,8 @@ class Executor:
                     raise converted from error
 
     def _adopt_map(self) -> None:
-        """A transaction cannot follow rows that have moved: its snapshots may lack them."""
-        ours, latest = self.sessions.map, self._maps.current
-        if not self.transaction.participants or (
-            ours.keyspaces == latest.keyspaces and ours.shards == latest.shards
-        ):
+        latest, joined = self._maps.current, self.transaction.participants
+        if not joined or can_follow(self.sessions.map, latest, joined):
             self.sessions.adopt(latest)
 
     def _start_over(self, error: BaseException, *, was_open: bool) -> bool:
@@ -170,6 +168,19 @@ class Executor:
 
     def with_store(self, action: Callable[[Any], Awaitable[T]]) -> T:
         return self._maps.with_store(action)
+
+
+def can_follow(ours: ShardMap, latest: ShardMap, joined: Collection[str]) -> bool:
+    """Whether a transaction that has snapshots on the shards `joined` can change to `latest`.
+
+    A snapshot may lack rows that have moved in since, and still hold those that have moved out.
+    """
+    tables = [(old, latest.tables.get(name, old)) for name, old in ours.tables.items()]
+    return (
+        (ours.keyspaces, ours.shards) == (latest.keyspaces, latest.shards)
+        and all((old.scheme, old.keyspace) == (new.scheme, new.keyspace) for old, new in tables)
+        and all(ours.hidden.get(name) in (None, latest.hidden.get(name)) for name in joined)
+    )
 
 
 def _in_shard_order(send: Callable[[api.Request], T], requests: Sequence[api.Request]) -> list[T]:

@@ -24,6 +24,8 @@ class Batch:
     """Statements that remove these changes from the source's logs."""
     position: str = ""
     """The position in the change feed after these changes."""
+    is_last: bool = False
+    """No further batch follows in this pass."""
 
 
 class TriggerLog:
@@ -51,6 +53,7 @@ class TriggerLog:
                     batch.deletions.append(f"DELETE FROM {log} WHERE _primacy_n IN ({numbers})")
                 if len(rows) == BATCH_ROWS:
                     cursors[log] = rows[-1][0]
+            batch.is_last = not cursors
             yield batch
 
     def close(self) -> None:
@@ -76,7 +79,7 @@ class FeedLog:
                 while count < BATCH_ROWS and (change := next(reader, None)):
                     self._add(batch, change)
                     count += 1
-                batch.position = reader.position
+                batch.position, batch.is_last = reader.position, count < BATCH_ROWS
                 yield batch
             self._feed = reader
         except (feed.PositionPurged, feed.PositionLost) as error:

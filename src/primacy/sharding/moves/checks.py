@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable
 
-from primacy.errors import Rejected
+from primacy.errors import PrimacyError, Rejected
 from primacy.sharding.control import Control
 from primacy.sharding.map.model import ShardMap, Table
 from primacy.sharding.moves.engines import rows_of
@@ -15,6 +15,8 @@ from primacy.sharding.query.drift import find_drift
 
 def check_move(control: Control, move: Move, tables: list[Table], targets: list[str]) -> None:
     after = move.apply(control.map)
+    if tables:
+        check_durability(control, move, [move.source, *targets], Rejected)
     catalog = check_schemas(control, [move.source, *targets], tables)
     for table in tables:
         check_table(catalog, after, table.name)
@@ -27,6 +29,20 @@ def check_move(control: Control, move: Move, tables: list[Table], targets: list[
             raise unmovable(table.name, why, "Declare that table with `primacy shard table`.")
     for shard in (move.source, *targets):
         rows_of(control.session(shard)).bypass_checks(catalog, tables)
+
+
+def check_durability(
+    control: Control, move: Move, shards: list[str], error: type[PrimacyError]
+) -> None:
+    """A failover must lose neither the copies on a target nor the fence that closes the source."""
+    after = move.apply(control.map)
+    for name in shards:
+        if not (after.shard(name).is_single_node or control.session(name).is_synchronous()):
+            raise error(
+                f"{name} replicates asynchronously, so a failover could lose moved rows",
+                hint="Set durability.acks to 1 or more and wait for its replicas. If it has none,"
+                " register it with `primacy shard add --single-node`.",
+            )
 
 
 def check_schemas(control: Control, shards: list[str], tables: Collection[Table]) -> Catalog:

@@ -24,7 +24,10 @@ from primacy.sharding.moves.engines.base import (
 from primacy.sharding.moves.move import Move
 from primacy.sharding.moves.workspace import Workspace
 
-BATCH_BYTES = 1 << 20
+BATCH_BYTES = 4 << 20
+FIRST_BATCH_ROWS = 32
+"""How many identities are read at once while the width of a table's rows is unknown."""
+STATEMENT_BYTES = 1 << 20
 FOLLOW_EVERY_S = 1.0
 CONFLICTS_MAX = 20
 
@@ -45,6 +48,7 @@ class Copier:
             if table.is_sharded
         }
         self.logs = {space.name(move.source, f"log{n}"): table for n, table in numbered}
+        self._row_bytes: dict[str, int] = {}
         self._position: str = space.run.job.data.get("position", "")
         self._followed_s = self._control.clock.now_s()
         self._log: TriggerLog | FeedLog = TriggerLog(space.rows(move.source), self.logs)
@@ -138,7 +142,8 @@ class Copier:
         for target, identities in routed.items():
             self._send(target, identities)
         # During the pause, save a commit if possible: changes left in the log are only repeated.
-        if not (is_paused and all(map(self._are_listed, routed.values()))):
+        # Before another batch they must go, or `_delete_outdated` would delete their rows for good.
+        if not (is_paused and batch.is_last and all(map(self._are_listed, routed.values()))):
             self._record(list(routed.values()), batch.deletions)
 
     def _are_listed(self, identities: Identities) -> bool:
@@ -163,10 +168,9 @@ class Copier:
         return self._replace(shard, identities, read_back=read_back)
 
     def _replace(self, shard: str, identities: Identities, *, read_back: bool) -> None:
-        source = self._space.rows(self._source)
-        for name, wanted in identities.items():
-            table, written = self.tables[name], Counter[Row]()
-            chunks = _chunks(source.read(table, wanted, stored(table)))
+        for table, wanted in self._slices(identities):
+            name, written = table.name, Counter[Row]()
+            chunks = _chunks(self._read(self._source, table, wanted))
             first = list(islice(chunks, 1))  # Read before the target is locked.
             with self._space.writing(shard) as target:
                 self._list_keys(shard, {name: wanted})
@@ -199,12 +203,32 @@ class Copier:
         self._log.close()
 
     def _differing(self, shard: str, table: Table, wanted: list[Row]) -> list[Row]:
-        ours = self._read_checksums(self._source, table, wanted)
-        theirs = self._read_checksums(shard, table, wanted)
-        return list({row for row, _ in ours.items() ^ theirs.items()})
+        differing: set[Row] = set()
+        for _, some in self._slices({table.name: wanted}):
+            theirs = self._read_checksums(shard, table, some)
+            ours = self._read_checksums(self._source, table, some)
+            differing.update(row for row, _ in ours.items() ^ theirs.items())
+        return list(differing)
 
     def _read_checksums(self, shard: str, table: Table, wanted: list[Row]) -> Counter[Row]:
-        return _checksums(table, self._space.rows(shard).read(table, wanted, stored(table)))
+        return _checksums(table, self._read(shard, table, wanted))
+
+    def _slices(self, identities: Identities) -> Iterator[tuple[Table, list[Row]]]:
+        """Cut identities into lists of about `BATCH_BYTES`, going by the last rows read."""
+        for name, wanted in identities.items():
+            start = 0
+            while start < len(wanted):
+                width = self._row_bytes.get(name)
+                count = max(1, BATCH_BYTES // width) if width else FIRST_BATCH_ROWS
+                yield self.tables[name], wanted[start : start + count]
+                start += count
+
+    def _read(self, shard: str, table: Table, wanted: list[Row]) -> Iterator[Row]:
+        size = 0
+        for count, row in enumerate(self._space.rows(shard).read(table, wanted, stored(table)), 1):
+            size += _size(row)
+            self._row_bytes[table.name] = size // count
+            yield row
 
 
 def _key(table: Table, row: Row) -> object:
@@ -219,12 +243,16 @@ def _checksums(table: Table, rows: Iterable[Row]) -> Counter[Row]:
     return sums
 
 
+def _size(row: Row) -> int:
+    return 100 + sum(len(value) if isinstance(value, str | bytes) else 8 for value in row)
+
+
 def _chunks(rows: Iterable[Row]) -> Iterator[list[Row]]:
     chunk, size = [], 0
     for row in rows:
         chunk.append(row)
-        size += 100 + sum(len(value) if isinstance(value, str | bytes) else 8 for value in row)
-        if size >= BATCH_BYTES:
+        size += _size(row)
+        if size >= STATEMENT_BYTES:
             yield chunk
             chunk, size = [], 0
     if chunk:

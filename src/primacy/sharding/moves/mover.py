@@ -5,15 +5,16 @@ after it, the originals on the source. Finishing and cancelling both delete what
 """
 
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 
 from msgspec.structs import replace
 
 from primacy.coordination.jobs import JobRun
+from primacy.errors import OutcomeUnknown, Unavailable
 from primacy.sharding.control import Control
 from primacy.sharding.map.model import ShardMap
 from primacy.sharding.map.tables import with_schema
-from primacy.sharding.moves.checks import check_empty, check_move, check_schemas
+from primacy.sharding.moves.checks import check_durability, check_empty, check_move, check_schemas
 from primacy.sharding.moves.copier import Copier
 from primacy.sharding.moves.engines.base import TriggerRows
 from primacy.sharding.moves.move import Addition, Move
@@ -68,9 +69,10 @@ class Mover:
             for key, name in copier.key_lists.items():
                 rows.create_key_list(name, copier.tables[key])
         if isinstance(rows := self.space.rows(source), TriggerRows):
+            self.space.take_tokens([source])
             catalog = self._control.catalog(source)
             for log, table in copier.logs.items():
-                self.space.alter(source, rows.capture(log, table, catalog))
+                self.space.alter(source, rows.capture(log, table, catalog), needs_token=True)
         hidden = {shard: copier.key_lists for shard in copier.targets if copier.key_lists}
         self._control.publish(lambda old: replace(old, hidden=hidden), [source, *hidden])
         self._save(started=self._index)
@@ -111,6 +113,8 @@ class Mover:
             return
         with self._copier() as copier:
             check_schemas(control, [source, *copier.targets], copier.tables.values())
+            if copier.tables:
+                check_durability(control, self._move, [source, *copier.targets], Unavailable)
             copier.checkpoint()
             backlog = copier.follow()
             for _ in range(CATCH_UP_ROUNDS):
@@ -125,15 +129,28 @@ class Mover:
         control, current = self._control, self._control.refresh()
         if current.job != self._run.job.id:
             return
-        shards = [self._move.source, *self._run.job.data.get("targets", [])]
-        self.space.sweep(self._move.source, only_triggers=True)
-        if self._run.job.data.get("started") == self._index:
-            self._purge(current)
+        source, targets = self._move.source, self._run.job.data.get("targets", [])
+        has_started = self._run.job.data.get("started") == self._index
+        if not has_started:  # A former mover may still be creating triggers.
+            self.space.rows(source).create_token(self.space.name(source, "token"))
+            self.space.take_tokens([source])
+        self.space.sweep(source, only_triggers=True)
+        if has_started:
+            with self._unless_candidate_is_down():
+                self._purge(current)
             self._save(started=None)
-        members = [each for each in shards if each in current.shards]
+        members = [each for each in (source, *targets) if each in current.shards]
         control.publish(lambda old: replace(old, hidden={}), members)
-        for shard in shards:
-            self.space.sweep(shard)
+        self.space.sweep(source)
+        with self._unless_candidate_is_down():
+            for shard in targets:
+                self.space.sweep(shard)
+
+    def _unless_candidate_is_down(self) -> AbstractContextManager[None]:
+        """A cluster that never became a shard must not keep its job from being cancelled."""
+        move, shards = self._move, self._control.map.shards
+        is_candidate = isinstance(move, Addition) and move.shard.name not in shards
+        return suppress(Unavailable, OutcomeUnknown) if is_candidate else nullcontext()
 
     def _purge(self, current: ShardMap) -> None:
         if current.cutovers > self._index:

@@ -1,7 +1,7 @@
 """The temporary objects of one move, and the token that keeps a former mover from writing."""
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 
 from primacy.coordination.jobs import JobRun
@@ -35,14 +35,24 @@ class Workspace:
         catalog = self.control.catalog(shards[0])
         for shard in shards:
             self.rows(shard).bypass_checks(catalog, tables)
-            with self.writing(shard):
-                pass
+        self.take_tokens(shards)
+
+    def take_tokens(self, shards: list[str]) -> None:
+        token = self.run.token
+        for shard in shards:
+            sql = f"UPDATE {self.name(shard, 'token')} SET token = {token} WHERE token <= {token}"
+            self.rows(shard).session.execute(sql)
+        # The table proves nothing alone: a former mover can create it again after the job's end.
+        self._confirm_lock()
+
+    def _confirm_lock(self) -> None:
+        self.control.call(self.run.update())
 
     @contextmanager
     def writing(self, shard: str) -> Iterator[ShardRows]:
-        """A transaction that fails if a later mover has claimed the shard."""
+        """A transaction that fails unless this mover was the last to take the shard's token."""
         rows, token = self.rows(shard), self.run.token
-        sql = f"UPDATE {self.name(shard, 'token')} SET token = {token} WHERE token <= {token}"
+        sql = f"UPDATE {self.name(shard, 'token')} SET token = {token} WHERE token = {token}"
         with rows.session.transaction():
             if rows.session.execute(sql).rowcount != 1:
                 raise LeaseLost(
@@ -50,13 +60,14 @@ class Workspace:
                 )
             yield rows
 
-    def alter(self, shard: str, statements: Iterable[str]) -> None:
+    def alter(self, shard: str, statements: Iterable[str], *, needs_token: bool) -> None:
         """Run DDL without letting the application queue behind it for long."""
 
         def attempt(sql: str) -> None:
             with self.control.locking(shard) as session, session.transaction():
                 session.lock_timeout_s = LOCK_WAIT_S
-                session.execute(sql, ())
+                with self.writing(shard) if needs_token else nullcontext():
+                    session.execute(sql, ())
 
         for sql in statements:
             self.control.retry(partial(attempt, sql), self.report)
@@ -75,5 +86,6 @@ class Workspace:
         """Drop the temporary objects of this move and of any earlier one."""
         statements = self.rows(shard).leftovers()
         # If the job is still ours after the listing, none of them belongs to a later move.
-        self.control.call(self.run.update())
-        self.alter(shard, [s for s in statements if not (only_triggers and "DROP TABLE" in s)])
+        self._confirm_lock()
+        drops = [each for each in statements if not (only_triggers and "DROP TABLE" in each)]
+        self.alter(shard, drops, needs_token=False)

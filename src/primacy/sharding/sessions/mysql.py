@@ -303,7 +303,9 @@ class MySqlSession(ShardSession):
             f" ON DUPLICATE KEY UPDATE decided_s = GREATEST(decided_s + 1, {self._now})",
             (transaction,),
         )
-        return self.decision(transaction) is not False  # Only commit rows are ever deleted.
+        if (committed := self.decision(transaction)) is None:
+            raise Unavailable("the decision was removed before it was read", hint="Try again.")
+        return committed
 
     def resolve(self, branch: Branch, *, commit: bool) -> None:
         sql = f"XA {'COMMIT' if commit else 'ROLLBACK'} {self._xid(branch)}"

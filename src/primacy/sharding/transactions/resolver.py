@@ -97,19 +97,25 @@ class Resolver:
         return InDoubtReport(found, unreachable)
 
     def resolve(self, grace_s: float = GRACE_S) -> None:
-        """Finish the transactions that this resolver has seen prepared for `grace_s`."""
+        """Finish the transactions that this resolver has seen prepared for `grace_s`.
+
+        Between two calls, the map must be read again.
+        """
         prepared, unreachable = self._survey()
-        now_s = _clock.now_s()
+        now_s, seen_before = _clock.now_s(), self._first_seen_s
         self._first_seen_s = {each: self._first_seen_s.get(each, now_s) for each in prepared}
         self._reported &= prepared.keys()
         for branch, shards in prepared.items():
             if now_s - self._first_seen_s[branch] >= grace_s and branch.decider not in unreachable:
-                self._finish(branch, shards)
+                # Only a map that is newer than the transaction shows that its decider was removed.
+                is_orphan = branch in seen_before and branch.decider not in self.sessions.map.shards
+                self._finish(branch, shards, is_orphan=is_orphan)
 
-    def _finish(self, branch: Branch, shards: list[str]) -> None:
+    def _finish(self, branch: Branch, shards: list[str], *, is_orphan: bool) -> None:
         fields = {"transaction": branch.id, "shards": ",".join(shards)}
         try:
-            commit = self.sessions[branch.decider].decide(branch.id)
+            # A shard is removed only after all that it decided to commit has finished.
+            commit = not is_orphan and self.sessions[branch.decider].decide(branch.id)
             self.sessions.in_parallel(
                 lambda name: self.sessions[name].resolve(branch, commit=commit), shards
             )

@@ -26,8 +26,9 @@ CHUNK_BYTES = 1 << 20
 _TABLE = shards.PREPARED_TABLE
 _ABORT = (
     f"INSERT INTO {shards.DECISIONS_TABLE} VALUES (?, 0, ?)"
-    " ON CONFLICT (id) DO UPDATE SET committed = committed RETURNING committed"
+    " ON CONFLICT (id) DO UPDATE SET decided_s = decided_s + 1 RETURNING committed"
 )
+"""It changes a row in either case, so its answer waits until replicas have the decision."""
 
 
 def fence_failure(writer: Writer, job: Job) -> Failure | None:

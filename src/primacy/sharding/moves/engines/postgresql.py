@@ -34,7 +34,7 @@ class PostgresRows(TriggerRows):
             "SET TimeZone = UTC; SET DateStyle = ISO; SET IntervalStyle = postgres;"
             " SET extra_float_digits = 3; SET row_security = off; SET statement_timeout = 0;"
             " SET lock_timeout = '2s'; SET default_transaction_isolation = 'read committed';"
-            " SET jit = off; SET random_page_cost = 1;"
+            " SET jit = off; SET random_page_cost = 1; SET synchronous_commit = on;"
             f" SET idle_in_transaction_session_timeout = '{IDLE_LIMIT_S}s'"
         ),
     )
