@@ -59,7 +59,7 @@ def import_file(source: Path, target: Path, settings: StorageSettings, report: R
                 )
             if copy.table_exists("main", schema.SITE):  # A copy must not reuse the site's origin.
                 copy.execute(f"UPDATE {schema.SITE} SET origin = 0")
-            warnings = list(_warnings(copy))
+            warnings = [*_roll_back_prepared(copy), *_warnings(copy)]
     except (apsw.Error, UnicodeDecodeError) as error:
         raise Rejected(
             f"{source} cannot be imported: {error}",
@@ -134,6 +134,14 @@ def _check_virtual(copy: apsw.Connection, name: str) -> str:
         return ""
     merges = copy.execute(f"SELECT value FROM {quoted(settings)} WHERE id = {AUTOMERGE_ROWID}").get
     return "automerge cannot be replicated; set it to 0" if merges else ""
+
+
+def _roll_back_prepared(copy: apsw.Connection) -> list[str]:
+    """No resolver knows the new cluster, so a prepared transaction would block it forever."""
+    if not copy.table_exists("main", shards.PREPARED_TABLE):
+        return []
+    names = set(copy.execute(f"DELETE FROM {shards.PREPARED_TABLE} RETURNING id"))
+    return [f"the changes of the prepared transaction {name} are left out" for (name,) in names]
 
 
 def _warnings(copy: apsw.Connection) -> Iterator[str]:
