@@ -29,7 +29,7 @@ def next_steps(config: Config, path: Path, *, user: str = "") -> list[str]:
             f"Copy the directory {bundles.BUNDLES}/{name} to {node.host}, keeping its file modes."
             for name, node in config.nodes.items()
         ]
-    elif len(hosts) > 1:
+    elif len(hosts) > 1 and not all(map(is_loopback, hosts)):
         steps.append(
             f"Copy {', '.join(files[:-1])} and {files[-1]} (mode 0600) into one directory on"
             f" each of {', '.join(hosts)}."

@@ -68,12 +68,16 @@ def join(group: Group, new: list[str]) -> None:
 
 
 def describe(group: Group) -> dict[str, Any]:
-    return {"topology": group.record.parameters.get("topology", "mesh")}
+    return {"topology": _topology(group), "dashboard_url": group.first.dashboard_url}
+
+
+def _topology(group: Group) -> Topology:
+    return cast("Topology", group.record.parameters.get("topology", "mesh"))
 
 
 async def _link(group: Group, new: list[str]) -> None:
     """Every site knows every other, and the topology chooses the links that carry changes."""
-    topology = cast("Topology", describe(group)["topology"])
+    topology = _topology(group)
     are_empty = all(each.config.seed_path is None for each in group.members.values())
     async with AsyncExitStack() as stack:
         sites = {

@@ -4,6 +4,7 @@ Reading it needs only the store, where `admin/monitor.py` keeps its latest obser
 """
 
 import msgspec
+from rich import filesize
 
 from primacy.clock import SystemClock
 from primacy.coordination.api import Store
@@ -80,7 +81,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         """The same facts as tables of text."""
         now_s = SystemClock().wall_s()
         shards = [
-            [name, each.error or "ok", f"{each.size_bytes / 1e6:,.1f} MB", each.url]
+            [name, each.error or "ok", filesize.decimal(each.size_bytes), each.url]
             if each.size_bytes is not None
             else [name, each.error or "not checked yet", "-", each.url]
             for name, each in self.shards.items()

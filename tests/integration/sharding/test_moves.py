@@ -84,7 +84,8 @@ def test_a_new_shard_has_the_schema_and_the_reference_rows(db):
     assert db.on("s2", "SELECT * FROM reds") == [(1,)]
     status = db.run("shard status")
     assert [each["rows"]["colors"] for each in status["shards"].values()] == [2, 2]
-    tables = db.with_store(lambda store: panels.shards(SimpleNamespace(store=store)))[1]
+    panel = db.with_store(lambda store: panels.shards(SimpleNamespace(store=store)))
+    tables = next(each for each in panel if each.title == "Tables")
     assert ["colors", "", "reference"] in tables.rows
 
 

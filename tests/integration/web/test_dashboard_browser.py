@@ -67,6 +67,7 @@ def test_watch_a_failover_switch_back_and_step_through_the_lab(cluster):
 
         click(page, "Doctor", "link")
         expect(page.locator("main")).to_contain_text("2 of 3 voters are in site east")
+        expect(page.locator("td code", has_text="primacy certs init")).to_be_visible()
 
         click(page, "Election lab", "link")
         expect(page.locator("main")).to_have_attribute("aria-busy", "false")

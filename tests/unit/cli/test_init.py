@@ -149,6 +149,12 @@ def test_nodes_on_one_machine_get_ports_of_their_own() -> None:
     assert not any("Copy" in each for each in next_steps(config, Path("/etc/primacy.toml")))
 
 
+def test_nodes_on_different_loopback_addresses_need_no_copies(tmp_path, capfd):
+    nodes = ["--node=a=127.0.0.1", "--node=b=127.0.0.2", "--node=c=127.0.0.3"]
+    assert init(tmp_path, *nodes, "--tls") == 0
+    assert "Copy" not in capfd.readouterr().out
+
+
 def test_odd_text_is_refused_by_rule_and_never_breaks_the_file() -> None:
     wish = InitOptions(name='x"\n[nodes.q]', engine="mariadb", nodes=(("a b", "127.0.0.1"),))
     with pytest.raises(ConfigRejected) as caught:

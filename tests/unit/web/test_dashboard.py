@@ -13,6 +13,8 @@ from primacy.coordination.api import Put, Txn
 from primacy.coordination.jobs import Jobs
 from primacy.coordination.memory import MemoryStore
 from primacy.model import Position
+from primacy.sharding import MAP_KEY
+from primacy.sharding.status import OBSERVATIONS_KEY
 from primacy.web.dashboard import panels
 from primacy.web.dashboard.cache import Cached
 from primacy.web.dashboard.samples import Sampler
@@ -69,6 +71,17 @@ def test_panels_show_the_earliest_candidate_and_the_jobs():
         ("a/b", "first", 1)
     ]
     assert jobs.rows[0][1:3] == ["Add node d", panels.Badge("running", "info")]
+
+
+def test_the_shards_panel_shows_schema_drift_first():
+    async def read():
+        context = SimpleNamespace(store=MemoryStore(SystemClock()))
+        shard_map = Put(MAP_KEY, b'{"id": "1", "engine": "sqlite"}')
+        drift = Put(OBSERVATIONS_KEY, b'{"drift": ["orders differs on s2"]}')
+        await context.store.txn(Txn(then=(shard_map, drift)))
+        return await panels.shards(context)
+
+    assert asyncio.run(read())[0].rows == [["schema drift: orders differs on s2"]]
 
 
 def test_many_pages_share_one_reading():

@@ -120,7 +120,7 @@ def rendered(wish: InitOptions) -> str:
         name: {key: value for key, value in table.items() if value is not None}
         for name, table in tables.items()
     }
-    heading = "# The same on every host of the cluster. docs/configuration.md lists all keys.\n"
+    heading = "# The same on every host of the cluster. See docs/reference/configuration.md.\n"
     heading += "".join(f"# {line}\n" for line in _explanation(wish.preset))
     return heading + tomlkit.dumps({name: table for name, table in given.items() if table})
 

@@ -6,7 +6,7 @@ from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.control.status_reader import read_picture
 from primacy.cluster.diagnostics import REPORT_KEY, Drill, Report, Severity, read_drills
 from primacy.replication.records import decoded
-from primacy.web.dashboard.panels import Badge, Cell, Panel, Table, Time, Tone
+from primacy.web.dashboard.panels import Badge, Cell, Panel, Prose, Table, Time, Tone
 
 TONES: dict[Severity, Tone] = {
     "critical": "bad",
@@ -50,7 +50,7 @@ async def _objectives(context: ControlContext) -> Table:
         title="Objectives",
         columns=("Objective", "Target", "Measured", "State", "Basis"),
         rows=rows,
-        empty="No objective is set. Set rpo_s and rto_s in [durability].",
+        empty="No objective is set. Set `rpo_s` and `rto_s` in `[durability]`.",
     )
 
 
@@ -61,7 +61,7 @@ async def _findings(context: ControlContext) -> Table:
         title="Findings",
         columns=("Check", "Status", "Finding", "Remedy"),
         rows=[
-            [each.name, Badge(each.status, TONES[each.status]), each.message, each.remedy]
+            [each.name, Badge(each.status, TONES[each.status]), each.message, Prose(each.remedy)]
             for each in sorted(report.checks, key=lambda each: list(TONES).index(each.status))
         ],
         empty="No primary has run the checks yet. Run `primacy doctor`.",

@@ -10,6 +10,7 @@ from typing import Literal
 from urllib.parse import unquote
 
 import msgspec
+from rich import filesize
 
 from primacy.backup.state import read_state
 from primacy.cluster.control.requests import ControlContext
@@ -40,7 +41,13 @@ class Time(msgspec.Struct, frozen=True, tag="time"):
     at_s: float
 
 
-Cell = str | int | float | Badge | Progress | Time
+class Prose(msgspec.Struct, frozen=True, tag="prose"):
+    """Text in which backticks mark code."""
+
+    text: str
+
+
+Cell = str | int | float | Badge | Progress | Prose | Time
 
 
 class Table(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,16 +142,19 @@ async def links(context: ControlContext) -> list[Table]:
 
 
 async def shards(context: ControlContext) -> list[Table]:
-    from primacy.sharding.status import read_status
+    from primacy.sharding.status import Section, read_status
 
     try:
-        sections = (await read_status(context.store)).sections()
+        status = await read_status(context.store)
     except NotFound:
         return [Table(title="Shards", columns=(), rows=(), empty="This store has no shard map.")]
+    sections = status.sections()
+    if status.problems:
+        sections.insert(0, Section("Problems", ("problem",), [[each] for each in status.problems]))
     return [
         Table(
             title=each.title,
-            columns=[name.capitalize() for name in each.columns],
+            columns=["URL" if name == "url" else name.capitalize() for name in each.columns],
             rows=each.rows[:ROWS_MAX],
             empty="None.",
             note="See `primacy shard status` for the rest." if each.rows[ROWS_MAX:] else "",
@@ -172,8 +182,8 @@ async def backups(context: ControlContext) -> list[Table]:
         rows += [["Error", state.error]] if state.error else []
         rows += [[name, Time(at_s) if at_s else "none"] for name, at_s in times.items()]
         rows += [["Archive lag", f"{lag_s:.0f} s"], ["Base backups", str(state.backups)]]
-        rows += [["Size", f"{state.stored_bytes / 1e6:,.1f} MB"]]
-    empty = "Backups are off. Set backup.url, or run `primacy up --backup URL`."
+        rows += [["Size", filesize.decimal(state.stored_bytes)]]
+    empty = "Backups are off. Set `backup.url`, or run `primacy up --backup URL`."
     return [Table(title="Backups", columns=("Item", "Value"), rows=rows, empty=empty)]
 
 

@@ -5,6 +5,7 @@ import { badge, dateTime, h, prose } from "./dom.js";
 const CELLS = {
   badge: ({ text, tone }) => badge(text, tone),
   progress: ({ fraction, text }) => [h("progress", { value: fraction, "aria-label": "Progress" }), text],
+  prose: ({ text }) => prose(text),
   time: ({ at_s }) => dateTime(at_s),
 };
 
