@@ -208,7 +208,8 @@ def _check_same(
     if others:
         raise Conflict(
             f"these nodes have a different file or have not reported: {', '.join(others)}",
-            hint="Copy the current configuration file to these hosts, start them, and try again.",
+            hint="If your copy predates a change of nodes, update it with `primacy node list` and"
+            " repeat your edit. Otherwise copy it to these hosts, start them, and try again.",
         )
 
 
