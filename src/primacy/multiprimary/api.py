@@ -92,8 +92,8 @@ class SiteEngine(Protocol):
         It is called again after an error, which is typically `LinkStopped` or `Unavailable`.
         """
 
-    def resolve(self, link: str | None, keep: str) -> str:
-        """Settle one conflict in favour of the site `keep`, and say what was done."""
+    def resolve(self, urls: Mapping[str, str], keep: str) -> str:
+        """Settle the conflicts with these sites in favour of `keep`, and say what was done."""
         ...
 
     def summary(self) -> Summary: ...

@@ -1,19 +1,21 @@
 """Runs and watches one link on MariaDB's own replication."""
 
 import re
-from collections.abc import Callable
 
 from primacy.clock import Clock
 from primacy.engines.mariadb.connection import Connection, Row
 from primacy.engines.mariadb.errors import DEADLOCK, LOCK_WAIT_TIMEOUT, LOG_REFUSED
-from primacy.engines.mariadb.gtid import Gtid
 from primacy.engines.mariadb.observe import upstream_of
-from primacy.engines.mariadb.sites import catalog, channels
+from primacy.engines.mariadb.sites import catalog, channels, conflicts, detection, resolution
+from primacy.engines.mariadb.sites.log_stream import Server
 from primacy.errors import Unavailable
 from primacy.multiprimary.api import LinkRun, LinkStopped, PausedByPeer
 from primacy.multiprimary.identity import SiteIdentity, check_identities
 
 POLL_S = 0.25
+CHECK_EVERY_S = 1.0
+FOLLOW_EVERY_S = 3.0
+RESOLVE_HINT = "Choose the site whose version wins, and run `primacy link resolve --keep SITE`."
 ACCESS_DENIED = (1045, 1698)
 
 
@@ -33,24 +35,15 @@ def check_servers(own: Connection, peer: Connection, name: str) -> None:
         raise LinkStopped("identity", what, hint="Run `primacy link add` again to get another.")
 
 
-def origin_name(sql: Connection, gtid: Gtid) -> str:
-    return next((it.name for it in catalog.origins(sql) if it.domain == gtid.domain), "unknown")
-
-
 class NativeLink:
-    """One attempt to run a link. `start` creates its channel."""
+    """One attempt to run a link."""
 
-    def __init__(
-        self,
-        run: LinkRun,
-        own: Connection,
-        peer: Connection,
-        start: Callable[[], None],
-        clock: Clock,
-    ) -> None:
-        self._run, self._own, self._peer, self._start, self._clock = run, own, peer, start, clock
-        self._goal = clock.wall_s(), catalog.positions(peer)
+    def __init__(self, run: LinkRun, own: Server, peer: resolution.Peer, clock: Clock) -> None:
+        self._run, self._server, self._source, self._clock = run, own, peer, clock
+        self._own, self._peer = own.sql, peer.server.sql
+        self._goal = clock.wall_s(), catalog.positions(self._peer)
         self._counted = 0
+        self._check_at_s = self._follow_at_s = clock.now_s()
 
     def run(self) -> None:
         run, own = self._run, self._own
@@ -67,15 +60,39 @@ class NativeLink:
                     channels.remove(own, run.peer)
 
     def _step(self) -> None:
-        run = self._run
+        run, own = self._run, self._own
         if run.is_standby:
-            channels.remove(self._own, run.peer)
+            channels.remove(own, run.peer)
+            if self._check():
+                detection.end(own, run.peer)
             run.state, run.error = "standby", None
-        elif (channel := channels.channels(self._own).get(run.peer)) is None:
+            return
+        self._check()
+        if run.state == "stopped":
+            self._follow_repair()
+        if what := conflicts.describe_open(own):
+            channels.remove(own, run.peer)
+            hint = f"`primacy conflicts list` shows both versions. {RESOLVE_HINT}"
+            run.state, run.error = "stopped", LinkStopped("conflict", what, hint=hint)
+        elif (channel := channels.channels(own).get(run.peer)) is None:
             self._counted = 0
-            self._start()
+            self._source.start()
         else:
             self._watch(channel)
+
+    def _check(self) -> bool:
+        """Look for conflicts if it is time to. Return whether everything has been checked."""
+        is_due = self._clock.now_s() >= self._check_at_s
+        if is_due and detection.check(self._server, self._source.server, self._run.peer):
+            self._check_at_s = self._clock.now_s() + CHECK_EVERY_S
+            return True
+        return False
+
+    def _follow_repair(self) -> None:
+        is_due = self._clock.now_s() >= self._follow_at_s
+        if is_due and resolution.has_new_repair(self._own, self._peer):
+            resolution.catch_up(self._server, self._source)
+            self._follow_at_s = self._clock.now_s() + FOLLOW_EVERY_S
 
     def _watch(self, channel: Row) -> None:
         run, seen = self._run, upstream_of(channel)
@@ -99,13 +116,9 @@ class NativeLink:
         channels.stop_receiving(self._own, run.peer)
         # The text goes to the store, so a failed statement, which may hold a password, is cut off.
         cause = re.split(r"; handler error|\. Default database", error)[0]
-        run.state = "stopped"
-        run.error = LinkStopped(
-            "conflict",
-            f"transaction {gtid} of site {origin_name(self._own, gtid)} conflicts: {cause[:600]}",
-            hint="Choose the site whose version wins, and run `primacy link resolve --keep SITE`"
-            " at every site that has stopped.",
-        )
+        origin = catalog.origin_name(self._own, gtid.domain)
+        what = f"transaction {gtid} of site {origin} conflicts: {cause[:600]}"
+        run.state, run.error = "stopped", LinkStopped("conflict", what, hint=RESOLVE_HINT)
 
     def _refusal(self, code: int, error: str) -> Exception:
         peer = self._run.peer

@@ -56,12 +56,21 @@ def purge_logs(site):
         return cursor.execute("SHOW BINARY LOGS")
 
 
-def settle(sites, winner):
-    """Resolve what has stopped, and return the values at each site."""
-    for site in sites:
-        if "conflict" in links(site, "reason").values():
-            command(site, "link", "resolve", "--keep", winner)
-    return [values(site) for site in sites]
+def update_one_row_at_both(one, two):
+    """The server reports no error for this. The row ends with the value that it began with."""
+    command(two, "link", "pause")
+    run(two, "UPDATE t SET v = 'second' WHERE id = 1000")
+    for value in ("first", "winner"):
+        run(one, f"UPDATE t SET v = '{value}' WHERE id = 1000")
+    command(two, "link", "resume")
+    wait_for(lambda: links(two, "reason")["site1"], "conflict")
+    found = command(two, "conflicts", "list")["conflicts"]
+    shown = [(it["local"]["v"], it["received"]["v"]) for it in found if it["state"] == "open"]
+    assert ("second", "first") in shown
+    command(two, "link", "resolve", "--keep", "site1")
+    verify(one)
+    found = command(one, "conflicts", "list")["conflicts"]
+    assert [{"id": 1000, "v": "second"}] in [each.get("losing") for each in found]
 
 
 @contextmanager
@@ -94,8 +103,9 @@ def test_sites_survive_a_conflict_and_a_crash(topology):
         assert "Duplicate entry '1000'" in links(two, "error")["site1"]
         expected = ["generated"] * 3 + ["winner"]
         command(two, "link", "resolve", "--keep", "site2")
-        wait_for(lambda: settle(sites, "site2"), [expected] * 3)
+        wait_for(lambda: list(map(values, sites)), [expected] * 3)
         verify(three)
+        update_one_row_at_both(one, two)
 
         two.kill()
         insert(one, "x")
@@ -177,16 +187,8 @@ def test_other_conflicts_among_sites_that_were_added_later():
         run(four, "UPDATE t SET v = 'changed' WHERE id = 1")
         insert(four, "later")
         command(four, "link", "resume")
-        wait_for(lambda: settle(sites, "site4"), [["b", "later"]] * 4)
-        verify(one)
-
-        command(four, "link", "pause")
-        for site in (one, four):
-            run(site, "UPDATE t SET v = @@auto_increment_offset WHERE id = 2")
-        command(four, "link", "resume")
-        found = command(one, "link", "verify", code=1)
-        assert (found["is_drained"], found["different"]) == (True, ["app.t"])
-        run(one, "UPDATE t SET v = 'repaired' WHERE id = 2")
+        wait_for(lambda: links(four, "reason")["site1"], "conflict")
+        command(four, "link", "resolve", "--keep", "site4")
         verify(one)
 
         command(four, "link", "pause")
@@ -197,4 +199,4 @@ def test_other_conflicts_among_sites_that_were_added_later():
         command(four, "link", "resolve", "--keep", "site1", code=1)
         command(four, "link", "resolve", "--keep", "site4")
         insert(one, "z")
-        wait_for(lambda: values(four), ["later", "repaired", "z"])
+        wait_for(lambda: values(four), ["b", "changed", "later", "z"])

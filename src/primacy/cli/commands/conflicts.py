@@ -14,6 +14,7 @@ import typer
 from primacy import driver
 from primacy.cli.format import console, printable, say, say_json, table
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.config import Config
 from primacy.daemon.links.control import site_control
 from primacy.engines.sqlite.storage.merge.rules import BUILT_IN, CALLBACK
 from primacy.errors import Rejected
@@ -68,6 +69,9 @@ def list_conflicts(
     as_json: JsonOption = False,
 ) -> None:
     """List the losing versions that this site has kept, newest first."""
+    if (settings := loaded(config)).cluster.engine == "mariadb":
+        _list_mariadb(settings, only, limit, as_json=as_json)
+        return
     with _site(config) as site:
         found, total = (
             list(map(_as_json, site.conflicts(only, limit))),
@@ -99,6 +103,26 @@ def clear(
         say_json({"deleted": count})
     else:
         say(f"Conflict records deleted: {count}.")
+
+
+def _list_mariadb(config: Config, only: str | None, limit: int, *, as_json: bool) -> None:
+    from primacy.daemon.links.mariadb import MariaDbSite  # PyMySQL is optional.
+
+    found, total = MariaDbSite(lambda: config, "").list_conflicts(only, limit)
+    if as_json:
+        say_json({"conflicts": found, "total": total})
+        return
+    for each in found:
+        time, site = datetime.fromtimestamp(each["time_s"], UTC).isoformat(), each["site"]
+        say(printable(f"{time}  {each['state']}  {each['table']}"))
+        if each["state"] == "open":
+            versions = [("local", each["local"]), (f"received (site {site})", each["received"])]
+        else:
+            versions = [("losing", version) for version in each["losing"]]
+            versions.append((f"winning (site {site})", each["winning"]))
+        for label, version in versions:
+            say(printable(f"    {label}: {_shown(version)}"))
+    say(f"{len(found)} of {total} shown. --json has whole values." if found else "No conflicts.")
 
 
 @contextmanager

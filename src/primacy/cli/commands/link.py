@@ -118,21 +118,15 @@ def topology(
 
 @app.command()
 def resolve(
-    name: Annotated[
-        str | None, typer.Argument(help="The link.", show_default="the first that has stopped")
-    ] = None,
+    name: AnyLink = None,
     *,
     keep: Annotated[
-        str,
-        typer.Option(
-            metavar="SITE",
-            help="The winning site. Its transaction overwrites rows; any other site's is skipped.",
-        ),
+        str, typer.Option(metavar="SITE", help="The site whose version of each row wins.")
     ],
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Settle the conflict at which a MariaDB link has stopped. Run it at each stopped site."""
+    """Settle the conflicts that have stopped a MariaDB site. The other sites follow."""
 
     async def settle(control: SiteControl) -> None:
         complain(await control.resolve(name, keep))

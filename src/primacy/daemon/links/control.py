@@ -30,6 +30,7 @@ from primacy.multiprimary.records import (
     Topology,
     read,
 )
+from primacy.multiprimary.topology import sources
 from primacy.multiprimary.verify import Comparison, verify
 from primacy.replication.records import (
     NODES_PREFIX,
@@ -175,9 +176,11 @@ class SiteControl:
             raise Rejected(error.what, hint=error.hint) from None
 
     async def resolve(self, name: str | None, keep: str) -> str:
-        """Settle one conflict, and restart the links so that the next report is current."""
+        """Settle the conflicts, and restart the links so that the next report is current."""
         site = self.record
-        done = await asyncio.to_thread(self.engine.resolve, name and _check_link(site, name), keep)
+        names = set([_check_link(site, name)] if name else sources(site, site.links)) - site.blocked
+        urls = {it: await stored_url(self._records, it, self._scratch) for it in sorted(names)}
+        done = await asyncio.to_thread(self.engine.resolve, urls, keep)
 
         def change(site: SiteRecord) -> SiteRecord:
             links = {each: replace(it, id=secrets.token_hex(4)) for each, it in site.links.items()}

@@ -2,8 +2,10 @@
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
+from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import pymysql
@@ -17,19 +19,21 @@ from primacy.engines.mariadb.accounts import MAINTENANCE, Login, login
 from primacy.engines.mariadb.backup.source import LONG_STATEMENT_S, connected
 from primacy.engines.mariadb.connection import Connection, Target, connect, open_socket, rows
 from primacy.engines.mariadb.errors import translated
-from primacy.engines.mariadb.sites import catalog, channels
+from primacy.engines.mariadb.sites import catalog, channels, conflicts, detection, resolution
 from primacy.engines.mariadb.sites.catalog import ACCOUNT
 from primacy.engines.mariadb.sites.copying import copy_site
 from primacy.engines.mariadb.sites.identity import Identity, read_identity, write_identity
-from primacy.errors import NotFound, PrimacyError, Rejected, Unavailable
+from primacy.engines.mariadb.sites.log_stream import Server
+from primacy.errors import Conflict, NotFound, PrimacyError, Rejected, Unavailable
 from primacy.model import Address, NodeId
 from primacy.multiprimary.api import Fingerprint, LinkRun, Summary
-from primacy.multiprimary.native import NativeLink, check_servers, origin_name
-from primacy.multiprimary.records import SiteRecord
+from primacy.multiprimary.native import NativeLink, check_servers
+from primacy.multiprimary.records import RecentConflict, SiteRecord
 from primacy.net.tls import Tls
 from primacy.runtime.files import replace_file
 
 PEER_TIMEOUT_S = 8.0
+RECENT_CONFLICTS = 10
 URL_HINT = "Use the URL that `primacy link url` prints at the other site."
 
 
@@ -44,7 +48,7 @@ class MariaDbSite:
         query = f"?tls_ca={quote(tls.ca_file)}" if (tls := found.admin_tls()) else ""
         address = settings.peer(settings.node)
         self.url = f"mysql://{ACCOUNT}:{self._account.password}@{address}/{query}"
-        self._site: SiteRecord | None = None
+        self._blocked: frozenset[str] = frozenset()
 
     def join(self, name: str, lineage: str, number: int | None, peer_url: str) -> bool:
         del lineage  # The only copy of the log is never cut.
@@ -67,7 +71,7 @@ class MariaDbSite:
                 catalog.set_baseline(sql)
             catalog.remember(sql, others)
             catalog.set_local(sql, name, identity)
-            catalog.create_account(sql, self._account, "SELECT")
+            catalog.create_account(sql, self._account, "SELECT, REPLICATION SLAVE")
         return before is None
 
     def leave(self) -> None:
@@ -75,7 +79,7 @@ class MariaDbSite:
             with channels.exclusive(sql):
                 if read_identity(self._data) is None:
                     return
-                channels.remove(sql, *channels.channels(sql))
+                channels.remove_all(sql)
                 catalog.drop_accounts(sql, keep=())
                 rows(sql, "DROP DATABASE IF EXISTS primacy_site")
                 has_run = channels.skips_domain_0(sql)
@@ -94,9 +98,9 @@ class MariaDbSite:
             check_servers(own, peer, name)
 
     def configure(self, _node: NodeId, site: SiteRecord | None) -> None:
-        self._site = site
         if site is None:
             return
+        self._blocked = site.blocked
         readers = [f"{ACCOUNT}_{name}" for name in site.links.keys() - site.blocked]
         with self._local() as sql, channels.exclusive(sql):
             channels.remove(sql, *site.blocked)
@@ -108,43 +112,56 @@ class MariaDbSite:
 
     def begin_epoch(self, _name: str, _lineage: str) -> None:
         with self._local() as sql, channels.exclusive(sql):
-            channels.remove(sql, *channels.channels(sql))
+            channels.remove_all(sql)
 
     def run_link(self, run: LinkRun, _node: NodeId) -> None:
-        (address, target), ca = _target(run.url, PEER_TIMEOUT_S), None
+        with self._local() as sql, self._peer(sql, run.peer, run.url) as peer:
+            NativeLink(run, Server(sql, self._local), peer, SystemClock()).run()
+
+    @contextmanager
+    def _peer(self, own: Connection, name: str, url: str) -> Iterator[resolution.Peer]:
+        (address, target), ca = _target(url, PEER_TIMEOUT_S), None
         if target.tls is not None:  # The server's Unix user must be able to read it.
-            ca = self._settings.state_dir / f"link-{run.peer}.crt"
-            replace_file(ca, [Path(target.tls.ca_file).read_bytes()], mode=0o644)
+            ca = self._settings.state_dir / f"link-{name}.crt"
 
         def start() -> None:
-            site = self._site
-            if site is not None and run.peer not in site.blocked and catalog.local_origin(own):
-                account = Login(f"{ACCOUNT}_{site.name}", target.login.password)
-                channels.start(own, run.peer, address, account, ca)
+            origin = catalog.local_origin(own)
+            if origin is None or name in self._blocked:
+                return
+            if ca and target.tls:
+                replace_file(ca, [Path(target.tls.ca_file).read_bytes()], mode=0o644)
+            detection.begin(own, name)
+            account = Login(f"{ACCOUNT}_{origin.name}", target.login.password)
+            channels.start(own, name, address, account, ca)
 
-        with _remote(run.url) as peer, self._local() as own:
-            NativeLink(run, own, peer, start, SystemClock()).run()
+        with _remote(url) as sql:
+            yield resolution.Peer(name, Server(sql, partial(_remote, url)), start)
 
-    def resolve(self, link: str | None, keep: str) -> str:
-        with self._local() as sql, channels.exclusive(sql):
+    def resolve(self, urls: Mapping[str, str], keep: str) -> str:
+        with self._local() as sql, channels.exclusive(sql), ExitStack() as stack:
             if keep not in (names := sorted({each.name for each in catalog.origins(sql)})):
                 hint = f"The sites are {', '.join(names)}."
                 raise NotFound(f"there is no site {keep[:50]!r}", hint=hint)
-            for name, channel in sorted(channels.channels(sql).items()):
-                is_stopped = channel["Last_SQL_Errno"] and link in (None, name)
-                if is_stopped and (gtid := channels.failed_transaction(sql, channel)):
-                    if (origin := origin_name(sql, gtid)) == keep:
-                        channels.force(sql, name, gtid)
-                    else:
-                        channels.skip(sql, gtid)
-                    channels.remove(sql, *channels.channels(sql))
-                    verb = "applied" if origin == keep else "skipped"
-                    return f"{verb} transaction {gtid} of site {origin}"
-        return "no link of this site has stopped at a conflict"
+            peers = []
+            for name, url in urls.items():
+                with suppress(PrimacyError):  # Its link shows why it cannot be used.
+                    peer = stack.enter_context(self._peer(sql, name, url))
+                    check_servers(sql, peer.server.sql, name)
+                    peers.append(peer)
+            return resolution.resolve(Server(sql, self._local), peers, keep)
+
+    def list_conflicts(self, table: str | None, limit: int) -> tuple[list[dict[str, Any]], int]:
+        """Return some conflicts with their versions, and the number of all."""
+        with self._local() as sql:
+            if catalog.local_origin(sql) is None:
+                raise NotFound("this cluster has no links", hint="Add one with `primacy link add`.")
+            return conflicts.listed(sql, table, limit), conflicts.count(sql)
 
     def summary(self) -> Summary:
         identity = read_identity(self._data)
-        return Summary(identity.domain if identity else None)
+        found, total = self.list_conflicts(None, RECENT_CONFLICTS)
+        recent = tuple(RecentConflict(it["time_s"], it["table"], it["state"]) for it in found)
+        return Summary(identity.domain if identity else None, total, recent)
 
     def positions(self, url: str) -> Mapping[int, int]:
         with _remote(url) as sql:
@@ -158,6 +175,8 @@ class MariaDbSite:
 
     async def copy(self, _donor: NodeId, target: Path, progress: ProgressSink) -> None:
         with self._local() as sql:
+            if what := conflicts.describe_open(sql):
+                raise Conflict(what, hint="Run `primacy link resolve` before you copy this site.")
             catalog.announce(sql)
             number = 1
             with suppress(Rejected):  # `join` may still find one, when it knows the site's name.

@@ -88,7 +88,7 @@ class SqliteSite:
             scratch = config.state_dir(node)
             Receiver(run, site, peer, turn=self._turn, scratch=scratch, clock=SystemClock()).run()
 
-    def resolve(self, _link: str | None, _keep: str) -> str:
+    def resolve(self, _urls: Mapping[str, str], _keep: str) -> str:
         raise Rejected("SQLite sites resolve conflicts by rules", hint="See `primacy conflicts`.")
 
     def summary(self) -> Summary:

@@ -1,8 +1,17 @@
 """Makes a server a site, and reads what a site holds.
 
-The database `primacy_site` has three tables. `origins` is replicated and lists every domain that
-has been a site. `local` describes this site, and `seen` the sites that it has heard of before their
-rows arrived. Connections here have `sql_log_bin = 0`.
+The database `primacy_site` has these replicated tables:
+
+- `origins`: every domain that has been a site.
+- `repairs`: how often each domain has resolved conflicts, and what it had applied the last time.
+- `resolved`: the winning and losing versions of each repaired row.
+
+The others are local, since connections here have `sql_log_bin = 0`:
+
+- `local`: this site.
+- `seen`: the sites that it has heard of before their rows arrived.
+- `checked`: how far each link has been checked for conflicts.
+- `conflicts`: the open conflicts.
 """
 
 import secrets
@@ -18,10 +27,23 @@ from primacy.engines.mariadb.observe import unless_missing
 from primacy.engines.mariadb.sites.identity import SITES_MAX, Identity
 from primacy.errors import Rejected
 
+DATABASE = "primacy_site"
 ACCOUNT = "primacy_link"
-"""Other sites read the state with this account, and the log with one that ends in their name."""
+"""Other sites inspect this one with this account, and replicate with one that has their name."""
 
 _COLUMNS = "domain INT UNSIGNED PRIMARY KEY, name VARCHAR(64) NOT NULL, number INT NOT NULL"
+_SHOWN = "time_s BIGINT, table_name VARCHAR(129), site VARCHAR(64), versions LONGTEXT"
+_DEFINITIONS = (
+    f"origins({_COLUMNS})",
+    "repairs(domain INT UNSIGNED PRIMARY KEY, serial BIGINT, position TEXT)",
+    "resolved(id BIGINT PRIMARY KEY AUTO_INCREMENT, row_id CHAR(32), position TEXT,"
+    f" {_SHOWN}, KEY (row_id))",
+    f"local({_COLUMNS}, baseline TEXT NOT NULL)",
+    f"seen({_COLUMNS})",
+    "checked(domain INT UNSIGNED, link VARCHAR(64), position TEXT, PRIMARY KEY (domain, link))",
+    f"conflicts(row_id CHAR(32), domain INT UNSIGNED, sequence BIGINT, {_SHOWN},"
+    " encoded LONGBLOB, PRIMARY KEY (row_id, domain, sequence))",
+)
 _TABLES = (
     "SELECT TABLE_SCHEMA AS db, TABLE_NAME AS name FROM information_schema.TABLES"
     " WHERE TABLE_TYPE IN ('BASE TABLE', 'SYSTEM VERSIONED') AND TABLE_SCHEMA NOT IN"
@@ -45,6 +67,10 @@ def local_origin(sql: Connection) -> Origin | None:
 
 def origins(sql: Connection) -> set[Origin]:
     return _origins(sql, "local") | _origins(sql, "origins") | _origins(sql, "seen")
+
+
+def origin_name(sql: Connection, domain: int) -> str:
+    return next((each.name for each in origins(sql) if each.domain == domain), "unknown")
 
 
 def _origins(sql: Connection, table: str) -> set[Origin]:
@@ -91,10 +117,9 @@ def set_variables(sql: Connection, variables: Mapping[str, int | str]) -> None:
 def create_tables(sql: Connection) -> None:
     """They are logged in domain 0, so that a restore has them and no other site receives them."""
     rows(sql, "SET sql_log_bin = (@@gtid_domain_id = 0)")
-    rows(sql, "CREATE OR REPLACE DATABASE primacy_site")
-    rows(sql, f"CREATE TABLE primacy_site.origins({_COLUMNS})")
-    rows(sql, f"CREATE TABLE primacy_site.seen({_COLUMNS})")
-    rows(sql, f"CREATE TABLE primacy_site.local({_COLUMNS}, baseline TEXT NOT NULL)")
+    rows(sql, "CREATE OR REPLACE DATABASE primacy_site CHARACTER SET utf8mb4")
+    for definition in _DEFINITIONS:
+        rows(sql, f"CREATE TABLE primacy_site.{definition}")
     rows(sql, "SET sql_log_bin = 0")
 
 
@@ -148,14 +173,18 @@ def drop_accounts(sql: Connection, *, keep: Collection[str]) -> None:
 def checksums(sql: Connection) -> dict[str, tuple[int, str]]:
     return {
         name: (
-            integer(sql, f"SELECT COUNT(*) FROM {quoted}"),
-            str(rows(sql, f"CHECKSUM TABLE {quoted} EXTENDED")[0]["Checksum"]),
+            integer(sql, f"SELECT COUNT(*) FROM {table}"),
+            str(rows(sql, f"CHECKSUM TABLE {table} EXTENDED")[0]["Checksum"]),
         )
-        for name, quoted in _tables(sql).items()
+        for name, table in _tables(sql).items()
     }
 
 
 def _tables(sql: Connection) -> dict[str, str]:
     """The applications' tables, each with its quoted name."""
     names = [(str(row["db"]), str(row["name"])) for row in rows(sql, _TABLES)]
-    return {".".join(it): ".".join(f"`{part.replace('`', '``')}`" for part in it) for it in names}
+    return {".".join(each): quoted(*each) for each in names}
+
+
+def quoted(*parts: str) -> str:
+    return ".".join(f"`{part.replace('`', '``')}`" for part in parts)

@@ -13,7 +13,7 @@ from primacy.engines.mariadb.connection import Connection, Row, integer, rows, v
 from primacy.engines.mariadb.gtid import Gtid, parse, parse_list
 from primacy.engines.mariadb.sites.catalog import positions
 from primacy.engines.mariadb.sites.identity import LINKS_LOCK, SKIP_DOMAIN_0
-from primacy.errors import Conflict, Unavailable
+from primacy.errors import Unavailable
 from primacy.model import Address
 
 LOCK_WAIT_S = 60
@@ -40,13 +40,14 @@ def channels(sql: Connection) -> dict[str, Row]:
 
 
 def skips_domain_0(sql: Connection) -> bool:
-    return parse(SKIP_DOMAIN_0) in _applied(sql).values()
+    return parse(SKIP_DOMAIN_0) in applied(sql).values()
 
 
 def start(sql: Connection, site: str, source: Address, account: Login, ca: Path | None) -> None:
     """Transactions are applied one at a time, so that a conflict names exactly one."""
     if not skips_domain_0(sql):
         _advance(sql, parse(SKIP_DOMAIN_0))
+    rows(sql, "SET GLOBAL slave_exec_mode = STRICT")  # A resolution may have been interrupted.
     name, has_tls = _PREFIX + site, int(ca is not None)
     rows(
         sql,
@@ -68,12 +69,16 @@ def remove(sql: Connection, *sites: str) -> None:
         rows(sql, "RESET SLAVE %s ALL", _PREFIX + site)
 
 
+def remove_all(sql: Connection) -> None:
+    remove(sql, *channels(sql))
+
+
 def stop_receiving(sql: Connection, site: str) -> None:
     rows(sql, "STOP SLAVE %s IO_THREAD", _PREFIX + site)
 
 
 def is_applied(sql: Connection, gtid: Gtid) -> bool:
-    last = _applied(sql).get(gtid.domain)
+    last = applied(sql).get(gtid.domain)
     return last is not None and last.sequence >= gtid.sequence
 
 
@@ -88,36 +93,18 @@ def failed_transaction(sql: Connection, channel: Row) -> Gtid | None:
     return None
 
 
-def skip(sql: Connection, gtid: Gtid) -> None:
-    """Count a transaction as applied without applying it."""
+def mark_applied(sql: Connection, gtid: Gtid) -> None:
+    """Make the channels continue after a transaction."""
     rows(sql, "STOP ALL SLAVES")
-    _fill_log(sql, gtid)
     _advance(sql, gtid)
 
 
-def force(sql: Connection, site: str, gtid: Gtid) -> None:
-    """Apply one transaction, replacing rows with the same key and ignoring missing ones."""
-    rows(sql, "STOP ALL SLAVES")
-    rows(sql, "SET GLOBAL slave_exec_mode = IDEMPOTENT")
-    try:
-        rows(sql, "START SLAVE %s UNTIL master_gtid_pos = %s", _PREFIX + site, str(gtid))
-        while integer(sql, "SELECT MASTER_GTID_WAIT(%s, 0.2)", str(gtid)):
-            channel = channels(sql)[site]
-            if error := channel["Last_SQL_Error"] or channel["Last_IO_Error"]:
-                hint = "Remove the obstacle with sql_log_bin = 0, or keep this site's version."
-                raise Conflict(f"transaction {gtid} cannot be applied: {error}", hint=hint)
-    finally:
-        rows(sql, "STOP ALL SLAVES")
-        rows(sql, "SET GLOBAL slave_exec_mode = STRICT")
-    _fill_log(sql, gtid)
-
-
-def _applied(sql: Connection) -> dict[int, Gtid]:
+def applied(sql: Connection) -> dict[int, Gtid]:
     return {it.domain: it for it in parse_list(str(value(sql, "SELECT @@global.gtid_slave_pos")))}
 
 
 def _advance(sql: Connection, gtid: Gtid) -> None:
-    set_position(sql, ",".join(map(str, (_applied(sql) | {gtid.domain: gtid}).values())))
+    set_position(sql, ",".join(map(str, (applied(sql) | {gtid.domain: gtid}).values())))
 
 
 def set_position(sql: Connection, position: str) -> None:
@@ -129,10 +116,20 @@ def set_position(sql: Connection, position: str) -> None:
         rows(sql, "SET GLOBAL gtid_strict_mode = ON")
 
 
-def _fill_log(sql: Connection, gtid: Gtid) -> None:
-    """Log a statement without effect, so that other sites find no gap at this GTID."""
-    if positions(sql).get(gtid.domain, 0) < gtid.sequence:
-        rows(sql, "SET sql_log_bin = 1, gtid_domain_id = %s", gtid.domain)
-        rows(sql, "SET server_id = %s, gtid_seq_no = %s", gtid.server_id, gtid.sequence)
-        rows(sql, "DROP TABLE IF EXISTS primacy_site.skipped")
-        rows(sql, "SET sql_log_bin = 0")
+def log_next_as(sql: Connection, gtid: Gtid) -> None:
+    rows(sql, "SET sql_log_bin = 1, gtid_domain_id = %s", gtid.domain)
+    rows(sql, "SET server_id = %s, gtid_seq_no = %s", gtid.server_id, gtid.sequence)
+
+
+def fill_log(sql: Connection, gtid: Gtid) -> None:
+    """If a transaction changed nothing here, log a statement without effect under its GTID."""
+
+    def is_missing() -> bool:
+        return positions(sql).get(gtid.domain, 0) < gtid.sequence
+
+    if is_missing():
+        rows(sql, "STOP ALL SLAVES")
+        if is_missing():  # A channel may have logged a later one in the meantime.
+            log_next_as(sql, gtid)
+            rows(sql, "DROP TABLE IF EXISTS primacy_site.skipped")
+            rows(sql, "SET sql_log_bin = 0")

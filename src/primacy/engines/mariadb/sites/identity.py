@@ -7,6 +7,7 @@ The server moves its own counter to that position too, so writes in domain 0 mus
 """
 
 import secrets
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -42,6 +43,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
             "auto_increment_increment": SITES_MAX,
             "auto_increment_offset": self.number,
             "gtid_ignore_duplicates": 1,
+            "max_binlog_size": 16 << 20,  # Each check for conflicts searches the newest file.
             "slave_ddl_exec_mode": "STRICT",  # Otherwise CREATE TABLE replaces an existing table.
         }
 
@@ -67,6 +69,11 @@ def renew_identity(seed: Path, *, is_alone: bool) -> None:
         write_identity(seed, None)
     else:
         write_identity(seed, Identity(number=old.number, copied_at=shared_part(old.copied_at)))
+
+
+def position_text(sequences: Mapping[int, int]) -> str:
+    """The GTID position that has the given sequence in each site's domain."""
+    return ",".join(f"{it}-{SERVER_ID_BASE + it}-{last}" for it, last in sequences.items() if last)
 
 
 def shared_part(position: str) -> str:

@@ -1,0 +1,107 @@
+"""The records of open and resolved conflicts. `catalog.py` describes their tables."""
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple, cast
+
+import msgspec
+
+from primacy.engines.mariadb.connection import Connection, integer, rows
+from primacy.engines.mariadb.sites.catalog import origin_name
+from primacy.engines.mariadb.sites.log_stream import Place
+from primacy.engines.mariadb.sites.versions import Change, Versions
+
+
+class RowConflict(NamedTuple):
+    """A transaction of another site met a version of a row that it did not expect."""
+
+    row_id: str
+    domain: int
+    sequence: int
+    place: Place
+    """Where the competing versions begin in this site's log."""
+    change: Change
+    """From the version that this site had to the one that it received."""
+
+
+def position_from(text: str | bytes) -> dict[int, int]:
+    return msgspec.json.decode(text, type=dict[int, int])
+
+
+def record(sql: Connection, versions: Versions, conflict: RowConflict) -> None:
+    table, had, received, _ = conflict.change
+    shown = {"local": versions.readable(table, had), "received": versions.readable(table, received)}
+    rows(
+        sql,
+        "INSERT IGNORE INTO primacy_site.conflicts"
+        " VALUES (%s, %s, %s, UNIX_TIMESTAMP(), %s, %s, %s, _binary %s)",
+        *(conflict.row_id, conflict.domain, conflict.sequence, table.label),
+        *(origin_name(sql, conflict.domain), json.dumps(shown), msgspec.msgpack.encode(conflict)),
+    )
+
+
+def record_resolved(
+    sql: Connection, conflict: RowConflict, position: str, keep: str, shown: Mapping[str, object]
+) -> None:
+    rows(
+        sql,
+        "INSERT INTO primacy_site.resolved VALUES (NULL, %s, %s, UNIX_TIMESTAMP(), %s, %s, %s)",
+        *(conflict.row_id, position, conflict.change.table.label, keep, json.dumps(shown)),
+    )
+
+
+def close_resolved(sql: Connection) -> None:
+    """Forget the conflicts whose row was repaired by a site that had their transaction."""
+    rows(
+        sql,
+        "DELETE FROM primacy_site.conflicts WHERE EXISTS (SELECT 1 FROM primacy_site.resolved r"
+        " WHERE r.row_id = conflicts.row_id"
+        """ AND sequence <= JSON_VALUE(r.position, CONCAT('$."', domain, '"')))""",
+    )
+
+
+def open_conflicts(sql: Connection) -> Iterator[RowConflict]:
+    for row in rows(sql, "SELECT encoded FROM primacy_site.conflicts"):
+        yield msgspec.msgpack.decode(cast(bytes, row["encoded"]), type=RowConflict)
+
+
+def describe_open(sql: Connection) -> str:
+    """Empty if there is none. It names no values, since the store's readers are not SQL users."""
+    for row in rows(sql, "SELECT site, table_name FROM primacy_site.conflicts LIMIT 1"):
+        return f"site {row['site']} and another site changed the same row of {row['table_name']}"
+    return ""
+
+
+def count(sql: Connection) -> int:
+    tables = ("conflicts", "resolved")
+    return sum(integer(sql, f"SELECT COUNT(*) FROM primacy_site.{each}") for each in tables)
+
+
+def listed(sql: Connection, table: str | None, limit: int) -> list[dict[str, Any]]:
+    """Return the open conflicts and then the resolved ones, newest first."""
+    found: list[dict[str, Any]] = []
+    for state, source, order in (("open", "conflicts", "time_s"), ("resolved", "resolved", "id")):
+        query = (
+            f"SELECT time_s, table_name AS `table`, site, versions FROM primacy_site.{source}"
+            " WHERE %s IN ('', table_name, SUBSTRING_INDEX(table_name, '.', -1))"
+            f" ORDER BY {order} DESC LIMIT %s"
+        )
+        for row in map(dict, rows(sql, query, table or "", limit - len(found))):
+            shown = json.loads(str(row.pop("versions")))
+            found.append({"state": state, **row, **shown})
+    return found
+
+
+def repair_counts(sql: Connection) -> dict[int, int]:
+    """How many repairs of each domain a site has applied."""
+    found = rows(sql, "SELECT domain, serial FROM primacy_site.repairs")
+    return {int(str(row["domain"])): int(str(row["serial"])) for row in found}
+
+
+def record_repair(sql: Connection, position: str) -> None:
+    rows(
+        sql,
+        "INSERT INTO primacy_site.repairs VALUES (@@gtid_domain_id, 1, %s)"
+        " ON DUPLICATE KEY UPDATE serial = serial + 1, position = VALUES(position)",
+        position,
+    )

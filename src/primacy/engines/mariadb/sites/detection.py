@@ -1,0 +1,140 @@
+"""Finds the conflicts that MariaDB applies without an error.
+
+The applier finds a row by its key alone and overwrites it. It then logs the row that it really
+found, so a transaction met a conflict if its rows differ between the logs of two sites.
+Call these functions while holding `channels.exclusive`.
+"""
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import takewhile
+
+from primacy.engines.archiving import LogPurged
+from primacy.engines.mariadb.connection import Connection, integer, rows, value
+from primacy.engines.mariadb.sites import catalog, channels, conflicts
+from primacy.engines.mariadb.sites.conflicts import RowConflict, position_from
+from primacy.engines.mariadb.sites.log_stream import Place, Server, Transaction
+from primacy.engines.mariadb.sites.versions import Change, Versions, row_versions
+
+TRANSACTIONS_PER_CHECK = 10_000
+
+_OF_LINK = "primacy_site.checked WHERE domain = @@global.gtid_domain_id AND link = %s"
+
+
+def begin(sql: Connection, link: str) -> None:
+    """Call it before a link applies anything. An interrupted check keeps its position."""
+    if _checked(sql, link) is None:
+        _set_checked(sql, link, catalog.positions(sql))
+
+
+def end(sql: Connection, link: str) -> None:
+    rows(sql, f"DELETE FROM {_OF_LINK}", link)
+
+
+def check(own: Server, peer: Server, link: str) -> bool:
+    """Record the conflicts among newly applied transactions. Return False if more remain."""
+    if (checked := _checked(own.sql, link)) is None:
+        return True
+    theirs, is_complete = catalog.positions(peer.sql), True
+    theirs.pop(integer(own.sql, "SELECT @@global.gtid_domain_id"), None)
+    with row_versions(own) as versions:
+        for domain, applied in channels.applied(own.sql).items():
+            after, common = checked.get(domain, 0), min(applied.sequence, theirs.get(domain, 0))
+            if common <= after:
+                continue
+            checked[domain] = until = min(common, after + TRANSACTIONS_PER_CHECK)
+            is_complete &= until == common
+            with suppress(LogPurged):  # Other links brought these while this one was down.
+                for each in _compare(own, peer, versions, domain, range(after + 1, until + 1)):
+                    conflicts.record(own.sql, versions, each)
+            conflicts.close_resolved(own.sql)
+            if until == applied.sequence:
+                channels.fill_log(own.sql, applied)
+            _set_checked(own.sql, link, checked)
+    return is_complete
+
+
+def _checked(sql: Connection, link: str) -> dict[int, int] | None:
+    found = value(sql, f"SELECT position FROM {_OF_LINK}", link)
+    return None if found is None else position_from(str(found))
+
+
+def _set_checked(sql: Connection, link: str, position: Mapping[int, int]) -> None:
+    statement = "REPLACE INTO primacy_site.checked VALUES (@@global.gtid_domain_id, %s, %s)"
+    rows(sql, statement, link, json.dumps(position))
+
+
+def _compare(
+    own: Server, peer: Server, versions: Versions, domain: int, sequences: range
+) -> Iterator[RowConflict]:
+    own_log, place = own.log_of(domain, sequences.start - 1), None
+    logged = next(own_log, None)
+    for sent in peer.log_of(domain, sequences.start - 1):
+        if (sequence := sent.gtid.sequence) not in sequences:
+            return
+        while logged and logged.gtid.sequence < sequence:
+            logged = next(own_log, None)
+        found = {}
+        if logged is None or logged.gtid.sequence > sequence:  # It changed nothing here.
+            place = place or _recent_place(own.sql, logged)
+            found = _differences(versions, versions.changes(sent), {})
+        else:
+            place = logged.place
+            if (known := _repair_position(logged)) is not None:
+                yield from _overwritten_by_repair(own, versions, logged, known)
+            elif sent.digest() != logged.digest() and sent.has_whole_rows and logged.has_whole_rows:
+                found = _differences(versions, versions.changes(sent), versions.changes(logged))
+        for row_id, change in found.items():
+            yield RowConflict(row_id, domain, sequence, place, change)
+
+
+def _recent_place(sql: Connection, following: Transaction | None) -> Place:
+    """Estimate the place of a transaction that was not logged by the start of the file."""
+    return Place(following.place.file if following else str(value(sql, "SHOW MASTER STATUS")))
+
+
+def _differences(
+    versions: Versions, sent: Mapping[str, Change], logged: Mapping[str, Change]
+) -> dict[str, Change]:
+    # A change is not logged if the row already had the new values, as when two sites add 1.
+    found = {key: it._replace(before=it.after) for key, it in sent.items() if key not in logged}
+    follows_displaced = False
+    for row_id, change in logged.items():
+        expected = sent.get(row_id)
+        if (
+            expected is None
+            or follows_displaced
+            or not versions.are_equal(change.table, expected.before, change.before)
+        ):
+            found[row_id] = change
+        # A row that only this site deleted had the same unique value as the next one in the log.
+        follows_displaced = expected is None and change.after is None
+    return found
+
+
+def _repair_position(transaction: Transaction) -> dict[int, int] | None:
+    """If the transaction is a repair, return what its site had applied when it was made."""
+    for event in transaction.events():
+        if event.table.label == "primacy_site.repairs":
+            for _, after in event.changes():
+                if after and (text := after[-1]):
+                    return position_from(text[2:])  # A TEXT value begins with its length.
+    return None
+
+
+def _overwritten_by_repair(
+    own: Server, versions: Versions, repair: Transaction, known: Mapping[int, int]
+) -> Iterator[RowConflict]:
+    """A repair is meant to replace other versions, but only those that its site knew."""
+    changes, gtid = versions.changes(repair), repair.gtid
+    last_writes = {
+        (row_id, unknown.gtid.domain): (unknown.place, step.after)
+        for unknown in takewhile(lambda each: each.place < repair.place, own.log_after(known))
+        for row_id, step in versions.steps(unknown)
+        if row_id in changes
+    }
+    for (row_id, _), (place, written) in sorted(last_writes.items(), key=lambda it: it[1][0]):
+        change = changes[row_id]._replace(before=written)
+        if not versions.are_equal(change.table, written, change.after):
+            yield RowConflict(row_id, gtid.domain, gtid.sequence, place, change)

@@ -1,0 +1,137 @@
+"""Reads a site's binary log through the replication protocol."""
+
+import struct
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from hashlib import blake2b
+from tempfile import SpooledTemporaryFile
+from typing import IO, Any, NamedTuple
+
+import pymysql
+from pymysql.constants.COMMAND import COM_BINLOG_DUMP
+
+from primacy.engines.archiving import LogPurged
+from primacy.engines.mariadb.connection import Connection, rows, value
+from primacy.engines.mariadb.errors import LOG_REFUSED, code_of
+from primacy.engines.mariadb.gtid import DOMAIN, NEVER, Gtid
+from primacy.engines.mariadb.sites import row_events
+from primacy.engines.mariadb.sites.catalog import positions
+from primacy.engines.mariadb.sites.identity import position_text
+from primacy.engines.mariadb.sites.row_events import HEADER, RowEvent, RowWriter, Table
+
+IN_MEMORY_BYTES_MAX = 4 << 20
+"""A larger transaction is buffered in a temporary file."""
+
+_ROTATE, _GTID = 4, 162
+_FIRST_OFFSET = 4
+_STOP_AT_END = 1
+_ROWS = {row_events.WRITE, row_events.UPDATE, row_events.DELETE, *row_events.COMPRESSED}
+_BUFFERED = struct.Struct("<BI")
+
+
+class Place(NamedTuple):
+    file: str = ""
+    offset: int = _FIRST_OFFSET
+
+
+@dataclass(frozen=True, slots=True)
+class Transaction:
+    """It can be read only until the next one is taken from its stream."""
+
+    gtid: Gtid
+    place: Place
+    buffer: IO[bytes]
+
+    def events(self) -> Iterator[RowEvent]:
+        """Yield the events that have whole rows."""
+        return filter(None, self._parsed())
+
+    @property
+    def has_whole_rows(self) -> bool:
+        return {each is not None for each in self._parsed()} == {True}
+
+    def digest(self) -> bytes:
+        digest = blake2b()
+        for event in self.events():
+            digest.update(event.images)
+        return digest.digest()
+
+    def _parsed(self) -> Iterator[RowEvent | None]:
+        tables = {}
+        self.buffer.seek(0)
+        while header := self.buffer.read(_BUFFERED.size):
+            kind, size = _BUFFERED.unpack(header)
+            body = self.buffer.read(size)
+            if kind == row_events.TABLE_MAP:
+                tables[body[:6]] = Table.parse(body)
+            elif body[:6] in tables:
+                yield RowEvent.parse(tables[body[:6]], kind, body)
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """A connection to a site's server, and a way to open more. Streams raise `LogPurged`."""
+
+    sql: Connection
+    connect: Callable[[], AbstractContextManager[Connection]]
+
+    def log_after(self, position: Mapping[int, int]) -> Iterator[Transaction]:
+        state = position_text({**position, DOMAIN: NEVER})
+        return _transactions(self._events(Place(), state))
+
+    def log_of(self, domain: int, after: int) -> Iterator[Transaction]:
+        position = dict.fromkeys(positions(self.sql), NEVER) | {domain: after}
+        return (each for each in self.log_after(position) if each.gtid.domain == domain)
+
+    def log_from(self, place: Place) -> Iterator[Transaction]:
+        oldest = Place(str(value(self.sql, "SHOW BINARY LOGS")))
+        return _transactions(self._events(max(place, oldest)))
+
+    def writer(self, session: Connection) -> RowWriter:
+        events = self._events(Place(str(value(self.sql, "SHOW MASTER STATUS"))))
+        return RowWriter(session, next(it for it in events if it[4] == row_events.DESCRIPTION))
+
+    def _events(self, place: Place, state: str | None = None) -> Iterator[bytes]:
+        with self.connect() as sql:
+            rows(
+                sql,
+                "SET @master_binlog_checksum = 'NONE', @mariadb_slave_capability = 4,"
+                " @slave_gtid_ignore_duplicates = 1, @slave_connect_state = %s,"
+                " net_write_timeout = 3600",
+                state,
+            )
+            driver: Any = sql  # PyMySQL has no public way to send this command.
+            request = struct.pack("<IHI", place.offset, _STOP_AT_END, 0) + place.file.encode()
+            driver._execute_command(COM_BINLOG_DUMP, request)  # noqa: SLF001 - see above.
+            try:
+                while not (packet := driver._read_packet()).is_eof_packet():  # noqa: SLF001 - see above.
+                    yield packet.get_all_data()[1:]
+            except pymysql.MySQLError as error:
+                if code_of(error) in LOG_REFUSED and "purged" in error.args[1]:
+                    raise LogPurged(error.args[1], hint="Run `primacy link verify`.") from error
+                raise
+
+
+def _transactions(events: Iterator[bytes]) -> Iterator[Transaction]:
+    file, trailer_bytes, current = "", 0, None
+    with SpooledTemporaryFile(IN_MEMORY_BYTES_MAX) as buffer:
+        for event in events:
+            _, kind, server_id, size, end, _ = HEADER.unpack_from(event)
+            body = event[HEADER.size : len(event) - trailer_bytes]
+            if kind == row_events.DESCRIPTION:
+                trailer_bytes = 4 if event[-5] else 0  # This byte names the checksum algorithm.
+            elif kind == _ROTATE:
+                file = body[8:].decode()
+            elif kind == _GTID:
+                if current:
+                    yield current
+                buffer.seek(0)
+                buffer.truncate()
+                sequence, domain = struct.unpack_from("<QI", body)
+                gtid = Gtid(domain, server_id, sequence)
+                current = Transaction(gtid, Place(file, end - size), buffer)
+            elif kind == row_events.TABLE_MAP or kind in _ROWS:
+                buffer.write(_BUFFERED.pack(kind, len(body)) + body)
+        if current:
+            yield current

@@ -1,0 +1,135 @@
+"""Identifies the rows that a transaction changed, and makes their versions readable."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from hashlib import blake2b
+from typing import NamedTuple
+
+import msgspec
+import pymysql
+
+from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.sites.catalog import DATABASE, quoted
+from primacy.engines.mariadb.sites.log_stream import Server, Transaction
+from primacy.engines.mariadb.sites.row_events import WRITE, Image, RowWriter, Table
+
+_COLUMNS = (
+    "SELECT COLUMN_KEY = 'PRI' AS is_key, EXTRA LIKE 'VIRTUAL%%' AS is_virtual"
+    " FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"
+    " ORDER BY ORDINAL_POSITION"
+)
+_HAS_PLAIN_ROWS = (
+    "SELECT 1 FROM information_schema.TABLES"
+    " WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND TABLE_TYPE = 'BASE TABLE'"
+)
+_HIDDEN_COLUMNS = (
+    "SELECT DISTINCT INDEX_NAME FROM information_schema.STATISTICS"
+    " WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND INDEX_TYPE = 'HASH'"
+)
+
+
+class Change(NamedTuple):
+    """The net effect of a transaction on one row. None means that the row does not exist."""
+
+    table: Table
+    before: Image | None
+    after: Image | None
+    sample: Image
+    """Any version of the row, which serves to name its key."""
+
+
+class Shape(NamedTuple):
+    """A table's number of columns, and the indexes of its key columns and non-virtual ones."""
+
+    width: int
+    key: list[int]
+    stored: list[int]
+
+
+class Versions:
+    """Caches table definitions, so use it briefly, and only while holding `channels.exclusive`."""
+
+    def __init__(self, own: Server, stack: ExitStack) -> None:
+        self._own, self._stack = own, stack
+        self._shapes: dict[Table, Shape | None] = {}
+        self._session: tuple[Connection, RowWriter] | None = None
+        self._scratch_of: Table | None = None
+
+    def shape(self, table: Table) -> Shape | None:
+        """None for sequences, and dropped, keyless, system-versioned and primacy's own tables."""
+        if table not in self._shapes:
+            self._shapes[table] = _shape(self._own.sql, table)
+        return self._shapes[table]
+
+    def changes(self, transaction: Transaction) -> dict[str, Change]:
+        """Map the id of each row, a hash of its table and key, to its change."""
+        found: dict[str, Change] = {}
+        for row_id, step in self.steps(transaction):
+            found[row_id] = found.pop(row_id, step)._replace(after=step.after)
+        return found
+
+    def steps(self, transaction: Transaction) -> Iterator[tuple[str, Change]]:
+        """Yield an update as a delete and an insert, since it may change the key."""
+        for event in transaction.events():
+            if shape := self.shape(table := event.table):
+                for before, after in event.changes():
+                    if before:
+                        yield _row_id(table, shape, before), Change(table, before, None, before)
+                    if after:
+                        yield _row_id(table, shape, after), Change(table, None, after, after)
+
+    def are_equal(self, table: Table, one: Image | None, other: Image | None) -> bool:
+        shape = self.shape(table)
+        if one is None or other is None or shape is None:
+            return one == other
+        return all(one[at] == other[at] for at in shape.stored if at < min(len(one), len(other)))
+
+    def readable(self, table: Table, image: Image | None) -> dict[str, object] | None:
+        """Have the server decode a row, by inserting it into an empty copy of its table."""
+        if image is None:
+            return None
+        if self._session is None:
+            sql = self._stack.enter_context(self._own.connect())
+            self._session = sql, self._own.writer(sql)
+        sql, writer = self._session
+        try:
+            if self._scratch_of != table:
+                original = quoted(table.database, table.name)
+                rows(sql, f"CREATE OR REPLACE TABLE {DATABASE}.scratch LIKE {original}")
+                self._scratch_of = table
+            sql.begin()
+            writer.write(Table(DATABASE, "scratch", table.columns), WRITE, [image])
+            (row,) = rows(sql, f"SELECT * FROM {DATABASE}.scratch")
+        except pymysql.MySQLError:  # The table has been altered since.
+            row = {f"@{at}": each for at, each in enumerate(image, 1)}
+        sql.rollback()
+        return {name: _plain(each) for name, each in row.items()}
+
+
+@contextmanager
+def row_versions(own: Server) -> Iterator[Versions]:
+    with ExitStack() as stack:
+        yield Versions(own, stack)
+
+
+def _shape(sql: Connection, table: Table) -> Shape | None:
+    names = table.database, table.name
+    if table.database == DATABASE or not rows(sql, _HAS_PLAIN_ROWS, *names):
+        return None
+    columns = rows(sql, _COLUMNS, *names)
+    stored = [at for at, each in enumerate(columns[: table.width]) if not each["is_virtual"]]
+    key = [at for at in stored if columns[at]["is_key"]]
+    return (
+        Shape(len(columns) + len(rows(sql, _HIDDEN_COLUMNS, *names)), key, stored) if key else None
+    )
+
+
+def _row_id(table: Table, shape: Shape, image: Image) -> str:
+    identity = table.database, table.name, [image[at] for at in shape.key]
+    return blake2b(msgspec.msgpack.encode(identity), digest_size=16).hexdigest()
+
+
+def _plain(value: object) -> object:
+    if isinstance(value, bytes):
+        return {"hex": value.hex()}
+    return value if isinstance(value, int | float | None) else str(value)
