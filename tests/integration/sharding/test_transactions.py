@@ -224,6 +224,11 @@ def test_statements_that_would_bypass_the_coordinator_are_refused(db, sql):
     assert not db.in_transaction
 
 
+def test_pragma_that_would_change_one_shard_is_refused(db):
+    with pytest.raises(primacy.NotSupportedError, match="cannot be set on a sharded"):
+        db.execute("PRAGMA user_version = 2")
+
+
 def test_cancelled_statement_rolls_its_transaction_back(url, db, pair):
     async def run():
         connection = await primacy.connect_async(url)

@@ -10,6 +10,7 @@ from primacy.driver.exceptions import (
     TransactionStateError,
 )
 from primacy.driver.scripts import numbered_statements
+from primacy.engines.sqlite.storage.authorizer import PRAGMAS_WRITTEN
 from primacy.engines.sqlite.storage.pragmas import PER_CLIENT
 from primacy.sharding.client.executor import Executor
 from primacy.sharding.query.sql.lexer import identifier, tokens
@@ -113,6 +114,11 @@ class Control:
 
     def _pragma(self, sql: str) -> Result | None:
         name, argument = pragma_of(sql) or ("", None)
+        if name in PRAGMAS_WRITTEN and argument is not None:
+            raise NotSupportedError(
+                f"PRAGMA {name} cannot be set on a sharded database",
+                hint="Keep the value in a table.",
+            )
         if name not in PER_CLIENT or argument is None:
             return None
         if name != DEFER:
