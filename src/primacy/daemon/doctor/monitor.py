@@ -5,8 +5,6 @@ import shutil
 from collections import deque
 from contextlib import suppress
 
-import msgspec
-
 from primacy.cluster.causes import DELAYS
 from primacy.cluster.diagnostics import REPORT_KEY, VITALS_PREFIX, Report, Vitals
 from primacy.cluster.snapshot import SnapshotSlot
@@ -64,11 +62,15 @@ class Monitor:
         pause_s = FIRST_PAUSE_S
         while True:
             await self._parts.clock.sleep(pause_s)
-            # Outages of the store and the disk are reported elsewhere.
-            with suppress(PrimacyError, OSError, msgspec.DecodeError):
+            try:
                 if gate.allows(Level.V3):
                     await self._round(store)
                     pause_s = min(2 * pause_s, PAUSE_S)
+            except (PrimacyError, OSError):
+                continue  # Outages of the store and the disk are reported elsewhere.
+            except Exception as error:  # noqa: BLE001 - a faulty check must not stop the agent.
+                self._parts.events(Event("doctor-failed", {"why": repr(error)}))
+                pause_s = PAUSE_S
 
     async def _round(self, store: Store) -> None:
         config, node, clock = self._parts.config, self._parts.node, self._parts.clock
