@@ -5,6 +5,7 @@ and its own recovery does not compare the two. The node would then claim a GTID 
 lacks. A marker file exists from before the server's start until the repair is complete.
 """
 
+import re
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager
@@ -31,6 +32,7 @@ _FILE_IN_USE = 1
 _HAS_COMMIT_ID, _PREPARES, _COMPLETES = 2, 64, 128
 _CHANGED_NOTHING = 1402
 _BODY_BYTES_MAX = 4096
+_XA_STATEMENT = re.compile(rb"XA (?:END|COMMIT|ROLLBACK) X'")
 _NOT_REPLAYED = (b"/*M!100001 SET @@session.gtid_", b"/*!100001 SET @@session.gtid_")
 
 
@@ -148,7 +150,7 @@ def _mentions_xa(path: Path) -> bool:
         text = b""
         while chunk := file.read(1 << 20):
             text = text[-16:] + chunk
-            if b" X'" in text and b"XA " in text:
+            if _XA_STATEMENT.search(text):
                 return True
     return False
 
