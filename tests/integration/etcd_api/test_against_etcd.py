@@ -169,6 +169,7 @@ def test_unsupported_and_invalid_requests_are_explained(both):
     ctl = both[0]
     assert "UserList is not supported" in ctl("user list")
     assert "permission denied" in ctl("put cluster/primary x")
+    assert "permission denied" in ctl("put sharding/map x")
     assert "too large" in ctl("put big", "x" * 1_500_000)
     assert ctl("get cluster/ --prefix") == ""
     assert ctl.url in ctl("member list")

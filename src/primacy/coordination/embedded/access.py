@@ -29,6 +29,8 @@ from primacy.net.proofs import is_proof, proof_of
 
 CLUSTER_PREFIX = "cluster/"
 GRANTS_PREFIX = "cluster/grants/"
+SHARDING_PREFIX = "sharding/"
+"""The shard map decides where clients log in, so writing here needs a grant that names it."""
 
 NO_CERTIFICATE = rejected(
     "the store requires a client certificate", "Issue one with `primacy certs issue --user NAME`."
@@ -46,6 +48,9 @@ class Grants(msgspec.Struct, frozen=True):
             return key.startswith(self.read + self.write)
         if key.startswith(CLUSTER_PREFIX) or (is_prefix and CLUSTER_PREFIX.startswith(key)):
             return False
+        if key.startswith(SHARDING_PREFIX) or (is_prefix and SHARDING_PREFIX.startswith(key)):
+            named = tuple(each for each in self.write if each.startswith(SHARDING_PREFIX))
+            return key.startswith(named)
         return key.startswith(self.write)
 
 

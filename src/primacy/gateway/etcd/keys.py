@@ -7,13 +7,13 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from primacy.coordination.api import KEY_BYTES_MAX, Delete
-from primacy.coordination.embedded.access import CLUSTER_PREFIX
+from primacy.coordination.embedded.access import CLUSTER_PREFIX, SHARDING_PREFIX
 from primacy.gateway.etcd.failures import invalid
 
 OWN_PREFIX = "etcd-api/"
 LEASES_PREFIX = OWN_PREFIX + "leases/"
 COMPACTED_KEY = OWN_PREFIX + "compacted"
-RESERVED = (CLUSTER_PREFIX, OWN_PREFIX)
+RESERVED = (CLUSTER_PREFIX, OWN_PREFIX, SHARDING_PREFIX)
 """Prefixes that etcd clients can neither see nor write."""
 
 _ESCAPES = {0xDC00 + byte: 0x10FE00 + byte for byte in range(128, 256)}
