@@ -106,7 +106,7 @@ async def poll_members(
         except Untrusted as error:
             untrusted[node] = str(error).rstrip(".")
         except (Unavailable, OutcomeUnknown, TimeoutError):
-            pass
+            pass  # A member without an entry is shown as unreachable.
 
     async with asyncio.TaskGroup() as tasks:
         for node in singles:

@@ -56,7 +56,7 @@ class Plan(ABC):
         """The shard that can run the statement unchanged, if there is one."""
 
     def execute(self, run: "Run") -> Result:
-        """Run the statement when there is no such shard."""
+        """Run the statement when there is no such shard. A plan that always has one omits this."""
         raise NotImplementedError
 
     def explain(self, run: "Run") -> "list[Step]":

@@ -51,11 +51,12 @@ class Statement:
 
     def route(self, parameters: Any) -> str | None:
         """The shard that can run the statement unchanged. If there is none, call `run`."""
-        if pin := self._pin:
+        if self._pin:
+            table, slot, takes_any_type = self._pin
             try:
-                key = parameters[pin[1]]
-                if pin[2] or type(key) is str:
-                    return self.context.map.shard_for(pin[0], key)
+                key = parameters[slot]
+                if takes_any_type or type(key) is str:
+                    return self.context.map.shard_for(table, key)
             except (LookupError, TypeError, InvalidKey):
                 pass  # The general path handles or reports it.
         if not self.template.is_native:
