@@ -43,109 +43,117 @@ class ServerState(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replication:
-    """This node as a receiver."""
+    """The state of this node as a replica."""
 
     upstream: NodeId | None = None
-    """To whom it is attached, or tries to be. None where receiving was stopped."""
+    """The node that it replicates from or is connecting to. None if receiving is stopped."""
     is_receiving: bool = False
-    """The IO thread is connected and reads (MariaDB: `Yes`)."""
+    """Whether the receiver is connected and reading (on MariaDB, `Slave_IO_Running: Yes`)."""
     is_applying: bool = False
-    """The SQL thread runs."""
+    """Whether the applier (on MariaDB, the SQL thread) is running."""
     acknowledges: bool = False
-    """What is received is acknowledged to the upstream, or will be as soon as it is attached: in
-    effect now, or switched on. False means that it surely is not."""
+    """Whether the replica acknowledges, or will once connected.
+
+    False guarantees that it does not.
+    """
     lag_bytes: int | None = None
-    """Of the upstream's log: what has not been received. None: the engine does not say."""
+    """The amount of the upstream's log not yet received. None if the engine does not report it."""
     error: str | None = None
-    """The applier's or receiver's own words, where it stopped on an error."""
+    """The error message with which the applier or the receiver stopped."""
     is_diverged: bool = False
-    """The error means that this log is no prefix of the upstream's (1236, 1950, 1062, 1032)."""
+    """Whether `error` means that the log has diverged (MariaDB: 1236, 1950, 1062, 1032)."""
     is_purged: bool = False
-    """The error means that the upstream no longer has what this log lacks; another one may."""
+    """Whether the upstream has purged log that this node needs. Another node may still have it."""
     path: tuple[Hop, ...] = ()
-    """Of a cascade: from the primary to this node, each with its lag behind the one before it."""
+    """The cascade from the primary to this node, with each hop's lag behind the previous one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sending:
-    """This node as a source."""
+    """The state of this node as a replication source."""
 
     acks: int = 0
-    """How many acknowledgements a commit waits for, in effect now."""
+    """The number of acknowledgements that a commit currently waits for."""
     ack_on: AckOn = "received"
-    """When one counts, in effect now."""
+    """The stage at which an acknowledgement currently counts."""
     repeats_acks: bool = False
-    """A replica says again and again how far it is, so that no acknowledgement can be lost: one
-    that does not come is still owed (MariaDB's comes once or never)."""
+    """Whether replicas keep reporting their position, so that no acknowledgement can be lost.
+
+    A MariaDB replica acknowledges a commit once or never.
+    """
     receivers: frozenset[NodeId] = frozenset()
-    """Nodes that are attached now, one whose connection is just being ended included."""
+    """The connected nodes, including any whose connection is being closed."""
     connections: Mapping[NodeId, int] = field(default_factory=dict)
-    """How many connections each has; one where it is not said."""
+    """The number of connections of each receiver. A receiver that is not listed has one."""
     strangers: frozenset[str] = frozenset()
-    """Accounts that are attached and belong to no node of the cluster."""
+    """The connected replication accounts that belong to no node of the cluster."""
     acknowledging_count: int = 0
-    """How many connections acknowledge, of nodes and of strangers."""
+    """The number of connections that acknowledge, including those of unknown clients."""
     excluded: frozenset[NodeId] = frozenset()
-    """Nodes that `exclude` keeps from attaching."""
+    """The nodes that `exclude` has blocked from connecting."""
     waiting_commits: int = 0
-    """Commits that wait for an acknowledgement at this moment: blocked, not hung."""
+    """The number of commits that are blocked waiting for an acknowledgement."""
     waits_at: int = 0
-    """The sequence of the one that waits longest; 0 where the server does not say. MariaDB does
-    not, and need not: nothing reaches its log behind a commit that waits."""
+    """The sequence of the oldest waiting commit, or 0 if the server does not report it.
+
+    MariaDB does not need to, because nothing enters its log after a waiting commit.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observation:
-    """The database as this moment shows it. Positions are ORIGIN where they are unknown."""
+    """A snapshot of the database's state. Unknown positions are `ORIGIN`."""
 
     state: ServerState
     incarnation: Incarnation | None = None
     is_read_only: bool = True
     received: Position = ORIGIN
-    """Durable here, applied or not. On a source: the end of its own log."""
+    """The last durable position, whether or not it is applied. On a primary, the end of its log."""
     applied: Position = ORIGIN
     position_text: str = ""
-    """The engine's own notation, for people: `0-1-42`."""
+    """The position in the engine's notation, such as `0-1-42`, for display."""
     sealed_epoch: Epoch = Epoch(0)
-    """Below it every sender is refused: the durable note."""
+    """The durably recorded epoch below which this node refuses every primary."""
     following_epoch: Epoch = Epoch(0)
-    """The epoch of the primary that this node was last told to follow; 0: none since its start."""
+    """The epoch that this node was last told to follow, or 0 if none since the server started."""
     replication: Replication = field(default_factory=Replication)
     sending: Sending = field(default_factory=Sending)
     is_cut: bool = False
-    """Its log was cut or rewound since it last was primary: the right of rule 5(a) is gone."""
+    """Whether the log was truncated or rewound since the node was last primary.
+
+    If so, promotion rule 5(a) no longer applies.
+    """
     is_torn: bool = False
-    """A rewind has begun and not ended: only a clone makes something of these data again."""
+    """Whether a rewind began and did not finish. Only a clone can repair the data."""
     has_old_data: bool = False
-    """A data directory kept aside by a clone: `forget_old_data` removes it."""
+    """Whether a clone has set a data directory aside. `forget_old_data` removes it."""
     is_disk_full: bool = False
-    """There is no space for another write, or nearly none: this node leads nothing."""
+    """Whether the disk is full or nearly full, in which case the node cannot be primary."""
     is_errant: bool = False
-    """A replica that has transactions of its own: somebody wrote on it. They do not count in
-    `received` and `applied`."""
+    """Whether the replica has errant transactions, which `received` and `applied` leave out."""
     needs_salvage: bool = False
-    """Received data that only a relay log holds: `salvage` before anything else."""
+    """Whether some received data is only in a relay log. If so, call `salvage` first."""
     heartbeat: int = 0
     """The number of the newest heartbeat row applied here."""
     heartbeat_age_s: float = 0.0
-    """Since `heartbeat` last grew here, on this host's monotonic clock."""
+    """The time since `heartbeat` last advanced, on this host's monotonic clock."""
     starts: int = 0
-    """How often this node has started its server: another number after each start."""
+    """The number of times that this node has started its server."""
     warnings: tuple[str, ...] = ()
     """Sentences for `status`: what the engine repaired, or what needs an operator's attention."""
     settings_error: str = ""
     """Why the server runs with its previous settings instead of the configured ones."""
     detail: str = ""
-    """Why the state is what it is, in words."""
+    """A human-readable reason for `state`."""
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """Of a clone: what is done, in the unit that the label names."""
+    """The progress of the clone step that `label` names."""
 
     label: str
     done_bytes: int
     total_bytes: int
-    """0 where it is not known."""
+    """0 if unknown."""
 
 
 ProgressSink = Callable[[Progress], None]
@@ -153,31 +161,34 @@ ProgressSink = Callable[[Progress], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Diverged:
-    """What a node has that the new history has not."""
+    """The transactions that a node has and the cluster's current history does not."""
 
     ident: str = ""
-    """The same for the same transactions, however often they are found: a name for people."""
+    """An identifier for display, which is the same whenever the same transactions are found."""
     epoch: Epoch = Epoch(0)
-    """The one at whose beginning the histories part, or in which a replica wrote by itself."""
+    """The epoch at whose start the histories diverge, or in which an errant write was made."""
     count: int = 0
-    """Transactions."""
+    """The number of diverged transactions."""
     own_count: int = 0
-    """Of them, such as changed only primacy's own rows: heartbeats, markers. Nobody misses them."""
+    """How many of them changed only primacy's own rows, such as heartbeats and markers."""
     first: str = ""
     last: str = ""
-    """In the engine's own notation."""
+    """`first` and `last` are in the engine's notation."""
     tables: tuple[str, ...] = ()
-    """Of applications, quoted."""
+    """The quoted names of the affected application tables."""
     path: str = ""
-    """Where they were saved as SQL; empty where there are none."""
+    """The file in which the transactions were saved as SQL. Empty if there are none."""
     is_certain: bool = True
-    """False where the logs could not be read to the end; `path` then says how far."""
+    """False if the logs could not be read to the end. The file at `path` then says how far."""
     parts_at: int = 0
     """The first sequence that the two histories do not share."""
     obstacle: str = ""
-    """Why they cannot be taken back row by row; empty where they can."""
+    """Why the transactions cannot be undone row by row. Empty if they can."""
     is_errant: bool = False
-    """Somebody wrote them on a replica, past `read_only`: committed, so that no start cuts them."""
+    """Whether they were written on a replica despite `read_only`.
+
+    Such transactions are committed, so starting the server does not truncate them.
+    """
 
     @property
     def is_reversible(self) -> bool:
@@ -199,12 +210,12 @@ class Capabilities:
 
     name: str
     acks_max: int | None
-    """For how many acknowledgements a commit can wait; None: for those of all replicas."""
+    """The most acknowledgements that a commit can wait for. None means no limit."""
     ack_on: frozenset[str]
     alternative: str
-    """The engine to name to somebody who wants more; empty: there is none."""
+    """The engine to suggest when a setting is not supported. Empty if there is none."""
     cascades: bool = False
-    """A replica can get the log from another replica."""
+    """Whether a replica can replicate from another replica."""
     position_unit: PositionUnit = "transactions"
     """What the difference between two `Position.sequence` values counts."""
     accepts_proxy_header: bool = True
@@ -215,7 +226,7 @@ class Capabilities:
         return transactions * (BYTES_PER_TRANSACTION if self.position_unit == "bytes" else 1)
 
     def acks_problem(self, acks: int | str, *, replica_count: int) -> str:
-        """Why `durability.acks` cannot be that; empty: it can."""
+        """Return why `acks` is not a valid `durability.acks`, or an empty string if it is."""
         if self.acks_max is not None and (isinstance(acks, str) or acks > self.acks_max):
             kept = " or ".join(str(each) for each in range(self.acks_max + 1))
             more = f"; for any number: {self.alternative}" if self.alternative else ""
@@ -229,13 +240,13 @@ class Capabilities:
 
 
 class Guardian(Protocol):
-    """The guard of the server that runs now, and its deadline page: `engines.guarding.Guarded`.
+    """The running server's guard and deadline page, implemented by `GuardSupervisor`.
 
     Deadlines are seconds on CLOCK_BOOTTIME. A refused call raises `Conflict` with the reason.
     """
 
     exited: asyncio.Event
-    """Set at once when the guard or the database has exited."""
+    """Set as soon as the guard or the database exits."""
 
     async def arm(self, epoch: Epoch, deadline_s: float) -> object: ...
 
@@ -244,8 +255,11 @@ class Guardian(Protocol):
     async def open(self, epoch: Epoch) -> object: ...
 
     async def close(self, epoch: Epoch, *, keep_deadline: bool = False) -> object:
-        """Closed is final for the epoch. `keep_deadline`: the guard still kills at the deadline,
-        until a second `close` without it."""
+        """Close the epoch permanently.
+
+        With `keep_deadline`, the guard still kills the database at the deadline, until `close` is
+        called again without it.
+        """
         ...
 
 
@@ -256,48 +270,57 @@ class Engine(Protocol):
 
     @property
     def guardian(self) -> Guardian | None:
-        """Of the server that runs now; None while none does."""
+        """The guard of the running server, or None if no server is running."""
         ...
 
     async def attach(self) -> bool:
-        """The agent has (re)started: find a server that runs under a guard of this node, say hello
-        to it, and return whether there is one. Called once, before anything else."""
+        """Take control of a server that is running under this node's guard.
+
+        Returns whether there is one. The agent calls this once at startup, before any other method.
+        """
         ...
 
     async def observe(self) -> Observation:
-        """Within its deadline, always; a server that does not answer is reported as HUNG."""
+        """Return the current state within a fixed time. An unresponsive server is HUNG."""
         ...
 
-    # -- life of the server
+    # -- server lifecycle
 
     async def initialise(self) -> None:
-        """ABSENT -> STOPPED: an empty database with a new incarnation, its accounts and tables.
-        `Rejected` where the directory is FOREIGN; where there are data, nothing is done."""
+        """Create an empty database with a new incarnation and primacy's accounts and tables.
+
+        Does nothing if data exists. Raises `Rejected` if the directory is FOREIGN.
+        """
         ...
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
-        """Any -> STOPPED: a copy of the donor's data with a new incarnation. The old data
-        directory is kept aside until `forget_old_data`; the note "below refused" stays. Cancelled,
-        or `Unavailable`: the old one stands. Its server runs on meanwhile, until the copy is whole.
-        `Rejected` for a donor that is no other data node, and over FOREIGN data."""
+        """Replace the data with a copy of the donor's, under a new incarnation.
+
+        The server keeps running until the copy is complete, and ends up STOPPED. The old directory
+        is kept until `forget_old_data`, and the sealed epoch is preserved. After cancellation or
+        `Unavailable`, the old data is still in place. Raises `Rejected` if the donor is not another
+        data node or the directory is FOREIGN.
+        """
         ...
 
     async def start(self, *, as_primary: bool) -> None:
-        """STOPPED -> RUNNING: read-only, attached to nobody, under a guard. `as_primary` keeps
-        commits that nobody acknowledged; otherwise they are cut (after `save_diverged`). Where a
-        server runs, only what an earlier call left undone: it answers when this returns."""
+        """Start the server under a guard, read-only and not replicating, and wait until it answers.
+
+        `as_primary` keeps unacknowledged commits. Otherwise they are truncated, so call
+        `save_diverged` first. If the server is running, this only completes an earlier call.
+        """
         ...
 
     async def stop(self) -> None:
-        """A clean stop of a replica. On a source whose commits wait it kills instead."""
+        """Shut the server down cleanly, or kill it if commits are waiting for replicas."""
         ...
 
     async def kill(self) -> None:
-        """SIGKILL, and wait until every process is gone."""
+        """Send SIGKILL and wait until every process has exited."""
         ...
 
     async def forget_old_data(self) -> None:
-        """The node is a healthy replica: what `clone` or a rejoin kept aside may go."""
+        """Delete the data set aside by a clone or rejoin, once the node is a healthy replica."""
         ...
 
     # -- as a replica
@@ -307,13 +330,16 @@ class Engine(Protocol):
         ...
 
     async def seal(self, epoch: Epoch) -> Observation:
-        """In this order: durably note "below `epoch` refused"; stop receiving; return how far this
-        log goes: all that was received, applied or not, whichever agent has heard of it. Works on
-        a STOPPED or HUNG server too (a hung one is killed and its relay log read), but never before
-        the last position that was published is there again, unless a cut has made it void:
-        `Unavailable`, with the note in place. Called again for the same epoch: the same. `Conflict`
-        where `epoch` is below the note, or not above the one that this node follows or leads: a
-        seal counts for exactly its epoch."""
+        """Durably refuse epochs below `epoch`, then stop receiving, then report the position.
+
+        The position covers everything received, applied or not, including under an earlier agent.
+        This also works on a STOPPED or HUNG server; a hung one is killed and its relay log is read.
+
+        Raises `Unavailable`, with the refusal recorded, if the log is behind the last published
+        position and no truncation has invalidated that position. Raises `Conflict` if `epoch` is
+        below the sealed epoch, or not above the epoch that the node follows or leads, because a
+        seal counts only for its own epoch.
+        """
         ...
 
     async def follow(
@@ -324,93 +350,122 @@ class Engine(Protocol):
         acknowledge: bool,
         upstream: NodeId | None = None,
     ) -> None:
-        """Note "below `epoch` refused", apply the own received tail, attach to `primary`; or, where
-        the engine cascades, to the replica `upstream`, to which nobody acknowledges (`Rejected`).
-        `Conflict` where `epoch` is below the note, where this server led and must first be demoted
-        or killed (an engine may do without), or, seen at once or later, where the own log is no
-        prefix of the primary's (`is_diverged`). A primary that is away, or keeps this node out:
-        `Unavailable`, or attached once it can be. Attached already: only `acknowledge` changes, and
-        nothing is lost or received twice."""
+        """Refuse epochs below `epoch`, apply what was received, and replicate from `primary`.
+
+        A cascading replica connects to `upstream` instead and cannot acknowledge (`Rejected`). If
+        the node is already connected, only `acknowledge` changes, and nothing is lost or received
+        twice. If the primary is unreachable or excludes this node, the call either raises
+        `Unavailable` or leaves the replica to connect when it can.
+
+        Raises `Conflict` if `epoch` is below the sealed epoch, if the engine requires a former
+        primary to be demoted or killed first, or if the log is not a prefix of the primary's.
+        Divergence may instead show later as `is_diverged`.
+        """
         ...
 
     async def drain(self) -> None:
-        """Everything received is applied when this returns. Receiving has stopped before."""
+        """Wait until everything received is applied. Receiving must already be stopped."""
         ...
 
     async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:
-        """On a STOPPED node: read its logs as files, save what is not part of the history
-        whose epochs begin at `branches`, and count it. Changes nothing, so that it finds the same
-        when called again. `Conflict` while a server runs."""
+        """Save and count the transactions that are not in the history given by `branches`.
+
+        Reads the log files of a STOPPED node without changing them, so a repeated call has the same
+        result. Raises `Conflict` if the server is running.
+        """
         ...
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
-        """On a RUNNING node that is attached to nobody: take back what `save_diverged` found, row
-        by row, and compare the touched tables with those of `primary` at one position. `Conflict`
-        with the reason where that cannot be done; where it had begun, `observe` shows `is_torn`."""
+        """Undo the transactions that `save_diverged` found, row by row.
+
+        The node must be RUNNING and not replicating. The affected tables are then compared with
+        those of `primary` at the same position. Raises `Conflict` on failure; if the rewind had
+        begun, `observe` then reports `is_torn`.
+        """
         ...
 
     # -- as a primary
 
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
-        """Detach from any upstream and durably write the epoch row, doors closed; nobody's
-        acknowledgement is waited for. Exclusions of an earlier reign end: they would keep those
-        out who must hold the row. Returns its sequence. Called again, by whichever agent: the same
-        row, and no more. `is_cut` ends. `Conflict` where `epoch` is below the note, or `primary` is
-        another node."""
+        """Stop replicating, durably write the epoch row and return its sequence.
+
+        Writes stay disabled, and no acknowledgement is awaited. Clears `is_cut` and the exclusions
+        of earlier epochs, which would block replicas that need the row. A repeated call, even by
+        another agent, returns the same row. Raises `Conflict` if `epoch` is below the sealed epoch
+        or `primary` is another node.
+        """
         ...
 
     async def set_acks(self, acks: int, *, may_release: bool = False) -> None:
-        """From now on a commit waits for that many acknowledgements. Lowering it while commits
-        wait releases them: `Conflict` unless `may_release` says that the record allows it.
-        `Rejected` for more than the engine, or a cluster of this size, keeps."""
+        """Set the number of acknowledgements that a commit waits for.
+
+        Lowering it would release waiting commits, so that raises `Conflict` unless `may_release`
+        confirms that the durability record allows it. Raises `Rejected` if the engine or the
+        cluster's size cannot support the number.
+        """
         ...
 
     async def set_ack_on(self, ack_on: AckOn) -> None:
-        """From now on an acknowledgement counts once the write is durable there (`received`), or
-        once readers there see it (`applied`); also for commits that wait. `Rejected` for what
-        `capabilities` does not name."""
+        """Set when an acknowledgement counts, including for commits that are already waiting.
+
+        `received` means that the write is durable on the replica, and `applied` that it is visible
+        there. Raises `Rejected` for a value that is not in `capabilities`.
+        """
         ...
 
     async def open_doors(self) -> None:
-        """Accept writes. `Unavailable` where the engine sees that the first one would wait for an
-        acknowledgement that nobody gives yet."""
+        """Enable writes.
+
+        Raises `Unavailable` if the engine can tell that the first write would block because no
+        replica acknowledges yet.
+        """
         ...
 
     async def close_doors(self) -> int:
-        """Refuse writes; no commit is in flight when this returns. Returns the sequence of the
-        last record. `Unavailable` where that took too long: the doors then are as before. A closed
-        door may be opened again in the same epoch."""
+        """Disable writes, wait for commits in flight and return the last sequence in the log.
+
+        On a timeout, raises `Unavailable` and restores the previous state. Writes may be enabled
+        again in the same epoch.
+        """
         ...
 
     async def write_marker(self) -> int:
-        """Append a marker row and return its sequence without waiting for acknowledgements. Where
-        a waiting commit blocks the log, or another write does for longer than a moment: the
-        sequence of the log's end, which is as good, since everything that anybody could have
-        acknowledged so far is at or below it."""
+        """Append a marker row and return its sequence, without waiting for acknowledgements.
+
+        If a waiting commit or a slow write blocks the log, returns the end of the log instead. That
+        serves equally well, because every write acknowledged so far is at or below it.
+        """
         ...
 
     async def exclude(self, node: NodeId) -> None:
-        """From now on `node` cannot attach, and it is not attached: it can acknowledge nothing.
-        No matter of the log: it does not grow."""
+        """Disconnect and block `node` so that it cannot acknowledge. Writes nothing to the log."""
         ...
 
     async def admit(self, node: NodeId) -> None:
-        """Undo `exclude`: `node` attaches again by itself, as `follow` told it last."""
+        """Undo `exclude`. The node reconnects by itself with its last `follow` settings."""
         ...
 
     async def cut_strangers(self, accounts: Collection[str]) -> frozenset[str]:
-        """Lock these accounts on this server and end their sessions: none of them can acknowledge
-        when it returns. One whose going did not change how many acknowledge only read the log, and
-        is let in again, unless that is true of all. Returns who stays locked."""
+        """Lock these accounts and end their sessions, so that none of them can acknowledge.
+
+        An account whose removal did not lower the number of acknowledging connections was only
+        reading the log and is unlocked again, unless that is true of all of them. Returns the
+        accounts that remain locked.
+        """
         ...
 
     async def demote(self) -> None:
-        """Doors closed before: stop waiting for acknowledgements, ready to `follow`. `Conflict`
-        where the log moved after `close_doors`, by a marker too, or commits still wait: kill
-        instead, or close the doors again."""
+        """Stop waiting for acknowledgements and prepare to `follow`.
+
+        Call `close_doors` first. Raises `Conflict` if commits are still waiting or the log has
+        grown since, even by a marker. In that case, kill the server or disable writes again.
+        """
         ...
 
     async def beat(self) -> None:
-        """Write the next heartbeat row (replicated). Blocks while commits block. `Conflict` once
-        `close_doors` has begun: a closed primary writes nothing."""
+        """Write the next replicated heartbeat row.
+
+        Blocks while commits are blocked. Raises `Conflict` once `close_doors` has begun, because
+        the log must not grow after that.
+        """
         ...

@@ -4,7 +4,7 @@ from primacy.engines.api import Capabilities
 
 MARIADB = Capabilities(
     name="mariadb",
-    acks_max=1,  # One acknowledgement from any semi-synchronous replica ends its wait.
+    acks_max=1,  # The first acknowledgement from any semi-synchronous replica ends the wait.
     ack_on=frozenset({"received"}),
     alternative="sqlite",
     cascades=True,

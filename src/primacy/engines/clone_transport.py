@@ -25,16 +25,16 @@ Give = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ends:
-    """What both ends know."""
+    """The settings of one end of a clone connection."""
 
     cluster: str
     node: NodeId
-    """Of this end."""
+    """The local node."""
     secret: bytes = field(repr=False)
     peer_s: float
-    """For each answer of the other end, while it has only to think."""
+    """The timeout for connecting and for each handshake reply."""
     silence_s: float
-    """And while it has to work."""
+    """The timeout while the peer prepares, sends or stores data."""
     network: Network = PLAIN
 
 
@@ -49,8 +49,10 @@ def new_nonce() -> str:
 async def clone_listener(
     address: Address, give: Give, *, node: NodeId, events: Sink, network: Network = PLAIN
 ) -> AsyncIterator[None]:
-    """Open inside; whoever is still served at its end is cut off. `Rejected` where the port is
-    taken."""
+    """Serve clone requests until the context exits, then cancel those still in progress.
+
+    Raises `Rejected` if the port is in use.
+    """
     serving: set[asyncio.Task[None]] = set()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -85,7 +87,7 @@ async def clone_listener(
 async def admitted(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ends: Ends, kind: type[H]
 ) -> tuple[H, wire.Challenge]:
-    """Whoever is there knows the secret. `Rejected` where not."""
+    """Authenticate the receiver. Raises `Rejected` if it does not know the secret."""
     hello = await wire.receive(reader, kind, within_s=ends.peer_s)
     challenge = wire.Challenge(
         nonce=new_nonce(), version=wire.VERSIONS.agree(hello.format, hello.newest or 0)
@@ -101,13 +103,13 @@ async def admitted(
 def header(
     ends: Ends, hello: wire.Hello, challenge: wire.Challenge, *, total_bytes: int
 ) -> wire.Header:
-    """The donor's proof, and how much there will be."""
+    """Build the header with the donor's proof and the estimated size."""
     mac = wire.mac(ends.secret, "donor", hello, challenge)
     return wire.Header(mac=mac, total_bytes=total_bytes)
 
 
 async def give_piece(writer: asyncio.StreamWriter, piece: bytes, ends: Ends) -> None:
-    """`Unavailable` where the receiver takes nothing: others wait for a copy, too."""
+    """Send one piece. Raises `Unavailable` if the receiver stalls, as others may be waiting."""
     try:
         async with asyncio.timeout(ends.silence_s):
             await wire.send_piece(writer, piece)
@@ -119,7 +121,7 @@ async def give_piece(writer: asyncio.StreamWriter, piece: bytes, ends: Ends) -> 
 
 
 async def end_stream(writer: asyncio.StreamWriter, *, words: str) -> None:
-    """No more pieces; `words` say what failed, where something did."""
+    """End the stream. `words` is the error message, or empty on success."""
     await wire.send_piece(writer, b"")
     await wire.send(writer, wire.Trailer(is_ok=not words, words=words))
 
@@ -131,8 +133,10 @@ async def end_stream(writer: asyncio.StreamWriter, *, words: str) -> None:
 async def asking(
     door: Address, ends: Ends, hello: wire.Hello
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, int]]:
-    """A connection to a door that knows the secret, and the size that it estimates. `Unavailable`
-    where nobody answers, `Rejected` without the secret."""
+    """Connect to a donor, and yield the authenticated streams and its size estimate.
+
+    Raises `Unavailable` if the donor does not answer, and `Rejected` if its proof is wrong.
+    """
     try:
         async with asyncio.timeout(ends.peer_s):
             reader, writer = await _open_stream(door, ends.network)

@@ -23,7 +23,10 @@ _LENGTH = struct.Struct(">I")
 
 
 class Hello(msgspec.Struct, frozen=True, kw_only=True):
-    """Who asks. `nonce` is hexadecimal. Engines add what is asked for: the proofs cover it."""
+    """The receiver's first message.
+
+    `nonce` is hexadecimal. Engines add request fields, which the proofs also cover.
+    """
 
     format: int = VERSIONS.oldest
     newest: int | msgspec.UnsetType = VERSIONS.newest if VERSIONS.newest > 1 else msgspec.UNSET
@@ -41,20 +44,20 @@ class Challenge(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 class Proof(msgspec.Struct, frozen=True, kw_only=True):
-    """The receiver knows the secret."""
+    """The receiver's proof that it knows the secret."""
 
     mac: str
 
 
 class Header(msgspec.Struct, frozen=True, kw_only=True):
-    """The donor knows it too, and begins. `total_bytes` is an estimate for people."""
+    """The donor's proof, which precedes the data. `total_bytes` is an estimate for display."""
 
     mac: str
     total_bytes: int
 
 
 class Trailer(msgspec.Struct, frozen=True, kw_only=True):
-    """How a stream ended, at the donor."""
+    """The donor's report of whether the stream succeeded."""
 
     is_ok: bool
     words: str = ""
@@ -64,7 +67,7 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 
 def mac(secret: bytes, who: str, hello: Hello, challenge: Challenge) -> str:
-    """`who` is `receiver` or `donor`, so that neither proof can be sent back as the other."""
+    """Compute a proof. `who` is `receiver` or `donor`, so that a proof cannot be reflected."""
     said = msgspec.json.encode([who, hello, challenge])
     return proof_of(secret, "clone", said)
 
@@ -74,7 +77,7 @@ async def send(writer: asyncio.StreamWriter, message: msgspec.Struct) -> None:
 
 
 async def send_piece(writer: asyncio.StreamWriter, piece: bytes) -> None:
-    """Waits while the other side is slower."""
+    """Send one frame, waiting if the peer is slow to read."""
     writer.write(_LENGTH.pack(len(piece)))
     writer.write(piece)
     await writer.drain()
@@ -83,7 +86,7 @@ async def send_piece(writer: asyncio.StreamWriter, piece: bytes) -> None:
 async def receive(
     reader: asyncio.StreamReader, kind: type[S], *, within_s: float, limit: int = CONTROL_BYTES_MAX
 ) -> S:
-    """`Unavailable` where nothing comes, `Rejected` for anything but a `kind`."""
+    """Read a message. Raises `Unavailable` on a timeout and `Rejected` if it is not a `kind`."""
     content = await receive_piece(reader, limit=limit, within_s=within_s)
     try:
         return msgspec.json.decode(content, type=kind)
@@ -96,7 +99,7 @@ async def receive(
 async def receive_piece(
     reader: asyncio.StreamReader, *, within_s: float, limit: int = PIECE_BYTES
 ) -> bytes:
-    """One frame; empty at the end of a stream."""
+    """Read one frame. An empty frame ends the stream."""
     try:
         async with asyncio.timeout(within_s):
             (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))

@@ -23,17 +23,17 @@ MARK_FORMAT = 1
 MARK_MODE = 0o644
 
 FULL_BYTES = 8 << 20
-"""With less free space the next write of the server may wait for ever."""
+"""With less free space than this, the server's next write may block indefinitely."""
 FREE_AGAIN_BYTES = 3 * FULL_BYTES
-"""So much more must be free before a full disk counts as free again."""
+"""The additional free space needed before a full disk stops counting as full."""
 
 
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
-    """Stands in every data directory that primacy made. Engines add fields with defaults."""
+    """The ownership file of a data directory. Fields that engines add must have defaults."""
 
     format: int = MARK_FORMAT
     engine: str = "mariadb"
-    """Marks of the first releases do not say it."""
+    """Early releases did not write this field."""
     cluster: str
     node: str
     incarnation: Incarnation
@@ -61,7 +61,7 @@ class DataDirectory(Generic[M]):
         self._is_full = False
 
     def state(self) -> tuple[ServerState, str]:
-        """ABSENT, FOREIGN or STOPPED, with the reason in words."""
+        """Return ABSENT, FOREIGN or STOPPED, and the reason."""
         data = self._layout.data
         if not data.exists() or (data.is_dir() and not any(data.iterdir())):
             return ServerState.ABSENT, "no data directory yet"
@@ -81,14 +81,14 @@ class DataDirectory(Generic[M]):
         return ServerState.STOPPED, ""
 
     def is_full(self, *, full_bytes: int = FULL_BYTES) -> bool:
-        """From a disk with almost no space until it has some again, for whom the server runs as."""
+        """Return whether the space available to the server is nearly used up, with hysteresis."""
         needed_bytes = full_bytes + (FREE_AGAIN_BYTES if self._is_full else 0)
         places = (self._layout.root, self._layout.data)
         self._is_full = any(_lacks(each, needed_bytes) for each in places)
         return self._is_full
 
     def mark(self) -> M | None:
-        """None where there is no mark, or one that cannot be read."""
+        """Return the ownership mark, or None if it is missing or unreadable."""
         if self._mark is None:
             try:
                 content = (self._layout.data / MARK_NAME).read_bytes()
@@ -98,12 +98,12 @@ class DataDirectory(Generic[M]):
         return self._mark
 
     def replace_mark(self, mark: M) -> None:
-        """Of the data that stand there: durable when it returns."""
+        """Durably replace the mark of the current data directory."""
         self._write_mark(self._layout.data, mark)
         self._mark = mark
 
     def clear_incoming(self) -> Path:
-        """An empty folder beside `data`."""
+        """Create an empty `incoming` directory and return its path."""
         incoming = self._layout.incoming
         if incoming.exists():
             shutil.rmtree(incoming)
@@ -111,8 +111,10 @@ class DataDirectory(Generic[M]):
         return incoming
 
     def adopt(self, mark: M) -> None:
-        """`incoming` becomes `data` with this mark; what was there goes aside. `Rejected` where
-        that is FOREIGN: then nothing has changed."""
+        """Make `incoming` the data directory, with this mark, and set the previous one aside.
+
+        Raises `Rejected` without changing anything if the previous one is FOREIGN.
+        """
         layout = self._layout
         has_data = self.state()[0] is not ServerState.ABSENT
         if has_data:
@@ -132,10 +134,10 @@ class DataDirectory(Generic[M]):
         self._mark = None
 
     def hand_over(self, incoming: Path) -> None:
-        """To the user that the server runs as, before it is renamed: an engine may have one."""
+        """Hook for engines: give `incoming` to the server's user before it is renamed."""
 
     def restore_old(self) -> None:
-        """After a crash between the two renames of `adopt`: the old data stand again."""
+        """Put the old data back after a crash between the two renames of `adopt`."""
         layout = self._layout
         if layout.old_data.exists() and not layout.data.exists():
             layout.old_data.rename(layout.data)
@@ -147,12 +149,12 @@ class DataDirectory(Generic[M]):
         return self._layout.old_data.exists()
 
     def forget_old(self) -> None:
-        """Not while there is nothing else: then `restore_old` comes first."""
+        """Delete the old data, unless it is the only copy and `restore_old` still needs it."""
         if self._layout.old_data.exists() and self._layout.data.exists():
             shutil.rmtree(self._layout.old_data)
 
     def check_is(self, wanted: ServerState) -> None:
-        """`Rejected` for FOREIGN data, `Conflict` for any other state."""
+        """Raise `Rejected` if the data is FOREIGN, or `Conflict` if its state is not `wanted`."""
         state, why = self.state()
         if state is ServerState.FOREIGN:
             raise Rejected(why, hint="primacy will not modify it. Move it or change state_dir.")
@@ -166,10 +168,10 @@ class DataDirectory(Generic[M]):
 
 
 def _lacks(place: Path, needed_bytes: int) -> bool:
-    """A disk that does not even say how much is left leads nothing either."""
+    """Return whether too little space is free. A disk that cannot be queried counts as full."""
     try:
         return free_bytes(place) < needed_bytes
     except FileNotFoundError:
-        return False  # Not made yet, or a clone is just putting another in its place.
+        return False  # Not created yet, or being replaced by a clone.
     except OSError:
         return True

@@ -31,11 +31,14 @@ from primacy.runtime.processes import boot_id, children, own_name
 MESSAGE_BYTES_MAX = 4096
 CONNECTIONS_MAX = 8
 READS_PER_ROUND_MAX = 64
-"""The inbox is read before the deadline is judged, but nobody can keep the guard reading."""
+"""Messages are read before the deadline is checked; this stops a peer from delaying the check."""
 REAP_EVERY_MS = 5
-"""While SIGKILLed orphans of the database die; they have no pidfd here."""
+"""The polling interval while killed orphans of the database exit.
 
-Answer = dict[str, Any]  # Any: JSON, one flat object.
+The guard has no pidfd for them.
+"""
+
+Answer = dict[str, Any]  # A flat JSON object.
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _PR_SET_CHILD_SUBREAPER = 36
@@ -46,7 +49,7 @@ _CLOCK_BOOTTIME = 7
 
 
 class BoottimeTimer:
-    """An alarm on CLOCK_BOOTTIME. poll()'s own timeout stands still while the machine sleeps."""
+    """A timer on CLOCK_BOOTTIME. Unlike a poll() timeout, it counts time spent suspended."""
 
     def __init__(self) -> None:
         self.fd = int(_LIBC.timerfd_create(_CLOCK_BOOTTIME, _TFD_FLAGS))
@@ -54,14 +57,14 @@ class BoottimeTimer:
             raise OSError(ctypes.get_errno(), "timerfd_create on CLOCK_BOOTTIME")
 
     def set(self, at_ns: int) -> None:
-        """Readable from then on. 0: never."""
+        """Make `fd` readable from `at_ns` on. 0 disarms the timer."""
         when = struct.pack("@4l", 0, 0, at_ns // 1_000_000_000, at_ns % 1_000_000_000)
         if _LIBC.timerfd_settime(self.fd, _TFD_TIMER_ABSTIME, when, None) < 0:
             raise OSError(ctypes.get_errno(), "timerfd_settime")
 
 
 class Connection:
-    """One peer on the socket. Only the one that said hello last may command."""
+    """A client connection. Only the last one to send `hello` may issue commands."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._socket = sock
@@ -72,14 +75,14 @@ class Connection:
         return self._socket.fileno()
 
     def lines(self) -> Iterator[bytes]:
-        """Whatever has arrived, line by line; stops when the connection is closed meanwhile."""
+        """Yield the complete lines received so far, stopping if the connection is closed."""
         for _ in range(READS_PER_ROUND_MAX):
             try:
                 chunk = self._socket.recv(MESSAGE_BYTES_MAX)
             except BlockingIOError:
                 return
             except OSError:
-                chunk = b""  # Reset by the peer: the same as its end.
+                chunk = b""  # Treat a reset as end of file.
             if not chunk:
                 self.close()
                 return
@@ -93,7 +96,7 @@ class Connection:
                 return
 
     def answer(self, answer: Answer) -> None:
-        """At once or never: a peer that does not read its answers is dropped."""
+        """Send a reply without blocking. A peer that does not read its replies is dropped."""
         try:
             self._socket.send(json.dumps(answer).encode() + b"\n")
         except OSError:
@@ -132,7 +135,7 @@ class Guard:
     # -- the loop
 
     def run(self) -> int:
-        """Until the database has exited, by itself or killed. Returns its wait status."""
+        """Serve requests until the database exits or is killed, and return its exit code."""
         poll = select.poll()
         for fd in (self._wakeup, self._timer.fd, self._listener.fileno(), self._database.pidfd):
             poll.register(fd, select.POLLIN)
@@ -152,14 +155,14 @@ class Guard:
             watched = now
 
     def _hear_signals(self) -> None:
-        """The handlers have run; this only empties the pipe that woke the loop."""
+        """Drain the wakeup pipe. The signal handlers have already run."""
         try:
             os.read(self._wakeup, 64)
         except BlockingIOError:
             return
 
     def _read_inbox(self) -> None:
-        """The newest connection first: its hello drops what earlier agents still have pending."""
+        """Read the newest connection first: its `hello` discards earlier agents' messages."""
         self._accept()
         for connection in reversed(self._connections):
             for line in connection.lines():
@@ -188,7 +191,7 @@ class Guard:
             self._timer.set(deadline_ns)
 
     def _kill(self, why: str) -> None:
-        """The page first, then the process: both at once, as far as anybody can see."""
+        """Close the deadline page, then kill the database."""
         self._page.close_for_good()
         self._timer.set(0)
         self._why_killed = self._why_killed or why
@@ -200,7 +203,7 @@ class Guard:
         return bool(poll.poll(0))
 
     def _bury(self) -> int:
-        """The database's process has exited. See its orphans off, then say so."""
+        """Reap the exited database, kill its orphans, then record and return its exit code."""
         self._page.close_for_good()
         _, status = os.waitpid(self._database.name.pid, 0)
         code = os.waitstatus_to_exitcode(status)
@@ -226,7 +229,7 @@ class Guard:
         if connection.is_open:
             connection.answer(answer | self.standing())
 
-    def _obey(self, connection: Connection, message: dict[str, Any]) -> None:  # Any: JSON.
+    def _obey(self, connection: Connection, message: dict[str, Any]) -> None:
         operation = str(message["op"])
         if operation == "hello":
             self._welcome(connection, int(message["pid"]))
@@ -240,7 +243,7 @@ class Guard:
             return
         self._page_operation(operation, message)
 
-    def _page_operation(self, operation: str, message: dict[str, Any]) -> None:  # Any: JSON.
+    def _page_operation(self, operation: str, message: dict[str, Any]) -> None:
         epoch = int(message["epoch"])
         if self._why_killed:
             raise Conflict(f"the database is being killed: {self._why_killed}", hint="Wait.")
@@ -275,13 +278,13 @@ class Guard:
             "notes": self._notes,
         }
 
-    # -- around it
+    # -- process setup and status
 
     def _on_sigterm(self, _number: int, _frame: object) -> None:
         self._is_terminated = True
 
     def _harden(self) -> None:
-        """What is not permitted is noted, and shown by `status`."""
+        """Protect the guard from swapping and the OOM killer. `status` reports any failure."""
         if _LIBC.mlockall(_MCL_CURRENT_AND_FUTURE) != 0:
             self._notes.append(f"memory is not locked: {os.strerror(ctypes.get_errno())}")
         try:
@@ -290,7 +293,7 @@ class Guard:
             self._notes.append(f"oom_score_adj is not lowered: {error.strerror}")
 
     def _write_status(self, state: str, *, exit_code: int | None) -> None:
-        """For people, and for an agent that comes later. A full disk must not stop the guard."""
+        """Write the status file for operators and later agents. A write error is not fatal."""
         status = self.standing() | {
             "process": state,
             "exit_code": exit_code,
@@ -307,9 +310,9 @@ class Guard:
 
 
 def _reap_orphans(guard_pid: int) -> bool:
-    """Kill what the database left behind (this process is its subreaper). True: some remain."""
+    """Kill and reap the orphans that the guard inherited. Return whether any remain."""
     for orphan in children(guard_pid):
-        os.kill(orphan.pid, signal.SIGKILL)  # An unreaped child keeps its number: never another's.
+        os.kill(orphan.pid, signal.SIGKILL)  # The PID of an unreaped child cannot be reused.
     try:
         while os.waitpid(-1, os.WNOHANG) != (0, 0):
             continue
@@ -319,8 +322,8 @@ def _reap_orphans(guard_pid: int) -> bool:
 
 
 def _listen(path: Path) -> socket.socket:
-    """0600 from its first moment. The directory is opened because a socket's path has a limit."""
-    path.unlink(missing_ok=True)  # The page's lock says that no living guard listens there.
+    """Create the socket with mode 0600, binding through /proc to avoid the path length limit."""
+    path.unlink(missing_ok=True)  # We hold the page's lock, so no other guard listens here.
     directory_fd = os.open(path.parent, os.O_PATH | os.O_CLOEXEC)
     mask = os.umask(0o177)
     try:
@@ -334,7 +337,7 @@ def _listen(path: Path) -> socket.socket:
 
 
 def _report(line: Answer) -> None:
-    """One line to whoever started the guard; then standard output is nobody's."""
+    """Send one line to the process that started the guard, then detach standard output."""
     try:
         os.write(1, json.dumps(line).encode() + b"\n")
     except OSError as error:
@@ -345,7 +348,7 @@ def _report(line: Answer) -> None:
 
 
 def main(arguments: list[str], leave: Callable[[int], NoReturn] = os._exit) -> NoReturn:
-    """Exit code 0: the database has exited and the page is closed. 1: it never started."""
+    """Exit with 0 once the database has exited and the page is closed, or 1 if it never started."""
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     try:

@@ -32,9 +32,9 @@ from primacy.runtime.threads import to_its_end
 
 START_WITHIN_S = 10.0
 KILL_ANSWER_WITHIN_S = 0.25
-"""Then the guard itself is killed, and the kernel kills the database."""
+"""If the guard does not answer `kill` in time, it is killed and the kernel kills the database."""
 GUARD_LEAVES_WITHIN_S = 1.0
-"""After its database has exited; then it is killed, which can harm nobody any more."""
+"""How long a guard may outlive its database before it is killed, which is harmless by then."""
 PAGE_LOOK_S = 0.01
 SPEC_NAME, SOCKET_NAME, STATUS_NAME, LOG_NAME = (
     "guard-spec.json",
@@ -45,7 +45,7 @@ SPEC_NAME, SOCKET_NAME, STATUS_NAME, LOG_NAME = (
 
 
 class _Status(msgspec.Struct, frozen=True):
-    """What the guard's status file is read for."""
+    """The fields that are read from the guard's status file."""
 
     boot: str
     database: ProcessName
@@ -60,7 +60,7 @@ def guard_spec(
     user: str | None = None,
     environment: dict[str, str] | None = None,
 ) -> GuardSpec:
-    """The specification of a guard whose files lie in `state_dir`, where `attach` finds them."""
+    """Build the specification of a guard with its files in `state_dir`, where `attach` looks."""
     return GuardSpec(
         argv=argv,
         page_path=page_path,
@@ -73,7 +73,7 @@ def guard_spec(
 
 
 class GuardSupervisor:
-    """One database under one guard. Owned by the agent; leaving it leaves both running."""
+    """The agent's handle on a guard and its database. Exiting the context leaves both running."""
 
     def __init__(
         self,
@@ -83,12 +83,12 @@ class GuardSupervisor:
         client: Client,
         page_path: Path,
     ) -> None:
-        """Use `start_guard` or `attach`, within the event loop that is to hear of the exits."""
+        """Use `start_guard` or `attach`, from the event loop that should be notified of exits."""
         self.guard = guard
         self.database = database
         self.page_path = page_path
         self.exited = asyncio.Event()
-        """Set at once when the guard or the database has exited."""
+        """Set as soon as the guard or the database exits."""
         self.exit_reason = ""
         self._client = client
         self._burial = asyncio.Lock()
@@ -112,7 +112,7 @@ class GuardSupervisor:
         self.detach()
 
     def detach(self) -> None:
-        """Let go: guard and database live on, and the deadline stands."""
+        """Disconnect. The guard and the database keep running, and the deadline still applies."""
         self._client.close()
         self.guard.close()
         self.database.close()
@@ -120,7 +120,7 @@ class GuardSupervisor:
     # -- the deadline
 
     async def arm(self, epoch: Epoch, deadline_s: float) -> Standing:
-        """closed -> armed. `deadline_s` is on CLOCK_BOOTTIME."""
+        """Set the first deadline of an epoch. `deadline_s` is on CLOCK_BOOTTIME."""
         return await self._request("arm", epoch=epoch, deadline_ns=int(deadline_s * 1e9))
 
     async def extend(self, epoch: Epoch, deadline_s: float) -> Standing:
@@ -128,26 +128,30 @@ class GuardSupervisor:
         return await self._request("extend", epoch=epoch, deadline_ns=int(deadline_s * 1e9))
 
     async def open(self, epoch: Epoch) -> Standing:
-        """armed -> open, at most once for each epoch."""
+        """Open the page of an armed epoch. An epoch can be opened only once."""
         return await self._request("open", epoch=epoch)
 
     async def close(self, epoch: Epoch, *, keep_deadline: bool = False) -> Standing:
-        """-> closed, for good. `keep_deadline`: the guard still kills at the deadline, until a
-        second `close` without it, after the engine has confirmed that it is read-only."""
+        """Close the epoch permanently.
+
+        With `keep_deadline`, the guard still kills the database at the deadline. Call again without
+        it once the engine has confirmed that it is read-only.
+        """
         return await self._request("close", epoch=epoch, keep_deadline=keep_deadline)
 
     async def status(self) -> Standing:
         return await self._request("status")
 
-    # -- the end
+    # -- shutdown
 
     async def kill(self) -> None:
-        """Close the page, SIGKILL the database, and return when all is gone (as `gone`)."""
+        """Close the page, kill the database and wait as `gone` does."""
         try:
             async with asyncio.timeout(KILL_ANSWER_WITHIN_S):
                 await self._request("kill")
         except (TimeoutError, OutcomeUnknown, Conflict):
-            self.guard.kill()  # Frozen, gone, or another agent's: the kernel kills its child.
+            # The guard is frozen, dead or controlled by another agent. Its child dies with it.
+            self.guard.kill()
         await self.gone()
 
     async def gone(self) -> None:
@@ -171,7 +175,7 @@ class GuardSupervisor:
             self._is_gone = True
 
     def close_page_of_dead_guard(self) -> None:
-        """`Conflict` where the guard still lives: then only it may write the page."""
+        """Close the page. Raises `Conflict` if the guard, its only writer, is still running."""
         if not self.guard.has_exited():
             raise Conflict(
                 f"the guard {self.guard.name.pid} is running, so only it may write its page",
@@ -179,7 +183,7 @@ class GuardSupervisor:
             )
         close_page(self.page_path)
 
-    # -- inside
+    # -- internals
 
     async def _request(self, operation: str, **fields: int) -> Standing:
         return await obeyed(self._client.send(operation, fields))
@@ -191,11 +195,12 @@ class GuardSupervisor:
 
 
 async def start_guard(spec: GuardSpec, *, launcher: Path | None = None) -> GuardSupervisor:
-    """Start a guard with its database, detached from this process, and say hello. By the
-    `launcher` at that socket, it is not even in this process's control group.
+    """Start a guard and its database, detached from this process, and take control of it.
 
-    `Rejected`: the specification cannot be met. `Conflict`: a living guard holds the page.
-    `Unavailable`: it did not start in time. In each case, and when cancelled, nothing runs.
+    If `launcher` names a launcher's socket, the guard also runs outside this process's control
+    group. Raises `Rejected` if the specification cannot be met, `Conflict` if a running guard holds
+    the page, and `Unavailable` on a timeout. Nothing is left running after an error or a
+    cancellation.
     """
     state_dir = spec.status_path.parent
     spec_path = state_dir / SPEC_NAME
@@ -217,9 +222,10 @@ async def start_guard(spec: GuardSpec, *, launcher: Path | None = None) -> Guard
 
 
 async def attach(state_dir: Path) -> GuardSupervisor | None:
-    """Take over the guard that an earlier agent left: its hello drops that agent.
+    """Take control of the guard left by an earlier agent, which disconnects that agent.
 
-    None: no guard lives; its page is closed and no process of its database is left.
+    If no guard is running, closes its page, kills any remaining database processes and returns
+    None.
     """
     spec = await asyncio.to_thread(_known_spec, state_dir)
     if spec is None:
@@ -234,7 +240,7 @@ async def attach(state_dir: Path) -> GuardSupervisor | None:
         if not await _leaves(guard):
             guard.close()
             raise
-        await _clear(spec)  # It was on its way out: its database had exited.
+        await _clear(spec)  # The guard was already exiting because its database had exited.
         guard.close()
         return None
     except BaseException:
@@ -243,7 +249,7 @@ async def attach(state_dir: Path) -> GuardSupervisor | None:
 
 
 async def _leaves(guard: Watched) -> bool:
-    """Whether the guard exits within the time that a guard without a database needs."""
+    """Return whether the guard exits within `GUARD_LEAVES_WITHIN_S`."""
     try:
         async with asyncio.timeout(GUARD_LEAVES_WITHIN_S):
             await guard.exited()
@@ -269,7 +275,7 @@ async def _say_hello(guard: Watched, spec: GuardSpec) -> GuardSupervisor:
 
 
 async def see_off(leader: ProcessName) -> None:
-    """Kill what is left of a database's family and wait for each by its own pidfd."""
+    """Kill the remaining processes of a database and wait for each through its pidfd."""
     while names := await asyncio.to_thread(family, leader):
         for name in names:
             process = watch(name.pid, started=name.started)
@@ -283,7 +289,7 @@ async def see_off(leader: ProcessName) -> None:
 
 
 async def _first_answer(reader_fd: int) -> Standing:
-    """The guard's one line on its standard output, or what its silence means."""
+    """Read the guard's startup line, and raise if it is missing or reports a failure."""
     try:
         async with asyncio.timeout(START_WITHIN_S):
             line = await _read_line(reader_fd)
@@ -322,14 +328,14 @@ async def _read_line(fd: int) -> bytes:
 
 
 async def _spawned(spec_path: Path, log_path: Path, launcher: Path | None) -> tuple[Watched, int]:
-    """Off the loop, since a launcher may be slow. Cancelled: whatever was started has ended."""
+    """Run `_spawn` in a thread, as a launcher may be slow. Cancellation kills the new guard."""
     spawning = asyncio.get_running_loop().run_in_executor(
         None, _spawn, spec_path, log_path, launcher
     )
     try:
         return await asyncio.shield(spawning)
     except asyncio.CancelledError:
-        guard, reader = await spawning  # Its own error instead: then nothing was started.
+        guard, reader = await spawning  # If this raises, nothing was started.
         os.close(reader)
         guard.kill()
         await guard.exited()
@@ -339,7 +345,7 @@ async def _spawned(spec_path: Path, log_path: Path, launcher: Path | None) -> tu
 
 
 def _spawn(spec_path: Path, log_path: Path, launcher: Path | None) -> tuple[Watched, int]:
-    """The guard in a session of its own, with none of this process's files but a pipe."""
+    """Start the guard in its own session, and return it with a pipe from its standard output."""
     reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
     log = os.open(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     root = str(Path(primacy.__file__).resolve().parent.parent)
@@ -371,13 +377,13 @@ def _known_spec(state_dir: Path) -> GuardSpec | None:
 
 
 def _page_owner(page_path: Path) -> Watched | None:
-    """The living guard that the page names; None: there is none in this boot."""
+    """Return the guard that the page names, or None if it is not running in this boot."""
     if not page_path.exists():
         return None
     try:
         reader = PageReader(page_path)
     except Unavailable:
-        return None  # Made, and never written: its guard died at once.
+        return None  # The guard died after creating the page but before writing it.
     try:
         page = reader.read()
     finally:
@@ -392,20 +398,20 @@ def _page_owner(page_path: Path) -> Watched | None:
 
 
 async def _clear(spec: GuardSpec) -> None:
-    """After a guard's death: the page closed, then no process of its database left."""
+    """Clean up after a dead guard: close the page, then kill any database processes."""
     await _close_page(spec.page_path)
     try:
         status = msgspec.json.decode(
             await asyncio.to_thread(spec.status_path.read_bytes), type=_Status
         )
     except (FileNotFoundError, msgspec.DecodeError):
-        return  # No guard came as far as to name a database; a forked one died with its guard.
+        return  # No guard recorded a database. If one was forked, it died with its guard.
     if status.boot == boot_id().hex():
         await see_off(status.database)
 
 
 async def _close_page(path: Path) -> None:
-    """A child that the guard was just making holds the page for a moment more than the guard."""
+    """Close the page, with retries: a newly forked child can briefly hold a dead guard's lock."""
     clock = SystemClock()
     give_up_at_s = clock.now_s() + GUARD_LEAVES_WITHIN_S
     while True:

@@ -24,7 +24,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 class StartRefused(Exception):
-    """The database cannot be started as the specification has it. A person must act."""
+    """The database cannot be started as specified. An operator must fix the cause."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,16 +33,16 @@ class GuardSpec:
 
     argv: tuple[str, ...]
     page_path: Path
-    """On tmpfs; its directory exists."""
+    """A path in an existing directory on tmpfs."""
     socket_path: Path
     status_path: Path
     log_path: Path
-    """Where the database's standard output and error go, appended."""
+    """The file to which the database's standard output and error are appended."""
     user: str | None = None
-    """Who the database runs as, where the guard is root. None: as the guard."""
+    """The user to run the database as, if the guard is root. None keeps the guard's user."""
     directory: Path = Path("/")
     environment: dict[str, str] = field(default_factory=dict)
-    """All of it: nothing is inherited."""
+    """The complete environment. Nothing is inherited."""
     rlimits: dict[str, tuple[int, int]] = field(default_factory=dict)
     """`{"NOFILE": (soft, hard)}`; -1 is unlimited."""
     umask: int = 0o077
@@ -54,7 +54,7 @@ class GuardSpec:
 
 
 def read_spec(path: Path) -> GuardSpec:
-    """`StartRefused` where the file is not a specification."""
+    """Read a specification. Raises `StartRefused` if the file is unreadable or invalid."""
     try:
         raw = json.loads(path.read_bytes())
         return GuardSpec(
@@ -75,23 +75,25 @@ def read_spec(path: Path) -> GuardSpec:
 
 @dataclass(frozen=True, slots=True)
 class Forked:
-    """The database's process, which runs its program."""
+    """The database process, after a successful exec."""
 
     name: ProcessName
     pidfd: int
 
     def kill(self) -> None:
-        """SIGKILL to it and to its process group."""
+        """Send SIGKILL to the process and its process group."""
         try:
             pidfd_send_signal(self.pidfd, signal.SIGKILL)
             os.killpg(self.name.pid, signal.SIGKILL)
         except ProcessLookupError:
-            return  # Gone already: what a killer wants.
+            return  # It has already exited.
 
 
 def fork_database(spec: GuardSpec) -> Forked:
-    """Fork from the calling thread, which must be the guard's main thread, and return once the
-    program runs. `StartRefused` with the reason where it does not."""
+    """Fork the database process and wait until its exec succeeds.
+
+    Must be called from the guard's main thread. Raises `StartRefused` on failure.
+    """
     account = _account(spec)
     _check_bond(spec.argv[0], os.geteuid() if account is None else account.pw_uid)
     limits = _limits(spec)
@@ -124,7 +126,7 @@ def _become_database(
     error_fd: int,
     guard_pid: int,
 ) -> NoReturn:
-    """In the child. Never returns into the guard's code."""
+    """Set up the forked child and execute the database program."""
     step = "prepare"
     try:
         signal.set_wakeup_fd(-1)
@@ -143,11 +145,11 @@ def _become_database(
             os.initgroups(account.pw_name, account.pw_gid)
             os.setresgid(account.pw_gid, account.pw_gid, account.pw_gid)
             os.setresuid(account.pw_uid, account.pw_uid, account.pw_uid)
-        step = "bind to the guard"  # After the uid: the kernel clears it at a change of that.
+        step = "bind to the guard"  # Must follow the user change, which clears the signal.
         if _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
             raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
         if os.getppid() != guard_pid:
-            os._exit(1)  # The guard died before the wish was noted: nobody is left to tell.
+            os._exit(1)  # The guard died before the parent-death signal was set.
         step = "enter the directory of"
         os.chdir(spec.directory)
         os.umask(spec.umask)
@@ -174,13 +176,15 @@ def _account(spec: GuardSpec) -> pwd.struct_passwd | None:
 
 
 def _check_bond(program: str, uid: int) -> None:
-    """A program that gains rights by its file loses its parent's death signal at exec: it would
-    live on without a guard, and past its deadline."""
+    """Refuse a program that gains privileges at exec.
+
+    It would lose the parent-death signal, and could outlive its guard and its deadline.
+    """
     try:
         found = Path(program).stat()
         is_ignored = os.statvfs(program).f_flag & os.ST_NOSUID
     except OSError:
-        return  # To execute it will fail in the same way, and say so.
+        return  # The exec will fail in the same way and report the error.
     is_setuid = found.st_mode & stat.S_ISUID and found.st_uid != uid
     is_setgid = found.st_mode & stat.S_ISGID
     gains = "a set-user-ID or set-group-ID bit" if is_setuid or is_setgid else ""
@@ -197,7 +201,7 @@ def _has_capabilities(program: str) -> bool:
     try:
         return bool(os.getxattr(program, "security.capability"))
     except OSError:
-        return False  # None, or a file system that has none.
+        return False  # The file has none, or the file system does not support them.
 
 
 def _limits(spec: GuardSpec) -> list[tuple[int, tuple[int, int]]]:

@@ -23,13 +23,13 @@ ANSWER_BYTES_MAX = 65536
 
 
 class Standing(msgspec.Struct, frozen=True, kw_only=True):
-    """The guard's answer: how things stand after the request, obeyed or refused."""
+    """The guard's reply: its status after it carried out or refused a request."""
 
     id: int = 0
     ok: bool
     reason: str = ""
     kind: str = ""
-    """Of a refused start: rejected, conflict, unavailable."""
+    """The class of a startup failure: `rejected`, `conflict` or `unavailable`."""
     state: str = "closed"
     epoch: Epoch = Epoch(0)
     deadline_ns: int = 0
@@ -80,7 +80,7 @@ class Client(asyncio.Protocol):
             self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # A cast: a stream protocol is given a Transport, and uvloop's has not that base class.
+        # Cast, because uvloop's transport does not inherit from `asyncio.Transport`.
         self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
@@ -91,7 +91,7 @@ class Client(asyncio.Protocol):
             try:
                 standing = self._decode(line)
             except msgspec.DecodeError:
-                self.close()  # Not our guard: what waits hears OutcomeUnknown.
+                self.close()  # The peer is not a guard. Pending requests get `OutcomeUnknown`.
                 return
             future = self._waiting.pop(standing.id, None)
             if future is not None and not future.done():

@@ -10,8 +10,10 @@ from primacy.engines.api import Branch
 
 
 def parting(branches: Collection[Branch], held: Collection[Branch], end: int) -> Branch | None:
-    """The later epoch at whose beginning a log that ends at `end` goes another way; None: it does
-    not. `held`: the beginnings of epochs that stand in that log."""
+    """Return the branch at which a log that ends at `end` diverges, or None if it does not.
+
+    `held` lists the branches whose epoch rows are in that log.
+    """
     shared = max((each.epoch for each in branches if each in held), default=0)
     beyond = [each for each in branches if each.epoch > shared and each.first_sequence <= end]
     return min(beyond, key=lambda each: (each.first_sequence, each.epoch), default=None)

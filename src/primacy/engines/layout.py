@@ -31,12 +31,12 @@ class Layout:
 
     @property
     def incoming(self) -> Path:
-        """A data directory that is being made; renamed to `data` when it is whole."""
+        """A data directory under construction, renamed to `data` when it is complete."""
         return self.root / "incoming"
 
     @property
     def copies(self) -> Path:
-        """Copies of the data that other nodes are fetching, where an engine makes such."""
+        """Copies of the data that other nodes are fetching. Not every engine uses it."""
         return self.root / "copies"
 
     @property

@@ -6,7 +6,7 @@ from primacy.clock import Clock
 from primacy.errors import OutcomeUnknown, Unavailable
 
 HEALTH_CHANCES = 2
-"""How often a server may fail to answer before a seal kills it and reads its disk instead."""
+"""The number of failed health checks after which a seal kills the server and reads its files."""
 
 
 class LivenessTracker:
@@ -16,28 +16,31 @@ class LivenessTracker:
         self._clock = clock
         self._health_s = health_s
         self._silent_since_s: float | None = None
-        """Since when it was asked in vain; None: it answered when it was last asked."""
+        """When the current run of failed checks began. None if the last check succeeded."""
         self._heartbeat = 0
         self._heartbeat_at_s = clock.now_s()
 
     def heard(self) -> None:
-        """It has answered a question for its health, or has just been started."""
+        """Record that the server answered a health check or has just started."""
         self._silent_since_s = None
 
     def missed(self) -> None:
-        """It was asked, and has not answered in time."""
+        """Record that a health check timed out."""
         if self._silent_since_s is None:
             self._silent_since_s = self._clock.now_s()
 
     def heartbeat_age_s(self, heartbeat: int) -> float:
-        """Since the number last changed."""
+        """Record the current heartbeat and return the time since it last changed."""
         if heartbeat != self._heartbeat:
             self._heartbeat, self._heartbeat_at_s = heartbeat, self._clock.now_s()
         return self._clock.now_s() - self._heartbeat_at_s
 
     async def answers(self, ask: Callable[[], Awaitable[object]]) -> bool:
-        """Before something is done that needs its answer. One that has been asked in vain all the
-        while is not asked again; whether this agent was away meanwhile says nothing about it."""
+        """Check that the server responds, before an operation that depends on it.
+
+        A server that has been failing checks for long enough is not asked again. A period without
+        any checks, as when the agent was paused, is not by itself a failure.
+        """
         since_s = self._silent_since_s
         now_s = self._clock.now_s()
         if since_s is not None and now_s - since_s >= (HEALTH_CHANCES - 1) * self._health_s:

@@ -23,33 +23,32 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
 
     format: int = FORMAT
     incarnation: str = ""
-    """Of the data that the notes are about; `sealed_epoch` and `starts` outlive it."""
+    """The data that this state describes. Only `sealed_epoch` and `starts` survive a change."""
     sealed_epoch: Epoch = Epoch(0)
-    """Every sender below it is refused."""
+    """Primaries of lower epochs are refused."""
     following_epoch: Epoch = Epoch(0)
     led_epoch: Epoch = Epoch(0)
     """The last epoch that this node began itself; 0 once it follows another primary."""
     led_from: int = 0
-    """The sequence of that epoch's row; 0 until it is known to stand."""
+    """The sequence of the row of `led_epoch`, or 0 until the row is known to be written."""
     is_cut: bool = False
-    """The log was cut since this node led."""
+    """Whether the log was truncated since this node was primary."""
     is_torn: bool = False
-    """A rewind has begun and not ended: these data are of no use, and are cloned anew."""
+    """Whether a rewind began and did not finish, so that the data must be cloned again."""
     published: Position = ORIGIN
-    """How far this node has said that its log goes. It neither seals nor acknowledges below."""
+    """The last position that the node published. It neither seals nor acknowledges below it."""
     row: Branch | None = None
-    """The newest epoch row that was seen in the tables: the log need not be read from before it."""
+    """The newest epoch row seen in the tables. The log before it need not be read."""
     unfit: str = ""
-    """Why what stands in the log cannot be applied to these data: only a copy, or a rewind, makes
-    them useful again. In words; empty while nothing is known against them."""
+    """Why the log cannot be applied to this data, or empty. A clone or a rewind repairs it."""
     is_written_on: bool = False
-    """As a replica it has shown transactions of its own."""
+    """Whether errant transactions were seen on this replica."""
     starts: int = 0
-    """How often a server was started here; outlives the data, as `sealed_epoch` does."""
+    """The number of times that a server was started on this node."""
 
 
 class NodeStateFile:
-    """Where the notes are. One task writes them."""
+    """Loads and saves the `NodeState`. Only one task may write it."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / NOTE_NAME
@@ -57,7 +56,7 @@ class NodeStateFile:
 
     @property
     def notes(self) -> NodeState:
-        """As last saved; read from the disk once. `Corrupt` names the file."""
+        """The last saved state, read from disk once. Raises `Corrupt` if the file is invalid."""
         if self._notes is None:
             notes = self._read()
             check_version(self._path, notes.format, FORMAT)
@@ -65,14 +64,14 @@ class NodeStateFile:
         return self._notes
 
     def save(self, notes: NodeState) -> None:
-        """Blocks for two fsyncs. Nothing is written where nothing changed."""
+        """Save the state if it has changed. Blocks for two fsyncs."""
         if notes == self.notes:
             return
         replace_durably(self._path, msgspec.json.encode(notes))
         self._notes = notes
 
     def bind(self, incarnation: str, *, stands_at: Position = ORIGIN) -> None:
-        """The data directory is this one. Notes about another are void, but for the seal."""
+        """Reset the state if the incarnation changed, keeping `sealed_epoch` and `starts`."""
         if self.notes.incarnation != incarnation:
             self.save(
                 NodeState(
@@ -96,6 +95,6 @@ class NodeStateFile:
 
 
 def replace_durably(path: Path, content: bytes, *, mode: int = PRIVATE) -> None:
-    """As `replace_file`, in a folder that need not be there yet."""
+    """Like `replace_file`, but create the parent directory if necessary."""
     path.parent.mkdir(parents=True, exist_ok=True)
     replace_file(path, [content], mode=mode)

@@ -19,8 +19,11 @@ async def look(
     watching: LivenessTracker,
     is_starting: Callable[[], bool],
 ) -> Observation:
-    """`data`: what the data directory is, and why. `ask` has a deadline of its own; `silent` says
-    what the files know of a server that does not answer."""
+    """Observe the server with `ask`, which must have its own timeout.
+
+    `data` is the data directory's state and its reason. `silent` builds an observation from the
+    files if the server does not answer.
+    """
     state, why = data
     if state is not ServerState.STOPPED:
         return Observation(state=state, detail=why)

@@ -17,16 +17,16 @@ from primacy.model import Address
 from primacy.runtime.outgoing import cut_outgoing
 
 SEARCH_PATH = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin"
-"""Debian keeps the server in a folder that is not on everybody's path."""
+"""Debian installs the server in a directory that is not on every user's PATH."""
 
 READY_POLL_S = 0.01
 
 OUTPUT_NAME = "server.out"
-"""What the server writes to its standard output and error, in the guard's folder."""
+"""The file in the guard's directory that receives the server's standard output and error."""
 
 
 class ServerProcess:
-    """The server under its guard. Used from one event loop."""
+    """A database server under its guard. Use it from one event loop."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class ServerProcess:
         launcher: Path | None,
         unix_user: str | None = None,
     ) -> None:
-        """`port` is the server's own door for clients; the launcher starts the guard, if any."""
+        """`port` is the server's client port. If `launcher` is given, it starts the guard."""
         self._guard_dir = guard_dir
         self._page = page
         self._port = port
@@ -47,11 +47,11 @@ class ServerProcess:
 
     @property
     def guarded(self) -> GuardSupervisor | None:
-        """Guard and server, while both run."""
+        """The guard's supervisor, or None unless both the guard and the server are running."""
         return self._guarded if self.is_alive() else None
 
     async def attach(self) -> bool:
-        """Take over what an earlier agent left; False where nothing runs."""
+        """Take over a server left by an earlier agent. Return False if none is running."""
         if not self.is_alive():
             await self._bury()
             self._guarded = await attach(self._guard_dir)
@@ -60,7 +60,7 @@ class ServerProcess:
     async def start(
         self, argv: Sequence[str], *, environment: Mapping[str, str] | None = None
     ) -> None:
-        """`Rejected` where the program cannot be run. Does not wait until the server answers."""
+        """Start the server without waiting for it. Raises `Rejected` if it cannot be executed."""
         if self.is_alive():
             raise Conflict("the server is already running", hint="Check its status.")
         await self._bury()
@@ -79,8 +79,10 @@ class ServerProcess:
             raise
 
     async def _end_stray(self) -> None:
-        """A launcher that dies, or answers too late, leaves a guard and a server that nobody knows,
-        and they hold the page: the next start finds them gone."""
+        """Kill an untracked guard and server that hold the page, so that the next start succeeds.
+
+        A launcher that dies or answers too late can leave them behind.
+        """
         stray = await attach(self._guard_dir)
         if stray is not None:
             await stray.kill()
@@ -95,8 +97,10 @@ class ServerProcess:
         last_words: Callable[[], str],
         log: Path,
     ) -> None:
-        """Until it answers. `Rejected` with its last words where it ended; `Unavailable` where it
-        took too long."""
+        """Wait until the server answers.
+
+        Raises `Rejected` with its last error if it exits, and `Unavailable` on a timeout.
+        """
         deadline_s = clock.now_s() + within_s
         while True:
             if not self.is_alive():
@@ -117,17 +121,17 @@ class ServerProcess:
                 return
 
     def is_alive(self) -> bool:
-        """Neither the guard nor the server has been heard to exit."""
+        """Return whether a server was started and neither it nor its guard has exited."""
         return self._guarded is not None and not self._guarded.exited.is_set()
 
     async def kill(self) -> None:
-        """SIGKILL, and wait until every process is gone."""
+        """Send SIGKILL and wait until every process has exited."""
         if self._guarded is not None:
             await self._guarded.kill()
             await self._bury()
 
     async def stop(self, *, within_s: float) -> None:
-        """SIGTERM, a clean stop; SIGKILL for one that takes longer."""
+        """Shut down cleanly with SIGTERM, and send SIGKILL after `within_s`."""
         if self._guarded is not None and self.is_alive():
             self._guarded.database.kill(signal.SIGTERM)
         try:
@@ -137,8 +141,11 @@ class ServerProcess:
             await self.kill()
 
     def cut_outgoing(self, to: Address, *, only_undelivered: bool = False) -> int:
-        """Shut down what the server has opened to that address: all, or only where something that
-        it has sent is stuck. Blocks for milliseconds. `OSError` where this process may not."""
+        """Shut down the server's outgoing connections to an address and return their number.
+
+        `only_undelivered` selects those whose sent data is stuck. Blocks for milliseconds. Raises
+        `OSError` if this process lacks the permission.
+        """
         if self._guarded is None or not self.is_alive():
             return 0
         return cut_outgoing(
@@ -149,7 +156,7 @@ class ServerProcess:
         )
 
     async def _bury(self) -> None:
-        """Wait for the end of a server; while it lives, that is for as long as it lives."""
+        """Wait, without a timeout, until the server has exited, then release its supervisor."""
         guarded = self._guarded
         if guarded is None:
             return
@@ -160,7 +167,7 @@ class ServerProcess:
 
 
 def program_path(name: str) -> str:
-    """`Rejected` where there is no such program."""
+    """Locate a program. Raises `Rejected` if it is not installed."""
     found = shutil.which(name, path=SEARCH_PATH) if "/" not in name else name
     if found is None or not Path(found).exists():
         raise Rejected(f"{name} is not installed", hint="Install the package that has it.")

@@ -26,11 +26,11 @@ class Seals:
         return self._file.notes
 
     def bind(self, incarnation: str, *, stands_at: Position) -> None:
-        """The data are these; a clone begins at `stands_at`."""
+        """Bind the state to an incarnation. `stands_at` is the initial position of a clone."""
         self._file.bind(incarnation, stands_at=stands_at)
 
     def note(self, **changes: object) -> None:
-        """Durable when this returns; nothing is written where nothing changed."""
+        """Durably update fields of the state. Writes nothing if they are unchanged."""
         self._file.save(msgspec.structs.replace(self.notes, **changes))
 
     def refuse_torn(self) -> None:
@@ -42,7 +42,7 @@ class Seals:
     # -- sealing
 
     def seal(self, epoch: Epoch) -> None:
-        """`Conflict` where it comes too late."""
+        """Refuse epochs below `epoch`. Raises `Conflict` if the node has already moved on."""
         notes = self.notes
         if epoch < notes.sealed_epoch or epoch <= max(notes.following_epoch, notes.led_epoch):
             newest = max(notes.sealed_epoch, notes.following_epoch, notes.led_epoch)
@@ -54,7 +54,7 @@ class Seals:
         self.note(sealed_epoch=epoch)
 
     def publish(self, received: Position) -> None:
-        """This node says that its log goes so far. `Unavailable` below what it said before."""
+        """Record the published position. Raises `Unavailable` if it would move backwards."""
         published = self.still_published(received)
         if received < published:
             raise Unavailable(
@@ -64,8 +64,11 @@ class Seals:
         self.note(published=received)
 
     def still_published(self, end: Position) -> Position:
-        """How much of it binds a log that ends at `end`: a cut may take away what this node led
-        itself, and nothing from before. Its own seal does not count for that epoch."""
+        """Return the published position that still binds a log that ends at `end`.
+
+        A truncation may remove records of the epoch that this node led, for which its own seal does
+        not count, but nothing earlier.
+        """
         notes = self.notes
         is_own = notes.is_cut and notes.led_from > 0 and notes.published.epoch == notes.led_epoch
         is_void = is_own and end.sequence >= notes.led_from - 1
@@ -87,21 +90,21 @@ class Seals:
         self.note(sealed_epoch=epoch, following_epoch=epoch)
 
     def forget_lead(self, *, published: Position) -> None:
-        """It follows: what it led is over. `published` is what its seals still stand for."""
+        """Forget the epoch that the node led. `published` is the position that still binds it."""
         self.note(led_epoch=NO_EPOCH, led_from=0, published=published)
 
-    # -- taking a tail away
+    # -- truncation and rewind
 
     def cut(self) -> None:
-        """Before anything is taken away: rule 5(a) is no longer this node's."""
+        """Give up promotion under rule 5(a). Call this before truncating the log."""
         self.note(is_cut=True)
 
     def tear(self, epoch: Epoch) -> None:
-        """A rewind begins: until `mended` the data are of no use."""
+        """Record that a rewind is starting. The data is unusable until `mended` is called."""
         self.note(sealed_epoch=epoch, is_cut=True, is_torn=True)
 
     def stand_at(self, place: Position) -> None:
-        """The tail behind `place` is gone, and nobody will miss it."""
+        """Record that the diverged transactions after `place` have been removed."""
         self.note(
             led_epoch=NO_EPOCH,
             led_from=0,
@@ -126,15 +129,15 @@ class Seals:
             )
 
     def lead(self, epoch: Epoch) -> None:
-        """Before the epoch's row is written."""
+        """Record that this node leads `epoch`. Call this before writing the epoch row."""
         self.note(sealed_epoch=epoch, following_epoch=NO_EPOCH, led_epoch=epoch, led_from=0)
 
     def leads_from(self, sequence: int) -> None:
-        """The row stands there. The log is whole again as far as rule 5(a) is concerned."""
+        """Record the sequence of the epoch row. The log counts as intact again for rule 5(a)."""
         self.note(is_cut=False, led_from=sequence)
 
     def leads_already_from(self, epoch: Epoch, sequence: int) -> None:
-        """The row was found: its writer's answer was lost."""
+        """Record an epoch row that was written by an earlier call whose reply was lost."""
         if self.notes.led_epoch == epoch and not self.notes.led_from:
             self.leads_from(sequence)
 
@@ -147,7 +150,7 @@ def of_a_silent_server(
     incarnation: Incarnation | None,
     has_old_data: bool,
 ) -> Observation:
-    """What the files say of a server that is down or does not answer."""
+    """Build an observation from the persisted state, for a stopped or unresponsive server."""
     return Observation(
         state=state,
         incarnation=incarnation,

@@ -20,7 +20,7 @@ from primacy.engines.node_state import replace_durably
 from primacy.model import NodeId
 
 OWN_PREFIX = "primacy_"
-"""Of every account that primacy makes."""
+"""The prefix of every account that primacy creates."""
 ADMIN = "primacy_admin"
 MAINTENANCE = "primacy_maintenance"
 REPLICATION_PREFIX = "primacy_repl_"
@@ -30,32 +30,32 @@ ACCOUNT_NAME_MAX = 80
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A name and its password."""
+    """A user name and password."""
 
     user: str
     password: str = field(repr=False)
 
 
 def login(cluster_secret: bytes, account: str) -> Login:
-    """The same on every host that knows the secret. 32 hexadecimal digits."""
+    """Derive an account's password, 32 hexadecimal digits, from the cluster secret."""
     digest = hmac.new(cluster_secret, b"mariadb-account:" + account.encode(), hashlib.sha256)
     return Login(account, digest.hexdigest()[:32])
 
 
 def replication_account(node: NodeId) -> str:
-    """One for each node, so that one node can be kept from attaching."""
+    """Return a node's account. Each node has its own, so that it can be blocked separately."""
     return f"{REPLICATION_PREFIX}{node}"
 
 
 def node_of_account(account: str) -> NodeId | None:
-    """Whose replication account this is; None for all others."""
+    """Return the node that owns a replication account, or None for any other account."""
     if not account.startswith(REPLICATION_PREFIX):
         return None
     return NodeId(account.removeprefix(REPLICATION_PREFIX))
 
 
 def bootstrap_sql(settings: MariaDbSettings) -> str:
-    """For `mariadb-install-db --extra-file`."""
+    """Return the script for `mariadb-install-db --extra-file`."""
     lines = [
         "FLUSH PRIVILEGES;",
         *(f"{statement};" for statement in (*DEFINITIONS, *FIRST_ROWS)),
@@ -67,13 +67,15 @@ def bootstrap_sql(settings: MariaDbSettings) -> str:
 
 
 def start_sql(settings: MariaDbSettings) -> str:
-    """For `init_file`: whoever loads a dump of all databases replaces the accounts, and a server
-    that starts knows only those of its tables. Local, since each server does it for itself."""
+    """Return the `init_file` script, which restores accounts that loading a full dump replaced.
+
+    It is not logged, because each server runs its own.
+    """
     return "\n".join(["SET SESSION sql_log_bin = 0;", *_accounts(settings)]) + "\n"
 
 
 def _accounts(settings: MariaDbSettings) -> list[str]:
-    """Safe to repeat; a lock stays."""
+    """Return idempotent statements that create the accounts. A locked account stays locked."""
     lines = []
     for name in (ADMIN, MAINTENANCE):
         lines += _create(login(settings.cluster_secret, name), "localhost")
@@ -102,7 +104,7 @@ def replication_sql(settings: MariaDbSettings, nodes: Collection[NodeId]) -> lis
 
 
 def write_secrets(folder: Path, cluster_secret: bytes, node: NodeId) -> None:
-    """A 0600 file for each account that this host uses, for people and for mariadb-backup."""
+    """Write each of this host's passwords to a 0600 file, for operators and mariadb-backup."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     for name in (ADMIN, MAINTENANCE, replication_account(node)):
         path = folder / f"{name}.password"
@@ -112,7 +114,7 @@ def write_secrets(folder: Path, cluster_secret: bytes, node: NodeId) -> None:
 
 
 def client_file(login_: Login, *, socket: Path, data: Path) -> bytes:
-    """An option file for MariaDB's own programs: a password on a command line is public."""
+    """Return an option file for MariaDB's tools, which keeps the password off the command line."""
     return (
         f"[client]\nuser={login_.user}\npassword={login_.password}\n"
         f"socket={quoted(str(socket))}\n"
@@ -121,7 +123,7 @@ def client_file(login_: Login, *, socket: Path, data: Path) -> bytes:
 
 
 def agent_user() -> str:
-    """The unix user that may log in as root."""
+    """Return the operating-system user that may log in as root."""
     return getpass.getuser()
 
 

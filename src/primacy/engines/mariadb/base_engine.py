@@ -113,7 +113,7 @@ class BinlogEngine(ABC):
         self._needs_salvage = False
         self._lacks_tables = False
         self._salvage_failure: str | None = None
-        """What the last salvage of this server's life broke on."""
+        """The error of the last salvage since the server started."""
         self._liveness = LivenessTracker(clock, health_s=settings.timing.health_s)
 
     @property
@@ -128,7 +128,7 @@ class BinlogEngine(ABC):
             self._needs_salvage = await self._receiver.has_unapplied_relay_log()
         return is_found
 
-    # -- what there is
+    # -- observation
 
     async def observe(self) -> Observation:
         seen = await look(
@@ -172,13 +172,13 @@ class BinlogEngine(ABC):
         return None if row is None else EpochRow(row.epoch, row.node, row.first_sequence)
 
     def _remember(self, status: Status, seen: Observation) -> None:
-        """What spares reading the whole log once the server is down. Once in an epoch."""
+        """Persist the newest epoch row, to avoid reading the whole log once the server is down."""
         newest = status.newest_row
         row = None if newest is None else branch_of(newest)
-        with suppress(OSError):  # A full disk: the next look remembers it.
+        with suppress(OSError):  # If the disk is full, the next check tries again.
             self._seals.note(row=row, is_written_on=seen.is_errant)
 
-    # -- life of the server
+    # -- server lifecycle
 
     async def initialise(self) -> None:
         state, _ = self._directory.state()
@@ -364,7 +364,7 @@ class BinlogEngine(ABC):
                 f"ack_on = {ack_on}: {self.capabilities.name} supports only received",
                 hint="The sqlite engine supports both values.",
             )
-        await self._server.health()  # It is so already; without a server it is an error as always.
+        await self._server.health()  # Nothing to change, but fail if no server is running.
 
     async def open_doors(self) -> None:
         await self._source.open_doors()
@@ -390,28 +390,30 @@ class BinlogEngine(ABC):
     async def beat(self) -> None:
         await self._source.beat()
 
-    # -- inside
+    # -- internals
 
     async def _stop_receiving(self) -> Observation:
-        """Receives nothing from now on; with everything that it holds in sight."""
+        """Stop receiving, and return an observation that covers everything received."""
         if self._process.is_alive() and not await self._answers():
-            await self._lifecycle.kill()  # What a hung server holds is on its disk.
+            await self._lifecycle.kill()  # Everything that a hung server holds is on its disk.
         if not self._process.is_alive():
             if await self._is_old_primary():
                 return await self._read_from_files()
             await self.start(as_primary=True)
         if self._directory.is_clone_pending:
             await self.start(as_primary=True)
-        # What an agent that died, or a start that was cancelled, did not come to find out.
+        # An agent crash or a cancelled start may have skipped this check.
         self._needs_salvage = await self._receiver.has_unapplied_relay_log()
         if self._needs_salvage and not (await self._server.status()).errant:
-            await self._salvage_if_it_can()  # What comes after one of its own cannot be applied.
+            await self._salvage_if_it_can()  # Nothing can be applied after an errant transaction.
         await self._receiver.stop_receiving()
         return self._observation(await self._receiver.sealed_status())
 
     async def _salvage_if_it_can(self) -> None:
-        """Where the relay log cannot be applied it still says how far it goes. Its node does not
-        lead so, and others need to know whether they hold as much."""
+        """Salvage the relay log, tolerating a failure if its end position is known.
+
+        The node then cannot be promoted, but the others must know whether they have as much.
+        """
         try:
             await self.salvage()
         except Unavailable:
@@ -419,15 +421,17 @@ class BinlogEngine(ABC):
                 raise
 
     async def _is_old_primary(self) -> bool:
-        """Something of the epoch that it led is in its log, or should be: a cut may take all."""
+        """Return whether the node led an epoch whose records were not all truncated."""
         notes = self._seals.notes
         if not (notes.led_epoch and notes.led_from):
             return False
         return not notes.is_cut or (await self._log_end())[0] >= notes.led_from
 
     async def _read_from_files(self) -> Observation:
-        """An old primary that is down stays down: a start would either cut its log or commit what
-        nobody acknowledged. All of its last epoch is its own."""
+        """Read a stopped former primary's position from its logs, which end in its own epoch.
+
+        Starting it would either truncate the log or commit unacknowledged transactions.
+        """
         notes = self._seals.notes
         end, text = await self._log_end()
         if end < notes.led_from:
@@ -450,7 +454,7 @@ class BinlogEngine(ABC):
         return await self._liveness.answers(self._server.health)
 
     def _bind_notes(self) -> None:
-        """A clone stands at a sequence whose epoch only its tables know: 0 claims too little."""
+        """Bind the state to the data. Only a clone's tables have its epoch, so 0 is assumed."""
         mark = self._directory.mark()
         if mark is not None:
             stands_at = Position(Epoch(0), self._sequence_of_copy(mark.pending_gtid))

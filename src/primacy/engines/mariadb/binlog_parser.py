@@ -20,7 +20,7 @@ _COLUMN = re.compile(rb"^###   @(\d+)=")
 _COMMENT = re.compile(rb" /\*.*$")
 _IMAGES = (b"### SET", b"### WHERE")
 IDLE = re.compile(rb"(FLUSH|ANALYZE|OPTIMIZE)\s", re.IGNORECASE)
-"""Statements that the server logs, on a replica too, and that change no row and no definition."""
+"""Statements that are logged, even on a replica, but change neither rows nor definitions."""
 _BEFORE_STATEMENT = (b"SET ", b"/*", b"use ")
 _EPOCH_TABLE = b"`primacy`.`epochs`"
 
@@ -32,26 +32,25 @@ UNDOABLE = frozenset(
     Xid
     """.split()  # noqa: SIM905 - a list of words is easier to read than twenty quoted lines.
 )
-"""Events of rows with their images, and what frames them. Everything else (DDL, statements, XA)
-has no reverse."""
+"""Row events and the events that frame them. DDL, statements and XA cannot be reversed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One transaction: which rows of which tables it changed."""
+    """A summary of the changes that one transaction made."""
 
     gtid: Gtid
     tables: frozenset[str] = frozenset()
-    """Quoted as the log has them: `shop`.`t`."""
+    """Quoted as in the log: `shop`.`t`."""
     rows: int = 0
     obstacle: str = ""
-    """The first event that cannot be reversed; empty where all can."""
+    """The first event that cannot be reversed, or empty if all can."""
     is_idle: bool = False
-    """It has changed nothing: there is nothing to reverse."""
+    """Whether the transaction changed nothing, so that there is nothing to reverse."""
 
     @property
     def is_own(self) -> bool:
-        """Only primacy's rows (heartbeats, markers, epoch rows), or nothing: nobody misses it."""
+        """Whether it changed at most primacy's own rows: heartbeats, markers and epoch rows."""
         if self.is_idle:
             return True
         return bool(self.tables) and all(each.startswith("`primacy`.") for each in self.tables)
@@ -59,7 +58,7 @@ class Change:
 
 @dataclass(slots=True)
 class _Open:
-    """A transaction whose end has not come yet."""
+    """A transaction whose end has not been read yet."""
 
     gtid: Gtid
     is_group: bool = False
@@ -75,10 +74,10 @@ class Scan:
         self.changes: list[Change] = []
         self.epochs: list[EpochRow] = []
         self.columns: dict[str, int] = {}
-        """Of each table: how many columns a row image has. 0 where two images differ."""
+        """The number of columns in each table's row images, or 0 if they are partial or differ."""
         self._open: _Open | None = None
         self._is_statement_next = False
-        """The text of the last change, which stands alone, has not come yet."""
+        """Whether the last change is a standalone statement whose text is still to come."""
         self._table = ""
         self._image: list[int] = []
         self._is_new_row = False
@@ -115,7 +114,7 @@ class Scan:
             self._open.obstacle = "a change outside of transactions"
 
     def _is_end(self, transaction: _Open, line: bytes) -> bool:
-        """A statement that stands alone, such as DDL, is one event; a group has a last one."""
+        """A standalone statement, such as DDL, is one event; a group has a closing event."""
         if not transaction.is_group:
             found = _EVENT.match(line)
             return found is not None and found.group(1) in STATEMENTS
@@ -168,7 +167,7 @@ class Scan:
             self._open.rows += 1
 
     def _feed_column(self, number: int, line: bytes, begin: int) -> None:
-        """The value begins at `begin`. Only an epoch row's is looked at: others may be long."""
+        """Record a column. Its value, at `begin`, can be long and is parsed only in epoch rows."""
         self._image.append(number)
         if self._epoch is not None:
             self._epoch[number] = _COMMENT.sub(b"", line[begin:]).decode(errors="replace")

@@ -20,7 +20,7 @@ HEAD = (
 
 
 class BinlogText:
-    """Feed it the lines of `mariadb-binlog --verbose`; it answers with the lines to write."""
+    """Converts the output of `mariadb-binlog --verbose` to readable text, line by line."""
 
     def __init__(self) -> None:
         self._is_begun = False
@@ -51,5 +51,5 @@ class BinlogText:
 
 
 def _is_said(line: bytes) -> bool:
-    """Of a statement in the log: not the variables that it needs, nor what ends it."""
+    """Return whether a line is statement text, as opposed to session setup or a delimiter."""
     return not line.startswith((b"SET @@", b"SET TIMESTAMP", b"/*!", b"#", b"START TRANSACTION"))

@@ -37,24 +37,27 @@ from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event, Sink, Value
 
 CLONES_MAX = 1
-"""At a time, for one donor: a backup costs it much of its disk."""
+"""The limit on concurrent clones from one donor, because a backup loads its disk heavily."""
 OK_WORDS = "completed OK!"
 BINLOG_INFO = ("mariadb_backup_binlog_info", "xtrabackup_binlog_info")
 """The file with a backup's position, by its name since MariaDB 11.1 and before."""
 PREPARE_S = 3600.0
-"""Applying the redo log that was written during the backup."""
+"""The timeout for applying the redo log that was written during the backup."""
 
 
 class Hello(wire.Hello, frozen=True, kw_only=True):
-    """Of a node that wants a backup, or was rewound and compares."""
+    """A request for a backup, or for checksums with which to verify a rewind."""
 
     compare: tuple[str, ...] = ()
-    """Not a clone: the checksums of these tables at one position of the donor's log."""
+    """If not empty, requests the checksums of these tables at one log position instead of a backup.
+    """
 
 
 class Checksums(msgspec.Struct, frozen=True, kw_only=True):
-    """Of whole tables, as they were right after one transaction. They follow the header, or nothing
-    does where they cannot be given."""
+    """Checksums of whole tables as of the transaction `gtid`.
+
+    This message follows the header. If the checksums cannot be computed, nothing is sent.
+    """
 
     gtid: str
     values: dict[str, int]
@@ -77,7 +80,7 @@ class CloneServer:
         self._clone_count = 0
 
     def open(self) -> AbstractAsyncContextManager[None]:
-        """The door is open inside. `Rejected` where its port is taken."""
+        """Return a context that serves the clone port. Raises `Rejected` if the port is in use."""
         node = self._settings.node
         address = self._settings.clone_doors[node]
         return clone_listener(
@@ -122,7 +125,7 @@ class CloneServer:
         try:
             await self._check_history()
             throttle = await self._throttle()
-        except PrimacyError as error:  # The server is down: the receiver is told so.
+        except PrimacyError as error:  # Tell the receiver why, e.g. that the server is down.
             await end_stream(writer, words=error.what)
             raise
         argv = [
@@ -144,14 +147,14 @@ class CloneServer:
                 raise Unavailable(
                     f"mariadb-backup failed: {words}", hint="The receiving node will try again."
                 )
-            await self._check_history()  # What was written meanwhile may be in the copy.
+            await self._check_history()  # The copy may include an errant write made meanwhile.
         except PrimacyError as error:
             await end_stream(writer, words=words or error.what)
             raise
         await end_stream(writer, words="")
 
     async def _check_history(self) -> None:
-        """A copy of a replica that somebody wrote on would have it too, and no log of it."""
+        """Refuse to copy an errant replica: the copy would have its writes, but no log of them."""
         status = await self._server.status_while_giving()
         if status.errant:
             raise Conflict(
@@ -160,7 +163,7 @@ class CloneServer:
             )
 
     async def _throttle(self) -> list[str]:
-        """A primary has clients to serve; a replica that gives a clone has been taken out first."""
+        """Return the throttling option. Only a primary, which has clients to serve, needs it."""
         limit = self._settings.clone_from_primary_mb_s
         is_primary = not (await self._server.status_while_giving()).is_read_only
         return [f"--throttle={limit}"] if limit and is_primary else []
@@ -172,9 +175,9 @@ class CloneServer:
 async def fetch(
     settings: MariaDbSettings, directory: Directory, donor: NodeId, progress: ProgressSink
 ) -> str:
-    """Fill `incoming` with a prepared copy of the donor's data; returns the GTID that it stands at.
+    """Fill `incoming` with a prepared copy of the donor's data and return its GTID position.
 
-    Cancelled or failed: `incoming` is of no use, and nothing else has changed.
+    After a failure or cancellation, `incoming` is unusable and nothing else has changed.
     """
     unpack = (settings.programs.unpack, "-x", "-C")
     incoming = await download(settings, directory, donor, progress, unpack)
@@ -218,7 +221,7 @@ async def download(
 async def ask_checksums(
     settings: MariaDbSettings, donor: NodeId, tables: Sequence[str]
 ) -> Checksums:
-    """Of another node's tables, at one position of its log."""
+    """Fetch the checksums of another node's tables, all taken at one log position."""
     hello = _hello(settings, compare=tuple(tables))
     async with asking(settings.clone_doors[donor], ends_of(settings), hello) as (reader, _, _):
         within_s = settings.timing.clone_silence_s + 1.0
@@ -257,7 +260,7 @@ async def prepare_backup(settings: MariaDbSettings, incoming: Path) -> None:
 
 
 def backup_position(incoming: Path) -> str:
-    """`binlog.000002  1234  0-1-42`; no third word where nothing was ever written."""
+    """Read the GTID from a line such as `binlog.000002 1234 0-1-42`. An empty log has none."""
     path = next((incoming / name for name in BINLOG_INFO if (incoming / name).exists()), None)
     if path is None:
         raise Unavailable(
@@ -266,12 +269,12 @@ def backup_position(incoming: Path) -> str:
         )
     words = path.read_text(encoding="utf-8").split()
     gtid = words[2] if len(words) > 2 else ""
-    parse_list(gtid)  # `Corrupt` for anything else: it becomes a part of a statement.
+    parse_list(gtid)  # Validate it, because it is interpolated into SQL.
     return gtid
 
 
 def data_size(data: Path) -> int:
-    """Without logs, which a backup leaves out."""
+    """Return the size of the data in bytes, without the logs, which a backup leaves out."""
     logs = ("binlog.", "relay.", "ib_logfile", "#ib_redo")
     return sum(
         each.stat().st_size

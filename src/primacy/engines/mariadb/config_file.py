@@ -13,15 +13,17 @@ RELAY_LOG_BYTES_MAX = 64 * 1024 * 1024
 BINARY_LOG_BYTES_MAX = 256 * 1024 * 1024
 DAY_S = 86400
 SWITCHED = frozenset({EVENT_SCHEDULER})
-"""Variables of the operator that hold for the open primary only: the agent switches them."""
+"""Configured variables that the agent applies only on a primary with writes enabled."""
 SQL_MODE = "STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_AUTO_CREATE_USER"
-"""The server's own without NO_ENGINE_SUBSTITUTION."""
+"""The server's default mode without NO_ENGINE_SUBSTITUTION."""
 PLAIN = re.compile(r"[\w.,:/+*%@=-]*")
 ESCAPES = {"\\": "\\\\", '"': '\\"', "\r": "\\r", "\t": "\\t"}
 OWN_CONNECTIONS = 10
-"""Of the agent and of MariaDB's own programs."""
+"""Connections reserved for the agent and MariaDB's tools."""
 PEER_CONNECTIONS = 4
-"""Of each other node: it receives, has just been cut off, asks for the history, says farewell."""
+"""Connections reserved per node: its receiver, one just killed, a history query, and the connection
+that a semi-synchronous replica opens when it stops.
+"""
 
 
 Option = tuple[str, str, str]
@@ -155,15 +157,18 @@ def _rest(settings: MariaDbSettings) -> list[Option]:
 
 
 def quoted(text: str) -> str:
-    """As an option file has it: elsewhere `#` begins a comment, `\\n` is a new line, and quotes and
-    spaces around a value are taken off. One that its operator has quoted stays as it is."""
+    """Quote a value for an option file, unless it is plain or already quoted.
+
+    Otherwise `#` would begin a comment, backslash escapes would be expanded, and surrounding quotes
+    and spaces would be stripped.
+    """
     if PLAIN.fullmatch(text) or (len(text) > 1 and text[0] == text[-1] and text[0] in "'\""):
         return text
     return '"' + "".join(ESCAPES.get(each, each) for each in text) + '"'
 
 
 def _connections_max(settings: MariaDbSettings) -> int:
-    """By the operator's own variable, where there is one."""
+    """Return the connection limit, preferring a configured `max_connections` variable."""
     said = settings.further.get("max_connections", "")
     return int(said) if said.isdigit() else settings.connections_max
 

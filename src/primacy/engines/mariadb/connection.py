@@ -36,7 +36,7 @@ Ask = Callable[[Connection], T]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Target:
-    """Where to, as whom, and how long one answer may take."""
+    """The address, credentials and timeouts of a connection."""
 
     login: Login
     where: Path | Address
@@ -46,7 +46,7 @@ class Target:
 
 
 def open_socket(target: Target) -> socket.socket:
-    """Blocks for at most `connect_s`. Made here and not by PyMySQL, which leaks a refused one."""
+    """Connect within `connect_s`. PyMySQL's own code leaks the socket if it is refused."""
     match target.where:
         case Path():
             opened = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -70,7 +70,7 @@ def open_socket(target: Target) -> socket.socket:
 
 
 def connect(target: Target, opened: socket.socket) -> Connection:
-    """Blocks. A frozen server accepts and says nothing: the read timeout covers the handshake."""
+    """Log in, blocking. The read timeout covers the handshake, in case the server is frozen."""
     connection = pymysql.connect(
         user=target.login.user,
         password=target.login.password,
@@ -95,26 +95,26 @@ def connect(target: Target, opened: socket.socket) -> Connection:
 
 
 def rows(connection: Connection, sql: str, *arguments: object) -> list[Row]:
-    """Run one statement. `%s` in it is replaced only where there are arguments."""
+    """Run one statement. `%s` is substituted only if there are arguments."""
     with connection.cursor() as cursor:
         cursor.execute(sql, arguments or None)
         return cast(list[Row], list(cursor.fetchall()))  # The stubs do not know DictCursor's rows.
 
 
 def value(connection: Connection, sql: str, *arguments: object) -> object:
-    """The first column of the first row; None where there is no row."""
+    """Return the first column of the first row, or None if there is no row."""
     found = rows(connection, sql, *arguments)
     return next(iter(found[0].values())) if found else None
 
 
 def integer(connection: Connection, sql: str, *arguments: object) -> int:
-    """A number; NULL and no row count as 0."""
+    """Like `value`, but return an integer. NULL and an empty result count as 0."""
     found = value(connection, sql, *arguments)
     return 0 if found is None else int(str(found))
 
 
 class Session:
-    """One kept connection for one purpose. Used from one event loop."""
+    """A persistent connection dedicated to one purpose. Use it from one event loop."""
 
     def __init__(self, purpose: str, target: Target, *, keeps_waiting: bool = False) -> None:
         self._purpose = purpose
@@ -126,18 +126,19 @@ class Session:
 
     @property
     def is_busy(self) -> bool:
-        """A statement of an earlier call has not ended."""
+        """Whether a statement from an earlier call is still running."""
         return self._worker is not None and self._worker.is_busy
 
     async def run(self, ask: Ask[T], *, within_s: float) -> T:
-        """Give `ask` the connection, in the session's thread.
+        """Call `ask` with the connection, in the session's thread.
 
-        `Unavailable` on a deadline: a caller whose statement changes something looks again.
+        Raises `Unavailable` on a timeout. The statement may still have taken effect, so the caller
+        must check.
         """
         return await self.end(self.begin(ask), within_s=within_s)
 
     def begin(self, ask: Ask[T]) -> "asyncio.Future[T]":
-        """The first half of `run`. The answer must be given to `end`."""
+        """Start `ask` without waiting for it. The returned future must be passed to `end`."""
         if self._keeps_waiting and self.is_busy:
             raise Unavailable(
                 f"the {self._purpose} connection still waits for its last answer",
@@ -150,7 +151,7 @@ class Session:
         return worker.ask(ask, asyncio.get_running_loop())
 
     async def end(self, answer: "asyncio.Future[T]", *, within_s: float) -> T:
-        """The second half of `run`."""
+        """Wait for the result of `begin`. Raises `Unavailable` on a timeout."""
         try:
             async with asyncio.timeout(within_s):
                 return await answer
@@ -184,7 +185,7 @@ class _Job:
 
 
 class _Worker:
-    """A thread that owns one connection and serves one statement list after another."""
+    """A thread that owns one connection and runs jobs on it in order."""
 
     def __init__(self, purpose: str, target: Target) -> None:
         self._target = target
@@ -207,23 +208,23 @@ class _Worker:
         return cast("asyncio.Future[T]", answer)  # `ask` returns T, and nothing else sets it.
 
     def retire(self) -> None:
-        """The thread ends; a blocked one is woken by cutting its connection."""
+        """Tell the thread to exit, shutting its socket down if it is blocked."""
         self._jobs.put(None)
         opened = self._socket
         if self.is_busy and opened is not None:
             try:
                 opened.shutdown(socket.SHUT_RDWR)
             except OSError:
-                return  # Not connected, or closed by now: nothing holds the thread.
+                return  # The socket is not connected, so it cannot block the thread.
 
     def _serve(self) -> None:
         while (job := self._jobs.get()) is not None:
             outcome, error = self._attempt(job.ask)
-            self._served_count += 1  # Before the answer: whoever hears it finds no busy worker.
+            self._served_count += 1  # Before the result, so that the caller sees an idle worker.
             try:
                 job.loop.call_soon_threadsafe(_settle, job.answer, outcome, error)
             except RuntimeError:
-                break  # The loop has closed: nobody waits any more.
+                break  # The event loop is closed, so no caller is waiting.
         self._disconnect()
 
     def _attempt(self, ask: Ask[object]) -> tuple[object, Exception | None]:
@@ -232,7 +233,7 @@ class _Worker:
         except pymysql.MySQLError as error:
             problem = translated(error)
             if not isinstance(error, pymysql.ProgrammingError | pymysql.IntegrityError):
-                self._disconnect()  # Lost, or in a state that is not worth finding out.
+                self._disconnect()  # The connection is lost or in an unknown state.
             return None, problem
         except PrimacyError as error:
             return None, error
@@ -258,14 +259,17 @@ class _Worker:
             try:
                 connection.close()
             except (pymysql.MySQLError, OSError):
-                return  # It was lost before: there is nothing left to close.
+                return  # The connection was already lost.
 
 
 def _has_ended(opened: socket.socket) -> bool:
-    """A server closes what is idle for `wait_timeout`, eight hours as a rule: the first command of
-    a failover must not find that out. To a connection that asks nothing it says nothing else."""
+    """Return whether the server has closed an idle connection, which makes it readable.
+
+    The server does so after `wait_timeout`, usually eight hours, and that must not fail the first
+    command of a failover.
+    """
     if opened.fileno() < 0:
-        return False  # Closed here: there is no connection, or there will be another.
+        return False  # Closed locally, so there is no connection to check.
     poller = select.poll()
     poller.register(opened, select.POLLIN)
     return bool(poller.poll(0))

@@ -31,20 +31,22 @@ from primacy.model import ORIGIN, Epoch, Position
 from primacy.runtime.files import PRIVATE, replace_file
 
 INSTALL_S = 300.0
-"""A slow disk and a busy machine; it takes one second on an idle one."""
+"""Allows for a slow disk and a busy machine. Installation takes a second on an idle one."""
 WORDS_MAX = 2000
 FORMAT_VARIABLES = ("lower_case_table_names", "innodb_page_size", "innodb_data_file_path")
 
 
 class ServerMark(Mark, frozen=True, kw_only=True):
-    """What the server itself does not know of its data."""
+    """The ownership mark, with facts about the data that the server does not keep."""
 
     pending_gtid: str = ""
     """A clone's position, to be given to the server at its first start."""
     base_epoch: int = 0
     base_sequence: int = 0
-    """Where the data of a clone or a rewind stood: the newest epoch in them, and the sequence. The
-    log begins there, so the rows of the epochs up to then are in the data and not in the log."""
+    """The position of the data after a clone or a rewind.
+
+    The log begins there, so earlier epoch rows are in the tables but not in the log.
+    """
 
 
 class Directory(DataDirectory[ServerMark]):
@@ -63,7 +65,7 @@ class Directory(DataDirectory[ServerMark]):
 
     @property
     def unix_user(self) -> str | None:
-        """Whom the server must be made to run as; None: as the agent."""
+        """The user to run the server as, or None for the agent's own user."""
         return self._settings.unix_user if os.geteuid() == 0 else None
 
     def prepare(self, settings: MariaDbSettings | None = None) -> None:
@@ -89,7 +91,7 @@ class Directory(DataDirectory[ServerMark]):
         self._write_for_server(self._files.config_file, server_config(settings).encode())
 
     def _write_for_server(self, path: Path, content: bytes) -> None:
-        """For its eyes alone: passwords, and maybe a passphrase among the operator's variables."""
+        """Write a file that only agent and server can read, as it may contain passwords."""
         mode, owner = PRIVATE, None
         if self.unix_user is not None:
             mode, owner = 0o640, (os.geteuid(), pwd.getpwnam(self.unix_user).pw_gid)
@@ -115,7 +117,7 @@ class Directory(DataDirectory[ServerMark]):
             discard_seed(seed)
 
     def adopt_incoming(self, *, pending_gtid: str = "") -> None:
-        """`incoming` becomes `data` with a new incarnation; what was there goes aside."""
+        """Make `incoming` the data directory with a new incarnation, setting the old one aside."""
         mark = ServerMark(
             engine=self.engine,
             cluster=self._settings.cluster,
@@ -136,24 +138,24 @@ class Directory(DataDirectory[ServerMark]):
 
     @property
     def base(self) -> Position:
-        """Where this clone's log begins; ORIGIN for data that were made here."""
+        """The position after which the log begins. `ORIGIN` if never cloned or rewound."""
         mark = self.mark()
         return Position(Epoch(mark.base_epoch), mark.base_sequence) if mark else ORIGIN
 
     @property
     def is_clone_pending(self) -> bool:
-        """These data are a clone's, and no server knows yet at which transaction they stand."""
+        """Whether the data is a clone whose position has not been given to the server yet."""
         mark = self.mark()
         return mark is not None and bool(mark.pending_gtid)
 
     def forget_pending_gtid(self, base: Position) -> None:
-        """The server has taken it, and its log begins after `base`."""
+        """Record that the server has the clone's position and that its log begins after `base`."""
         mark = self.mark()
         if mark is not None and mark.pending_gtid:
             self.note_base(base)
 
     def note_base(self, base: Position) -> None:
-        """The data stand there, and the log begins after it."""
+        """Record that the data is at `base` and that the log begins after it."""
         mark = self.mark()
         if mark is not None:
             new = msgspec.structs.replace(
@@ -162,7 +164,7 @@ class Directory(DataDirectory[ServerMark]):
             self.replace_mark(new)
 
     def last_words(self) -> str:
-        """The errors at the end of the server's own log."""
+        """Return the last errors in the server's log."""
         try:
             text = self._files.server_log.read_text(encoding="utf-8", errors="replace")
         except FileNotFoundError:
@@ -235,7 +237,7 @@ class Directory(DataDirectory[ServerMark]):
             )
 
     def _give(self, path: Path) -> None:
-        """To the user that the server runs as."""
+        """Make the server's user the owner of `path`."""
         if self.unix_user is not None:
             account = pwd.getpwnam(self.unix_user)
             os.chown(path, account.pw_uid, account.pw_gid)

@@ -35,7 +35,7 @@ from primacy.runtime.threads import to_its_end
 SQL_NAME = "transactions.sql"
 READABLE_NAME = "readable.sql"
 RAW_FILES_KEPT = 2
-"""A cut reaches no further back: the server rotates at every start and every 256 MB."""
+"""A truncation affects no older files: the server rotates at every start and every 256 MB."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,14 +43,14 @@ class Remembered:
     """What is known of a log without reading it."""
 
     base: Position = ORIGIN
-    """Where the log of a clone begins; what the cluster had until then is in its data."""
+    """Where a clone's log begins. The earlier history is only in its tables."""
     row: Branch | None = None
     """The newest epoch row that was seen in the tables."""
     is_written_on: bool = False
-    """The server has shown transactions of its own."""
+    """Whether errant transactions were seen on the server."""
 
     def holds(self, branch: Branch) -> bool:
-        """Its row need not be found: it is in the data, and the log may begin later."""
+        """Return whether the branch's row is known to be in the data, even if not in the log."""
         is_in_base = branch.epoch <= self.base.epoch and branch.first_sequence <= self.base.sequence
         return is_in_base or branch == self.row
 
@@ -60,7 +60,7 @@ def branch_of(row: EpochRow) -> Branch:
 
 
 async def log_end(settings: MariaDbSettings) -> Reading:
-    """The newest binary log that has a transaction, without its rows; empty for an empty log."""
+    """Read the newest binary log that has a transaction, without rows. The result may be empty."""
     is_whole = True
     for path in reversed(binary_logs(settings.layout.data)):
         reading = await read_logs(settings.programs.binlog, [path], has_rows=False)
@@ -73,7 +73,7 @@ async def log_end(settings: MariaDbSettings) -> Reading:
 async def save_diverged(
     settings: MariaDbSettings, branches: Sequence[Branch], known: Remembered
 ) -> Diverged:
-    """`branches`: where the epochs of the cluster begin, as far as they are known."""
+    """Find and save the diverged transactions, given the known starts of the cluster's epochs."""
     end = await log_end(settings)
     within = [each for each in branches if each.first_sequence <= end.last_sequence]
     if not within:
@@ -97,7 +97,7 @@ async def save_diverged(
     if not lost:
         return Diverged(is_certain=is_whole)
     told = lost
-    if found == [own]:  # What stands between is the primary's, applied beside the first of them.
+    if found == [own]:  # Leave out the primary's transactions that were applied concurrently.
         author = Author(settings.node, settings.server_id)
         told = [each for each in lost if author.wrote(each.gtid)]
     saved = await _save(settings, parts_at, lost, reading, told=told)
@@ -107,11 +107,12 @@ async def save_diverged(
 async def _errant(
     settings: MariaDbSettings, newest: Branch, end: Reading, known: Remembered
 ) -> Branch | None:
-    """Where this node went on by itself in an epoch that is not its own: after the last transaction
-    that it shares. The sequence of its first may be a higher one, if another was being applied.
+    """Return where errant transactions made the log diverge within `newest`, or None.
 
-    Such transactions stand at the end, since no transaction of the primary fits behind them; unless
-    somebody has switched `gtid_strict_mode` off. Then all of the epoch is read.
+    That point follows the last shared transaction. The first errant one can have a higher sequence
+    if another was being applied at the time. Errant transactions are normally at the end of the
+    log, because none from the primary can follow them. If `gtid_strict_mode` was switched off they
+    may not be, and the whole epoch is read.
     """
     author = Author(settings.node, settings.server_id)
 
@@ -134,14 +135,14 @@ async def _errant(
 async def read_from(
     settings: MariaDbSettings, first_sequence: int, *, has_rows: bool = True
 ) -> Reading:
-    """The log from one sequence on."""
+    """Read the binary log from `first_sequence` on."""
     program = settings.programs.binlog
     files = await files_from(program, binary_logs(settings.layout.data), first_sequence)
     start = before(first_sequence)
     reading = await read_logs(program, files, start=start, has_rows=has_rows)
     if reading.changes or not start:
         return reading
-    return await read_logs(program, files, has_rows=has_rows)  # It begins after that place.
+    return await read_logs(program, files, has_rows=has_rows)  # The log begins after `start`.
 
 
 async def _save(
@@ -152,7 +153,7 @@ async def _save(
     *,
     told: list[Change],
 ) -> Diverged:
-    """All of `lost` is saved and has to go; `told` is what nobody else has."""
+    """Save `lost`, all of which must be removed. Count only `told`, which no other node has."""
     node, last = settings.node, lost[-1].gtid
     ident = f"{node}-{branch.epoch}-{last.sequence}"
     folder = settings.layout.diverged / ident
@@ -183,13 +184,13 @@ async def _save(
 
 
 def make_private(folder: Path) -> None:
-    """Rows of the application: for nobody but the agent's user."""
+    """Create a directory that only the agent's user can read, as it will hold application rows."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     folder.chmod(0o700)
 
 
 def keep_files(folder: Path, files: list[Path], words: str) -> None:
-    """The newest raw logs as well; copies, since a start that cuts shortens the file in place."""
+    """Copy the newest raw logs, which a start may truncate in place, and sync the saved SQL."""
     for path in files[-RAW_FILES_KEPT:]:
         shutil.copy2(path, folder / path.name)
     if words:

@@ -16,14 +16,14 @@ from primacy.model import NodeId
 
 @dataclass(frozen=True, slots=True)
 class Author:
-    """A node as its transactions name it."""
+    """A node and the number that identifies it in server IDs."""
 
     node: NodeId
     number: int
 
     @classmethod
     def of(cls, node: NodeId, server_id: int) -> "Author":
-        """By the id of any of its server's lives."""
+        """Identify the author from any server ID that the node has used."""
         return cls(node, server_id // SERVER_IDS_PER_NODE)
 
     def wrote(self, gtid: Gtid) -> bool:
@@ -33,8 +33,11 @@ class Author:
 def errant(
     written: Sequence[Gtid], author: Author, led_by: NodeId | None, since: int
 ) -> list[Gtid]:
-    """Of `written`: what `author` wrote by itself. The newest epoch of the log is `led_by` a node
-    and begins at the sequence `since`; None: none has begun, and nothing can be said."""
+    """Return the transactions in `written` that `author` wrote during another node's epoch.
+
+    The log's newest epoch belongs to `led_by` and begins at sequence `since`. If `led_by` is None,
+    no epoch has begun and nothing counts as errant.
+    """
     if led_by is None or led_by == author.node:
         return []
     return [each for each in written if each.sequence > since and author.wrote(each)]

@@ -13,14 +13,14 @@ LOCK_WAIT_TIMEOUT = 1205
 DEADLOCK = 1213
 NO_SUCH_THREAD = 1094
 NO_SUCH_TABLE = 1146
-"""Or no such database."""
+"""Also reported if the table's database is missing."""
 NO_SUCH_DATABASE = 1049
 NOT_A_SLAVE = 1200
 READ_ONLY = 1290
 OUT_OF_ORDER_SEQUENCE = 1950
 
 ACCOUNT_LOCKED = 4151
-"""Of a peer that keeps this node out of its sync set for the moment."""
+"""Reported by a peer that has temporarily excluded this node."""
 
 _NOT_NOW = frozenset(
     {LOCK_WAIT_TIMEOUT, DEADLOCK, ACCOUNT_LOCKED, 3118, 1040, 1053, 1129, 2002, 2003, 2006}
@@ -31,24 +31,27 @@ _A_PERSON = frozenset({1044, 1045, 1142, 1143, 1227, 1698})
 UPSTREAM_AWAY = frozenset(
     {1040, 1045, 1053, 1129, 1130, 1158, 1159, 1160, 1161, 1927, 3118, 4151, 13117, 13120}
 )
-"""What a receiver shows while its upstream is down, full, or keeps it out (a locked account, a
-cut-off member): with the client's own 2000-2999 no error of this node's log. It tries again."""
+"""Receiver errors for an upstream that is down, has no free connection or excludes this node.
+
+Like the client errors 2000-2999, they indicate no fault in this node's log, and the receiver
+retries.
+"""
 
 LOG_REFUSED = frozenset({1236, 13114})
 """The upstream cannot send its log from the requested position."""
 
 DIVERGED = frozenset({*LOG_REFUSED, OUT_OF_ORDER_SEQUENCE, 1062, 1032})
-"""From a replication thread: this log is no prefix of the upstream's."""
+"""Replication errors which mean that this log is not a prefix of the upstream's."""
 
 
 def code_of(error: pymysql.MySQLError) -> int:
-    """The server's number; 0 where the driver gives none, as for a connection that was lost."""
+    """Return the error number, or 0 if the driver gives none, as for a lost connection."""
     first = error.args[0] if error.args else 0
     return first if isinstance(first, int) else 0
 
 
 def translated(error: pymysql.MySQLError) -> PrimacyError:
-    """The same error in our tree."""
+    """Convert a driver error to the matching `PrimacyError`."""
     code = code_of(error)
     words = str(error.args[1]) if len(error.args) > 1 else str(error)
     what = f"server error {code}: {words}"

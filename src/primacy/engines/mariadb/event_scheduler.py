@@ -53,17 +53,19 @@ class Scheduler:
         await self._run(lambda connection: set_states(connection, wanted))
 
     async def mend(self) -> None:
-        """A dump of all databases makes the table of events anew, as all tables are: in InnoDB. A
-        server that then notes something there, on a replica too, ends with signal 11."""
+        """Convert `mysql.event` back to Aria if loading a full dump recreated it in InnoDB.
+
+        Otherwise the server, even a replica, crashes with signal 11 when it updates that table.
+        """
         if not (self._settings.layout.data / "mysql" / "event.ibd").exists():
             return
         try:
             await self._run(_mend_table)
         except (Unavailable, OutcomeUnknown, Rejected):
-            return  # Locked by whoever loads the dump, or the accounts are gone: the next look.
+            return  # The dump locks the table or has replaced the accounts. Retry next time.
 
     async def stop(self) -> bool:
-        """Whether it ran: somebody may have switched it on by hand."""
+        """Stop the scheduler and return whether it was on, which an operator may have caused."""
 
         def ask(connection: Connection) -> bool:
             if value(connection, "SELECT @@global.event_scheduler") != "ON":
@@ -74,11 +76,11 @@ class Scheduler:
         return await self._run(ask)
 
     async def go_on(self) -> None:
-        """As it was before `stop`."""
+        """Switch the scheduler on."""
         await self._run(_switch_on)
 
     async def _run(self, ask: Ask[T]) -> T:
-        """Switching it needs SUPER, which the agent's own account has not."""
+        """Use the maintenance account, because controlling the scheduler needs SUPER."""
         return await run_as_maintenance(self._settings, ask)
 
 
@@ -108,5 +110,5 @@ def _switch_on(connection: Connection) -> None:
 
 
 def _quoted(name: str) -> str:
-    """For a statement that has arguments."""
+    """Quote an identifier, escaping `%` for a statement that has arguments."""
     return "`" + name.replace("`", "``").replace("%", "%%") + "`"

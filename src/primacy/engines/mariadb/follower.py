@@ -25,14 +25,14 @@ from primacy.model import Epoch, NodeId, Position
 from primacy.replication.gtid import GtidSet
 
 HEARTBEAT_S = 0.5
-"""Of an idle primary to its replicas; a quarter of `slave_net_timeout`."""
+"""The replication heartbeat period of an idle primary: a quarter of `slave_net_timeout`."""
 CATCH_UP_SYNC_EVENTS = 1000
 """A replica that does not acknowledge syncs its relay log once in this many events. With a sync
 for each, it would be no faster than the replica that paces the primary, and never catch up."""
 CATCH_UP_WAIT_S = 2.0
 """The longest wait for a receiver to reach the primary's position before it acknowledges."""
 UNTIL_POLL_S = 0.05
-"""The server has no statement that waits for a place and for the end of both threads."""
+"""Polling is needed because no statement waits for a position and for both threads to stop."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class History:
         return next((row for row in self.epochs if row.epoch == epoch), None)
 
     def end_of(self, epoch: Epoch) -> int:
-        """The last sequence that belongs to `epoch`, or to what came before the first one."""
+        """Return the last sequence of `epoch`. Epoch 0 covers what precedes the first epoch row."""
         later = [row.sequence for row in self.epochs if row.epoch > epoch]
         return min(later) - 1 if later else self.end
 
@@ -59,18 +59,20 @@ class History:
 
 @dataclass(frozen=True, slots=True)
 class Attached:
-    """How a node came to follow."""
+    """The result of `Follower.attach`."""
 
     own: Position
-    """Where its log ended."""
+    """The end of this node's log."""
     theirs: History
-    """The primary's; empty where the node followed it already."""
+    """The primary's history. Empty if the node was already following it."""
 
     def still_published(self, published: Position) -> Position:
-        """How much of what this node has said to hold still binds it. What the primary's history
-        has not, nobody will miss here; all else is to be there again before this node seals."""
+        """Limit the published position to what is in the primary's history.
+
+        The rest is no longer needed. The node must reach the result again before it seals.
+        """
         later = [row.sequence for row in self.theirs.epochs if row.epoch > published.epoch]
-        if not later:  # Whatever its log lacks now, it may only not have applied yet.
+        if not later:  # The primary may just not have applied the rest yet.
             return published
         end = min(published.sequence, min(later) - 1)
         return min(published, self.theirs.position(end))
@@ -78,14 +80,14 @@ class Attached:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """This node was told to follow `primary`, and its log is no prefix of that one's."""
+    """Why this node could not follow `primary`: its log has diverged."""
 
     primary: NodeId
     why: str
 
 
 def parting(own_epochs: tuple[EpochRow, ...], own: Position, theirs: History) -> str | None:
-    """Why a log that ends at `own` is no prefix of `theirs`; None where it is one. Pure."""
+    """Return why a log that ends at `own` is not a prefix of `theirs`, or None if it is."""
     for row in own_epochs:
         if row.sequence <= own.sequence and theirs.begins(row.epoch) != row:
             return f"epoch {row.epoch} of {row.node} at {row.sequence} is not in its history"
@@ -104,14 +106,14 @@ class Follower:
         self._receiver = receiver
         self._login = login(settings.cluster_secret, replication_account(settings.node))
         self.refusal: Refusal | None = None
-        """Of the last `attach`; None once one went through."""
+        """Why the last `attach` was refused, or None."""
         self.primary: NodeId | None = None
         """The primary of the last `attach`."""
         self.unserved_by: NodeId | None = None
         """The replica that could not serve as the upstream in the last `attach`."""
 
     def upstream_node(self, upstream: Upstream | None) -> NodeId | None:
-        """Who the server follows, by its address; or would, had it not been refused."""
+        """Return the node at the upstream's address, or the one that could not be followed."""
         if self.refusal is not None:
             return self.refusal.primary
         if upstream is None or self.unserved_by is not None:
@@ -142,7 +144,7 @@ class Follower:
                 await self._switch_acknowledging(acknowledge=acknowledge)
             return Attached(status.position_of(status.received_sequence), History((), 0))
         _check_closed(status)
-        self._check_own(primary, status)  # What it received after that cannot be applied.
+        self._check_own(primary, status)  # Nothing can be applied after an errant transaction.
         await self._receiver.settle()
         status = await self._server.status()
         await self._server.restore_tables(status)
@@ -173,7 +175,7 @@ class Follower:
             ) from error
 
     async def follow_until(self, primary: NodeId, gtid: str) -> None:
-        """Follow without acknowledging, to exactly that transaction; both threads are down then."""
+        """Replicate up to exactly `gtid` without acknowledging, and leave both threads stopped."""
         self.refusal = None
         clock, wanted = self._server.clock, sequence_of(gtid)
         deadline_s = clock.now_s() + self._settings.timing.drain_s
@@ -198,7 +200,7 @@ class Follower:
             await clock.sleep(UNTIL_POLL_S)
 
     async def _let_in(self, primary: NodeId, deadline_s: float) -> None:
-        """A node that was a member has been locked out, and is let in once it shows no error."""
+        """Wait to be admitted. A former member is locked out until it reports no error."""
         while True:
             try:
                 await self.history_of(primary)
@@ -210,7 +212,7 @@ class Follower:
                 return
 
     async def history_of(self, primary: NodeId) -> History:
-        """Ask the primary's server. `Unavailable` where it does not answer."""
+        """Query a peer's history. Raises `Unavailable` if its server does not answer."""
         timing = self._settings.timing
         tls, address = self._settings.network.client_tls, self._settings.peer(primary)
         session = Session(
@@ -262,7 +264,7 @@ class Follower:
         self, primary: NodeId, status: Status, *, acknowledge: bool, until: str = ""
     ) -> None:
         is_own_ahead = sequence_of(status.logged_text) > sequence_of(status.replicated_text)
-        # STOP SLAVE first: `settle` has applied everything, so the relay log may go.
+        # Stopping both threads discards the relay log, which `settle` has already applied.
         statements = ["STOP SLAVE"] if status.upstream is not None else []
         if is_own_ahead:
             statements.append(f"SET GLOBAL gtid_slave_pos = '{status.logged_text}'")
@@ -300,8 +302,11 @@ class Follower:
 
 
 def _check_closed(status: Status) -> None:
-    """Behind open doors a commit would be confirmed once semi-synchronous replication is off, and
-    lost. One that waits already would keep `SET GLOBAL read_only` waiting, for ever."""
+    """Raise `Conflict` unless writes are disabled and no commit is waiting.
+
+    With semi-synchronous replication off, a new commit would be confirmed and then lost. A waiting
+    commit would block `SET GLOBAL read_only` indefinitely.
+    """
     if status.is_read_only and not (status.sends_semi_sync and status.waiting_commits):
         return
     waiting = f", and {status.waiting_commits} commit(s) wait" if status.waiting_commits else ""
@@ -313,8 +318,10 @@ def _check_closed(status: Status) -> None:
 
 
 def unlocking(excluded: frozenset[NodeId]) -> list[str]:
-    """Whom this server locked out while it was primary: who follows somebody excludes nobody, and
-    as the next primary it is to keep nobody waiting. Local, as the locks are."""
+    """Return unlogged statements that unlock the nodes that this server excluded as primary.
+
+    The locks are local, and would delay those nodes if this server were promoted again.
+    """
     if not excluded:
         return []
     accounts = [replication_account(node) for node in sorted(excluded)]
@@ -326,7 +333,7 @@ def unlocking(excluded: frozenset[NodeId]) -> list[str]:
 
 
 def _read_history(connection: Connection) -> History:
-    # The end first: an epoch row that is written meanwhile then lies beyond it.
+    # Read the end first, so that an epoch row written meanwhile lies beyond it.
     found = rows(
         connection,
         "SELECT @@global.gtid_binlog_pos AS logged, @@global.gtid_slave_pos AS replicated",

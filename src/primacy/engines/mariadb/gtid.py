@@ -1,6 +1,6 @@
-"""MariaDB's GTID positions: `0-1-42` is domain, server id, sequence. Pure.
+"""Parses MariaDB's GTID positions: `0-1-42` is domain, server ID and sequence.
 
-primacy writes in domain 0 only; other domains are carried along and not compared.
+Only domain 0 is compared; other domains are carried along.
 """
 
 from primacy.errors import Corrupt, Rejected
@@ -10,7 +10,7 @@ DOMAIN = 0
 NEVER = 1 << 62
 """A sequence that only marks domain 0 as unwanted; see `sites/identity.py`."""
 ANY_SERVER = 1
-"""A start position is found by its sequence; the server id in it is not looked at."""
+"""A start position is located by its sequence alone, so any server ID will do."""
 
 
 Gtid = DomainPosition
@@ -26,22 +26,22 @@ def parse(text: str) -> Gtid:
 
 
 def parse_list(text: str | None) -> list[Gtid]:
-    """A position such as `0-1-42,5-2-7`; empty for an empty log."""
+    """Parse a position such as `0-1-42,5-2-7`. An empty log gives an empty list."""
     return [parse(part) for part in (text or "").split(",") if part.strip()]
 
 
 def last_of(text: str | None) -> Gtid | None:
-    """The last transaction of our domain in a position; None for an empty log."""
+    """Return the last GTID of `DOMAIN` in a position, or None for an empty log."""
     ours = [each for each in parse_list(text) if each.domain == DOMAIN and each.sequence != NEVER]
     return max(ours, key=lambda each: each.sequence, default=None)
 
 
 def sequence_of(text: str | None) -> int:
-    """The sequence of our domain in a position; 0 for an empty log."""
+    """Return the sequence of `DOMAIN` in a position, or 0 for an empty log."""
     last = last_of(text)
     return 0 if last is None else last.sequence
 
 
 def before(sequence: int) -> str:
-    """The position after which `sequence` comes; empty for the beginning of the log."""
+    """Return the position just before `sequence`, which is empty at the start of the log."""
     return f"{DOMAIN}-{ANY_SERVER}-{sequence - 1}" if sequence > 1 else ""

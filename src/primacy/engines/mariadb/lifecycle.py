@@ -33,7 +33,7 @@ class Tuning(msgspec.Struct, frozen=True):
 
 
 class Lifecycle:
-    """Starts and ends the server of one node."""
+    """Starts and stops the server of one node."""
 
     def __init__(
         self,
@@ -55,10 +55,10 @@ class Lifecycle:
         self.settings_error = ""
         """Why the server runs with its previous variables instead of the configured ones."""
         self.is_starting = False
-        """Between the launch and the first answer: silent, and not hung."""
+        """True from the launch until the first answer, when silence does not mean a hang."""
 
     async def start(self, *, as_primary: bool) -> None:
-        """STOPPED -> RUNNING. Where a server runs, only what an earlier call left undone."""
+        """Start the server. If it is already running, only complete an earlier call."""
         state, why = self._directory.state()
         if state is not ServerState.STOPPED:
             raise Conflict(
@@ -140,7 +140,7 @@ class Lifecycle:
         return [f"--init-rpl-role={'SLAVE' if is_to_be_cut else 'MASTER'}"]
 
     async def stop(self) -> None:
-        """SIGTERM for a replica; SIGKILL for a source whose commits wait, or one that hangs."""
+        """Shut down cleanly, or kill the server if it hangs or has waiting commits."""
         if not self._process.is_alive():
             return
         try:
@@ -178,7 +178,7 @@ class Lifecycle:
         )
 
     async def _take_clone_position(self) -> None:
-        """A clone brings data and no log: tell the server which transactions it has."""
+        """Tell a cloned server which transactions it has, because a clone includes no log."""
         mark = self._directory.mark()
         if mark is None or not mark.pending_gtid:
             return
@@ -194,5 +194,5 @@ def _newest_epoch(connection: Connection) -> int:
 
 
 def _answers(connection: Connection) -> bool:
-    """Tables can be read, too; whether ours are there is another question."""
+    """Check that the server can read tables. It is not an error if primacy's are missing."""
     return read_own(connection) is not None

@@ -22,7 +22,7 @@ from primacy.engines.mariadb.programs import Program, running
 from primacy.engines.mariadb.settings import MariaDbSettings
 
 CHUNK_BYTES = 64 * 1024
-"""Read at once: a millisecond of work for the event loop."""
+"""The read size, which is about a millisecond of work for the event loop."""
 WITH_ROWS = ["--verbose"]
 WITHOUT_ROWS = ["--base64-output=decode-rows", "--skip-annotate-row-events"]
 FOR_A_CLIENT: list[str] = []
@@ -32,17 +32,17 @@ NO_BINARY_LOG = b"SET SESSION sql_log_bin = 0;\n"
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """What stands in a stretch of a log."""
+    """The parsed contents of a part of a log."""
 
     changes: tuple[Change, ...] = ()
-    """The complete transactions of our domain, in the order of the log."""
+    """The complete transactions of domain 0, in log order."""
     epochs: tuple[EpochRow, ...] = ()
     is_whole: bool = True
-    """False where the program stopped before the end of the files."""
+    """False if `mariadb-binlog` stopped before the end of the files."""
     words: str = ""
-    """The program's own complaint."""
+    """The error output of `mariadb-binlog`."""
     columns: Mapping[str, int] = field(default_factory=dict)
-    """How many columns the row images of each table have; 0 where not all have all of them."""
+    """The number of columns in each table's row images, or 0 if they are partial or differ."""
 
     @property
     def transactions(self) -> tuple[Gtid, ...]:
@@ -50,25 +50,27 @@ class Reading:
 
     @property
     def last_sequence(self) -> int:
-        """0 where there is no transaction."""
+        """The highest sequence read, or 0 if there is no transaction."""
         return max((each.gtid.sequence for each in self.changes), default=0)
 
 
 def binary_logs(data: Path) -> list[Path]:
-    """In order."""
+    """Return the binary log files, oldest first."""
     return sorted(each for each in data.glob("binlog.[0-9]*") if each.suffix[1:].isdigit())
 
 
 def relay_logs(data: Path) -> list[Path]:
-    """In order."""
+    """Return the relay log files, oldest first."""
     return sorted(each for each in data.glob("relay.[0-9]*") if each.suffix[1:].isdigit())
 
 
 async def read_logs(
     program: str, files: list[Path], *, start: str = "", has_rows: bool = True
 ) -> Reading:
-    """Read files from the GTID position `start` (exclusive) to their end. Without rows it is a
-    fraction of the work, and changes have no tables."""
+    """Read files from the GTID position `start` (exclusive) to their end.
+
+    Reading without rows is much faster, but the changes then list no tables.
+    """
     if not files:
         return Reading()
     shown = WITH_ROWS if has_rows else WITHOUT_ROWS
@@ -98,8 +100,10 @@ def sync_relay_logs(data: Path) -> None:
 
 
 async def ends_before(program: str, path: Path) -> int:
-    """The last sequence of our domain before this file, by the list at its head: no more of the
-    file is read. 0 where the log begins here, or has no such list."""
+    """Return the last sequence before this file, reading only the GTID list at its start.
+
+    Returns 0 if the log begins with this file or the list is missing.
+    """
     said = b""
     async with running(_binlog(program, [path], "", WITHOUT_ROWS), has_output=True) as source:
         async for line in lines_of(source):
@@ -112,7 +116,7 @@ async def ends_before(program: str, path: Path) -> int:
 
 
 async def files_from(program: str, files: list[Path], first_sequence: int) -> list[Path]:
-    """The newest of `files` (in order) that hold everything from one sequence on."""
+    """Return the shortest suffix of the ordered `files` that covers `first_sequence` onwards."""
     for place in range(len(files) - 1, 0, -1):
         if await ends_before(program, files[place]) < first_sequence:
             return files[place:]
@@ -122,7 +126,7 @@ async def files_from(program: str, files: list[Path], first_sequence: int) -> li
 async def save_logs(
     program: str, files: list[Path], *, start: str, replayable: Path, readable: Path
 ) -> Reading:
-    """As `read_logs`. The SQL that replays them is written, and what it does in plain words."""
+    """Like `read_logs`, but also save the transactions as replayable SQL and as readable text."""
     with replayable.open("wb") as raw, readable.open("wb") as plain:
         return await _read(_binlog(program, files, start, WITH_ROWS), raw, plain)
 
@@ -142,10 +146,10 @@ async def _read(argv: list[str], raw: BinaryIO | None, plain: BinaryIO | None) -
 
 
 async def replay(program: str, files: list[Path], *, start: str, into: list[str]) -> None:
-    """Pipe the logs from `start` (exclusive) into a client program. GTIDs stay as they are.
+    """Pipe the logs from `start` (exclusive) into a client program, preserving their GTIDs.
 
-    What is left of a transaction before `start` is left out. `Unavailable` where either program
-    failed; what was applied until then stays applied.
+    Fragments of a transaction before `start` are dropped. Raises `Unavailable` if either program
+    fails; what was applied until then stays applied.
     """
     orphans = Orphans()
     async with (
@@ -160,13 +164,15 @@ async def replay(program: str, files: list[Path], *, start: str, into: list[str]
                 await sink.write(bytes(waiting))
                 waiting.clear()
         await sink.write(bytes(waiting))
-        await sink.succeeded()  # First: it applies all that was whole, whatever comes after that.
+        await sink.succeeded()  # First, so that complete transactions apply even if reading failed.
         await source.succeeded()
 
 
 async def undo(program: str, files: list[Path], *, start: str, into: list[str]) -> None:
-    """Pipe the reverse of the logs from `start` (exclusive) into a client program, latest first.
-    Nothing of it reaches a binary log. `Unavailable` as for `replay`."""
+    """Pipe the inverse of the logs from `start` (exclusive) into a client program, latest first.
+
+    Nothing is written to the binary log. Raises `Unavailable` if either program fails.
+    """
     reading = _binlog(program, files, start, ["--flashback"])
     async with (
         running(reading, has_output=True) as source,
@@ -181,7 +187,7 @@ async def undo(program: str, files: list[Path], *, start: str, into: list[str]) 
 
 async def lines_of(source: Program) -> AsyncIterator[bytes]:
     begun: list[bytes] = []
-    """Of a line whose end has not come: a column of a row is one line, and may have megabytes."""
+    """The pieces of the incomplete line. A column value is one line and can be megabytes long."""
     while chunk := await source.read(CHUNK_BYTES):
         *whole, rest = chunk.split(b"\n")
         if whole:

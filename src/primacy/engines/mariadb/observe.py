@@ -40,7 +40,7 @@ _RECEIVERS = (
     " WHERE COMMAND LIKE 'Binlog Dump%' OR (COMMAND = 'Killed' AND USER LIKE 'primacy\\_repl\\_%')"
     " GROUP BY USER"
 )
-"""A connection that was killed may live on for a while; until it is gone it acknowledges."""
+"""Includes killed connections, which can linger and acknowledge until they are gone."""
 _EPOCHS = "SELECT epoch, node, sequence FROM primacy.epochs ORDER BY epoch"
 _LOCKED = (
     "SELECT User AS name FROM mysql.global_priv"
@@ -59,7 +59,7 @@ class EpochRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Upstream:
-    """SHOW SLAVE STATUS, as far as it matters."""
+    """The relevant columns of SHOW SLAVE STATUS."""
 
     host: str
     port: int
@@ -67,9 +67,9 @@ class Upstream:
     io_running: str
     sql_running: str
     io_state: str
-    """What the receiver is at."""
+    """Slave_IO_State: what the receiver is doing."""
     read_to: str
-    """The last place in the primary's log that it has read: file and byte."""
+    """The file and offset in the primary's log up to which the receiver has read."""
     received_text: str
     """Gtid_IO_Pos: empty after a restart, until a thread has started."""
     io_error_code: int
@@ -96,25 +96,25 @@ class Status:
     """gtid_slave_pos"""
     author: Author
     written: tuple[Gtid, ...]
-    """gtid_binlog_state: the last transaction of each server's life that stands in the log."""
+    """gtid_binlog_state: the last logged transaction of each server ID."""
     is_read_only: bool
     epochs: tuple[EpochRow, ...]
     lacks_tables: bool
-    """Somebody has dropped the database `primacy`, or a table of it: `table_repair.py`."""
+    """Whether the `primacy` database or one of its tables is missing. See `table_repair.py`."""
     heartbeat: int
     upstream: Upstream | None
     receivers: Mapping[NodeId, int]
     """How many connections each node has."""
     strangers: frozenset[str]
-    """Accounts that read the log and are no node's."""
+    """Accounts that read the log and belong to no node."""
     excluded: frozenset[NodeId]
     sends_semi_sync: bool
     acknowledging_count: int
     waiting_commits: int
     acknowledges: bool
-    """In effect now: the receiver has started so, and runs or tries to."""
+    """Whether the receiver was started as semi-synchronous and is running or reconnecting."""
     acknowledges_next: bool
-    """The switch: whether it will say so when it connects again, which it does by itself."""
+    """Whether the receiver will acknowledge after its next reconnection, which is automatic."""
     version: str = ""
     wait_count: int = 1
     """The acknowledgements that a commit waits for, if `sends_semi_sync`."""
@@ -126,13 +126,13 @@ class Status:
 
     @property
     def newest_row(self) -> EpochRow | None:
-        """Of those that stand in the log; one may have been written since it was read."""
+        """The newest epoch row up to `log_end`, ignoring any written since that was read."""
         begun = [row for row in self.epochs if row.sequence <= self.log_end]
         return max(begun, key=lambda row: row.epoch, default=None)
 
     @property
     def errant(self) -> tuple[Gtid, ...]:
-        """The last transactions that this server wrote by itself under another node's epoch."""
+        """The last transactions that this server originated during another node's epoch."""
         newest = self.newest_row
         if newest is None:
             return ()
@@ -149,13 +149,13 @@ class Status:
 
     @property
     def applied_sequence(self) -> int:
-        """In a server's own log stands all that it wrote and all that it applied."""
+        """The last sequence written or applied here, not counting errant transactions."""
         own = self.errant
         if not own:
             return self.log_end
         shared = [each for each in self.written if each.domain == DOMAIN and each not in own]
         last = max((each.sequence for each in shared), default=0)
-        # What the primary gave the same number is not here, even where later ones are.
+        # The primary's transaction with the errant sequence is missing, even if later ones are not.
         return min(last, own[0].sequence - 1)
 
     @property
@@ -165,17 +165,16 @@ class Status:
         return max(received, self.applied_sequence)
 
     def position_of(self, sequence: int) -> Position:
-        """With the epoch of the newest applied row at or below `sequence`."""
+        """Pair `sequence` with the epoch of the newest applied row at or below it."""
         begun = [row.epoch for row in self.epochs if row.sequence <= sequence]
         return Position(max(begun, default=Epoch(0)), sequence)
 
 
 def check_health(connection: Connection) -> None:
-    """A durable write that no replica sees and no acknowledgement holds up.
+    """Make a durable write that is not replicated and waits for no acknowledgement.
 
-    Whoever makes a backup may lock all tables for a while (FLUSH TABLES WITH READ LOCK, and the end
-    of every `mariadb-backup`): a server that says so at once is well, and does not hang. So is one
-    that says that the table is missing.
+    A backup can lock all tables for a while (FLUSH TABLES WITH READ LOCK, or the end of
+    `mariadb-backup`). A server that promptly reports the lock, or a missing table, is healthy.
     """
     rows(connection, "SET SESSION sql_log_bin = 0, lock_wait_timeout = 0")
     try:
@@ -186,8 +185,8 @@ def check_health(connection: Connection) -> None:
 
 
 def read_status(connection: Connection, node: NodeId) -> Status:
-    """Six short queries on one connection, to the server of `node`."""
-    upstream = read_upstream(connection)  # Before the own log: received is never below applied.
+    """Read the status of the server of `node` with a few short queries."""
+    upstream = read_upstream(connection)  # Read first; received is then raised to at least applied.
     positions = rows(connection, _POSITIONS)[0]
     history = read_own(connection)
     counters = semi_sync_counters(connection)
@@ -239,8 +238,10 @@ def is_read_only(variable: object) -> bool:
 
 
 def unless_missing(ask: Callable[[], T]) -> T | None:
-    """None where a table is not there: somebody has dropped it, or loads a dump, which drops even
-    the server's own and makes them again."""
+    """Call `ask`, and return None if a table is missing.
+
+    Loading a dump drops and recreates tables, including the server's system tables.
+    """
     try:
         return ask()
     except pymysql.MySQLError as error:
@@ -250,7 +251,7 @@ def unless_missing(ask: Callable[[], T]) -> T | None:
 
 
 def read_own(connection: Connection) -> tuple[tuple[EpochRow, ...], int] | None:
-    """Epochs and heartbeat; None where they are not there."""
+    """Return the epoch rows and the heartbeat, or None if their tables are missing."""
 
     def ask() -> tuple[tuple[EpochRow, ...], int]:
         epochs = read_epochs(connection)
@@ -260,7 +261,7 @@ def read_own(connection: Connection) -> tuple[tuple[EpochRow, ...], int] | None:
 
 
 def read_epochs(connection: Connection) -> tuple[EpochRow, ...]:
-    """The history of the cluster, as far as it was applied here."""
+    """Return the epoch rows that this server has applied."""
     return tuple(
         EpochRow(Epoch(_number(row, "epoch")), NodeId(str(row["node"])), _number(row, "sequence"))
         for row in rows(connection, _EPOCHS)
@@ -268,7 +269,7 @@ def read_epochs(connection: Connection) -> tuple[EpochRow, ...]:
 
 
 def read_upstream(connection: Connection) -> Upstream | None:
-    """None where this server follows nobody."""
+    """Return the state of replication, or None if no upstream is configured."""
     found = rows(connection, "SHOW SLAVE STATUS")
     return upstream_of(found[0]) if found else None
 
@@ -293,13 +294,13 @@ def upstream_of(row: Row) -> Upstream:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Known:
-    """What the engine knows and the server does not say."""
+    """The engine's own state, which complements the server's status."""
 
     notes: NodeState
     incarnation: Incarnation | None
     needs_salvage: bool
     upstream: NodeId | None
-    """Who the upstream's address belongs to."""
+    """The node that has the upstream's address."""
     refusal: str | None
     """Why the last attempt to follow found this log diverged."""
     is_cascaded: bool = False
@@ -307,7 +308,7 @@ class Known:
     is_unserved: bool = False
     """The last attempt to follow that replica failed."""
     salvage_failure: str | None = None
-    """Why what only the relay log holds could not be applied."""
+    """Why the relay log could not be salvaged."""
     heartbeat_age_s: float
     has_old_data: bool
 
@@ -365,8 +366,8 @@ def _replication(status: Status, known: Known) -> Replication:
         errors.append(f"{upstream.sql_error_code}: {upstream.sql_error}")
     codes = {upstream.io_error_code, upstream.sql_error_code}
     is_receiving = upstream.io_running == "Yes"
-    # A receiver that was stopped, by a seal or half way into a `follow`, is attached to nobody,
-    # whatever the server remembers.
+    # A receiver stopped by a seal or an incomplete `follow` counts as detached, although the server
+    # still remembers its upstream.
     is_attached = bool(errors) or not upstream.is_io_stopped
     return Replication(
         upstream=known.upstream if is_attached else None,
@@ -381,15 +382,16 @@ def _replication(status: Status, known: Known) -> Replication:
 
 
 def _is_errant(status: Status, known: Known) -> bool:
-    """A node that leads writes for itself: its own epoch row is in its log a moment before it is
-    in its tables."""
+    """A primary is never errant. Its epoch row reaches its log just before its tables."""
     return bool(status.errant) and not known.notes.led_epoch
 
 
 def _may_acknowledge(status: Status, upstream: Upstream) -> bool:
-    """In effect now, or from its next connection on, which it makes by itself: a member that is
-    locked out, or whose link breaks, is not silent before its switch is off. A stopped receiver
-    stays so until `follow` starts it, which sets the switch first."""
+    """Return whether the receiver acknowledges now or will after it reconnects by itself.
+
+    A member that is locked out or disconnected therefore counts until its switch is off. A stopped
+    receiver does not: only `follow` starts it, and sets the switch first.
+    """
     if upstream.is_io_stopped:
         return False
     return status.acknowledges or status.acknowledges_next

@@ -12,38 +12,40 @@ _EVENT = re.compile(rb"^#\d{6} .*\bend_log_pos \d+.*\t([A-Z][A-Za-z_]+)")
 _AT = b"# at "
 _FRAME_LINES = (b"DELIMITER", b"# End of log file", b"ROLLBACK /* added by")
 FRAMES = frozenset({b"Start", b"Rotate", b"Gtid", b"GTID", b"Stop", b"Binlog", b"Ignorable"})
-"""Kinds of events that are no part of a transaction, and the one that begins it. `Gtid` is a list
-of positions, `Binlog` a checkpoint."""
+"""The event types that occur outside transactions, and `GTID`, which begins one.
+
+`Gtid` is a list of positions, and `Binlog` a checkpoint.
+"""
 
 GROUP_BEGINS = (b"START TRANSACTION", b"XA START")
 STATEMENTS = frozenset({b"Query", b"Query_compressed"})
-"""Kinds of events that are a statement; with `log_bin_compress` a long one is the second."""
+"""The event types of statements. With `log_bin_compress`, long ones are compressed."""
 _GROUP_ENDS = (b"COMMIT", b"ROLLBACK", b"XA PREPARE")
 _GOES_ON = b"ROLLBACK TO "
-"""To a savepoint: the transaction has not ended, and what comes after it belongs to it."""
+"""A rollback to a savepoint, which does not end the transaction."""
 _ADDED = b"/* added by"
-"""The program ends a transaction that its last file leaves open: the log has no end of it."""
+"""Marks the rollback that `mariadb-binlog` adds if the last file ends within a transaction."""
 
 
 def ends_group(line: bytes) -> bool:
-    """The log itself ends the transaction here."""
+    """Return whether the line ends a transaction and comes from the log itself."""
     return line.startswith(_GROUP_ENDS) and not line.startswith(_GOES_ON) and _ADDED not in line
 
 
 class Orphans:
-    """`passes` is asked for every line, in order."""
+    """A filter for transaction fragments. Call `passes` for every line, in order."""
 
     def __init__(self) -> None:
         self._is_open = False
-        """A GTID has come, and its transaction's end has not."""
+        """Whether a GTID event was read and its transaction has not ended."""
         self._is_group = False
         self._ends_with_event = False
         self._is_dropping = False
         self._at = b""
-        """The place of the next event: it passes or falls with it."""
+        """The `# at` line of the next event, which is kept or dropped together with it."""
 
     def passes(self, line: bytes) -> list[bytes]:
-        """The lines that may go on now."""
+        """Consume a line and return the lines that can now be forwarded."""
         if line.startswith(_AT):
             held = [self._at] if self._at else []
             self._at = line
@@ -65,7 +67,7 @@ class Orphans:
         if kind == b"GTID":
             self._is_open, self._is_group = True, False
         elif kind in STATEMENTS and self._is_open and not self._is_group:
-            self._ends_with_event = True  # A statement that stands alone, such as DDL.
+            self._ends_with_event = True  # A standalone statement, such as DDL.
 
     def _end_event(self) -> None:
         self._is_dropping = False

@@ -8,7 +8,7 @@ from primacy.engines.process import SEARCH_PATH, program_path
 from primacy.errors import PrimacyError, Unavailable
 
 WORDS_MAX = 4000
-"""Of a program's complaints: the end is what matters."""
+"""The number of bytes kept from the end of a program's error output."""
 
 
 @asynccontextmanager
@@ -19,7 +19,7 @@ async def running(
     has_output: bool = False,
     environment: Mapping[str, str] | None = None,
 ) -> AsyncIterator["Program"]:
-    """The program runs inside; leaving kills it if it still does."""
+    """Run a program, and kill it if it is still running when the context exits."""
     pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
     process = await asyncio.create_subprocess_exec(
         program_path(argv[0]),
@@ -42,14 +42,14 @@ async def running(
                 program.kill()
     finally:
         while process.stdout is not None and await process.stdout.read(1 << 16):
-            pass  # A program whose output nobody has read to its end is never seen to end.
+            pass  # `wait` does not return until the output has been read to its end.
         await process.wait()
     if problem is not None:
         raise problem
 
 
 class Program:
-    """A child process whose complaints are read while it runs."""
+    """A child process whose error output is collected while it runs."""
 
     def __init__(self, name: str, process: asyncio.subprocess.Process) -> None:
         self._name = name
@@ -59,8 +59,10 @@ class Program:
 
     @property
     def words(self) -> str:
-        """The end of what it wrote to its standard error. MariaDB's client repeats the statement
-        that failed, which may be rows in base64: of that, the error alone."""
+        """The end of the error output, or only its `ERROR` lines if it has any.
+
+        MariaDB's client also echoes the failed statement, which may be rows in base64.
+        """
         said = self._tail.decode(errors="replace").strip()
         errors = [line for line in said.splitlines() if line.startswith("ERROR ")]
         return " / ".join(errors) or said
@@ -72,12 +74,12 @@ class Program:
         self._has_said_all.set()
 
     async def read(self, size: int) -> bytes:
-        """Empty at the end."""
+        """Read from standard output. Returns no bytes at end of file."""
         stream = self._process.stdout
         return b"" if stream is None else await stream.read(size)
 
     async def write(self, content: bytes) -> None:
-        """`Unavailable` where the program has ended."""
+        """Write to standard input. Raises `Unavailable` if the program has exited."""
         stream = self._process.stdin
         try:
             if stream is not None:
@@ -90,7 +92,7 @@ class Program:
             ) from error
 
     async def ended(self) -> int:
-        """Its exit code, once its input is closed and its words are read."""
+        """Close the input, wait for the program and its error output, and return the exit code."""
         if self._process.stdin is not None:
             self._process.stdin.close()
         code = await self._process.wait()
@@ -98,7 +100,7 @@ class Program:
         return code
 
     async def succeeded(self) -> None:
-        """`Unavailable` with its words for any exit code but 0."""
+        """Wait for the program, and raise `Unavailable` with its error output if it failed."""
         code = await self.ended()
         if code != 0:
             raise Unavailable(
@@ -112,4 +114,4 @@ class Program:
         try:
             self._process.kill()
         except ProcessLookupError:
-            return  # It has ended by itself.
+            return  # It has already exited.

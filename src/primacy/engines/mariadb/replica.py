@@ -25,22 +25,31 @@ from primacy.model import Address
 from primacy.telemetry import Event, Sink, Value
 
 STOP_PATIENCE_S = 0.01
-"""A receiver that has something to read stops at once. One whose primary is quiet or frozen stops
-at its network timeout; killing its thread ends the read."""
+"""How long to wait for the receiver to stop before killing its thread.
+
+It stops at once if it has data to read, but waits for its network timeout if the primary is idle or
+frozen.
+"""
 FAREWELL_PATIENCE_S = 0.05
-"""A receiver that acknowledged then opens another connection, to tell its primary to end the one it
-had. A primary that lives has answered by then, and one that has died refuses at once."""
+"""How much longer to wait before shutting the receiver's sockets down.
+
+A semi-synchronous receiver opens a second connection to ask the primary to end the first. A live
+primary answers within this time, and a dead one refuses at once.
+"""
 CUT_EVERY_S = 0.01
 CUTS_MAX = 150
-"""By then the server has given that up by itself (`rpl_semi_sync_slave_kill_conn_timeout`)."""
+"""Enough attempts to outlast the server's own `rpl_semi_sync_slave_kill_conn_timeout`."""
 WAIT_STEP_S = 0.5
-"""Of waiting for the applier: between the steps its errors are looked at."""
+"""The interval between error checks while waiting for the applier."""
 SEAL_DRAIN_S = 0.2
-"""A healthy applier is through by then; else the relay log is read for epoch rows."""
+"""How long a seal waits for the applier before it reads epoch rows from the relay log instead."""
 
 PACKET_BYTES_MAX = 1 << 30
-"""The longest statement that any server takes. Rows are limited to `max_allowed_packet` of the
-configuration; in base64, an update with both its images, one is almost three times as long."""
+"""The longest statement that a server can accept.
+
+A row is limited by the configured `max_allowed_packet`, but an update with both images in base64 is
+almost three times as long.
+"""
 
 
 class Receiver:
@@ -57,20 +66,20 @@ class Receiver:
 
     @property
     def is_stuck(self) -> bool:
-        """The last salvage failed, and how far the relay log goes is known all the same."""
+        """Whether the last salvage failed although the relay log could be read to its end."""
         return self._stuck is not None
 
     def forget_stuck(self) -> None:
         self._stuck = None
 
     def with_stuck(self, status: Status) -> Status:
-        """What a salvage could not apply was received, whatever the server has forgotten of it."""
+        """Add what a failed salvage read to the received position, which the server has lost."""
         if self._stuck is None or not are_threads_down(status.upstream):
             return status
         return _with_epochs(_with_received(status, self._stuck), self._stuck)
 
     async def stop_receiving(self) -> None:
-        """The IO thread ends; the SQL thread runs on, so that the relay log is kept."""
+        """Stop the IO thread. The SQL thread keeps running, which preserves the relay log."""
         upstream = await self._server.run(read_upstream)
         if upstream is None or upstream.is_io_stopped:
             return
@@ -84,8 +93,11 @@ class Receiver:
         await self._server.end(stopping)
 
     async def _cut_receiver(self, stopping: "asyncio.Future[None]", upstream: Address) -> None:
-        """The thread reads and acknowledges nothing more, and waits for a host that says nothing.
-        It has not ended before the server says so: this only wakes it, as its timeout would."""
+        """Shut down the sockets of a stopping receiver that is waiting for an unresponsive host.
+
+        It no longer reads or acknowledges. This only wakes it, as its timeout would; it has not
+        stopped until the server confirms that.
+        """
         names: dict[str, Value] = {"node": self._settings.node, "upstream": str(upstream)}
         try:
             for _ in range(CUTS_MAX):
@@ -104,7 +116,7 @@ class Receiver:
             return  # The thread has ended meanwhile.
 
     async def sealed_status(self) -> Status:
-        """After `stop_receiving`: with every epoch row that was received, applied or not."""
+        """Return the status, including unapplied epoch rows. Call `stop_receiving` first."""
         status = await self._server.status()
         if status.received_sequence == status.applied_sequence and not status.errant:
             return status
@@ -113,12 +125,13 @@ class Receiver:
         if status.received_sequence == status.applied_sequence and not status.errant:
             return status
         reading = await self.read_unapplied(status)
-        if status.errant and are_threads_down(status.upstream):  # The server has forgotten it.
+        # The server has lost its received position.
+        if status.errant and are_threads_down(status.upstream):
             status = _with_received(status, reading)
         return _with_epochs(status, reading)
 
     async def drain(self, *, within_s: float) -> None:
-        """Apply all that was received. `Unavailable`: it takes longer, or the applier fails."""
+        """Apply everything received. Raises `Unavailable` on a timeout or an applier error."""
         deadline_s = self._server.clock.now_s() + within_s
         while True:
             status = await self._server.status()
@@ -137,7 +150,7 @@ class Receiver:
             await self._wait_applied(status, within_s=min(left_s, WAIT_STEP_S))
 
     async def has_unapplied_relay_log(self) -> bool:
-        """With both threads down: does the relay log hold what the tables do not?"""
+        """Return whether both threads are stopped and the relay log has unapplied transactions."""
         status = await self._server.status()
         if self._settings.delay_s or not are_threads_down(status.upstream):
             return False
@@ -147,7 +160,7 @@ class Receiver:
         return reading.last_sequence > status.applied_sequence
 
     async def read_unapplied(self, status: Status) -> Reading:
-        """The relay log beyond what is applied."""
+        """Read the relay log from the applied position on."""
         files = relay_logs(self._settings.layout.data)
         reading = await read_logs(
             self._settings.programs.binlog, files, start=_applied_text(status)
@@ -155,11 +168,11 @@ class Receiver:
         if not reading.is_whole and not reading.transactions:
             reading = await read_logs(
                 self._settings.programs.binlog, files
-            )  # The logs begin later than what is applied.
+            )  # The relay log begins after the applied position.
         return reading
 
     async def salvage(self) -> None:
-        """Apply the relay log as files, then let the server know: both its positions agree."""
+        """Replay the relay log from its files, then update `gtid_slave_pos` to match."""
         status = await self._server.status()
         if not are_threads_down(status.upstream) and status.upstream is not None:
             raise Conflict(
@@ -180,17 +193,19 @@ class Receiver:
             except Unavailable:
                 if not await self._holds(reading.last_sequence):
                     self._stuck = reading if reading.is_whole else None
-                    raise  # Else only the end was torn, and nobody has acknowledged half an event.
+                    raise  # Otherwise only the last event was torn, and it was never acknowledged.
         self._stuck = None
         await self.adopt_own_log()
 
     async def _holds(self, sequence: int) -> bool:
-        """Everything up to there is applied."""
+        """Return whether everything up to `sequence` is applied."""
         return (await self._server.status()).applied_sequence >= sequence
 
     async def adopt_own_log(self) -> None:
-        """Both threads down: what stands in the own log counts as replicated, unless this server
-        wrote it by itself."""
+        """Advance `gtid_slave_pos` to the end of the binary log, unless that is errant.
+
+        Both threads must be stopped.
+        """
         status = await self._server.status()
         if status.errant:
             return
@@ -206,7 +221,7 @@ class Receiver:
         await self._server.execute("STOP SLAVE", "RESET SLAVE ALL")
 
     async def settle(self) -> None:
-        """Stop receiving and apply the rest: then the relay log may go."""
+        """Stop receiving and apply the rest, so that the relay log can be discarded."""
         if self._settings.delay_s:  # The rest is not due yet, and the next upstream sends it again.
             await self._server.execute(f"STOP {self._settings.dialect.replica}")
             return
@@ -217,8 +232,11 @@ class Receiver:
 
     @asynccontextmanager
     async def client(self) -> AsyncIterator[list[str]]:
-        """MariaDB's client program, for what `mariadb-binlog` prints. Inside, the server takes
-        longer statements: there a row is longer than in the one that wrote it."""
+        """Yield the client command that applies the output of `mariadb-binlog`.
+
+        The server's packet limit is raised meanwhile, because a row is longer in that output than
+        in the statement that wrote it.
+        """
         options = await asyncio.to_thread(self.client_options)
         within_s = self._settings.timing.command_s
         session = maintenance_session(self._settings, "packet limit", read_s=within_s)
@@ -234,12 +252,12 @@ class Receiver:
         try:
             yield [program, f"--defaults-file={options}", "--binary-mode", packet]
         finally:
-            with suppress(Unavailable, OutcomeUnknown):  # A server that has gone has forgotten it.
+            with suppress(Unavailable, OutcomeUnknown):  # A restart resets the limit anyway.
                 await session.run(lambda c: limit(c, before), within_s=within_s)
             session.reset()
 
     def client_options(self) -> str:
-        """The option file for MariaDB's own programs, with the maintenance account."""
+        """Write the maintenance account's option file for MariaDB's tools, and return its path."""
         layout = self._settings.layout
         path = layout.secrets / "maintenance.cnf"
         who = login(self._settings.cluster_secret, MAINTENANCE)
@@ -249,7 +267,7 @@ class Receiver:
         return str(path)
 
     async def _revive_applier(self, upstream: Upstream) -> None:
-        """The applier stands still although something is left to apply."""
+        """Resume applying after the applier stopped with transactions left."""
         if upstream.sql_error_code:
             raise Unavailable(
                 f"the applier stopped: {upstream.sql_error_code}: {upstream.sql_error}",
@@ -273,7 +291,7 @@ class Receiver:
 
 
 def are_threads_down(upstream: Upstream | None) -> bool:
-    """There is an upstream, and neither thread runs: a start now would lose the relay log."""
+    """Return whether both threads are stopped, so that starting one would lose the relay log."""
     return upstream is not None and upstream.is_io_stopped and upstream.is_sql_stopped
 
 
@@ -291,7 +309,7 @@ def _with_epochs(status: Status, reading: Reading) -> Status:
 
 
 def _with_received(status: Status, reading: Reading) -> Status:
-    """What stands in the relay log was received, although it is not applied."""
+    """Advance the received position to the end of the relay log."""
     if status.upstream is None or reading.last_sequence <= status.received_sequence:
         return status
     received = str(max(reading.transactions, key=lambda each: each.sequence))

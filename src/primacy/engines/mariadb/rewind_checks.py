@@ -13,12 +13,13 @@ from primacy.errors import Conflict
 
 TRANSACTIONS_MAX = 1000
 ROWS_MAX = 20_000
-"""Beyond them a copy is as quick, and surer."""
+"""Above these limits, a clone is as fast and safer."""
 
 TABLES_MAX = 50
 
 TABLE_BYTES_MAX = 256 << 20
-"""Of all touched tables: they are read whole, there and here, to be compared."""
+"""The limit on the total size of the affected tables, which both nodes read fully to compare them.
+"""
 
 _KINDS = (
     "SELECT ENGINE AS engine, DATA_LENGTH + INDEX_LENGTH AS bytes FROM information_schema.TABLES"
@@ -40,7 +41,7 @@ _CASCADES = (
 
 
 def obstacle(lost: Sequence[Change], reading: Reading) -> str:
-    """Why these transactions cannot be reversed, as far as the log says it. Empty: they can."""
+    """Return why the log shows that `lost` cannot be reversed, or an empty string."""
     if not reading.is_whole:
         return "the log could not be read to its end"
     if len(lost) > TRANSACTIONS_MAX:
@@ -63,7 +64,7 @@ def obstacle(lost: Sequence[Change], reading: Reading) -> str:
 
 
 def check_tables(connection: Connection, tables: Collection[str], reading: Reading) -> None:
-    """`Conflict` where the tables, as they are now, forbid to reverse rows of theirs."""
+    """Raise `Conflict` if the current definitions or sizes of the tables prevent a rewind."""
     total_bytes = 0
     for table in sorted(tables):
         schema, name = parts_of(table)
@@ -81,13 +82,13 @@ def check_tables(connection: Connection, tables: Collection[str], reading: Readi
 
 
 def parts_of(table: str) -> tuple[str, str]:
-    """`` `shop`.`t` `` -> shop, t."""
+    """Split a quoted name such as `shop`.`t` into the unquoted schema and table."""
     schema, _, name = table[1:-1].partition("`.`")
     return schema.replace("``", "`"), name.replace("``", "`")
 
 
 def stand_at(connection: Connection, gtid: str) -> None:
-    """An empty log, and the position of the last transaction that both histories have."""
+    """Empty the binary log and set the position to `gtid`, the last shared transaction."""
     rows(connection, "RESET MASTER")
     rows(connection, f"SET GLOBAL gtid_binlog_state = '{gtid}'")
     rows(connection, f"SET GLOBAL gtid_slave_pos = '{gtid}'")
@@ -97,7 +98,7 @@ def stand_at(connection: Connection, gtid: str) -> None:
 
 
 def checksums(connection: Connection, tables: Collection[str]) -> dict[str, int]:
-    """Of the whole tables, as this connection's transaction sees them. `Conflict`: one is gone."""
+    """Checksum whole tables in the current transaction. Raises `Conflict` if one is missing."""
     found: dict[str, int] = {}
     for table in sorted(tables):
         row = rows(connection, f"CHECKSUM TABLE {table}")[0]
@@ -110,7 +111,7 @@ def checksums(connection: Connection, tables: Collection[str]) -> dict[str, int]
 def checksums_at_once(
     connection: Connection, tables: Collection[str]
 ) -> tuple[str, dict[str, int]]:
-    """On a primary that goes on writing: the position of one moment, and the checksums of it."""
+    """Return the position and checksums of one consistent snapshot, while writes continue."""
     rows(connection, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
     rows(connection, "START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY")
     try:

@@ -27,12 +27,12 @@ from primacy.errors import Conflict
 from primacy.model import NodeId, Position
 
 COMPARE_S = 120.0
-"""To read all touched tables once: `TABLE_BYTES_MAX` bounds them."""
+"""The timeout for reading all affected tables, whose size `TABLE_BYTES_MAX` limits."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rewind:
-    """What is about to be reversed."""
+    """The plan of a rewind."""
 
     first_sequence: int
     shared_gtid: str
@@ -58,7 +58,7 @@ class Rewinder:
         self._session = maintenance_session(settings, "compare", read_s=COMPARE_S)
 
     async def prepare(self, found: Diverged) -> Rewind:
-        """Nothing is changed. `Conflict` where it must not be done, with the reason."""
+        """Plan the rewind without changing anything. Raises `Conflict` if it is not safe."""
         status = await self._server.status()
         if not status.is_read_only or status.sends_semi_sync:
             raise Conflict("this server is a primary", hint="Only a replica can be rewound.")
@@ -94,7 +94,10 @@ class Rewinder:
         )
 
     async def reverse(self, rewind: Rewind) -> None:
-        """From here on the data are torn until the end. Errors: those of the two programs."""
+        """Undo the transactions, which leaves the data torn until the rewind is verified.
+
+        Raises `Unavailable` if `mariadb-binlog` or the client fails.
+        """
         async with self._receiver.client() as client:
             await undo(
                 self._settings.programs.binlog,
@@ -110,8 +113,10 @@ class Rewinder:
         self._server.forget_history()
 
     async def compare(self, rewind: Rewind, primary: NodeId) -> None:
-        """Follow to one place of the primary's log, and compare what was touched. `Conflict` where
-        anything differs."""
+        """Replicate to a fixed position and compare the affected tables with the primary's.
+
+        Raises `Conflict` if any differs.
+        """
         if not rewind.tables:
             return
         theirs = await ask_checksums(self._settings, primary, sorted(rewind.tables))

@@ -19,19 +19,24 @@ from primacy.engines.mariadb.table_repair import restore_tables
 from primacy.model import Epoch
 
 HEALTH_WRITE_EVERY_S = 0.3
-"""Each durable write costs an fsync; a look in between only reads."""
+"""Each durable write costs an fsync, so health checks in between only read."""
 
 RESTORED_WITHIN_S = 10.0
-"""A primary mends the history with each heartbeat; its successor does where it dies before that."""
+"""How long a missing epoch row is remembered.
+
+The primary restores the rows with each heartbeat, or its successor does if it fails first.
+"""
 
 BLOCKED_COMMIT_S = 24 * 3600.0
-"""A commit may wait for its acknowledgement as long as an operator's night."""
+"""The read timeout of a commit that waits for an acknowledgement, which may take an operator's
+help.
+"""
 
 
 def maintenance_session(
     settings: MariaDbSettings, purpose: str, *, read_s: float, keeps_waiting: bool = False
 ) -> Session:
-    """A connection with all privileges, for what the agent's own account may not do."""
+    """Create a session with all privileges, for what the agent's usual account may not do."""
     target = Target(
         login=login(settings.cluster_secret, MAINTENANCE),
         where=settings.layout.socket,
@@ -51,12 +56,12 @@ async def run_as_maintenance(settings: MariaDbSettings, ask: Ask[T]) -> T:
 
 
 class LocalServer:
-    """Statements for the server of this node, over its unix socket."""
+    """Runs statements on this node's server over its Unix socket."""
 
     def __init__(
         self, settings: MariaDbSettings, clock: Clock, noted: Callable[[], EpochRow | None]
     ) -> None:
-        """`noted`: the newest epoch row that any agent of this node has seen in these data."""
+        """`noted` returns the newest epoch row recorded in the node's persisted state."""
         self._timing = settings.timing
         self._node = settings.node
         self.clock = clock
@@ -79,9 +84,12 @@ class LocalServer:
         self._asking_aside = asyncio.Lock()
         self._wrote_at_s = float("-inf")
         self._history: dict[Epoch, tuple[EpochRow, float]] = {}
-        """What was in these data, and when last. A dump of all databases replaces it by an older
-        one, until the primary restores it: meanwhile this node must not think less of its log than
-        others do. Nor more, for long: what another cluster's dump has brought goes again."""
+        """The epoch rows seen in the data, each with the time when it was last seen.
+
+        Loading a full dump replaces them with older ones until the primary restores them, and the
+        node must not understate its position meanwhile. Entries expire, so that rows from another
+        cluster's dump do not overstate it for long.
+        """
         self._observing = Session("observe", health)
         self._commanding = Session("command", command)
         self._helping = Session("second command", command)
@@ -93,14 +101,16 @@ class LocalServer:
 
     @property
     def left_behind_count(self) -> int:
-        """Threads that hang, or have hung, in a call whose deadline has passed."""
+        """The number of threads that were still blocked when their caller's deadline passed."""
         return sum(each.left_behind_count for each in self._sessions())
 
     async def health(self) -> Status:
-        """A durable local write, unless one has just gone through, then the status. `Unavailable`
-        past the health deadline."""
+        """Make a durable local write, unless one was just made, and return the status.
 
-        async with self._asking_health:  # A second question would cut the first one's connection.
+        Raises `Unavailable` after the health timeout.
+        """
+
+        async with self._asking_health:  # A concurrent call would close this one's connection.
             is_write_due = self.clock.now_s() - self._wrote_at_s >= HEALTH_WRITE_EVERY_S
 
             def ask(connection: Connection) -> Status:
@@ -114,13 +124,12 @@ class LocalServer:
             return self._with_history(status)
 
     async def status(self) -> Status:
-        """The status alone, in the order of the commands."""
+        """Read the status on the command connection, in order with the commands."""
         status = await self._commanding.run(self._read, within_s=self._timing.command_s)
         return self._with_history(status)
 
     async def status_while_giving(self) -> Status:
-        """The same for the clone door, which asks while commands run: a second question on their
-        connection would cut the first one."""
+        """Read the status on the clone server's connection, so as not to interrupt a command."""
         async with self._asking_aside:
             status = await self._giving.run(self._read, within_s=self._timing.command_s)
         return self._with_history(status)
@@ -131,7 +140,7 @@ class LocalServer:
             return
 
     def forget_history(self) -> None:
-        """These data lose a part of it, or are replaced."""
+        """Forget the remembered epoch rows, when the data is truncated, rewound or replaced."""
         self._history.clear()
 
     def _with_history(self, status: Status) -> Status:
@@ -146,14 +155,14 @@ class LocalServer:
         return replace(status, epochs=tuple(row for row, _ in self._history.values()))
 
     def _remembered(self) -> list[EpochRow]:
-        """For as long as nothing says otherwise."""
+        """Return the epoch rows to assume while their table is missing."""
         noted = self._noted()
         known = [row for row, _ in self._history.values()]
         is_new = noted is not None and noted.epoch not in self._history
         return [*known, noted] if noted is not None and is_new else known
 
     async def restore_tables(self, status: Status) -> None:
-        """For this server alone, with what it remembers. Nothing may be received meanwhile."""
+        """Recreate missing tables locally from remembered rows. Receiving must be stopped."""
         if status.lacks_tables:
             await self.run(lambda c: restore_tables(c, status.epochs, is_logged=False))
 
@@ -172,19 +181,19 @@ class LocalServer:
         check_health(connection)
 
     async def run(self, ask: Ask[T], *, within_s: float | None = None) -> T:
-        """One step of a command."""
+        """Run `ask` on the command connection."""
         return await self._commanding.run(ask, within_s=within_s or self._timing.command_s)
 
     def begin(self, ask: Ask[T]) -> "asyncio.Future[T]":
-        """Start a step of a command; `end` gets its answer."""
+        """Start `ask` on the command connection. Pass the returned future to `end`."""
         return self._commanding.begin(ask)
 
     async def end(self, answer: "asyncio.Future[T]") -> T:
-        """The answer of a step that `begin` has started."""
+        """Wait for the result of `begin`."""
         return await self._commanding.end(answer, within_s=self._timing.command_s)
 
     async def execute(self, *statements: str) -> None:
-        """Statements without an answer, in order, on the command connection."""
+        """Run statements in order on the command connection, ignoring their results."""
 
         def ask(connection: Connection) -> None:
             for statement in statements:
@@ -193,11 +202,11 @@ class LocalServer:
         await self.run(ask)
 
     async def aside(self, ask: Ask[T]) -> T:
-        """A step while the command connection waits for its answer."""
+        """Run `ask` on a second connection, for use while the command connection is busy."""
         return await self._helping.run(ask, within_s=self._timing.command_s)
 
     def forget_connections(self) -> None:
-        """The server has gone, or is about to."""
+        """Drop all connections, when the server has exited or is about to."""
         for session in self._sessions():
             session.reset()
 

@@ -20,7 +20,7 @@ from primacy.net.network import PLAIN, Network
 
 SHARED_MEMORY = Path("/dev/shm")
 SERVER_IDS_PER_NODE = 10_000_000
-"""A server id has 32 bits: 400 nodes, and ten million starts of each."""
+"""A server ID has 32 bits, enough for 400 nodes with ten million starts each."""
 
 PROXY_NETWORKS = ("127.0.0.1/32", "::1/128")
 """Loopback. A server that is bound elsewhere adds its own host's addresses."""
@@ -36,23 +36,23 @@ class Timing:
     """How long the engine waits for its server."""
 
     health_s: float = 1.0
-    """A server that has not answered `observe` by then is hung."""
+    """A server that does not answer `observe` within this time is hung."""
     connect_s: float = 1.0
     command_s: float = 10.0
-    """One statement of a command; a disk that is slow but alive must fit."""
+    """The timeout of one statement, which must allow for a slow disk."""
     drain_s: float = 30.0
-    """To apply the received tail before re-pointing; afterwards the call is made again."""
+    """The timeout for applying the relay log before changing the upstream. The caller retries."""
     close_doors_s: float = 4.0
     lock_wait_s: float = 1.0
     """A change of primary waits this long for a client's lock on a replica."""
     start_s: float = 600.0
     """Crash recovery grows with the redo log that it applies."""
     stop_s: float = 20.0
-    """A clean stop that takes longer becomes a kill."""
+    """A server that takes longer to shut down is killed."""
     peer_s: float = 2.0
-    """A question to another node's server, or to its clone door, for the first answer."""
+    """The timeout for the first reply from another node's server or clone port."""
     clone_silence_s: float = 30.0
-    """A clone that sends nothing for that long has failed."""
+    """A clone fails if nothing is transferred for this long."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,14 +68,17 @@ class Programs:
 
 
 class Layout(engine_layout.Layout):
-    """Where the files of one node are."""
+    """The paths of one node's files."""
 
     __slots__ = ()
 
     @property
     def temporary(self) -> Path:
-        """The server's own: at its start a server deletes every `#sql*` file that it finds there,
-        and another server whose temporary table that was crashes with signal 11."""
+        """The server's private temporary directory.
+
+        A starting server deletes every `#sql*` file there, which would crash another server that
+        was using one with signal 11.
+        """
         return self.root / "tmp"
 
     @property
@@ -106,7 +109,7 @@ class Layout(engine_layout.Layout):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MariaDbSettings:
-    """One node's database. `peers` and `clone_doors` name all data nodes, this one included."""
+    """The settings of one node. `peers` and `clone_doors` list all data nodes, including it."""
 
     dialect: ClassVar[Dialect] = MARIADB_DIALECT
 
@@ -121,28 +124,28 @@ class MariaDbSettings:
     port: int
     cluster_secret: bytes = field(repr=False)
     unix_user: str | None = "mysql"
-    """Whom the server runs as when the agent is root; otherwise it runs as the agent's user."""
+    """The server's user if the agent is root. Otherwise the server runs as the agent's user."""
     programs: Programs = field(default_factory=Programs)
     delay_s: int = 0
     """The apply delay. A delayed replica never acknowledges, so its relay log may be discarded."""
     seed: Path | None = None
     """The data from which the first primary starts; None for an empty database."""
     launcher: Path | None = None
-    """The socket of the host's launcher, which then starts the guards; None: the agent does."""
+    """The socket of the launcher that starts guards. If None, the agent starts them."""
     page_path: Path | None = None
-    """The deadline page, on tmpfs; None: a name of its own in shared memory."""
+    """The deadline page, on tmpfs. If None, a unique name in shared memory is used."""
     buffer_pool_bytes: int = 128 * 1024 * 1024
     connections_max: int = 500
     clone_from_primary_mb_s: int = 200
-    """Of its data files a primary reads at most that much for a clone; 0: as fast as it can."""
+    """The highest rate at which a primary reads its files for a clone. 0 means no limit."""
     binlog_format: str = "ROW"
     network: Network = PLAIN
     log_days: int = 7
     """Binary logs older than that are removed."""
     proxy_networks: tuple[str, ...] = PROXY_NETWORKS
-    """From here the server accepts a PROXY header: the router on this host."""
+    """The networks from which the server accepts a PROXY header, for the local router."""
     further: Mapping[str, str] = field(default_factory=dict)
-    """Server variables of the operator, with underscores; they come last in the file."""
+    """Additional server variables, named with underscores. They come last in the option file."""
     timing: Timing = field(default_factory=Timing)
 
     def __post_init__(self) -> None:
@@ -164,24 +167,27 @@ class MariaDbSettings:
 
     @property
     def runs_events(self) -> bool:
-        """The operator wants the events of the database to run."""
+        """Whether the configuration enables the event scheduler."""
         return bool(switch_value(self.further.get(EVENT_SCHEDULER)))
 
     def server_id_of_start(self, starts: int) -> int:
-        """Another for each start. A replica ignores events under its own server id; those of an
-        earlier life, which a cut removed here and others hold, must come back to it."""
+        """Return a different server ID for each start.
+
+        A replica ignores events with its own server ID, but it must receive its earlier
+        transactions again if it truncated them and other nodes kept them.
+        """
         return self.server_id * SERVER_IDS_PER_NODE + starts % SERVER_IDS_PER_NODE
 
     @property
     def page(self) -> Path:
-        """Where guard, agent and router find the deadline page of this node."""
+        """The path of the deadline page that the guard, the agent and the router share."""
         if self.page_path is not None:
             return self.page_path
         tag = hashlib.sha256(str(self.state_dir.absolute()).encode()).hexdigest()[:8]
         return SHARED_MEMORY / f"primacy-{self.cluster}-{self.node}-{tag}.page"
 
     def peer(self, node: NodeId) -> Address:
-        """`Rejected` for a node that has no database."""
+        """Return a node's database address. Raises `Rejected` if it is not a data node."""
         address = self.peers.get(node)
         if address is None:
             raise Rejected(

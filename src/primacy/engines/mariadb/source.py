@@ -27,18 +27,18 @@ from primacy.errors import Conflict, InvariantBroken, OutcomeUnknown, Rejected, 
 from primacy.model import Epoch, NodeId
 
 ACKS_MAX = 1
-"""The server knows one acknowledgement, from any semi-synchronous replica; there is no N."""
+"""MariaDB waits for one acknowledgement from any semi-synchronous replica, and never for more."""
 MARKER_WAIT_S = 0.1
-"""For the marker row to reach the log. Where commits wait before it, the log's end serves."""
+"""How long to wait for a marker row. If waiting commits block it, the end of the log is used."""
 POLL_S = 0.005
 GONE_WAIT_S = 5.0
-"""For a killed connection of a replica to disappear."""
+"""How long to wait for a replica's killed connection to disappear."""
 ACKNOWLEDGER_WAIT_S = 1.0
-"""For a replica that has just been recorded to start acknowledging; then the call is repeated."""
+"""How long to wait for a newly recorded replica to start acknowledging. The caller retries."""
 LOCK_PATIENCE_S = 1.0
-"""With sessions whose locks keep the doors from closing; then they are killed."""
+"""How long a session's locks may delay disabling writes before the session is killed."""
 RESTORED_AFTER_S = 2.0
-"""Whoever loads a dump drops each table and makes it again at once: that is not to be disturbed."""
+"""The delay before missing tables are restored, as loading a dump briefly drops each table."""
 WAITING_STATE = "Waiting for semi-sync ACK%"
 
 INSERT_EPOCH = "INSERT INTO primacy.epochs (epoch, node, sequence) VALUES (%s, %s, %s)"
@@ -51,7 +51,7 @@ _HOSTS_OF = "SELECT Host AS host FROM {} WHERE User = %s"
 
 
 class Source:
-    """The sending side of the local server."""
+    """The local server in its role as a replication source."""
 
     def __init__(
         self, settings: MariaDbSettings, server: LocalServer, scheduler: Scheduler
@@ -60,15 +60,18 @@ class Source:
         self._server = server
         self._scheduler = scheduler
         self._closed_at: int | None = None
-        """The log's end at the last `close_doors`; None while the doors may be open."""
+        """The end of the log at the last `close_doors`. None while writes may be enabled."""
         self._are_doors_closing = False
         self._history: frozenset[EpochRow] | None = None
-        """Of this reign, which adds nothing to it. None: not seen since the agent has started."""
+        """The epoch rows, which are constant during an epoch. None until this agent reads them."""
         self._lacks_tables_since_s: float | None = None
 
     async def write_epoch_row(self, epoch: Epoch, status: Status) -> int:
-        """The row carries its own sequence, which the statement demands: the server refuses it
-        if anything was written in between."""
+        """Write the epoch row and return its sequence.
+
+        The row contains its own sequence and the statement requests that sequence, so the server
+        refuses it if anything was written since `status`.
+        """
         sequence = status.log_end + 1
         node = self._settings.node
         row = EpochRow(epoch, node, sequence)
@@ -87,7 +90,7 @@ class Source:
         return sequence_of(str(value(connection, "SELECT @@last_gtid")))
 
     async def be_silent(self, status: Status) -> None:
-        """Neither waits for acknowledgements nor gives them; doors closed."""
+        """Disable writes, and stop both waiting for and sending acknowledgements."""
         self._history = None
         if status.sends_semi_sync and status.waiting_commits:
             raise Conflict(
@@ -130,10 +133,10 @@ class Source:
             await self._server.execute(f"SET GLOBAL {switch} = 1")
 
     async def open_doors(self) -> None:
-        """`Unavailable` while commits would wait and no replica acknowledges yet.
+        """Enable writes. Raises `Unavailable` if commits would wait and no replica acknowledges.
 
-        A replica that received a commit before it began to acknowledge never acknowledges it, and
-        then nothing new reaches the log: the first write must find somebody who acknowledges.
+        A replica never acknowledges a commit that it received before it began to acknowledge, and
+        that commit would block the log.
         """
         await self._somebody_acknowledges()
         self._closed_at = None
@@ -155,7 +158,7 @@ class Source:
             await clock.sleep(POLL_S)
 
     async def close_doors(self) -> int:
-        """Bounded by `close_doors_s`, and by the lock timeout of the attempt that runs then."""
+        """Disable writes, within `close_doors_s` plus the lock timeout of the last attempt."""
         self._are_doors_closing = True
         try:
             end = await self._close_doors()
@@ -192,8 +195,11 @@ class Source:
                 await self._server.aside(_kill_blockers)
 
     async def _own_writes_end(self) -> None:
-        """A heartbeat or marker that is under way counts as a commit in flight. One that waits for
-        no acknowledgement waits for a lock: of FLUSH TABLES WITH READ LOCK, say."""
+        """Wait for a heartbeat or marker in flight.
+
+        If it is not waiting for an acknowledgement, it is waiting for a lock such as FLUSH TABLES
+        WITH READ LOCK, so client sessions are killed.
+        """
         clock = self._server.clock
         begun_s = clock.now_s()
         patience_s = LOCK_PATIENCE_S
@@ -210,7 +216,7 @@ class Source:
             await clock.sleep(POLL_S)
 
     async def _quiet_end(self) -> int:
-        """The log's end, with nothing in flight: read twice, unchanged, and nobody waits."""
+        """Return the end of the log, after checking that it is stable and that no commit waits."""
         first = await self._server.status()
         second = await self._server.status()
         is_quiet = (
@@ -226,7 +232,7 @@ class Source:
         return second.applied_sequence
 
     async def _may_kill_blockers(self) -> bool:
-        """A commit that waits for its acknowledgement is no blocker to kill: that commits it."""
+        """Sessions may be killed only if no commit is waiting: killing one would commit it."""
         status = await self._server.health()
         return not status.waiting_commits
 
@@ -248,7 +254,7 @@ class Source:
         await self._server.execute(f"SET GLOBAL {self._settings.dialect.wait_switch} = 0")
 
     async def write_marker(self) -> int:
-        """See the contract; the row itself may still wait for its acknowledgement."""
+        """See `Engine.write_marker`. The row may still be waiting for its acknowledgement."""
         before = await self._log_end()
         try:
             await self._server.marking.run(_mark, within_s=MARKER_WAIT_S)
@@ -263,7 +269,7 @@ class Source:
         now_s = self._server.clock.now_s()
         since_s = self._lacks_tables_since_s
         is_due = since_s is not None and now_s - since_s >= RESTORED_AFTER_S
-        if is_due and known is None:  # This agent has not led before: what its node remembers.
+        if is_due and known is None:  # This agent never read the rows; use the remembered ones.
             known = frozenset((await self._server.health()).epochs)
         seen = await self._server.beating.run(
             lambda connection: _beat(connection, known, may_restore=is_due),
@@ -294,7 +300,7 @@ class Source:
             self._settings.peer(node)
 
     async def _end_sessions(self, account: str) -> None:
-        """Kill them all, and see them gone."""
+        """Kill all sessions of an account and wait until they are gone."""
         clock = self._server.clock
         deadline_s = clock.now_s() + GONE_WAIT_S
         while await self._server.run(lambda connection: _cut(connection, account)):
@@ -310,8 +316,10 @@ class Source:
         await self._set_lock(replication_account(node), "UNLOCK")
 
     async def cut_strangers(self, accounts: Collection[str]) -> frozenset[str]:
-        """See the contract. Accounts of primacy itself are cut and not locked: whoever holds their
-        passwords has the cluster."""
+        """See `Engine.cut_strangers`. primacy's own accounts are disconnected but not locked.
+
+        A client that has their passwords controls the cluster anyway.
+        """
         loud: set[str] = set()
         quiet: set[str] = set()
         for account in sorted(accounts):
@@ -321,14 +329,14 @@ class Source:
             await self._end_sessions(account)
             after = await self._server.run(_acknowledging_count)
             (loud if after < before else quiet).add(account)
-        if not loud:  # One that comes and goes was just away: better too many than that one.
+        if not loud:  # The acknowledging client may have been briefly away, so keep all locked.
             return frozenset(quiet)
         for account in sorted(quiet):
             await self._lock_stranger(account, "UNLOCK")
         return frozenset(loud)
 
     async def _lock_stranger(self, account: str, lock: str) -> None:
-        """Under all hosts that it may come from; local to this server."""
+        """Lock or unlock an account for all of its hosts, on this server only."""
         hosts = _HOSTS_OF.format(self._settings.dialect.accounts_table)
 
         def ask(connection: Connection) -> None:
@@ -342,7 +350,7 @@ class Source:
         await self._server.run(ask)
 
     async def _set_lock(self, account: str, lock: str) -> None:
-        """Local to this server: not in the binary log, where it would reach the replicas."""
+        """Lock or unlock an account without logging it, so that replicas are not affected."""
         await self._server.execute(
             "SET SESSION sql_log_bin = 0",
             f"ALTER USER '{account}'@'%' ACCOUNT {lock}",
@@ -364,9 +372,11 @@ def _mark(connection: Connection) -> None:
 def _beat(
     connection: Connection, known: frozenset[EpochRow] | None, *, may_restore: bool
 ) -> frozenset[EpochRow] | None:
-    """Returns the history as the tables have it; None where they are missing. Whoever loads a dump
-    of all databases replaces it by an older one, or by another cluster's, and by it the nodes say
-    how far they are."""
+    """Write a heartbeat and return the epoch rows found, or None if the tables are missing.
+
+    Also restores the `known` rows. Positions depend on them, and loading a full dump can replace
+    them with older ones or another cluster's.
+    """
     if may_restore and known is not None:
         restore_tables(connection, known, is_logged=not begin_own_writes(connection))
     return unless_missing(lambda: _beat_once(connection, known))
@@ -399,7 +409,7 @@ def _cut(connection: Connection, account: str) -> int:
 
 
 def _is_acknowledged(connection: Connection) -> bool:
-    """Whether a commit would find somebody who acknowledges, or wait for nobody."""
+    """Return whether some replica acknowledges, or commits do not wait at all."""
     is_off = semi_sync_counters(connection).get("source_status") != "ON"
     return is_off or _acknowledging_count(connection) > 0
 

@@ -14,13 +14,13 @@ from primacy.model import Address, NodeId
 from primacy.telemetry import Event, Sink, Value
 
 PATIENCE_S = 2.0
-"""As long as the receiver waits for the next word of a silent primary (`slave_net_timeout`)."""
+"""Equal to `slave_net_timeout`, for which the receiver waits for a silent primary."""
 HANDLING = "Queueing master event to the relay log"
-"""It has read an event, and has not come to the next: it writes, syncs or acknowledges."""
+"""The receiver's state while it writes, syncs or acknowledges an event."""
 
 
 class Connections(Protocol):
-    """Those of the server, as `ServerProcess` has them."""
+    """The part of `ServerProcess` that closes the server's connections."""
 
     def cut_outgoing(self, to: Address, *, only_undelivered: bool) -> int: ...
 
@@ -34,11 +34,11 @@ class StalledReceiver:
         self._clock = clock
         self._events = events
         self._handling = ""
-        """The place in the primary's log at which it was last seen to handle an event."""
+        """The position in the primary's log at which the receiver was last in state `HANDLING`."""
         self._since_s = 0.0
 
     async def wake(self, status: Status) -> None:
-        """Its server then connects again, and says so."""
+        """Disconnect the receiver if it has stalled. The server then shows it as reconnecting."""
         upstream, now_s = status.upstream, self._clock.now_s()
         state = upstream.io_state.replace("source", "master") if upstream else ""
         if upstream is None or state != HANDLING or not status.acknowledges:

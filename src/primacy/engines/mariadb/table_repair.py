@@ -15,9 +15,12 @@ from primacy.engines.mariadb.tables import DEFINITIONS, FIRST_ROWS
 def restore_tables(
     connection: Connection, history: Collection[EpochRow], *, is_logged: bool
 ) -> None:
-    """All of it, where a part is missing. Logged as statements: as rows they would stop the applier
-    of a replica that has made its own."""
-    # InnoDB logs no statements at a lower level, which the settings may ask for.
+    """Recreate any missing tables and rows.
+
+    They are logged as statements, because row events would stop the applier of a replica that has
+    already restored its own.
+    """
+    # InnoDB cannot log statements at a lower isolation level, which may be configured.
     rows(connection, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
     rows(connection, f"SET SESSION sql_log_bin = {int(is_logged)}, binlog_format = STATEMENT")
     try:
@@ -31,7 +34,7 @@ def restore_tables(
 def restore_history(
     connection: Connection, seen: frozenset[EpochRow], known: frozenset[EpochRow]
 ) -> None:
-    """What is missing in one statement: no replica has a part of it."""
+    """Restore the `known` rows. One statement adds them, so no replica has only some of them."""
     _add(connection, known - seen)
     for epoch in {row.epoch for row in seen} - {row.epoch for row in known}:
         rows(connection, "DELETE FROM primacy.epochs WHERE epoch = %s", epoch)

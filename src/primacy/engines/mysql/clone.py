@@ -81,7 +81,7 @@ class MySqlCloneServer(CloneServer):
 
 
 def require_space(settings: MariaDbSettings) -> None:
-    """Raise `Unavailable` unless the temporary directory has room for a copy of the data."""
+    """Raise `Unavailable` unless the temporary directory has space for a copy of the data."""
     needed, folder = data_size(settings.layout.data) + RESERVE_BYTES, settings.layout.temporary
     if free_bytes(folder) < needed:
         raise Unavailable(

@@ -79,7 +79,7 @@ def read_logged(connection: Connection) -> GtidSet:
 
 
 def read_upstream(connection: Connection) -> Upstream | None:
-    """Return the state of replication, or None if the server follows nobody."""
+    """Return the state of replication, or None if no upstream is configured."""
     found = [each for each in rows(connection, "SHOW REPLICA STATUS") if not each["Channel_Name"]]
     if not found:
         return None

@@ -9,7 +9,7 @@ from primacy.errors import Conflict, Rejected
 
 
 class MySqlSource(Source):
-    """The sending side of the local server."""
+    """The local server in its role as a replication source."""
 
     def _insert_epoch_row(self, connection: Connection, row: EpochRow) -> int:
         """The server cannot reserve a sequence. If an administrator's write slips in just before
