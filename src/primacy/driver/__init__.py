@@ -64,9 +64,10 @@ def TimeFromTicks(ticks: float) -> datetime.time:  # noqa: N802 - PEP 249 names 
 
 
 def idempotency_key(text: str = "", *, created_at_s: float | None = None) -> str:
-    """For `execute(..., idempotency_key=)`. Make it once, before the first attempt, keep it, and
-    repeat the call with the same one. With a text and a time of your own (an order's number and
-    when it was placed) it can be made again after a crash, the same.
+    """Create a key for `execute(..., idempotency_key=)`.
+
+    Create it before the first attempt and use it for every retry. The same `text` and
+    `created_at_s`, such as an order's number and time, give the same key again after a crash.
     """
     at_s = time.time() if created_at_s is None else created_at_s  # noqa: TID251 - the caller's edge.
     try:

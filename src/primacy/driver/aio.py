@@ -26,7 +26,7 @@ class AsyncConnection(ConnectionAttributes):
     """
 
     def __init__(self, target: Target, *, isolation_level: str | None = "") -> None:
-        """Use `connect_async`, which connects as well."""
+        """Create an unopened connection. Applications should use `connect_async`."""
         self._runner = AsyncRunner()
         self._session = Session(
             target,
@@ -67,7 +67,7 @@ class AsyncConnection(ConnectionAttributes):
     async def batch(
         self, statements: Sequence[tuple[str, Given]], *, idempotency_key: str = ""
     ) -> "AsyncCursor":
-        """All statements or none, in one round trip; the cursor has the last one's rows."""
+        """Run statements atomically in one round trip. The cursor has the last one's rows."""
         cursor = self.cursor()
         await cursor.take_batch(statements, idempotency_key)
         return cursor
@@ -86,7 +86,7 @@ class AsyncConnection(ConnectionAttributes):
 
     @property
     def isolation_level(self) -> str | None:
-        """Settled when the connection is opened."""
+        """As in sqlite3, but fixed when the connection is opened."""
         return self._session.isolation_level
 
     async def __aenter__(self) -> Self:
@@ -105,7 +105,7 @@ class AsyncConnection(ConnectionAttributes):
 
 
 class AsyncCursor(CursorAttributes):
-    """Rows arrive in pages as they are fetched: `async for`, or the fetches."""
+    """A cursor that fetches rows in pages, with `async for` or the fetch methods."""
 
     def __init__(self, connection: AsyncConnection, session: Session) -> None:
         super().__init__(session, connection.row_factory)
@@ -137,13 +137,13 @@ class AsyncCursor(CursorAttributes):
         self._results.rowcount = done.rows_affected
         self._results.lastrowid = self._session.core.state.last_rowid
 
-    async def fetchone(self) -> Any:  # Any: what the row factory makes.
+    async def fetchone(self) -> Any:
         if rows := self._results.rows:
             return self._made(rows.popleft())
         row = await self.connection.run(self._session.row(self._results))
         return None if row is None else self._made(row)
 
-    async def fetchmany(self, size: int | None = None) -> list[Any]:  # Any: as fetchone.
+    async def fetchmany(self, size: int | None = None) -> list[Any]:
         found: list[Any] = []
         for _ in range(self.arraysize if size is None else size):
             row = await self.connection.run(self._session.row(self._results))
@@ -152,14 +152,14 @@ class AsyncCursor(CursorAttributes):
             found.append(self._made(row))
         return found
 
-    async def fetchall(self) -> list[Any]:  # Any: as fetchone.
+    async def fetchall(self) -> list[Any]:
         found: list[Any] = []
         while (row := await self.connection.run(self._session.row(self._results))) is not None:
             found += map(self._made, (row, *self._results.rows))
             self._results.rows.clear()
         return found
 
-    async def __aiter__(self) -> AsyncIterator[Any]:  # Any: as fetchone.
+    async def __aiter__(self) -> AsyncIterator[Any]:
         while (row := await self.connection.run(self._session.row(self._results))) is not None:
             yield self._made(row)
 
@@ -177,7 +177,7 @@ async def connect_async(
     autocommit: int = LEGACY_TRANSACTION_CONTROL,
     **options: Value,
 ) -> AsyncConnection:
-    """As `connect`."""
+    """Open an asyncio connection. See `connect` for the URL and options."""
     connection = AsyncConnection(target_of(url, **options), isolation_level=isolation_level)
     connection.detect_types, connection.autocommit = detect_types, autocommit
     await connection.open()

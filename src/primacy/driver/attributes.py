@@ -93,18 +93,20 @@ class ConnectionAttributes:
 
     @property
     def token(self) -> str:
-        """Of the newest transaction that this connection wrote or saw. Its own reads wait for it,
-        on whichever server they land."""
+        """The token of the newest transaction that this connection has written or seen.
+
+        The connection's reads wait for that transaction on any server.
+        """
         return self._session.core.token
 
     @token.setter
     def token(self, token: str) -> None:
-        """Another connection's: reads here wait until they can see what it has seen."""
+        """Make later reads wait for the transaction that another connection's token names."""
         self._session.core.see(token)
 
     @property
     def server(self) -> str:
-        """The node that it is connected to. Empty: to none now; the next call finds one."""
+        """The name of the connected node, or "" until the next call reconnects."""
         greeting = self._session.core.greeting
         return greeting.node if greeting is not None else ""
 
@@ -143,7 +145,7 @@ class CursorAttributes:
     def lastrowid(self) -> int | None:
         return self._results.lastrowid
 
-    def _made(self, row: Row) -> Any:  # Any: what the row factory makes.
+    def _made(self, row: Row) -> Any:
         values: tuple[Any, ...] = row  # Any: what the text factory makes.
         text, detect, factory = (
             self.connection.text_factory,

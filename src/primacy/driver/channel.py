@@ -35,11 +35,11 @@ Clock = Callable[[], float]
 
 
 class Lost(Exception):
-    """The connection ended, or is of no use any more."""
+    """The connection has ended or can no longer be used."""
 
 
 class NotSent(Lost):
-    """... before anything of the request was sent."""
+    """The connection was lost before any part of the request was sent."""
 
 
 class Channel:
@@ -54,14 +54,14 @@ class Channel:
         self.welcome = Welcome(b"")
 
     def send(self, message: FromClient, *, deadline_s: float) -> Steps[None]:
-        """`DataError`: too large, and nothing was sent."""
+        """Send a message. If it is too large, raise `DataError` without sending anything."""
         try:
             yield Send(_frame_of(message), self._left_s(deadline_s))
         except OSError as error:
             raise Lost(f"sending failed: {error}") from error
 
     def receive(self, *, deadline_s: float) -> Steps[FromServer]:
-        """The next message. `Lost`: it will not come."""
+        """Return the next message. Raises `Lost` on a timeout or a connection failure."""
         while not self._inbox:
             try:
                 data = yield Receive(self._left_s(deadline_s))
@@ -73,7 +73,7 @@ class Channel:
         return self._inbox.popleft()
 
     def expect(self, kind: type[M], *, deadline_s: float) -> Generator[Effect, bytes, M | Failure]:
-        """A message of that kind, or a failure of the connection."""
+        """Receive a message of type `kind` or a `Failure`. Any other raises `Lost`."""
         message = yield from self.receive(deadline_s=deadline_s)
         if isinstance(message, kind | Failure):
             return message

@@ -38,9 +38,9 @@ def nonce() -> bytes:
 
 
 class Connection(ConnectionAttributes):
-    """One session with the cluster. Not for several threads at once, except `interrupt`.
+    """A connection to the cluster, for one thread at a time (except for `interrupt`).
 
-    As a context manager it commits, or rolls back after an error, and stays open (as sqlite3's).
+    As a context manager it commits, or rolls back after an error, and stays open, as in sqlite3.
     """
 
     Warning = exceptions.Warning
@@ -85,7 +85,7 @@ class Connection(ConnectionAttributes):
             self._runner.close()
             raise
 
-    # ---- the database API ------------------------------------------------------------------
+    # PEP 249 methods
 
     def cursor(self, factory: "Callable[[Self], Cursor] | None" = None) -> "Cursor":
         self._check_usable()
@@ -106,17 +106,17 @@ class Connection(ConnectionAttributes):
             )
 
     def commit(self) -> None:
-        """`OutcomeUnknown` where the answer is lost. No open transaction: nothing happens."""
+        """Commit the open transaction, if any. Raises `OutcomeUnknown` if the response is lost."""
         self.run(self._session.commit())
 
     def rollback(self) -> None:
         self.run(self._session.rollback())
 
     def close(self) -> None:
-        """What is not committed is rolled back."""
+        """Close the connection and roll back any open transaction."""
         self.run(self._session.close())
 
-    # ---- as sqlite3 ------------------------------------------------------------------------
+    # Extensions that sqlite3 also has
 
     def execute(self, sql: str, parameters: Given = (), *, idempotency_key: str = "") -> "Cursor":
         return self.cursor().execute(sql, parameters, idempotency_key=idempotency_key)
@@ -200,8 +200,11 @@ class Connection(ConnectionAttributes):
 
     @property
     def isolation_level(self) -> str | None:
-        """None: each statement is a transaction of its own. Else INSERT, UPDATE, DELETE and REPLACE
-        begin one, and `commit` ends it; all its words mean the same here: the writer is held."""
+        """Controls implicit transactions, as in sqlite3.
+
+        With None, each statement commits by itself. With any other level, INSERT, UPDATE, DELETE
+        and REPLACE begin a transaction that holds the write lock until `commit`.
+        """
         return self._session.isolation_level
 
     @isolation_level.setter
@@ -212,7 +215,7 @@ class Connection(ConnectionAttributes):
         self._session.isolation_level = level
 
     def interrupt(self) -> None:
-        """From another thread: take back or interrupt what runs."""
+        """Cancel the queued or running request. Call this from another thread."""
         number = self._session.core.outstanding
         if number:
             self._runner.send_aside(frame_of(Cancel(number)))
@@ -232,10 +235,10 @@ class Connection(ConnectionAttributes):
         self.run(self._session.leave_block(is_success=kind is None))
         return False
 
-    # ---- beyond it -------------------------------------------------------------------------
+    # Extensions specific to primacy
 
     def begin(self, *, read_only: bool = False) -> None:
-        """A transaction that holds the only writer, or a snapshot for reads."""
+        """Begin a transaction that holds the write lock or, with `read_only`, a snapshot."""
         self.run(self._session.begin(Access.READ if read_only else Access.WRITE))
 
     def describe(self, sql: str) -> Description:
@@ -245,13 +248,16 @@ class Connection(ConnectionAttributes):
     def batch(
         self, statements: Sequence[tuple[str, Given]], *, idempotency_key: str = ""
     ) -> "Cursor":
-        """All statements or none, in one round trip; the cursor has the last one's rows."""
+        """Run statements atomically in one round trip. The cursor has the last one's rows."""
         cursor = self.cursor()
         cursor.take_batch(statements, idempotency_key)
         return cursor
 
     def run(self, steps: Steps[T]) -> T:
-        """For cursors: carry out the steps of one call. It may read its parameters by others."""
+        """Execute the steps of one call, for cursors.
+
+        This is reentrant, because a call may read its parameters from another cursor.
+        """
         if self._thread is not None:
             self._check_thread()
         if not self._calling.acquire(blocking=False):
@@ -264,7 +270,7 @@ class Connection(ConnectionAttributes):
 
 
 class Cursor(CursorAttributes):
-    """Rows arrive in pages as they are fetched."""
+    """A cursor that fetches rows from the server in pages."""
 
     def __init__(self, connection: Connection, session: Session | None = None) -> None:
         if session is None:
@@ -275,20 +281,25 @@ class Cursor(CursorAttributes):
         self.connection: Connection = connection
 
     def execute(self, sql: str, parameters: Given = (), *, idempotency_key: str = "") -> Self:
-        """With a key, a call that is repeated takes effect once and answers the same."""
+        """Run one statement.
+
+        Calls with the same `idempotency_key` take effect once and return the same result.
+        """
         session, results = self._session, self._results
         if not (session.local and session.read_locally(results, sql, parameters)):
             self._run(session.execute(results, sql, parameters, key=idempotency_key))
         return self
 
     def executemany(self, sql: str, rows: Iterable[Given], *, idempotency_key: str = "") -> Self:
-        """In one round trip."""
+        """Run a statement once for each row of parameters, in one round trip."""
         self._run(self._session.execute_many(self._results, sql, rows, key=idempotency_key))
         return self
 
     def executescript(self, script: str) -> Self:
-        """Commits first, as sqlite3 does. Each statement is a transaction of its own, where the
-        script does not begin one."""
+        """Commit, as sqlite3 does, and then run a script.
+
+        Each statement commits by itself unless the script begins a transaction.
+        """
         self._run(self._session.execute_script(self._results, script))
         return self
 
@@ -298,13 +309,13 @@ class Cursor(CursorAttributes):
         self._results.rowcount = done.rows_affected
         self._results.lastrowid = self._session.core.state.last_rowid
 
-    def fetchone(self) -> Any:  # Any: what the row factory makes.
+    def fetchone(self) -> Any:
         if rows := self._results.rows:
             return self._made(rows.popleft())
         row = self._run(self._session.row(self._results))
         return None if row is None else self._made(row)
 
-    def fetchmany(self, size: int | None = None) -> list[Any]:  # Any: what the row factory makes.
+    def fetchmany(self, size: int | None = None) -> list[Any]:
         found = []
         for _ in range(self.arraysize if size is None else size):
             row = self._run(self._session.row(self._results))
@@ -313,16 +324,16 @@ class Cursor(CursorAttributes):
             found.append(self._made(row))
         return found
 
-    def fetchall(self) -> list[Any]:  # Any: what the row factory makes.
+    def fetchall(self) -> list[Any]:
         return list(self)
 
-    def __iter__(self) -> Iterator[Any]:  # Any: what the row factory makes.
+    def __iter__(self) -> Iterator[Any]:
         while (row := self._run(self._session.row(self._results))) is not None:
             yield self._made(row)
             while self._results.rows:
                 yield self._made(self._results.rows.popleft())
 
-    def __next__(self) -> Any:  # Any: what the row factory makes.
+    def __next__(self) -> Any:
         row = self._run(self._session.row(self._results))
         if row is None:
             raise StopIteration
@@ -334,10 +345,10 @@ class Cursor(CursorAttributes):
             self._results.is_closed = True
 
     def setinputsizes(self, _sizes: object) -> None:
-        """The database API wants it; SQLite's values need no sizes."""
+        """Does nothing. Required by PEP 249."""
 
     def setoutputsize(self, _size: object, _column: object = None) -> None:
-        """The database API wants it; values arrive whole."""
+        """Does nothing. Required by PEP 249."""
 
     def _run(self, steps: Steps[T]) -> T:
         return self.connection.run(steps)

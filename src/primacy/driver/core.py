@@ -54,10 +54,10 @@ from primacy.sqlwire.protocol import (
 from primacy.sqlwire.tokens import later
 
 SERVER_SHARE = 0.8
-"""Of the time that is left: how long the server may wait, so that its reason still arrives."""
+"""The share of the remaining time that the server may wait, so that its error arrives in time."""
 
 RETRY_PAUSE_S = 0.02
-"""Before a request is sent again to a server that has just refused it or gone."""
+"""The pause before retrying a request after a refusal or a lost connection."""
 
 FROM_THE_BEGINNING = "Call rollback(), then run the transaction again from its beginning."
 READ_FIRST = "Check whether it was applied before retrying, or use an idempotency key."
@@ -74,7 +74,7 @@ _NONE = Access.NONE
 
 
 class Asked(msgspec.Struct, frozen=True, gc=False):
-    """What is asked for in one request."""
+    """The statements and options of one request."""
 
     statements: Sequence[Statement]
     begin: Access = Access.NONE
@@ -84,7 +84,7 @@ class Asked(msgspec.Struct, frozen=True, gc=False):
 
 
 class Core:
-    """One client's session with the cluster. One call at a time."""
+    """A client's session with the cluster. It handles one call at a time."""
 
     def __init__(self, target: Target, *, now_s: Clock, nonce: Callable[[], bytes]) -> None:
         self.target = target
@@ -94,10 +94,10 @@ class Core:
         self._shortcut = Shortcut(Channel(now_s), target, now_s)
         self._leader = ""
         self.outstanding = 0
-        """The number of the request that waits for its answer; 0: none does."""
+        """The number of the request that is awaiting its response, or 0."""
         self._last_number = 0
         self.generation = 0
-        """Of the connection: a cursor lives and dies with it."""
+        """Increases with each new connection. A cursor is valid only in its own generation."""
         self.is_in_transaction = False
         self.access = Access.NONE
         """How the latest transaction began."""
@@ -114,18 +114,18 @@ class Core:
         self.cluster = ""
         self.trace: Callable[[Sequence[Statement]], None] | None = None
         self.token = ""
-        """Of the newest transaction that this session has written or seen."""
+        """The token of the newest transaction that this session has written or seen."""
 
     @property
     def greeting(self) -> Greeting | None:
-        """Of the server that it is connected to."""
+        """The connected server's greeting, or None while disconnected."""
         return self._line.greeting if self._line is not None else None
 
     def open(self) -> Steps[None]:
         yield from self._connected(self._now_s() + self.target.connect_timeout_s)
 
     def close(self) -> Steps[None]:
-        """An open transaction is rolled back by the server. Closed already: nothing happens."""
+        """Close the session, if it is open. The server rolls back any open transaction."""
         self.is_closed = True
         yield from self._drop()
 
@@ -207,7 +207,7 @@ class Core:
         if self.trace is not None:
             self.trace([Statement("COMMIT" if is_commit else "ROLLBACK", [[]])])
         line = self._line
-        if line is None:  # Unreachable while is_in_transaction is cleared with the line.
+        if line is None:  # Unreachable: losing the connection clears `is_in_transaction`.
             return None
         deadline_s = self._now_s() + raised_limit_s(self.state, self.target.timeout_s)
         try:
@@ -224,7 +224,7 @@ class Core:
         if isinstance(answer, Done):
             return answer
         if not is_commit and not answer.is_in_transaction:
-            return None  # It was undone before.
+            return None  # The server has already rolled it back.
         raise raised_by(answer)
 
     def fetch(self, cursor: int, *, generation: int) -> Steps[Done]:
@@ -246,7 +246,7 @@ class Core:
         return answer
 
     def forget_cursor(self, cursor: int, *, generation: int) -> Steps[None]:
-        """The rest of its rows is not wanted."""
+        """Tell the server to discard the cursor's remaining rows."""
         line = self._line
         if line is None or generation != self.generation:
             return
@@ -254,25 +254,23 @@ class Core:
             yield from line.forget_cursor(cursor, deadline_s=self._now_s() + self.target.timeout_s)
         except Lost:
             self._is_cut_short = self.is_in_transaction
-            yield from self._drop()  # It is forgotten with its connection.
+            yield from self._drop()  # Closing the connection discards the cursor too.
 
     def see(self, token: str) -> None:
-        """Later reads wait until they can see it too. Empty: they wait for nothing any more."""
+        """Make later reads wait for `token` too. An empty token clears the requirement."""
         try:
             self.token = later(self.token, token) if token else ""
         except Rejected as error:
             raise misused(error) from None
 
     def busy(self, who: str) -> InterfaceError:
-        """Two tasks or threads at once would mix their transactions."""
+        """The error for concurrent use, which would mix the callers' transactions."""
         return InterfaceError(
             f"another {who} is using this connection", hint=f"Open a connection for each {who}."
         )
 
-    # ---- inside ----------------------------------------------------------------------------
-
     def _run(self, asked: Asked, sent_in_vain: list[Lost]) -> Steps[Done]:
-        """`sent_in_vain` hears of each answer that was lost."""
+        """Send a request, retrying if that is safe. Adds lost responses to `sent_in_vain`."""
         self._admit(asked)
         deadline_s = self._now_s() + raised_limit_s(self.state, self.target.timeout_s)
         is_first = not self.is_in_transaction
@@ -371,7 +369,7 @@ class Core:
             raise
         except BaseException:
             self._is_cut_short = self.is_in_transaction and not isinstance(request, End)
-            self._forget()  # Interrupted: an answer may be on its way, and nobody takes it.
+            self._forget()  # A response may still arrive, so the connection cannot be reused.
             self.is_aborted &= not isinstance(request, End)
             if isinstance(request, End) and request.is_commit:
                 self._unknown_commit = OutcomeUnknown("COMMIT was interrupted", hint=READ_FIRST)

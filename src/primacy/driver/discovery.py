@@ -7,7 +7,7 @@ from primacy.model import Address
 
 PAUSE_FIRST_S = 0.02
 PAUSE_MAX_S = 0.5
-"""After all hosts were tried in vain: a failover takes well under a second."""
+"""The longest pause after all hosts have failed. It is short because failovers are quick."""
 
 TROUBLES_SHOWN_MAX = 8
 
@@ -16,7 +16,7 @@ SILENCE = "no answer came in time"
 
 @dataclass(frozen=True, slots=True)
 class Next:
-    """Wait, then try this host."""
+    """The next host to try, and how long to wait first."""
 
     host: Address
     pause_s: float
@@ -44,12 +44,12 @@ class HostSelector:
         return Next(self._round.popleft(), pause_s)
 
     def failed(self, host: Address, why: str) -> None:
-        """What a host has said in this search tells more than its silence afterwards."""
+        """Record why a host failed. A timeout does not replace an earlier, more useful reason."""
         if why != SILENCE or str(host) not in self.troubles:
             self.troubles[str(host)] = why
 
     def hint(self, leader: Address) -> None:
-        """A replica has said who leads."""
+        """Try the primary that a replica has named next, at most once per round."""
         if leader not in self._hinted:
             self._hinted.add(leader)
             if leader in self._round:
@@ -57,7 +57,7 @@ class HostSelector:
             self._round.appendleft(leader)
 
     def why(self) -> str:
-        """What is wrong with each host, for a person."""
+        """Describe why each host failed, for an error message."""
         shown = list(self.troubles.items())[:TROUBLES_SHOWN_MAX]
         return "; ".join(f"{host}: {why}" for host, why in shown) or "no host was reached"
 

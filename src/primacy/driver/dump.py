@@ -158,7 +158,7 @@ def quoted_name(name: str) -> str:
 
 
 def literal(value: Value) -> str:
-    """A value as SQL."""
+    """Format a value as a SQL literal."""
     match value:
         case None:
             return "NULL"

@@ -21,12 +21,15 @@ from primacy.sqlwire.protocol import Branch, Failure, Kind
 
 
 class Warning(Exception):  # noqa: A001 - PEP 249 names it so.
-    """Never raised: the database API wants the name."""
+    """Required by PEP 249, but never raised."""
 
 
 class Error(errors.PrimacyError):
-    """Base of all. `sqlite_errorcode` and `sqlite_errorname` as in Python's sqlite3, where the
-    error is SQLite's; else 0 and empty."""
+    """The base class of all driver errors.
+
+    `sqlite_errorcode` and `sqlite_errorname` are as in sqlite3, or 0 and "" if the error did not
+    come from SQLite.
+    """
 
     def __init__(self, what: str, *, hint: str, code: int = 0, name: str = "") -> None:
         super().__init__(what, hint=hint)
@@ -126,7 +129,7 @@ _BY_PRIMARY_CODE: dict[int, type[Error]] = {
 
 
 def raised_by(failure: Failure) -> Error:
-    """The error that a caller sees for what the server answered."""
+    """Convert a server's `Failure` to the exception that the caller receives."""
     made = _BY_KIND.get(failure.kind) or _BY_BRANCH.get(failure.branch)
     if made is None:
         made = _BY_PRIMARY_CODE.get(failure.code & 0xFF, StatementRefused)

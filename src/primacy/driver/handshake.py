@@ -28,12 +28,14 @@ from primacy.sqlwire.scram import proof_of, saslprep
 VERSIONS = Versions("SQL", 1, PROTOCOL_VERSION)
 
 ATTEMPT_S = 2.0
-"""For one of several hosts, and for a leader that was named. A single one, a router perhaps, gets
-all the time there is."""
+"""The time limit for one of several hosts, or for a primary that a replica named.
+
+If there is only one host, which may be a router, its login can take all the remaining time.
+"""
 
 
 class Connector:
-    """Finds a server, again after each loss."""
+    """Finds a server and logs in, initially and after each lost connection."""
 
     def __init__(self, target: Target, *, now_s: Clock, nonce: Callable[[], bytes]) -> None:
         self._target = target
@@ -44,10 +46,13 @@ class Connector:
         self._finder = HostSelector(target.hosts)
 
     def join(self, *, deadline_s: float, leader: str = "") -> Steps[Channel]:
-        """`Unavailable` at the deadline; what the server refuses for good is raised at once."""
+        """Try hosts until one accepts the login.
+
+        Raises `Unavailable` at the deadline. A permanent refusal is raised immediately.
+        """
         self._finder = HostSelector(self._target.hosts, last_good=self._last_good)
         self._hint(leader)
-        is_choosy = True  # One round without compromise; see `_is_wanted`.
+        is_choosy = True  # In the first round, the primary is no substitute for a replica.
         seen = 0
         while True:
             step = self._finder.next()
@@ -76,8 +81,8 @@ class Connector:
             self._finder.hint(address)
 
     def _try(self, host: Address, deadline_s: float, *, is_choosy: bool) -> Steps[Channel | str]:
-        """A line, or why this host is none."""
-        left_s = max(0.001, deadline_s - self._now_s())  # A pause may last longer than asked for.
+        """Return a logged-in channel, or the reason why this host cannot be used."""
+        left_s = max(0.001, deadline_s - self._now_s())  # The pause may have overrun the deadline.
         within_s = left_s if self._target.hosts == (host,) else min(ATTEMPT_S, left_s)
         until_s = self._now_s() + within_s
         line = Channel(self._now_s)
@@ -103,7 +108,7 @@ class Connector:
         return line
 
     def _not_wanted(self, greeting: Greeting | Failure, *, is_choosy: bool) -> str:
-        """Why not; empty: it will do."""
+        """Return why this server is unsuitable, or "" if it is suitable."""
         if isinstance(greeting, Failure):
             return greeting.what
         try:

@@ -17,7 +17,7 @@ _BUILT_IN = (str, float, bytes, type(None), int, datetime.date, datetime.time)
 
 
 def parameters_of(given: Given, sql: str = "") -> Parameters:
-    """`ProgrammingError`: neither a sequence nor a mapping, or a value of another type."""
+    """Convert a sequence or mapping. Raises `ProgrammingError` for unsupported types."""
     if type(given) is tuple and not adapters:  # Usually no value needs converting.
         for value in given:
             kind = type(value)
@@ -67,8 +67,8 @@ def value_of(value: object, place: str) -> Value:
         case float():
             return float(value)
         case str():
-            return str.__str__(value)  # Of an enum its value, not its name.
-        case int():  # bool too: 0 and 1, as SQLite has it.
+            return str.__str__(value)  # For an enum, this gives its value instead of its name.
+        case int():  # Includes bool, which SQLite stores as 0 or 1.
             if not _INTEGER_MIN <= value <= _INTEGER_MAX:
                 raise IntegerOverflow(
                     f"parameter {place} is an integer of more than 64 bits",

@@ -6,21 +6,21 @@ from typing import Any, Protocol, overload
 from primacy.sqlwire.protocol import Value
 
 Described = tuple[tuple[str, None, None, None, None, None, None], ...]
-"""A cursor's `description`: of each column its name, as sqlite3 has it."""
+"""A cursor's `description`. As in sqlite3, only the column names are filled in."""
 
 RowFactory = Callable[[Any, tuple[Value, ...]], Any]
-"""Called with the cursor and the plain tuple. Any: what it makes is the caller's affair."""
+"""Called with the cursor and the row as a tuple. It may return any object."""
 
 
 class HasDescription(Protocol):
-    """What `Row` asks of the cursor that it is made with."""
+    """The part of a cursor that row factories need."""
 
     @property
     def description(self) -> Described | None: ...
 
 
 class Row:
-    """A row of a result: by place, by name (upper and lower case alike), by slice."""
+    """A result row that can be indexed by position, slice or case-insensitive column name."""
 
     __slots__ = ("_names", "_values")
 
@@ -62,7 +62,7 @@ class Row:
         return f"Row({shown})"
 
 
-Sequence.register(Row)  # So it is parameters, too; as sqlite3.Row.
+Sequence.register(Row)  # Like sqlite3.Row, a row can be passed as parameters.
 
 
 def dict_row(cursor: HasDescription, values: tuple[Value, ...]) -> dict[str, Value]:

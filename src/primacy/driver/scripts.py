@@ -10,7 +10,7 @@ from primacy.sqlwire.protocol import SQL_BYTES_MAX, Value
 _MARKS = re.compile(
     r"""'[^']*' | "[^"]*" | `[^`]*` | \[[^]]*] | --[^\n]* | /\*.*?\*/ | (?P<end>;)""", re.S | re.X
 )
-"""Semicolons, and what may hold some that end nothing."""
+"""Matches semicolons, and the strings, names and comments in which they do not end a statement."""
 
 
 def statements_in(script: str) -> Iterator[str]:
@@ -32,7 +32,7 @@ def numbered_statements(script: str, *, line: int = 1) -> Iterator[tuple[int, st
 
 
 LONG_SQL_CHARS = SQL_BYTES_MAX // 4
-"""Beyond it a statement may be too long in UTF-8."""
+"""A longer statement may exceed the size limit once it is encoded as UTF-8."""
 
 LONG_VALUE_CHARS = 500
 
@@ -44,8 +44,11 @@ _VALUES = re.compile(
 
 
 def bound(sql: str) -> tuple[str, list[Value]]:
-    """A statement of a script, and its parameters: none, but where it is too long to be sent. Then
-    its long values are, as in the dump of a table that has pictures."""
+    """Return a script's statement and its parameters.
+
+    If the statement may be too long to send, as in the dump of a table with large BLOBs, its long
+    literals become parameters. Otherwise it has none.
+    """
     if len(sql) <= LONG_SQL_CHARS or first_word(sql) not in CHANGES_ROWS:
         return sql, []
     values: list[Value] = []
@@ -61,7 +64,7 @@ def bound(sql: str) -> tuple[str, list[Value]]:
 
 
 def is_complete(text: str) -> bool:
-    """Whether a statement ends here: not inside a string, a comment or a trigger."""
-    from sqlite3 import complete_statement  # Not at import: most programs run no scripts.
+    """Whether the text ends with a semicolon outside any string, comment or trigger body."""
+    from sqlite3 import complete_statement  # Imported late, since most programs run no scripts.
 
     return complete_statement(text.lstrip("\ufeff").encode(errors="replace").decode())

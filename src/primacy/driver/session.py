@@ -63,7 +63,7 @@ class Session:
         nonce: Callable[[], bytes],
         beside: Callable[[bytes], None],
     ) -> None:
-        """`beside` sends without waiting, from wherever a cursor is dropped."""
+        """`beside` must send without blocking, since a cursor can be collected at any time."""
         self.core = Core(target, now_s=now_s, nonce=nonce)
         self.isolation_level = checked_level(isolation_level)
         self.is_autocommit = False
@@ -75,7 +75,7 @@ class Session:
         self.local: LocalReads | None = None
         self._beside = beside
         self._open: weakref.ref[Results] | None = None
-        """Whose rows the server still holds. It holds them for one cursor of a connection."""
+        """The results for which the server still has rows. It keeps one cursor per connection."""
 
     def open(self) -> Steps[None]:
         yield from self.core.open()
@@ -180,7 +180,7 @@ class Session:
         results.rowcount = done.rows_affected
 
     def batch(self, statements: Sequence[tuple[str, Given]], *, key: str = "") -> Steps[Done]:
-        """All or none, in one round trip. Inside a transaction: part of it."""
+        """Run statements atomically in one round trip, as part of any open transaction."""
         made = [
             Statement(_check_sql(sql), [parameters_of(given, sql)]) for sql, given in statements
         ]
@@ -236,7 +236,7 @@ class Session:
             self.core.forget_abort()
 
     def row(self, results: Results) -> Steps[Row | None]:
-        """The next one. None: there is none."""
+        """Return the next row, or None after the last."""
         results.check_open()
         while not results.rows and results.cursor:
             yield from self._fetch(results)
@@ -245,7 +245,7 @@ class Session:
         return results.rows.popleft() if results.rows else None
 
     def discard(self, results: Results) -> Steps[None]:
-        """Forget what is left of the last statement."""
+        """Discard the remaining rows of the cursor's last statement."""
         results.check_open()
         if results.cursor:
             self._is_done_with(results)
@@ -253,14 +253,15 @@ class Session:
         results.reset()
 
     def take(self, results: Results, done: Done) -> None:
-        """What a statement answered, and where the rest of it is."""
+        """Store a response in `results`, and track its server cursor if more rows remain."""
         results.take(done, generation=self.core.generation)
         self._open = self._watched(results) if results.cursor else None
 
-    # ---- inside ----------------------------------------------------------------------------
-
     def _watched(self, results: Results) -> "weakref.ref[Results]":
-        """Whoever wanted the first row only drops the cursor, and the server has few readers."""
+        """Close the server's cursor when `results` is garbage-collected.
+
+        Applications often drop a cursor after its first row, and the server has few readers.
+        """
         beside, frame = self._beside, frame_of(CloseCursor(results.cursor))
         return weakref.ref(results, lambda _: beside(frame))
 
@@ -269,7 +270,7 @@ class Session:
             self._open = None
 
     def _fetch(self, results: Results) -> Steps[None]:
-        cursor, results.cursor = results.cursor, 0  # After an error nothing is left to ask for.
+        cursor, results.cursor = results.cursor, 0  # The server's cursor is gone after an error.
         results.trouble = rows_lost("a call that would have fetched them was interrupted")
         try:
             done = yield from self.core.fetch(cursor, generation=results.generation)
@@ -282,9 +283,11 @@ class Session:
         results.rows.extend(done.rows)
 
     def _settle(self) -> Steps[None]:
-        """Before another statement: fetch what the server holds for an earlier cursor, whose caller
-        may read on, and who alone hears where that fails, unless a transaction went with it. A
-        cursor that nobody has any more is passed over."""
+        """Fetch the remaining rows of an earlier cursor before running another statement.
+
+        A failure is raised when that cursor is read, and also here if it ended the transaction. A
+        cursor that has been garbage-collected is skipped.
+        """
         earlier, self._open = self._open() if self._open is not None else None, None
         if earlier is None or earlier.generation != self.core.generation:
             return
@@ -368,7 +371,7 @@ class Session:
 
     @property
     def _access(self) -> Access:
-        """What BEGIN means here: a replica takes no writes, and a reader wants none."""
+        """The kind of transaction that BEGIN starts: writable only on the primary."""
         greeting = self.core.greeting
         if greeting is None:
             is_writer = self.core.target.wanted is Wanted.PRIMARY

@@ -29,12 +29,14 @@ T = TypeVar("T")
 
 READ_BYTES = 64 << 10
 SILENT_PEER_MS = 10_000
-"""How long the kernel waits for a peer's acknowledgement before it gives the connection up."""
+"""How long the kernel waits for a TCP acknowledgement before it closes the connection."""
 
 
 class _OfASignal(BaseException):
-    """A signal's handler raised `TimeoutError` to end the call, as many do. To the core it would be
-    a server that is silent, and the call would go on elsewhere."""
+    """Wraps a `TimeoutError` that the application's signal handler raised to end the call.
+
+    The core would otherwise take it for a server timeout and retry on another server.
+    """
 
     def __init__(self, error: TimeoutError) -> None:
         super().__init__()
@@ -42,7 +44,10 @@ class _OfASignal(BaseException):
 
 
 class _NothingYet(TimeoutError):
-    """Said by a look that waits for nothing: time does not tell it from a signal's."""
+    """A poll timed out.
+
+    With a timeout of 0, elapsed time cannot distinguish this from a signal handler's error.
+    """
 
 
 class BlockingRunner:
@@ -51,8 +56,10 @@ class BlockingRunner:
     def __init__(self) -> None:
         self._socket: socket.socket | None = None
         self._process = 0
-        """Whose connection it is. One that is forked from it has a copy, and would read answers
-        that are not its own."""
+        """The process that opened the socket.
+
+        A forked child must not use its copy, or it would read the parent's responses.
+        """
         self._sending = threading.Lock()
         """Also guards the TLS session."""
         self._tls: TlsSession | None = None
@@ -60,7 +67,10 @@ class BlockingRunner:
         self._spare: tuple[socket.socket | None, TlsSession | None] = None, None
 
     def run(self, steps: Steps[T]) -> T:
-        """To the end. What interrupts it closes the connection first: the core hears of it."""
+        """Run `steps` to completion.
+
+        An interrupting exception is thrown into them first, so that they close the connection.
+        """
         try:
             return self._run(steps)
         except _OfASignal as raised:
@@ -68,7 +78,7 @@ class BlockingRunner:
         except BaseException as error:
             if getgeneratorstate(steps) == GEN_CLOSED:
                 raise
-            # A signal's handler raised it between two effects: the steps have not heard of it.
+            # A signal handler raised it between two effects, so the steps have not seen it.
             return self._run(steps, thrown=error)
 
     def _run(self, steps: Steps[T], *, thrown: BaseException | None = None) -> T:
@@ -95,12 +105,12 @@ class BlockingRunner:
             return result
 
     def send_aside(self, data: bytes) -> None:
-        """Beside what runs: a cancellation. A connection that is gone has nothing to cancel."""
+        """Send a cancellation while a call is running. Does nothing if disconnected."""
         with self._sending:
             self._send_if_open(data)
 
     def send_beside(self, data: bytes) -> None:
-        """The same without waiting: a cursor may be dropped in the middle of sending."""
+        """Like `send_aside`, but skipped during another send, in which a finalizer may run."""
         if self._sending.acquire(blocking=False):
             try:
                 self._send_if_open(data)
@@ -216,13 +226,13 @@ class BlockingRunner:
         if self._socket is None:
             raise ConnectionError("not connected")
         if self._process != os.getpid():
-            self.close()  # Of the copy alone.
+            self.close()  # Closes only this process's copy.
             raise ConnectionError("it belongs to the process that this one was forked from")
         return self._socket
 
 
 def _within_s(effect: Effect) -> float:
-    """How long it may take: sooner no socket is timed out."""
+    """The effect's time limit, before which its socket cannot time out."""
     match effect:
         case Connect(_, within_s) | StartTls(_, within_s) | Send(_, within_s) | Receive(within_s):
             return within_s
@@ -235,5 +245,5 @@ def _within_s(effect: Effect) -> float:
 def _set_options(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux; elsewhere the calls' own time limits end it.
+    if hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux only. Elsewhere the call's timeout applies.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_PEER_MS)

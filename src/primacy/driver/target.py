@@ -11,20 +11,20 @@ from primacy.net.tls import Tls
 
 SCHEME = "primacy"
 DEFAULT_PORT = 3307
-"""The routers' door to the primary."""
+"""The router port that forwards to the primary."""
 HOSTS_MAX = 32
 
 URL_HINT = "Write primacy://USER:PASSWORD@HOST1,HOST2:PORT/DATABASE?option=value."
 
 
 class Wanted(Enum):
-    """Which server is looked for."""
+    """The kind of server to connect to."""
 
     PRIMARY = "primary"
     REPLICA = "replica"
-    """A replica where one answers, else the primary. Reads only."""
+    """A replica if one responds, and otherwise the primary. For reads only."""
     ANY = "any"
-    """The first that answers. Reads only, unless it is the primary."""
+    """The first server that responds. It is read-only unless it is the primary."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,11 +35,11 @@ class Target:
     password: str = ""
     wanted: Wanted = Wanted.PRIMARY
     connect_timeout_s: float = 10.0
-    """For finding the server that is wanted, over all hosts: longer than a failover takes."""
+    """The time limit for finding a suitable server. It should be longer than a failover."""
     timeout_s: float = 30.0
-    """For each call, retries included."""
+    """The time limit for each call, including retries."""
     fresh_ms: int | None = None
-    """Reads on a replica: at most so far behind the primary."""
+    """How far a replica may lag behind the primary when it serves a read."""
     direct: bool = True
     """Whether a busy connection may bypass the routers."""
     local: str = ""
@@ -59,14 +59,14 @@ class Target:
         return Tls(self.tls_ca, self.tls_cert, self.tls_key, server_name=self.tls_server_name)
 
     def __str__(self) -> str:
-        """Without the password."""
+        """The URL without the password and options."""
         who = f"{self.user}@" if self.user else ""
         return f"{SCHEME}://{who}{','.join(map(str, self.hosts))}/{self.database}"
 
 
 def target_of(url: str, **options: object) -> Target:
-    """`InterfaceError` names what is wrong. An option counts more than the URL's."""
-    # Not by urlsplit: of several hosts it knows nothing, and newer ones refuse [::1] among them.
+    """Parse a URL, whose options `options` override. Raises `InterfaceError` if invalid."""
+    # `urlsplit` does not support host lists, and newer versions reject [::1] in one.
     found = re.fullmatch(rf"{SCHEME}://([^/?#]+)([^?#]*)(?:\?([^#]*))?(?:#.*)?", url, re.DOTALL)
     if found is None:
         raise _bad(f"{_shown(url)} is not a URL of {SCHEME}://")
@@ -175,7 +175,7 @@ def _address(text: str) -> Address:
 
 
 def address_of(text: str) -> Address | None:
-    """Of a server's word about its leader: a wrong one counts as none."""
+    """Parse the primary's address as reported by a server. Returns None if it is malformed."""
     try:
         return _address(text)
     except InterfaceError:
@@ -183,7 +183,7 @@ def address_of(text: str) -> Address | None:
 
 
 def _shown(url: str) -> str:
-    """Never a password in a message."""
+    """Quote a URL for an error message, without the user and password."""
     head, at, tail = url.rpartition("@")
     return repr(f"...@{tail}" if at and head else url[:200])
 

@@ -15,20 +15,20 @@ from primacy.replication.records import DurabilityRecord, SealNote
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """May this node be promoted now? If not, what is missing."""
+    """Whether a node may be promoted now, and why."""
 
     is_allowed: bool
     reason: str
     counted: tuple[NodeId, ...] = ()
     """The nodes whose seals the claim must compare."""
     is_tie: bool = False
-    """Another sealed member is equally advanced and goes first by name: wait for it a while."""
+    """An equally advanced sealed node ranks higher, and gets some time to claim first."""
     goes_first: NodeId | None = None
-    """In a tie: whom to wait for."""
+    """The node to wait for in a tie."""
     is_lossy: bool = False
-    """Allowed only because the record or the policy says that a loss may happen."""
+    """The promotion is allowed only because the record, the policy or an operator permits loss."""
     may_lose: str = ""
-    """Which of the two says so, in words."""
+    """Why a loss is permitted, for display."""
 
 
 def seals_needed(member_count: int, acks: int) -> int:
@@ -42,7 +42,7 @@ def seals_needed(member_count: int, acks: int) -> int:
 def counting_seals(
     record: DurabilityRecord, seals: Collection[SealNote], epoch: Epoch
 ) -> list[SealNote]:
-    """Seals for exactly `epoch` by exactly the lives that the record names."""
+    """The seals for exactly `epoch` from the incarnations that the record names."""
     return [
         each for each in seals if each.epoch == epoch and record.names(each.node, each.incarnation)
     ]
@@ -51,8 +51,10 @@ def counting_seals(
 def rank(
     seal: SealNote, priority: Mapping[NodeId, int]
 ) -> tuple[Position, Position, bool, int, str]:
-    """Most advanced first when sorted in reverse; the name only settles ties. What a replica wrote
-    by itself counts in no position, and puts it behind those that hold as much without it."""
+    """A sort key that is highest for the most advanced node. Priority and name break ties.
+
+    Errant transactions do not advance a position, and they rank a node below its equals.
+    """
     inverted_name = "".join(chr(0x10FFFF - ord(letter)) for letter in seal.node)
     is_clean = not seal.is_errant
     return seal.received, seal.applied, is_clean, priority.get(seal.node, 0), inverted_name
@@ -66,9 +68,9 @@ def judge_sealed(
     priority: Mapping[NodeId, int],
     accepted_loss: Collection[NodeId] = (),
 ) -> Verdict:
-    """Rule 5(b) for the node that wrote `own`, under a record with acks >= 1.
+    """Apply rule 5(b) to the node that wrote `own`, under a record with acks >= 1.
 
-    `accepted_loss` names members that an operator gives up (rule 7): they need not be sealed.
+    `accepted_loss` names members that an operator has excluded (rule 7). They need not be sealed.
     """
     counted = counting_seals(record, seals, own.epoch)
     names = tuple(sorted(each.node for each in counted))
@@ -124,7 +126,7 @@ def judge_lossy(
     priority: Mapping[NodeId, int],
     why: str = "acks = 0",
 ) -> Verdict:
-    """Rule 6 under a lossy record, after the wait: the most advanced that can be reached."""
+    """Apply rule 6 after the wait: promote the most advanced reachable node."""
     sealed = [each for each in seals if each.epoch == own.epoch]
     best = max(sealed, key=lambda each: rank(each, priority))
     names = tuple(sorted(each.node for each in sealed))
@@ -156,7 +158,7 @@ def judge_unknown_record(
     *,
     priority: Mapping[NodeId, int],
 ) -> Verdict:
-    """Where the durability record is lost: every data node must be sealed."""
+    """Decide without a durability record, which requires a seal from every data node."""
     sealed = {each.node: each for each in seals if each.epoch == own.epoch}
     missing = sorted(set(data_nodes) - set(sealed))
     names = tuple(sorted(sealed))
@@ -180,7 +182,7 @@ def judge_unknown_record(
 def may_return(
     record: DurabilityRecord, node: NodeId, incarnation: Incarnation | None, *, is_cut: bool
 ) -> Verdict:
-    """Rule 5(a): the recorded primary itself, if its log was never cut or rewound since."""
+    """Apply rule 5(a): the recorded primary may return unless truncated or rewound since."""
     if record.primary != Member(node, incarnation or Incarnation("")):
         return Verdict(is_allowed=False, reason=f"the record names {record.primary} as primary")
     if is_cut:
@@ -194,14 +196,16 @@ def may_return(
 
 
 def is_heir(record: DurabilityRecord, own: SealNote) -> bool:
-    """Rule 5(c): it won an epoch since and could not record its own D. It held all that counts
-    under this one when it won; those whose seals were counted then acknowledge nothing under it any
-    more, so that nothing was added since."""
+    """Apply rule 5(c): whether the node was elected under `record` and its log is intact.
+
+    It had every acknowledged write when it was elected. The seals counted then have prevented any
+    further write from being acknowledged under this record.
+    """
     return Member(own.node, own.incarnation) in record.heirs and not own.is_cut
 
 
 def shown(record: DurabilityRecord) -> str:
-    """For people: `1 of {b, c}`."""
+    """Format a record for display, such as `1 of {b, c}`."""
     names = ", ".join(each.node for each in record.members)
     note = " (lossy)" if record.is_lossy else " (degraded)" if record.is_degraded else ""
     return f"{record.acks} of {{{names}}}{note}"

@@ -17,10 +17,10 @@ from primacy.errors import Rejected
 from primacy.model import Epoch, NodeId
 
 NUMBER_MAX = (1 << 63) - 2
-"""Of a transaction: MySQL's own bound, and the reach of a signed 64-bit number."""
+"""The highest transaction number. This is MySQL's limit, and fits a signed 64-bit integer."""
 
 TEXT_CHARS_MAX = 4 << 20
-"""Of a set as text: what MySQL's `gtid_executed` stays below on servers of many years."""
+"""The limit on a set's text, which is ample for `gtid_executed` on a long-lived MySQL server."""
 
 _SOURCE = re.compile(
     r"(?P<own>[a-z][a-z0-9-]{0,31}@[1-9][0-9]{0,18})"
@@ -31,13 +31,13 @@ _INTERVAL = re.compile(r"\s*([0-9]+)\s*(?:-\s*([0-9]+)\s*)?")
 _POSITION = re.compile(r"([0-9]{1,10})-([0-9]{1,10})-([0-9]{1,20})")
 
 Interval = tuple[int, int]
-"""First and last, both included."""
+"""The first and last transaction numbers, inclusive."""
 
 Intervals = tuple[Interval, ...]
 
 
 class Gtid(NamedTuple):
-    """One transaction: the log that it was written to, and its number there."""
+    """Identifies a transaction by its source and its number."""
 
     source: str
     number: int
@@ -47,12 +47,12 @@ class Gtid(NamedTuple):
 
 
 def source_of(node: NodeId, epoch: Epoch) -> str:
-    """The name of what `node` wrote as the primary of `epoch`."""
+    """The GTID source of the transactions that `node` wrote as primary of `epoch`."""
     return f"{node}@{epoch}"
 
 
 def node_and_epoch(source: str) -> tuple[NodeId, Epoch]:
-    """The other way round. `Rejected` for a source of another database."""
+    """The inverse of `source_of`. Raises `Rejected` for another engine's source."""
     node, at, epoch = source.partition("@")
     if not at or not _SOURCE.fullmatch(source):
         raise Rejected(
@@ -63,20 +63,20 @@ def node_and_epoch(source: str) -> tuple[NodeId, Epoch]:
 
 @dataclass(frozen=True, slots=True)
 class GtidSet:
-    """Make one with `of` or `parse`; `parts` is in canonical form."""
+    """A set of GTIDs. Create it with `of` or `parse`, which put `parts` in canonical form."""
 
     parts: tuple[tuple[str, Intervals], ...] = ()
 
     @classmethod
     def of(cls, intervals: Mapping[str, Iterable[Interval]]) -> "GtidSet":
-        """Intervals in any order; they may overlap."""
+        """Build a set from intervals that may be unordered and may overlap."""
         made = ((source, _merged(each)) for source, each in intervals.items())
         kept = [(source, each) for source, each in made if each]
         return cls(tuple(sorted(kept, key=lambda part: _order(part[0]))))
 
     @classmethod
     def parse(cls, text: str) -> "GtidSet":
-        """Ours and MySQL's form. The empty text is the empty set."""
+        """Parse the SQLite engine's or MySQL's notation. Empty text gives the empty set."""
         return cls.of(_read(text))
 
     def __str__(self) -> str:
@@ -92,7 +92,7 @@ class GtidSet:
         return any(first <= gtid.number <= last for first, last in self.intervals_of(gtid.source))
 
     def __iter__(self) -> Iterator[Gtid]:
-        """Each transaction: for sets that are known to be small."""
+        """Yield every GTID. Use this only on small sets."""
         for source, intervals in self.parts:
             for first, last in intervals:
                 for number in range(first, last + 1):
@@ -107,7 +107,6 @@ class GtidSet:
         )
 
     def __sub__(self, other: "GtidSet") -> "GtidSet":
-        """What this set has and the other has not."""
         return self.of(
             {source: _without(each, other.intervals_of(source)) for source, each in self.parts}
         )
@@ -116,7 +115,7 @@ class GtidSet:
         return self - (self - other)
 
     def __le__(self, other: "GtidSet") -> bool:
-        """Whether the other has all of this set."""
+        """Whether this is a subset of `other`."""
         return not self - other
 
     @property
@@ -132,7 +131,7 @@ class GtidSet:
 
 
 class DomainPosition(NamedTuple):
-    """How far one domain of a MariaDB server is, and which server wrote its last transaction."""
+    """The last transaction of one MariaDB replication domain."""
 
     domain: int
     server_id: int
@@ -143,7 +142,7 @@ class DomainPosition(NamedTuple):
 
 
 def parse_mariadb(text: str) -> tuple[DomainPosition, ...]:
-    """A position such as `0-1-42,5-2-7`, in the order of domains. Each domain stands once."""
+    """Parse a position such as `0-1-42,5-2-7`, and sort it. A domain may appear only once."""
     positions: dict[int, DomainPosition] = {}
     for column, item in _items(text):
         match = _POSITION.fullmatch(item)
@@ -164,11 +163,11 @@ def print_mariadb(positions: Iterable[DomainPosition]) -> str:
 
 
 def set_of_mariadb(positions: Iterable[DomainPosition]) -> GtidSet:
-    """As MariaDB itself compares: a domain's sequence covers all up to it, whoever wrote them."""
+    """Convert to a set. As in MariaDB, a sequence covers all earlier ones from any server."""
     return GtidSet.of({str(each.domain): [(1, each.sequence)] for each in positions})
 
 
-# ---- intervals ------------------------------------------------------------------------------
+# Interval arithmetic
 
 
 def _merged(intervals: Iterable[Interval]) -> Intervals:
@@ -182,7 +181,7 @@ def _merged(intervals: Iterable[Interval]) -> Intervals:
 
 
 def _without(intervals: Intervals, holes: Intervals) -> Iterator[Interval]:
-    """Both sorted and disjoint, so one pass over each is enough."""
+    """Subtract `holes` from `intervals` in one pass. Both must be sorted and disjoint."""
     place = 0
     for first, last in intervals:
         while place < len(holes) and holes[place][1] < first:
@@ -198,14 +197,14 @@ def _without(intervals: Intervals, holes: Intervals) -> Iterator[Interval]:
 
 
 def _order(source: str) -> tuple[int, int, str]:
-    """Ours by epoch, so that a set reads as the history went; then domains; then UUIDs."""
+    """Sort `node@epoch` sources chronologically, followed by domains and then UUIDs."""
     name, at, epoch = source.partition("@")
     if at:
         return 0, int(epoch), name
     return (1, int(source), "") if source.isdigit() else (2, 0, source)
 
 
-# ---- text -----------------------------------------------------------------------------------
+# Parsing and formatting
 
 
 def _printed(interval: Interval) -> str:
@@ -247,7 +246,7 @@ def _interval(text: str, column: int, part: str) -> Interval:
 
 
 def _items(text: str) -> Iterator[tuple[int, str]]:
-    """What commas part, with the column at which each begins, from 1. MySQL breaks its lines."""
+    """Yield each comma-separated item with its 1-based column, ignoring MySQL's line breaks."""
     if len(text) > TEXT_CHARS_MAX:
         raise Rejected(
             f"a GTID set of {len(text)} characters exceeds the limit of {TEXT_CHARS_MAX}",

@@ -54,11 +54,11 @@ ROUTERS_PREFIX = "cluster/routers/"
 DECISIONS_PREFIX = "cluster/decisions/"
 
 DECISIONS_KEPT = 200
-"""Per node, in the store: enough for a bad night; the oldest is overwritten."""
+"""The number of decisions stored per node. The oldest is overwritten."""
 
 
 class PrimaryRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """Who may be primary. Its doors are open only once a DurabilityRecord of its epoch stands."""
+    """Names the elected node. It enables writes only once its epoch has a `DurabilityRecord`."""
 
     node: NodeId
     incarnation: Incarnation
@@ -66,7 +66,7 @@ class PrimaryRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DurabilityRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """Whose acknowledgement counts: D of the promotion rule."""
+    """The sync set and the required acknowledgements: D in the promotion rule."""
 
     epoch: Epoch
     primary: Member
@@ -74,15 +74,17 @@ class DurabilityRecord(msgspec.Struct, frozen=True, kw_only=True):
     members: tuple[Member, ...]
     """Sorted by node. The primary is not among them."""
     is_lossy: bool = False
-    """acks = 0 by policy: a failover may lose, and counts what it lost."""
+    """The policy sets acks = 0. A failover may lose writes, and counts them."""
     is_degraded: bool = False
-    """acks = 0 because no member answered; the policy asks for more."""
+    """The policy requires acknowledgements, but acks = 0 because no member responded."""
     heirs: tuple[Member, ...] = ()
-    """Who won an epoch since without a loss, and could not record its own D. Each held all that
-    counts under this one when it won, and nobody has acknowledged anything since."""
+    """Nodes that were elected under this record without loss, but did not record their own.
+
+    Each had every acknowledged write when elected, and none has been acknowledged since.
+    """
 
     def names(self, node: NodeId, incarnation: Incarnation | None) -> bool:
-        """Whether this very life of the node is in the sync set."""
+        """Whether this incarnation of the node is in the sync set."""
         return any(each.node == node and each.incarnation == incarnation for each in self.members)
 
 
@@ -92,28 +94,28 @@ class BranchRecord(msgspec.Struct, frozen=True, kw_only=True):
     epoch: Epoch
     node: NodeId
     first_sequence: int
-    """Of its epoch row."""
+    """The sequence number of the epoch row."""
 
 
 class SealNote(msgspec.Struct, frozen=True, kw_only=True):
-    """A node durably refuses every epoch below `epoch`, has stopped receiving, and got this far."""
+    """A node's position after it durably refused epochs below `epoch` and stopped receiving."""
 
     node: NodeId
     incarnation: Incarnation
     epoch: Epoch
-    """It counts for exactly this one."""
+    """The seal counts only for this epoch."""
     received: Position
     applied: Position
     is_cut: bool = False
-    """Its log was cut or rewound since it last was primary."""
+    """The node's log was truncated or rewound since it was last primary."""
     is_broken: bool = False
-    """Its applier stopped on an error before what it received: as a primary it would never open."""
+    """The applier failed before reaching `received`, so the node could not finish a promotion."""
     is_errant: bool = False
-    """Somebody wrote on it while it was a replica: of equals it goes last."""
+    """The node has errant transactions, so it ranks below equally advanced nodes."""
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node's agent sees of its own database. Published on change, and each few seconds."""
+    """An agent's report on its database, published on each change and every few seconds."""
 
     node: NodeId
     incarnation: Incarnation | None = None
@@ -127,57 +129,63 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     following_epoch: Epoch = Epoch(0)
     upstream: NodeId | None = None
     path: tuple[Hop, ...] = ()
-    """Of a cascade: from the primary to this node, each with its lag behind the one before it."""
+    """In a cascade, the nodes from the primary to this one, each with its lag."""
     is_receiving: bool = False
     is_applying: bool = False
     acknowledges: bool = False
     lag_bytes: int | None = None
-    """Of the upstream's log: what has not been received. None: the engine does not say."""
+    """The bytes of the upstream's log not yet received, or None if the engine cannot tell."""
     lag_s: float | None = None
     """The age of the oldest position of the primary that this node has not applied."""
     is_lag_growing: bool = False
     durability_revision: int = 0
-    """The revision of the durability record that this node last acted on: a node that came to
-    know that it is out can acknowledge nothing by an older belief."""
+    """The revision of the durability record on which this node last acted.
+
+    Once it has read a record without its name, it cannot acknowledge under an older one.
+    """
     error: str | None = None
     is_diverged: bool = False
     is_disk_full: bool = False
     is_cut: bool = False
     waiting_commits: int = 0
     ack_on: AckOn = "received"
-    """When an acknowledgement counts here."""
+    """Whether a write counts as acknowledged once received or once applied."""
     heartbeat: int = 0
     heartbeat_age_s: float = 0.0
     lease_left_s: float | None = None
-    """Only while it holds the primary record."""
+    """Set only while the node holds the primary record."""
     diverged_count: int = 0
-    """Transactions of a lost branch, saved aside and not yet dismissed by a person."""
+    """The number of saved diverged transactions that no operator has dismissed."""
     diverged_path: str = ""
     doing: str = ""
-    """What the agent is busy with, in words."""
+    """A description of the agent's current activity."""
     blocked_on: tuple[NodeId, ...] = ()
-    """Whom a blocked commit waits for."""
+    """The nodes that a blocked commit is waiting for."""
     server_start: int = 0
-    """Another number after each start of the server."""
+    """Changes each time the server starts."""
     agent: str = ""
-    """This life of the agent."""
+    """Identifies this instance of the agent process."""
     suspicion: dict[NodeId, float] = {}
-    """phi of each other node, as this one hears it: how certain it is that it has gone."""
+    """This node's phi estimate for each peer. A higher value means that failure is more likely."""
     policy_revision: int = 0
-    """The revision of the durability policy by which this node's brain decided last; 0: there was
-    none, and the configuration's values held."""
+    """The revision of the durability policy that the planner last used, or 0 for the file's."""
     donor: NodeId | None = None
-    """From whom it copies its data, or wants to: that one stays out of the sync set meanwhile."""
+    """The node from which this one is cloning or wants to clone.
+
+    The donor stays out of the sync set meanwhile.
+    """
     warnings: tuple[str, ...] = ()
     """The engine's warnings, shown by `status`."""
     unexpected_clients: tuple[str, ...] = ()
-    """Nodes and accounts that acknowledged here without being recorded, and were cut."""
+    """Nodes and accounts that were disconnected for acknowledging without being recorded."""
     wall_s: float = 0.0
-    """When it was published, for people."""
+    """The time of publication, for display."""
 
     def has_newest_heartbeat_of(self, primary: "NodeStatus") -> bool:
-        """However old it is: a primary writes none while a client's transaction holds its writer,
-        or commits wait, and nobody is behind for that."""
+        """Whether this node has the primary's latest heartbeat, regardless of its age.
+
+        A primary writes none while a client holds its writer or commits wait, and that is not lag.
+        """
         return self.heartbeat >= primary.heartbeat > 0
 
     @property
@@ -192,8 +200,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_whole_replica(self) -> bool:
-        """As it is while there is nobody to receive from. It has followed since its server began,
-        so that it has no rows of its own."""
+        """Whether the replica is healthy, apart from possibly having no upstream.
+
+        It must have followed a primary since its server started, so that it has no diverged rows.
+        """
         return (
             self.state == "running"
             and self.following_epoch > 0
@@ -204,20 +214,20 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SwitchoverRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """An operator asks for another primary. Without `target` the best replica is chosen."""
+    """An operator's request to change the primary. Without `target` the best replica is chosen."""
 
     request_id: str
     target: NodeId | None = None
     wall_s: float = 0.0
     is_begun: bool = False
-    """The primary has found it feasible and closes its doors next: routers hold their clients."""
+    """The primary has accepted the request and will disable writes, so routers queue clients."""
 
 
 class Handover(msgspec.Struct, frozen=True, kw_only=True):
-    """The primary has closed its doors at `last_sequence` and offers the lead to `target`.
+    """The primary has disabled writes at `last_sequence` and offers its role to `target`.
 
-    Taken by one transaction that creates the next primary record, or withdrawn by the primary;
-    it opens its doors again only after a withdrawal.
+    The target accepts in the transaction that creates the next primary record. The old primary
+    enables writes again only after it has withdrawn the offer.
     """
 
     request_id: str
@@ -227,7 +237,7 @@ class Handover(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FailoverRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """An operator gives up what only `accept_loss` may hold (rule 7)."""
+    """An operator accepts losing writes that only the nodes in `accept_loss` have (rule 7)."""
 
     request_id: str
     accept_loss: tuple[NodeId, ...]
@@ -241,27 +251,28 @@ class RequestOutcome(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Pause(msgspec.Struct, frozen=True, kw_only=True):
-    """No elections and no rejoins until it is removed; fencing goes on."""
+    """Suspends elections and rejoins until it is removed. Fencing continues."""
 
     reason: str = ""
     wall_s: float = 0.0
 
 
 class NodeTask(msgspec.Struct, frozen=True, kw_only=True):
-    """An operator asks something of one node. One at a time for each."""
+    """An operator's request to one node. A node has at most one at a time."""
 
     request_id: str
     node: NodeId
     kind: Literal["reinit", "restart-database", "restart-agent"]
     of: str
-    """The life that is to end: the incarnation, the server's start, or the agent, as the node's
-    status names it. Whoever is another one has done it already."""
+    """The incarnation, server start or agent instance to replace, as named in the node's status.
+
+    The task is done once the node has a different one.
+    """
     wall_s: float = 0.0
 
 
 class DurabilityPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """What an operator set on the running cluster. All of it: where it stands, the values of the
-    same names in the configuration are passed over."""
+    """Durability settings made at run time. Each overrides the configuration key of its name."""
 
     request_id: str
     acks: int
@@ -269,46 +280,46 @@ class DurabilityPolicy(msgspec.Struct, frozen=True, kw_only=True):
     timeout_s: float
     degrade_failover: Literal["refuse", "lossy"]
     ack_on: AckOn | Literal[""] = ""
-    """Empty: as configured."""
+    """If empty, the configured value applies."""
     wall_s: float = 0.0
 
 
 class DivergedRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """Transactions that lost their place in the history, saved on one node."""
+    """Describes diverged transactions that a node has saved."""
 
     ident: str
     node: NodeId
     epoch: Epoch
-    """The one at whose beginning the histories part, or in which a replica wrote by itself."""
+    """The epoch at whose start the logs diverge, or in which the errant writes were made."""
     count: int
-    """Transactions of applications."""
+    """The number of application transactions."""
     own_count: int = 0
-    """Of primacy itself beside them: heartbeats, markers. Nobody misses them."""
+    """The number of internal ones, such as heartbeats and markers, whose loss is harmless."""
     first: str = ""
     last: str = ""
     tables: tuple[str, ...] = ()
     path: str = ""
-    """On the node's host."""
+    """Where the transactions are saved on the node's host."""
     is_certain: bool = True
-    """False where the log could not be read to its end: there may be more."""
+    """False if the log could not be read to its end, so that there may be more."""
     ended: str = ""
-    """What became of the node's data: cut, rewound or cloned; empty while nothing did."""
+    """How the node's data was repaired: `cut`, `rewound` or `cloned`. Empty until then."""
     obstacle: str = ""
-    """Why they could not be taken back row by row."""
+    """Why the transactions could not be rewound."""
     is_errant: bool = False
-    """Somebody wrote them on a replica, past `read_only`."""
+    """The transactions were written directly on a replica, bypassing `read_only`."""
     wall_s: float = 0.0
     dismissed_wall_s: float = 0.0
-    """When an operator had seen to them; 0: nobody has."""
+    """When an operator dismissed the record, or 0."""
 
 
 class ConfigRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """The configuration file as an operator applied it: it names files of secrets, holds none."""
+    """A configuration file that an operator applied. It has paths to secrets, but no secrets."""
 
     version: int
     text: str
     base: str
-    """The digest of the file that it was made from: only that one is replaced by it."""
+    """The digest of the file on which it is based. A node replaces only that file."""
     digest: str
     wall_s: float = 0.0
 
@@ -318,19 +329,19 @@ class ConfigSeen(msgspec.Struct, frozen=True, kw_only=True):
 
     node: NodeId
     file: str
-    """The digest of what stands on its disk."""
+    """The digest of the file on disk."""
     running: str
-    """The digest of what its agent started with."""
+    """The digest of the file with which the agent started."""
     agent: str = ""
-    """This life of the agent: a witness publishes no status that would say it."""
+    """The agent instance. It is repeated here because a witness publishes no status."""
     problem: str = ""
-    """Why the newest ConfigRecord was not taken over."""
+    """Why the newest `ConfigRecord` was not installed."""
     version: int = 0
-    """Of that record; 0: there is none, or this agent does not say it."""
+    """The version of that record, or 0 if there is none or the agent does not report it."""
 
 
 class HistoryRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """How an epoch came about, with the seconds of each step on the winner's clock."""
+    """How an epoch began, with the duration of each step as measured by the new primary."""
 
     epoch: Epoch
     node: NodeId
@@ -341,15 +352,15 @@ class HistoryRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Step -> seconds, in order: detection, sealing, catch-up, promotion, epoch-row, opening."""
     wall_s: float
     lost_count: int = 0
-    """Transactions that the old primary had and this epoch has not, once they are known."""
+    """The number of the old primary's transactions that this epoch lacks, once it is known."""
     lost_path: str = ""
     accepted_loss: tuple[NodeId, ...] = ()
     may_have_lost: str = ""
-    """Why acknowledged writes may be missing, although nobody accepted a loss; empty: none are."""
+    """Why acknowledged writes may be missing although no operator accepted a loss, or ""."""
 
 
 class Decision(msgspec.Struct, frozen=True, kw_only=True):
-    """What a brain decided and why; recorded once, when it changes."""
+    """A planner decision and its reason. It is recorded only when the decision changes."""
 
     node: NodeId
     number: int
@@ -377,5 +388,5 @@ def node_key(prefix: str, node: NodeId) -> str:
 
 
 def epoch_key(prefix: str, epoch: Epoch) -> str:
-    """Fixed width, so that keys sort as epochs do."""
+    """The key for an epoch, zero-padded so that keys sort in epoch order."""
     return f"{prefix}{epoch:012d}"

@@ -15,38 +15,38 @@ from primacy.model import NodeId
 
 
 class Shape(Enum):
-    """What the replicas look like from above."""
+    """The shape of the replication topology."""
 
     STAR = "star"
-    """Everybody pulls from the primary."""
+    """Every replica pulls from the primary."""
     CASCADE = "cascade"
     """Replicas outside the sync set may pull from another replica."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopologyPolicy:
-    """What an operator wants."""
+    """The configured topology."""
 
     shape: Shape = Shape.STAR
     preferred: Mapping[NodeId, NodeId] = field(default_factory=dict)
-    """Replica -> the upstream that it shall have. Without an entry: the primary."""
+    """Each replica's preferred upstream. The default is the primary."""
     children_max: int = 8
-    """Of one replica; the primary takes all that are left."""
+    """How many replicas may pull from one replica. The primary has no limit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replica:
-    """What is known of a data node that is not the primary."""
+    """The state of a data node other than the primary."""
 
     node: NodeId
     serves: bool = True
-    """It streams from the primary's history now, and its door is open to others."""
+    """The node is streaming the primary's log and can serve it to other replicas."""
     is_member: bool = False
-    """In the sync set, or about to be."""
+    """The node is in the sync set or about to join it."""
 
 
 class Hop(msgspec.Struct, frozen=True, array_like=True):
-    """One node on the way from the primary, and how far it is behind the one before it."""
+    """A node on the path from the primary, with its lag behind its upstream."""
 
     node: NodeId
     transactions: int = 0
@@ -56,7 +56,7 @@ class Hop(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attachment:
-    """One decision."""
+    """The upstream chosen for a replica, and the reason."""
 
     node: NodeId
     upstream: NodeId
@@ -66,9 +66,9 @@ class Attachment:
 def plan(
     primary: NodeId, replicas: Collection[Replica], policy: TopologyPolicy
 ) -> dict[NodeId, Attachment]:
-    """The upstream of each replica, with the reason. The same answer for the same question.
+    """Choose each replica's upstream, deterministically.
 
-    Nobody is attached to a node that is not attached itself: circles cannot come about.
+    A replica attaches only to a node that is already attached, so no cycle can form.
     """
     known = {each.node: each for each in replicas if each.node != primary}
     wanted = {node: _wanted(primary, known[node], policy) for node in known}
@@ -101,7 +101,7 @@ def plan(
 
 
 def way_up(node: NodeId, upstreams: Mapping[NodeId, NodeId]) -> list[NodeId]:
-    """Upstream, its upstream, ... until nobody is above, or the way meets itself."""
+    """List a node's chain of upstreams, ending at the root or at the first repeated node."""
     way: list[NodeId] = []
     seen = {node}
     above = upstreams.get(node)

@@ -7,17 +7,17 @@ import re
 from functools import lru_cache
 
 CHANGES_ROWS = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE"})
-"""What begins a transaction by itself, as in Python's sqlite3."""
+"""The statements that implicitly begin a transaction, as in Python's sqlite3."""
 
 READS = frozenset({"SELECT", "VALUES", "EXPLAIN"})
-"""What can change nothing, whatever follows."""
+"""The first words of statements that never write."""
 
 MAY_READ = READS | {"WITH", "PRAGMA"}
-"""What is tried where nothing can be changed, before it is given to the writer."""
+"""The statements that are tried on a read-only connection before they go to the writer."""
 
 
 REMEMBERED_CHARS_MAX = 2_000
-"""Applications send few texts, again and again; a long one is mostly sent once."""
+"""The longest SQL text whose classification is cached. Longer texts are rarely repeated."""
 
 _BLANKS = re.compile(r"(?:[\s;\ufeff]|--[^\n]*|/\*.*?(?:\*/|\Z))*", re.DOTALL)
 _WORD = re.compile(r"[^\W\d]+")
@@ -35,7 +35,7 @@ _PARAMETERS = re.compile(
 
 
 def first_word(sql: str) -> str:
-    """In upper case. Empty where it begins with something else, as no statement does."""
+    """The statement's first word in upper case, or "" if it does not begin with a word."""
     return _remembered(sql) if len(sql) <= REMEMBERED_CHARS_MAX else _found_word(sql)
 
 
@@ -48,7 +48,7 @@ _remembered = lru_cache(maxsize=1_000)(_found_word)
 
 
 def is_query(sql: str) -> bool:
-    """Whether it can change nothing. Of WITH the verb behind its tables says it."""
+    """Whether the statement only reads. For WITH, the verb after the table expressions decides."""
     word = first_word(sql)
     if word != "WITH":
         return word in READS
@@ -68,7 +68,7 @@ _is_query_with = lru_cache(maxsize=1_000)(_leads_to_query)
 
 
 def is_blank(sql: str) -> bool:
-    """Nothing but spaces, comments and empty statements."""
+    """Whether the text has only whitespace, comments and empty statements."""
     return blanks_end(sql) == len(sql)
 
 

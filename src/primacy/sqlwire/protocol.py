@@ -15,23 +15,23 @@ from primacy.wire import encode_frame
 PROTOCOL_VERSION = 1
 
 REQUEST_BYTES_MAX = 16 << 20
-"""One request: SQL and all its parameters."""
+"""The size limit of a request, including its SQL and all parameters."""
 
 ANSWER_BYTES_MAX = 20 << 20
-"""One answer: a page of rows, and at most one row beyond it, which the server bounds at 8 MiB."""
+"""The size limit of a response: a page of rows, plus one row of at most 8 MiB."""
 
 LOGIN_BYTES_MAX = 4096
-"""A client's message before it has logged in."""
+"""The size limit of a client's message before it has logged in."""
 
 SQL_BYTES_MAX = 1 << 20
 
 PAGE_BYTES = 256 << 10
 PAGE_ROWS_MAX = 1000
-"""Rows travel in pages: the next is sent when the client asks for it."""
+"""Rows are sent in pages, each of which the client requests."""
 
 STATEMENTS_MAX = 1000
 EXECUTIONS_MAX = 100_000
-"""Of one request: statements, and rows of parameters over all of them."""
+"""The limit on rows of parameters across all statements of a request."""
 
 ROLLED_BACK = "the transaction was rolled back"
 """How the message begins when a statement has ended its whole transaction."""
@@ -52,38 +52,38 @@ Row: TypeAlias = tuple[Value, ...]
 
 
 class ServerRole(Enum):
-    """What the server is at the moment of its greeting."""
+    """The server's role when it sends its greeting."""
 
     PRIMARY = "primary"
-    """It takes writes: its doors are open."""
+    """The server has writes enabled."""
     REPLICA = "replica"
-    """It answers reads."""
+    """The server accepts only reads."""
 
 
 class Access(Enum):
-    """How a transaction is begun."""
+    """The kind of transaction that a request begins."""
 
     NONE = ""
-    """None is begun: alone, the request is a transaction of its own."""
+    """Begin none. Outside a transaction, the request commits by itself."""
     WRITE = "write"
-    """It holds the only writer until it ends."""
+    """The transaction holds the only writer until it ends."""
     READ = "read"
-    """One snapshot for all its reads."""
+    """All reads in the transaction use one snapshot."""
 
 
 class Branch(Enum):
-    """Which branch of `primacy.errors` an error belongs to: may it be sent again?"""
+    """The error's class in `primacy.errors`, which determines whether a retry is safe."""
 
     UNAVAILABLE = "unavailable"
     NOT_PRIMARY = "not-primary"
-    """Unavailable here; `leader` says where it may succeed."""
+    """This server is not the primary. The request may succeed at `Failure.leader`."""
     OUTCOME_UNKNOWN = "outcome-unknown"
     CONFLICT = "conflict"
     REJECTED = "rejected"
 
 
 class Kind(Enum):
-    """Which class of the Python database API an error is, where SQLite's code does not say it."""
+    """The error's PEP 249 class, if SQLite's result code does not determine it."""
 
     BY_CODE = ""
     PROGRAMMING = "programming"
@@ -135,7 +135,7 @@ class Description(msgspec.Struct, frozen=True, array_like=True):
     is_explain: bool
 
 
-# ---- from the server, before the login ----------------------------------------------------------
+# Login messages from the server
 
 
 class Greeting(msgspec.Struct, omit_defaults=True, frozen=True, array_like=True, tag="greeting"):
@@ -144,10 +144,10 @@ class Greeting(msgspec.Struct, omit_defaults=True, frozen=True, array_like=True,
     database: str
     node: str
     epoch: int
-    """The epoch of the newest record of its log."""
+    """The epoch of the newest record in the server's log."""
     role: ServerRole
     leader: str
-    """Where the primary's door is, as HOST:PORT, where that is known; else empty."""
+    """The primary's SQL address as HOST:PORT, or "" if it is unknown."""
     nonce: bytes
     needs_login: bool
     offers_tls: bool = False
@@ -163,20 +163,20 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
     signature: bytes
-    """Proves that the server knows the user. Empty where no login is needed."""
+    """Proves that the server has the user's verifier. Empty if no login is needed."""
     address: str = ""
     """For a client behind a router: the server's own HOST:PORT."""
     ticket: bytes = b""
     """Lets one more connection join this session, with `Attach`."""
 
 
-# ---- from the client ----------------------------------------------------------------------------
+# Messages from the client
 
 
 class Login(msgspec.Struct, frozen=True, array_like=True, tag="login"):
     version: int
     database: str
-    """Empty: whatever the server has."""
+    """If empty, any database name is accepted."""
     user: str
     nonce: bytes
 
@@ -194,26 +194,28 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, tag="attach"):
 class Statement(msgspec.Struct, frozen=True, array_like=True):
     sql: str
     rows: list[Parameters]
-    """The statement is run once for each. Without parameters: one empty list."""
+    """One row of parameters per execution. Use `[[]]` for a statement without parameters."""
 
 
 class Run(msgspec.Struct, frozen=True, array_like=True, tag="run"):
-    """Begin (where `begin` says so) and run statements, all of them or none. Outside of a
-    transaction they are one; inside, a failure undoes this request only."""
+    """Run statements atomically, after beginning a transaction if `begin` is set.
+
+    Outside a transaction they commit together. Inside one, a failure undoes only this request.
+    """
 
     number: int
     statements: list[Statement]
     begin: Access = Access.NONE
     is_read: bool = False
-    """It must change nothing: refused where it would."""
+    """Reject the request if it would write."""
     after: str = ""
-    """A token: wait until the transaction that it names can be seen."""
+    """A token. The request waits until that transaction is visible."""
     fresh_ms: int | None = None
-    """A read: at most so far behind the primary."""
+    """For a read, how far the server may lag behind the primary."""
     within_ms: int = 30_000
-    """After so long in the queue it is not begun any more."""
+    """The request is not started once it has been queued for this long."""
     key: str = ""
-    """An idempotency key (`tokens.py`). Only for a transaction of its own."""
+    """An idempotency key (see `tokens.py`). Not allowed in an explicit transaction."""
     state: ConnectionState | None = None
     """Replaces the session's state. Sent after a reconnection."""
     describe: bool = False
@@ -236,29 +238,28 @@ class CloseCursor(msgspec.Struct, frozen=True, array_like=True, tag="close-curso
 
 
 class Cancel(msgspec.Struct, frozen=True, array_like=True, tag="cancel"):
-    """Of the request with that number: taken back where it waits, interrupted where it runs. The
-    request itself is answered as ever."""
+    """Dequeue or interrupt the request with this number. That request still gets a response."""
 
     number: int
 
 
-# ---- answers ------------------------------------------------------------------------------------
+# Responses
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, tag="done"):
-    """Of the request's last statement."""
+    """The result of a request's last statement."""
 
     number: int
     columns: list[str] | None
-    """None: the statement has no result."""
+    """None if the statement has no result columns."""
     rows: list[Row]
     cursor: int
-    """Not 0: there are more rows; ask for them by this number."""
+    """The cursor from which to fetch more rows, or 0 if there are none."""
     rows_affected: int
-    """-1 where the statement changes no rows by its nature."""
+    """-1 for a kind of statement that does not change rows."""
     last_rowid: int
     token: str
-    """Of the commit, or of what a read has seen at least: `node@epoch:index`."""
+    """The commit's token, or a lower bound on what a read saw, as `node@epoch:index`."""
     is_in_transaction: bool
     state: ConnectionState | None = None
     """The session's new state, or None if it has not changed."""
@@ -269,12 +270,12 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="done"):
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
     number: int
-    """0: of the connection, which is closed after it."""
+    """The request's number, or 0 for an error after which the server closes the connection."""
     branch: Branch
     what: str
     hint: str
     code: int = 0
-    """SQLite's extended result code; 0: the error is not SQLite's."""
+    """SQLite's extended result code, or 0 if the error did not come from SQLite."""
     name: str = ""
     kind: Kind = Kind.BY_CODE
     leader: str = ""
@@ -293,12 +294,12 @@ _from_server: "msgspec.msgpack.Decoder[FromServer]" = msgspec.msgpack.Decoder(Fr
 
 
 def frame_of(message: FromClient | FromServer, *, size_max: int = ANSWER_BYTES_MAX) -> bytes:
-    """`Rejected` above `size_max`."""
+    """Encode a message as a frame. Raises `Rejected` if it exceeds `size_max`."""
     return encode_frame(_encoder.encode(message), size_max=size_max)
 
 
 def from_client(payload: bytes) -> FromClient:
-    """`Corrupt` for what is no message of a client, or exceeds a limit."""
+    """Decode a client's message. Raises `Corrupt` if it is malformed or exceeds a limit."""
     message = _decoded(payload, _from_client)
     if isinstance(message, Run):
         excess = excess_of(message)
@@ -309,12 +310,12 @@ def from_client(payload: bytes) -> FromClient:
 
 
 def from_server(payload: bytes) -> FromServer:
-    """`Corrupt` for what is no message of a server."""
+    """Decode a server's message. Raises `Corrupt` if it is malformed."""
     return _decoded(payload, _from_server)
 
 
 def said_at_login(greeting: Greeting, login: Login, challenge: Challenge) -> bytes:
-    """What both ends prove to have heard."""
+    """The login transcript that both ends sign."""
     return _encoder.encode(
         (
             greeting.cluster,
@@ -340,7 +341,7 @@ def _decoded(payload: bytes, decoder: "msgspec.msgpack.Decoder[M]") -> M:
 
 
 def excess_of(message: Run) -> str | None:
-    """Which limit a request exceeds, in words. None: it is within all of them."""
+    """Describe the limit that a request exceeds, or return None."""
     executions = longest = 0
     for each in message.statements:
         executions += len(each.rows)

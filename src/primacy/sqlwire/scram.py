@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from primacy.errors import Rejected
 
 ITERATIONS = 4096
-"""As RFC 7677 asks. A guess costs so many hashes; choose passwords that nobody guesses."""
+"""The minimum in RFC 7677. A guess costs only this many hashes, so passwords must be strong."""
 ITERATIONS_MAX = 100_000
-"""A client spends no more on a server that it does not know yet: about 50 ms."""
+"""Limits the work that an unauthenticated server can demand of a client to about 50 ms."""
 
 SALT_BYTES = 16
 _SCHEME = "SCRAM-SHA-256"
@@ -26,7 +26,7 @@ _SCHEME = "SCRAM-SHA-256"
 
 @dataclass(frozen=True, slots=True)
 class Verifier:
-    """What the server keeps of a user."""
+    """The values that the server stores in place of a user's password."""
 
     salt: bytes
     iterations: int
@@ -61,7 +61,10 @@ def verifier_of(password: str, *, salt: bytes, iterations: int = ITERATIONS) -> 
 
 
 def verifiers_in(text: str, *, source: str) -> dict[str, Verifier]:
-    """A users' file: `name verifier` on each line; `#` begins a comment. `Rejected`: line."""
+    """Parse a users file, which has `name verifier` lines and `#` comments.
+
+    Raises `Rejected` with the number of a malformed line.
+    """
     users: dict[str, Verifier] = {}
     for number, line in enumerate(text.splitlines(), 1):
         words = line.split("#", 1)[0].split()
@@ -78,14 +81,16 @@ def verifiers_in(text: str, *, source: str) -> dict[str, Verifier]:
 
 
 def unknown_user(user: str, *, secret: bytes) -> Verifier:
-    """What is answered for a user that does not exist: the same salt each time, and no password
-    fits, so that nobody learns which names exist."""
+    """A decoy verifier that hides which users exist.
+
+    It has a stable salt and matches no password.
+    """
     key = _mac(secret, user.encode())
     return Verifier(key[:SALT_BYTES], ITERATIONS, key, key)
 
 
 def proof_of(password: str, *, salt: bytes, iterations: int, said: bytes) -> tuple[bytes, bytes]:
-    """The client's proof, and the signature that the true server answers with."""
+    """Return the client's proof and the signature expected from the server."""
     if not ITERATIONS <= iterations <= ITERATIONS_MAX:
         raise Rejected(
             f"the server asks for {iterations} iterations, not {ITERATIONS} to {ITERATIONS_MAX}",
@@ -99,7 +104,7 @@ def proof_of(password: str, *, salt: bytes, iterations: int, said: bytes) -> tup
 
 
 def signature_for(verifier: Verifier, proof: bytes, *, said: bytes) -> bytes | None:
-    """The server's answer to a right proof. None: the password is wrong."""
+    """Check a client's proof. Returns the server's signature, or None for a wrong password."""
     signature = _mac(verifier.stored_key, said)
     if len(proof) != len(signature):
         return None

@@ -15,18 +15,18 @@ from primacy.errors import Rejected
 from primacy.sqlwire.protocol import KEY_BYTES_MAX
 
 _TIME_DIGITS = 14
-"""Milliseconds since 1970, with leading zeros: keys sort by their age. Enough until 5138."""
+"""Milliseconds since 1970 are zero-padded so that keys sort by age, until the year 5138."""
 
 _KEY = re.compile(rf"(\d{{{_TIME_DIGITS}}})-([!-~]{{1,{KEY_BYTES_MAX - _TIME_DIGITS - 1}}})")
 _TOKEN = re.compile(r"([^@:\s]{1,100})@(\d{1,18}):(\d{1,18})")
 
 
 class Token(NamedTuple):
-    """One transaction. The order is that of the log: by epoch, then by place."""
+    """Identifies a transaction. Tokens sort in log order: by epoch, then by index."""
 
     epoch: int
     place: int
-    """Its index in the log."""
+    """The transaction's index in the log."""
     node: str
 
     def __str__(self) -> str:
@@ -34,7 +34,7 @@ class Token(NamedTuple):
 
 
 def token_prefix(node: str, epoch: int) -> str:
-    """What the tokens of one reign have in common; a transaction's index follows."""
+    """The part of a token before the index, which is the same throughout an epoch."""
     return f"{node}@{epoch}:"
 
 
@@ -42,7 +42,7 @@ NO_TOKEN = Token(0, 0, "")
 
 
 def token_in(text: str) -> Token:
-    """`Rejected`: it is none. Empty: `NO_TOKEN`."""
+    """Parse a token, or raise `Rejected`. Empty text gives `NO_TOKEN`."""
     if not text:
         return NO_TOKEN
     found = _TOKEN.fullmatch(text)
@@ -54,7 +54,7 @@ def token_in(text: str) -> Token:
 
 
 def later(one: str, other: str) -> str:
-    """Of two tokens the one that has seen more."""
+    """Return the later of two tokens."""
     if one == other or not other:
         return one
     source, _, index = other.rpartition(":")
@@ -64,15 +64,14 @@ def later(one: str, other: str) -> str:
 
 
 def key_at(created_ms: int, text: str) -> str:
-    """A key from its time of creation and a text that is different for each request. `Rejected`
-    where the text does not fit."""
+    """Build a key from its creation time and a unique text. Raises `Rejected` if invalid."""
     key = f"{created_ms:0{_TIME_DIGITS}d}-{text}"
     created_ms_of(key)
     return key
 
 
 def created_ms_of(key: str) -> int:
-    """`Rejected`: not a key."""
+    """Return a key's creation time. Raises `Rejected` if the key is malformed."""
     found = _KEY.fullmatch(key)
     if found is None:
         raise Rejected(
@@ -84,10 +83,10 @@ def created_ms_of(key: str) -> int:
 
 
 def first_key_at(created_ms: int) -> str:
-    """Below every key of that moment, and above every key from before."""
+    """A string that sorts before all keys created at this time and after all older ones."""
     return f"{created_ms:0{_TIME_DIGITS}d}"
 
 
 def next_key(key: str) -> str:
-    """The first text behind a key: no other key sorts between the two."""
+    """The smallest string of key characters that sorts after `key`."""
     return f"{key}!"  # The lowest character that a key may have.

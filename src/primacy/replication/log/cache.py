@@ -13,7 +13,7 @@ from primacy.replication.log.record import Header, header_at, length_at
 
 
 class Chunk(msgspec.Struct, frozen=True, gc=False):
-    """What one call appended."""
+    """The records written by one append."""
 
     first: int
     last: int
@@ -30,7 +30,7 @@ class Chunk(msgspec.Struct, frozen=True, gc=False):
 
 
 class TailCache:
-    """Holds at most about `size_bytes_max`, and always the last chunk."""
+    """Caches about `size_bytes_max` of chunks, and always the latest one."""
 
     def __init__(self, size_bytes_max: int) -> None:
         self._size_bytes_max = size_bytes_max
@@ -47,7 +47,7 @@ class TailCache:
             while self._size_bytes > self._size_bytes_max and self._dropped < len(chunks) - 1:
                 self._size_bytes -= len(chunks[self._dropped].data)
                 self._dropped += 1
-            if self._dropped > len(chunks) // 2:  # Seldom, so that one append costs little.
+            if self._dropped > len(chunks) // 2:  # Compact rarely, to keep appends cheap.
                 del chunks[: self._dropped]
                 self._dropped = 0
 
@@ -58,7 +58,7 @@ class TailCache:
             self._size_bytes = 0
 
     def read(self, after: int, *, bytes_max: int, until: int) -> bytes | None:
-        """Whole records of `after` + 1 to `until`, at least one; None where it is not here."""
+        """Return one or more records from `after` + 1 up to `until`, or None on a cache miss."""
         found = self._from(after + 1, bytes_max=bytes_max)
         if not found:
             return None
@@ -80,7 +80,7 @@ class TailCache:
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def header(self, index: int) -> tuple[Header, Chunk, int] | None:
-        """A record's header, the chunk it is in, and where it begins there."""
+        """Return a record's header, its chunk and its offset in the chunk, if it is cached."""
         chunks = self._from(index, bytes_max=1)
         if not chunks:
             return None
@@ -88,7 +88,7 @@ class TailCache:
         return header_at(chunks[0].data, place), chunks[0], place
 
     def _from(self, index: int, *, bytes_max: int) -> list[Chunk]:
-        """The chunks from the one that holds `index` on, until `bytes_max` are behind it."""
+        """Return the chunk that contains `index`, and about `bytes_max` of later chunks."""
         with self._lock:
             chunks = self._chunks
             if not chunks or not chunks[self._dropped].first <= index <= chunks[-1].last:
@@ -109,7 +109,7 @@ def _first(chunk: Chunk) -> int:
 
 
 def _whole(data: bytes, bytes_max: int, count: int, *, is_first: bool) -> bytes:
-    """At most `count` records from the beginning of `data` that fit; one if it is the first."""
+    """Return up to `count` leading records within `bytes_max`, and at least one if `is_first`."""
     end = 0
     for taken in range(count):
         length = length_at(data, end)

@@ -19,7 +19,7 @@ ARCHIVE_HOLD = "archive.hold"
 """Written by the backup process, which does not own the log, and read before each purge."""
 
 HOLDS_MAX = 256
-"""Names: replicas and backups of one node, many times over."""
+"""The limit on named holds, far more than a node's replicas and backups need."""
 
 
 class _Stored(msgspec.Struct, frozen=True):
@@ -28,7 +28,7 @@ class _Stored(msgspec.Struct, frozen=True):
 
 
 class Holds:
-    """Blocks where it writes."""
+    """The holds on one log. Methods that change them may block on disk I/O."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "holds.json"
@@ -37,7 +37,7 @@ class Holds:
 
     @property
     def indexes(self) -> dict[str, int]:
-        """By name: each has everything up to its index."""
+        """For each holder, the last index that it already has."""
         return dict(self._indexes)
 
     def hold(self, name: str, index: int) -> None:
@@ -52,13 +52,13 @@ class Holds:
             self.write()
 
     def release(self, name: str) -> None:
-        """One that is not there is released already."""
+        """Remove a hold, if it exists."""
         self._indexes.pop(name, None)
         if name in self._written:
             self.write()
 
     def lower(self, index: int) -> None:
-        """The log ends at `index`: whoever had more of it does not have what will follow."""
+        """Move later holds back to `index`, the log's new end, to retain what is appended next."""
         above = [name for name, held in self._indexes.items() if held > index]
         for name in above:
             self._indexes[name] = index
@@ -66,7 +66,7 @@ class Holds:
             self.write()
 
     def write(self) -> None:
-        """What stands in memory is what a restart will find."""
+        """Persist the holds if they have changed."""
         if self._indexes != self._written:
             replace_file(self._path, [msgspec.json.encode(_Stored(VERSION, self._indexes))])
             self._written = dict(self._indexes)

@@ -28,7 +28,7 @@ from primacy.replication.log.spans import Span, gtid_at, gtids_of, spans_of
 
 
 class FileReport(msgspec.Struct, frozen=True):
-    """One file, as far as it could be read."""
+    """The result of verifying one segment file, as far as it could be read."""
 
     file: str
     size_bytes: int
@@ -37,35 +37,35 @@ class FileReport(msgspec.Struct, frozen=True):
     records: int
     payload_bytes: int
     end_offset: int
-    """Behind its last sound record or mark."""
+    """The offset after the last valid record or sync mark."""
     durable_offset: int
-    """Before it, everything is known to have been durable."""
+    """Everything before this offset is known to have been synced."""
     torn_bytes: int
-    """Behind `end_offset`: what a crash left, and the next start will cut."""
+    """The bytes that a crash left after `end_offset`. The next start truncates them."""
     damage: str | None
-    """What is wrong, with path and offset; None for a sound file."""
+    """A description with path and offset, or None if the file is intact."""
 
 
 class Report(msgspec.Struct, frozen=True):
-    """A whole log."""
+    """The result of verifying a log."""
 
     directory: str
     files: list[FileReport]
     first: str
     end: str
     gtids: str
-    """Everything up to the end, what was purged included."""
+    """The GTIDs of all records, including purged ones."""
     records: int
 
     @property
     def damage(self) -> str | None:
-        """The first, with file and offset."""
+        """The first damage found, with its file and offset."""
         return next((each.damage for each in self.files if each.damage is not None), None)
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A record, and where it is."""
+    """A record and its location."""
 
     file: str
     offset: int
@@ -75,7 +75,7 @@ class Found:
 
 
 def log_directory(directory: Path) -> Path:
-    """`directory` itself, or the log in a node's state directory. `NotFound` without one."""
+    """Find the log in a log, data or state directory. Raises `NotFound` if there is none."""
     for each in (directory, directory / "log", directory / "data" / "log"):
         if each.is_dir() and file_numbers(each):
             return each
@@ -86,8 +86,10 @@ def log_directory(directory: Path) -> Path:
 
 
 def opened(directory: Path) -> LogReader:
-    """To be read by index, while no process writes to it. It ends where the next start would cut a
-    torn tail. `Corrupt` where that start would refuse it; `NotFound` without a log."""
+    """Open a log that no process is writing, for reading. A torn tail is ignored.
+
+    Raises `Corrupt` for damage that would prevent a start, and `NotFound` if there is no log.
+    """
     log, damage = opened_until_damage(directory)
     if damage is not None:
         raise damage
@@ -95,7 +97,7 @@ def opened(directory: Path) -> LogReader:
 
 
 def opened_until_damage(directory: Path) -> tuple[LogReader, Corrupt | None]:
-    """The same as far as its last file makes sense, and what is wrong behind that."""
+    """Like `opened`, but stop at damage in the last file and return it with the reader."""
     heads = checked_heads(directory, file_numbers(log_directory(directory)))
     last = heads[-1]
     path = file_path(directory, last.number)
@@ -113,7 +115,10 @@ def opened_until_damage(directory: Path) -> tuple[LogReader, Corrupt | None]:
 
 
 def verify(directory: Path) -> Report:
-    """`Rejected` for a newer version; `Corrupt` for a damaged head; other damage is reported."""
+    """Check every record and report any damage.
+
+    Raises `Rejected` for a newer format version, and `Corrupt` for a damaged file header.
+    """
     heads = checked_heads(directory, file_numbers(directory))
     reports: list[FileReport] = []
     end, spans = heads[0].before, spans_of(heads[0].gtids, last=heads[0].before.index)
@@ -169,8 +174,10 @@ def _verified(
 
 
 def records(directory: Path, *, after: int = 0, file: str | None = None) -> Iterator[Found]:
-    """Every record behind `after`, in order; of one file only, if `file` is given. Ends at a torn
-    tail; `Corrupt` at any other damage, `NotFound` for a file that is not there."""
+    """Yield the records after index `after`, optionally from one file only.
+
+    Stops at a torn tail. Raises `Corrupt` for other damage, and `NotFound` for a missing file.
+    """
     heads = checked_heads(directory, file_numbers(directory))
     names = [file_path(directory, head.number).name for head in heads]
     if file is not None and file not in names:
@@ -196,7 +203,7 @@ def _records_of(path: Path, head: Head, after: int, *, is_last: bool) -> Iterato
 
 
 def commit_time(header: Header) -> str:
-    """In UTC, to the microsecond; the number itself where no calendar reaches."""
+    """Format the commit time in UTC, or as raw microseconds if it is out of range."""
     try:
         at = datetime.fromtimestamp(header.commit_time_us // 1_000_000, UTC)
     except (ValueError, OverflowError, OSError):
@@ -204,11 +211,8 @@ def commit_time(header: Header) -> str:
     return at.replace(microsecond=header.commit_time_us % 1_000_000).isoformat()
 
 
-# ---- finding --------------------------------------------------------------------------------
-
-
 def find_index(directory: Path, index: int) -> Found:
-    """`NotFound` says what the log has instead."""
+    """Find a record by index. Raises `NotFound` with the range that the log covers."""
     for found in records(directory, after=index - 1):
         if found.header.index == index:
             return found
@@ -217,7 +221,7 @@ def find_index(directory: Path, index: int) -> Found:
 
 
 def find_gtid(directory: Path, gtids: GtidSet) -> Found:
-    """Of a set of one. `NotFound` where another node's epoch has that index, too."""
+    """Find the only GTID in `gtids`. Raises `NotFound` if it is absent or from another history."""
     if gtids.count != 1:
         raise NotFound(f"{gtids} is {gtids.count} transactions", hint="Name one, such as b@3:101.")
     (gtid,) = gtids
@@ -239,7 +243,7 @@ def find_time(directory: Path, commit_time_us: int) -> Found:
 
 
 def find_place(directory: Path, file: str, offset: int) -> Found:
-    """The record that holds a byte of a file."""
+    """Find the record that contains the byte at `offset` in `file`."""
     for found in records(directory, file=file):
         if found.offset <= offset < found.offset + found.header.length:
             return found

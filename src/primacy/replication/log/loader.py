@@ -30,7 +30,7 @@ from primacy.telemetry import Sink
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """A directory as it was found, ready to go on."""
+    """The state of a recovered log directory, ready for appending."""
 
     segments: list[Segment]
     spans: list[Span]
@@ -39,7 +39,7 @@ class Opened:
 
 
 def open_directory(directory: Path, *, base: Point, gtids: GtidSet, events: Sink) -> Opened:
-    """A directory without a log gets one that begins at `base`. Blocks."""
+    """Recover the log, or create one that begins at `base`. Blocks on disk I/O."""
     for leftover in directory.glob("log-*.bin.new"):
         leftover.unlink()
     numbers = file_numbers(directory)
@@ -60,7 +60,7 @@ def open_directory(directory: Path, *, base: Point, gtids: GtidSet, events: Sink
 
 
 def checked_heads(directory: Path, numbers: list[int]) -> list[Head]:
-    """Of all files, oldest first. `Corrupt` for a gap between them."""
+    """Read all file headers, oldest first. Raises `Corrupt` for a missing or misordered file."""
     heads = [read_head(file_path(directory, number), number) for number in numbers]
     for before, behind in pairwise(heads):
         path = file_path(directory, behind.number)
@@ -73,7 +73,7 @@ def checked_heads(directory: Path, numbers: list[int]) -> list[Head]:
 
 
 def closed_segment(directory: Path, head: Head) -> Segment:
-    """A file with a successor. It ends with a mark; more is looked at when somebody reads it."""
+    """Load a finished segment. Only its final sync mark is checked until it is read."""
     path = file_path(directory, head.number)
     size_bytes = path.stat().st_size
     if mark_at_end(path, head, size_bytes) is None:
@@ -83,14 +83,14 @@ def closed_segment(directory: Path, head: Head) -> Segment:
 
 
 def new_segment(directory: Path, head: Head) -> Segment:
-    """A file without a record."""
+    """Describe a segment that has no records yet."""
     index = SparseIndex(head.before.index + 1, head.first_offset)
     return Segment(file_path(directory, head.number), head, head.first_offset, index)
 
 
 @contextmanager
 def needing_space(directory: Path) -> Iterator[None]:
-    """Around what makes a file: without space nothing has changed."""
+    """Raise `DiskFull` if the block runs out of space. The block must then change nothing."""
     try:
         yield
     except OSError as error:
@@ -103,6 +103,6 @@ def needing_space(directory: Path) -> Iterator[None]:
 
 
 def remove_file(path: Path) -> None:
-    """Durably, so that files go one after another, whatever the file system does."""
+    """Remove a file durably, so that a crash cannot reorder successive removals."""
     path.unlink()
     sync_directory(path.parent)

@@ -50,17 +50,20 @@ Watcher = Callable[[Point], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogLimits:
-    """Sizes; the defaults are for disks of some gigabytes."""
+    """Size limits of a log. The defaults suit disks of a few gigabytes."""
 
     file_bytes: int = 64 << 20
-    """A file that has reached this is followed by the next. It is read whole at a restart."""
+    """The size at which a new file is started. A restart reads all of the last file."""
 
     cache_bytes: int = 16 << 20
-    """Of the newest records, kept in memory for replicas."""
+    """The size of the cache of recent records, from which replicas are served."""
 
 
 class _AtDisk:
-    """One thing that the disk is asked for. There are two for each commit: no generator."""
+    """Tracks one disk operation and poisons the log if it fails.
+
+    This is a class because it runs twice per commit, and `contextmanager` is slower.
+    """
 
     __slots__ = ("_but_for_space", "_others", "_poison")
 
@@ -85,7 +88,7 @@ class _AtDisk:
 
 
 class Log(LogReader):
-    """Open one with `open`, or `begin` for a node that starts from a copy."""
+    """A writable log. Create it with `open`, or with `begin` on a cloned node."""
 
     def __init__(
         self, directory: Path, opened: Opened, lock_fd: int, limits: LogLimits, events: Sink
@@ -104,21 +107,26 @@ class Log(LogReader):
         self._syncing = threading.Lock()
         self._on_growth: tuple[Watcher, ...] = ()
         self._on_durable: tuple[Watcher, ...] = ()
-        with suppress(DiskFull), needing_space(directory):  # The next call writes it, then.
+        with suppress(DiskFull), needing_space(directory):  # A later call retries the write.
             self._holds.lower(self.end.index)
 
     @classmethod
     def open(cls, directory: Path, *, limits: LogLimits, events: Sink) -> "Log":
-        """Recover, or create an empty log. Blocks. `Corrupt` names file and offset, and nothing is
-        changed then; `Rejected` for a newer version; `Conflict` while another process has it."""
+        """Recover the log, or create an empty one. Blocks on disk I/O.
+
+        Raises `Corrupt` with the file and offset, leaving the log unchanged; `Rejected` for a newer
+        format version; and `Conflict` if another process has the log open.
+        """
         return cls._open(directory, limits, events, ORIGIN_POINT, GtidSet(), is_new=False)
 
     @classmethod
     def begin(
         cls, directory: Path, *, at: Point, gtids: GtidSet, limits: LogLimits, events: Sink
     ) -> "Log":
-        """A new log for a node whose data is a copy as of `at`, which holds `gtids`. `Conflict`
-        where there is a log already."""
+        """Create the log for a database copy that was taken at `at` and contains `gtids`.
+
+        Raises `Conflict` if a log already exists.
+        """
         spans_of(gtids, last=at.index)
         return cls._open(directory, limits, events, at, gtids, is_new=True)
 
@@ -150,11 +158,13 @@ class Log(LogReader):
             undo.pop_all()
         return log
 
-    # ---- appending --------------------------------------------------------------------------
+    # Appending
 
     def append(self, entries: Sequence[Entry], *, epoch: Epoch, source: NodeId) -> bytes:
-        """A primary's own records, as they stand in the log from now on. Not durable yet. A new
-        epoch begins with its EPOCH record (`epoch_entry`). `DiskFull`: nothing was appended."""
+        """Append the primary's entries, without syncing, and return the encoded records.
+
+        A new epoch must begin with its `epoch_entry`. After `DiskFull`, nothing was appended.
+        """
         with self._writing:
             self._check_usable()
             after, starts = self.end, list[Span]()
@@ -180,8 +190,10 @@ class Log(LogReader):
         return data
 
     def append_received(self, data: bytes) -> Point:
-        """Whole records as a peer sent them, all or none. `Corrupt` for wrong bytes, `Conflict` for
-        records that do not continue this log's history. Not durable yet."""
+        """Append all of a peer's records or none, without syncing.
+
+        Raises `Corrupt` if they are damaged, and `Conflict` if they do not continue this log.
+        """
         with self._writing:
             self._check_usable()
             end, starts = judged(data, after=self.end, spans=self._spans)
@@ -210,8 +222,10 @@ class Log(LogReader):
             self.end = end
 
     def sync(self) -> Point:
-        """Make durable what was appended before the call, by one `fdatasync`. Returns `durable`.
-        After a failure the log is poisoned."""
+        """Make earlier appends durable with one `fdatasync`, and return `durable`.
+
+        A failure poisons the log.
+        """
         with self._syncing:
             self._check_usable()
             end = self.end
@@ -225,13 +239,15 @@ class Log(LogReader):
         return end
 
     def on_growth(self, watcher: Watcher) -> Callable[[], None]:
-        """Called with the new end after each append, in the appending thread, as soon as the bytes
-        can be read. Must return at once. Returns what ends it."""
+        """Call `watcher` with the new end as soon as an append can be read.
+
+        It runs in the appending thread and must not block. Returns a function that unsubscribes it.
+        """
         self._on_growth = (*self._on_growth, watcher)
         return lambda: self._forget(watcher)
 
     def on_durable(self, watcher: Watcher) -> Callable[[], None]:
-        """The same for what has become durable, in the syncing thread."""
+        """Like `on_growth`, but called in the syncing thread with the new durable point."""
         self._on_durable = (*self._on_durable, watcher)
         return lambda: self._forget(watcher)
 
@@ -241,18 +257,18 @@ class Log(LogReader):
 
     @property
     def failure(self) -> str:
-        """Why it cannot be written any more; empty while it can."""
+        """Why the log can no longer be written, or ""."""
         return self._failure.what if self._failure is not None else ""
 
     @property
     def steps_at_disk(self) -> frozenset[object]:
-        """What the disk was asked for and has not answered. One that stays is a disk that hangs."""
+        """The disk operations in progress. One that persists indicates a hung disk."""
         return frozenset(self._at_disk.copy())
 
-    # ---- files ------------------------------------------------------------------------------
+    # Rotation and truncation
 
     def rotate(self) -> None:
-        """Go on in a new file, if this one holds a record. What was appended is durable then."""
+        """Sync the current file and start a new one, unless it has no records."""
         with self._writing:
             self._check_usable()
             if self._tail.head.before != self.end:
@@ -277,9 +293,11 @@ class Log(LogReader):
             watcher(end)
 
     def cut(self, after: int) -> None:
-        """Remove the tail behind `after`, durably; what is to be kept of it was saved before. After
-        a crash in the middle the log ends somewhere between, and the same call finishes it.
-        `DiskFull`: nothing was cut."""
+        """Durably remove the records after index `after`. The caller must save any it needs.
+
+        A crash may leave some of them, and repeating the call removes those. After `DiskFull`,
+        nothing was removed.
+        """
         with self._writing, self._syncing:
             self._check_usable()
             end = self.end
@@ -294,8 +312,8 @@ class Log(LogReader):
             index = last.index.until(offset) if last.index is not None else None
             gone = self._segments[len(kept) :]
             with needing_space(self.directory):
-                self._holds.lower(after)  # A node that had more needs what will stand there.
-            with self._state:  # Readers first: from here on none begins on what goes.
+                self._holds.lower(after)  # Holders will need the records that replace the tail.
+            with self._state:  # First, so that no new read starts on the removed records.
                 self._segments = [*kept[:-1], Segment(last.path, last.head, offset, index)]
                 self._spans = [span for span in self._spans if span.first <= after]
                 self._newest.clear()
@@ -309,16 +327,18 @@ class Log(LogReader):
         cut_records = end.index - after
         self._events(Event("log-cut", {"end": str(point.position), "cut_records": cut_records}))
 
-    # ---- purging ----------------------------------------------------------------------------
+    # Purging
 
     @property
     def holds(self) -> dict[str, int]:
-        """By name: who needs everything behind which index."""
+        """For each holder, the index after which records are retained."""
         return self._holds.indexes
 
     def hold(self, name: str, index: int) -> None:
-        """Nothing behind `index` is purged until `name` holds a later one or is released, not even
-        after a restart. `Purged` where something behind it is gone already."""
+        """Retain the records after `index` until `name` moves or releases its hold.
+
+        Holds survive restarts. Raises `Purged` if some of those records are already gone.
+        """
         with self._writing:
             self._check_usable()
             if index < self.first.index:
@@ -333,8 +353,11 @@ class Log(LogReader):
                 self._holds.release(name)
 
     def purge(self, *, keep_bytes: int, before_index: int) -> int:
-        """Remove the oldest files, as long as all their records are before `before_index`, nobody
-        holds them, and `keep_bytes` are left. Returns the bytes that this made free."""
+        """Remove the oldest files and return the number of bytes freed.
+
+        A file is removed only if all its records precede `before_index`, no hold needs them, and at
+        least `keep_bytes` remain.
+        """
         with self._writing:
             self._check_usable()
             held = [*self._holds.indexes.values(), *archive_holds(self.directory)]
@@ -354,7 +377,7 @@ class Log(LogReader):
             with self._poisoning():
                 for segment in gone:
                     remove_file(segment.path)
-            self._write_holds()  # With the space that this has made, if there was none.
+            self._write_holds()  # Retry, in case the disk was full before.
         freed_bytes = sum(segment.end_offset for segment in gone)
         fields: dict[str, Value] = {
             "first": str(self.first.position),
@@ -365,14 +388,14 @@ class Log(LogReader):
         return freed_bytes
 
     def _write_holds(self) -> None:
-        """Where there is no space, a restart finds older ones: they keep more, and harm nobody."""
+        """Persist the holds unless the disk is full. Outdated holds only retain more."""
         with suppress(DiskFull), needing_space(self.directory):
             self._holds.write()
 
-    # ---- ending -----------------------------------------------------------------------------
+    # Closing
 
     def close(self) -> None:
-        """Sync, and give the directory free. A poisoned log is closed as it is."""
+        """Sync the log, unless it is poisoned, and unlock the directory."""
         with self._writing, self._syncing:
             if self._lock_fd < 0:
                 return
@@ -405,7 +428,7 @@ class Log(LogReader):
             raise Unavailable(self._failure.what, hint=self._failure.hint) from self._failure
 
     def _poisoning(self, *, but_for_space: bool = False) -> "_AtDisk":
-        """`with` it around what leaves in doubt what the disk holds, if it fails."""
+        """Guard an operation whose failure would leave the disk's contents uncertain."""
         return _AtDisk(self._at_disk, self._poison, but_for_space=but_for_space)
 
     def _poison(self, error: OSError) -> Unavailable:

@@ -20,18 +20,18 @@ from primacy.replication.log.record import (
 from primacy.replication.log.segments import MARK_BYTES, Head, corrupt
 
 EVERY_BYTES = 16 << 10
-"""Between two entries of an index: four thousand entries for a file of the usual size."""
+"""The spacing of index entries, which gives about 4,000 for a file of the default size."""
 
 WALK_BYTES = 32 << 10
-"""Read at a time where one record is looked for: two steps of the index."""
+"""The read size for finding one record: two index intervals."""
 
 INDEX_BYTES = 1 << 20
-"""Read at a time where a whole file is walked."""
+"""The read size for scanning a whole file."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Place:
-    """A record in a file of this node: other nodes have it elsewhere."""
+    """A record's file and offset, which differ between nodes."""
 
     file: str
     offset: int
@@ -41,25 +41,25 @@ class Place:
 
 
 class SparseIndex:
-    """Some records of one file, and where they begin. The first is always there."""
+    """The offsets of some of a file's records, always including the first."""
 
     def __init__(self, first_index: int, first_offset: int) -> None:
         self._indexes = [first_index]
         self._offsets = [first_offset]
 
     def add(self, index: int, offset: int) -> None:
-        """Taken if it is far enough behind the last one. Indexes and offsets only grow."""
+        """Add an entry if it is `EVERY_BYTES` past the last. Calls must be in increasing order."""
         if offset - self._offsets[-1] >= EVERY_BYTES:
             self._offsets.append(offset)  # Readers look at `_indexes` first.
             self._indexes.append(index)
 
     def before(self, index: int) -> tuple[int, int]:
-        """The last known (index, offset) not behind `index`."""
+        """Return the last known (index, offset) at or before `index`."""
         place = max(bisect_right(self._indexes, index) - 1, 0)
         return self._indexes[place], self._offsets[place]
 
     def until(self, offset: int) -> "SparseIndex":
-        """Another one, without what begins at `offset` or behind it."""
+        """Return a copy without the entries at or after `offset`."""
         made = SparseIndex(self._indexes[0], self._offsets[0])
         for index, known in zip(self._indexes, self._offsets, strict=True):
             if known < offset:
@@ -69,20 +69,20 @@ class SparseIndex:
 
 @dataclass(slots=True)
 class Segment:
-    """One file of the log, as it is known in memory."""
+    """The in-memory description of one log file."""
 
     path: Path
     head: Head
     end_offset: int
-    """Behind its last record. Readers go no further."""
+    """The offset after the last record, at which readers stop."""
 
     index: SparseIndex | None = None
-    """None: the file was there before this process, and nobody has looked into it yet."""
+    """None until the first read, for a file that an earlier process wrote."""
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """A whole record in a buffer."""
+    """The location of a complete record in a buffer."""
 
     index: int
     file_offset: int
@@ -92,8 +92,10 @@ class Frame:
 
 
 def frames(segment: Segment, index: int) -> Iterator[Frame]:
-    """Records of a file from `index` on, by their lengths. `Corrupt` where a length cannot be;
-    `FileNotFoundError` once the file is purged."""
+    """Yield a file's records from `index` on, without verifying checksums.
+
+    Raises `Corrupt` for an impossible length, and `FileNotFoundError` if the file was purged.
+    """
     known = segment.index or index_of(segment)
     at, offset = known.before(index)
     end_offset = segment.end_offset
@@ -107,7 +109,7 @@ def frames(segment: Segment, index: int) -> Iterator[Frame]:
 
 
 def index_of(segment: Segment) -> SparseIndex:
-    """Make the index of a file that was there before; kept in `segment`."""
+    """Build a file's index by scanning it, and store it in `segment`."""
     head = segment.head
     made = SparseIndex(head.before.index + 1, head.first_offset)
     fd = os.open(segment.path, os.O_RDONLY | os.O_CLOEXEC)
@@ -149,8 +151,10 @@ def _walk(
 
 
 def collect(segment: Segment, after: int, *, last: int, bytes_max: int) -> bytes:
-    """The file's records from `after` + 1 to `last`, those that fit into `bytes_max`, and at least
-    the first. The end of the file ends them. `Corrupt` where the first is not there."""
+    """Read this file's records from `after` + 1 to `last`, as far as they fit in `bytes_max`.
+
+    The first is returned whatever its size. Raises `Corrupt` if it is missing.
+    """
     known = segment.index or index_of(segment)
     index, offset = known.before(after + 1)
     end_offset = segment.end_offset
@@ -165,7 +169,7 @@ def collect(segment: Segment, after: int, *, last: int, bytes_max: int) -> bytes
             offset, index = offset + taken.end, taken.next_index
             if taken.end:
                 continue
-            length = length_at(data, 0)  # Of a record that is larger than what was read.
+            length = length_at(data, 0)  # This record is larger than the buffer.
             if not HEADER_BYTES <= length <= min(RECORD_BYTES_MAX, end_offset - offset):
                 what = f"record {index} is not there: its length would be {length}"
                 raise corrupt(segment.path, offset, what)
@@ -184,7 +188,7 @@ class _Taken(NamedTuple):
 
 
 def _take(data: bytes, index: int, *, after: int, last: int, bytes_max: int) -> _Taken:
-    """What stands between the marks, from `after` + 1 on. `index` is the first record's."""
+    """Extract the records after `after`, without sync marks. `data` begins at record `index`."""
     pieces: list[bytes] = []
     size = len(data)
     left_bytes = bytes_max
@@ -212,8 +216,10 @@ def _take(data: bytes, index: int, *, after: int, last: int, bytes_max: int) -> 
 
 
 def sound_part(segment: Segment, after: int, data: bytes) -> bytes:
-    """Of what `collect` has found behind `after`: all before the first record that does not carry
-    its checksum. `Corrupt`, with its place, where that is the first of them."""
+    """Return the result of `collect` up to the first record with a wrong checksum.
+
+    Raises `Corrupt` with the file and offset if that is the very first record.
+    """
     end, index = 0, after + 1
     while end < len(data):
         length = length_at(data, end)

@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class Purged(Conflict):
-    """What was asked for has been removed: whoever needs it has to begin from a copy."""
+    """The requested records were purged, so the node that needs them must be cloned."""
 
     def __init__(self, *, after: int, first: Point) -> None:
         super().__init__(
@@ -35,14 +35,14 @@ class Purged(Conflict):
 
 
 def damage_in(error: PrimacyError | OSError) -> str:
-    """What will be as unreadable the next time; empty: it may pass."""
+    """Describe a permanent read error, or return "" if the error may be temporary."""
     if isinstance(error, Rejected):
         return error.what
     return str(error) if isinstance(error, OSError) and error.errno == errno.EIO else ""
 
 
 class Seen(NamedTuple):
-    """What a reader goes by, all of one moment."""
+    """A consistent snapshot of the state that a read uses."""
 
     cut_count: int
     end: Point
@@ -50,7 +50,7 @@ class Seen(NamedTuple):
 
 
 class LogReader:
-    """State and questions. `Log` adds what changes it."""
+    """The read-only part of a log. `Log` adds the methods that modify it."""
 
     def __init__(
         self,
@@ -63,11 +63,11 @@ class LogReader:
     ) -> None:
         self.directory = directory
         self.end = end
-        """Behind the last record that was appended."""
+        """The point of the last appended record."""
         self.durable = end
-        """All up to here survives a loss of power."""
+        """Records up to this point survive a power failure."""
         self.cut_count = 0
-        """Grows with each cut: what was read before one may be gone."""
+        """The number of truncations. If it changes, records read earlier may be gone."""
         self._segments = segments
         self._spans = spans
         self._newest = TailCache(cache_bytes)
@@ -75,28 +75,28 @@ class LogReader:
 
     @property
     def first(self) -> Point:
-        """Everything up to here has been purged, or was never here. Reading begins behind it."""
+        """The point before the first readable record. Earlier ones were purged or never here."""
         return self._segments[0].head.before
 
     @property
     def gtids(self) -> GtidSet:
-        """Everything up to `end`, what was purged included."""
+        """The GTIDs up to `end`, including purged records."""
         with self._state:
             return named.gtids_of(self._spans, last=self.end.index)
 
     @property
     def spans(self) -> list[Span]:
-        """Who wrote which part of it, what was purged included."""
+        """The primary and first index of each epoch, including purged ones."""
         with self._state:
             return list(self._spans)
 
     def gtids_until(self, index: int) -> GtidSet:
-        """Everything up to a record that is or was in the log."""
+        """The GTIDs up to `index`, including purged records."""
         with self._state:
             return named.gtids_of(self._spans, last=min(index, self.end.index))
 
     def gtid_of(self, index: int) -> Gtid:
-        """The name of a record that is or was in the log."""
+        """The GTID of a record, even if it has been purged."""
         with self._state:
             if not 1 <= index <= self.end.index:
                 raise Rejected(
@@ -106,22 +106,22 @@ class LogReader:
             return named.gtid_at(self._spans, index)
 
     def node_of(self, epoch: Epoch) -> NodeId | None:
-        """Who was the primary of an epoch that left records."""
+        """The primary of an epoch, or None if the epoch has no records."""
         with self._state:
             return next((span.node for span in self._spans if span.epoch == epoch), None)
 
     def first_of(self, epoch: Epoch) -> int:
-        """The index of the record with which an epoch began; 0 where it left none."""
+        """The index of an epoch's first record, or 0 if it has none."""
         with self._state:
             return next((span.first for span in self._spans if span.epoch == epoch), 0)
 
     @property
     def size_bytes(self) -> int:
-        """Of all files."""
+        """The total size of the log's files."""
         return _size_of(self._segments)
 
     def point(self, index: int) -> Point | None:
-        """None where the record is purged or not there yet."""
+        """The point of a record, or None if it was purged or does not exist yet."""
         return self._steadily(lambda seen: self._point(seen, index))
 
     def _point(self, seen: Seen, index: int) -> Point | None:
@@ -139,7 +139,7 @@ class LogReader:
         return None
 
     def place_of(self, index: int) -> Place | None:
-        """In which file of this node a record begins, and where."""
+        """The file and offset of a record, or None if it is not in the log."""
         return self._steadily(lambda seen: self._place_of(seen, index))
 
     def _place_of(self, seen: Seen, index: int) -> Place | None:
@@ -155,7 +155,7 @@ class LogReader:
         return None
 
     def bytes_after(self, index: int) -> int:
-        """What follows a record, in bytes of the files: the lag of whoever has it."""
+        """The size of the log after `index`, which is the lag of a replica at that index."""
 
         def look(seen: Seen) -> int:
             place = self._place_of(seen, index + 1)
@@ -167,10 +167,12 @@ class LogReader:
         return self._steadily(look) or 0
 
     def read(self, after: int, *, bytes_max: int, until: int | None = None) -> bytes:
-        """Whole records behind `after` and not behind `until`: about `bytes_max`, and at least one
-        even if it alone is larger. b"" where there is none yet. `Purged` below `first`; `Conflict`
-        behind the end, where the log was cut, and where it was cut meanwhile; `Corrupt` where the
-        next record was damaged on the disk."""
+        """Read about `bytes_max` of complete records after `after`, up to and including `until`.
+
+        Returns at least one record whatever its size, or b"" if there is none yet. Raises `Purged`
+        if `after` precedes `first`, `Conflict` if it is past the end or the log was truncated
+        during the read, and `Corrupt` if the next record is damaged.
+        """
         seen = self._seen()
         first, end = seen.segments[0].head.before, seen.end
         last = end.index if until is None else min(until, end.index)
@@ -206,7 +208,7 @@ class LogReader:
             raise Conflict("the log was truncated while it was being read", hint="Follow again.")
 
     def _steadily(self, look: Callable[[Seen], T]) -> T | None:
-        """Looked at again where the log was cut meanwhile. None where the file was purged."""
+        """Run a lookup, retrying after a concurrent truncation. None if the file was purged."""
         while True:
             seen = self._seen()
             try:
@@ -226,7 +228,7 @@ def _size_of(segments: list[Segment]) -> int:
 
 
 def _segment_of(seen: Seen, index: int) -> Segment:
-    """The file that holds a record. `FileNotFoundError` if it was purged a moment ago."""
+    """Find the segment that contains a record. Raises `FileNotFoundError` if it was purged."""
     for each in reversed(seen.segments):
         if each.head.before.index < index:
             return each

@@ -18,23 +18,23 @@ from primacy.model import Epoch, NodeId, Position
 VERSION = 1
 
 RECORD_BYTES_MAX = 16 << 20
-"""One record. Below what a frame of the wire may carry, with room for its envelope."""
+"""The size limit of a record, chosen so that it fits in a wire frame with its envelope."""
 
 _SEALED = struct.Struct("<II8s")  # Length, checksum, chain.
 _BODY = struct.Struct("<BBHQ16sQqQ")
 _HEADER = struct.Struct("<IIQBBHQ16sQqQ")
 _PLAIN = struct.Struct("<II8sBBHQ16sQ")  # A header up to the index, the chain as bytes.
 _LENGTH = struct.Struct("<I")
-_CHECKED = struct.Struct("<II")  # Length and checksum, before all that it covers.
+_CHECKED = struct.Struct("<II")  # The length and checksum, which precede the checked bytes.
 _UNCHAINED = blake2b(digest_size=8)
-"""Copied for each link of a chain: a third less than to make one."""
+"""Copied for each record's chain hash, which is a third cheaper than creating a hasher."""
 _CHAIN_AT = 8
 _BODY_AT = _SEALED.size
 HEADER_BYTES = _HEADER.size
 
 
 class Kind(IntEnum):
-    """What a record is. Numbers are bytes on disk: they never change and are never used again."""
+    """The type of a record. The numbers are stored on disk, so never change or reuse them."""
 
     ROWS = 1
     STATEMENT = 2
@@ -42,12 +42,12 @@ class Kind(IntEnum):
     EPOCH = 4
     """The first record of an epoch: a primary's first write. Its payload is an `EpochStart`."""
     MARKER = 5
-    """A place at which a change of the sync set becomes valid. No data."""
+    """Marks the position at which a change of the sync set takes effect. It has no data."""
     HEARTBEAT = 6
     CHECKPOINT = 7
     """The primary has run VACUUM, and replicas do the same. It changes no data."""
     GTID_LIST = 8
-    """Stands at the head of a file and nowhere else: not part of the sequence, not sent."""
+    """Appears only in a file's header. It has no index of its own and is not replicated."""
     PART = 9
     """A piece of a large transaction (`transactions.py`). Needs feature level 2."""
 
@@ -64,7 +64,7 @@ _PLAIN_KINDS = frozenset(_KINDS) - {Kind.EPOCH, Kind.GTID_LIST}
 
 
 class Point(msgspec.Struct, frozen=True, order=True):
-    """A place in one history: the last record's epoch, index, and the chain up to it."""
+    """A position in a specific history: a record's epoch, index and chain hash."""
 
     epoch: Epoch
     index: int
@@ -72,7 +72,7 @@ class Point(msgspec.Struct, frozen=True, order=True):
 
     @property
     def position(self) -> Position:
-        """What the brain compares."""
+        """The epoch and index, by which the planner compares logs."""
         return Position(self.epoch, self.index)
 
     def __str__(self) -> str:
@@ -80,17 +80,17 @@ class Point(msgspec.Struct, frozen=True, order=True):
 
 
 ORIGIN_POINT = Point(Epoch(0), 0, 0)
-"""Before the first record."""
+"""The point before the first record."""
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """What a primary appends; the log gives it its index and chain."""
+    """A record to be appended on the primary. The log assigns its index and chain hash."""
 
     kind: Kind
     payload: bytes
     schema_hash: int
     commit_time_us: int
-    """Microseconds since 1970, for people and for lag. No decision rests on it."""
+    """Microseconds since 1970, for display and lag reports. Safety does not depend on it."""
 
 
 class EpochStart(msgspec.Struct, frozen=True):
@@ -100,7 +100,7 @@ class EpochStart(msgspec.Struct, frozen=True):
 
 
 class Header(msgspec.Struct, frozen=True, gc=False):
-    """What stands before a payload."""
+    """The fields that precede a record's payload."""
 
     length: int
     chain: int
@@ -121,8 +121,10 @@ class Header(msgspec.Struct, frozen=True, gc=False):
 
 
 def source_id(node: NodeId) -> bytes:
-    """16 bytes: the name itself, padded; or for a longer one its beginning and a hash. The full
-    name stands in the EPOCH record and at the head of each file."""
+    """Encode a node name in 16 bytes: padded, or as a prefix and a hash if it is longer.
+
+    The full name is in the EPOCH record and in each file's header.
+    """
     name = node.encode()
     if len(name) <= 16:
         return name.ljust(16, b"\0")
@@ -132,7 +134,10 @@ def source_id(node: NodeId) -> bytes:
 def encode(
     entries: Sequence[Entry], *, after: Point, epoch: Epoch, source: bytes
 ) -> tuple[bytes, Point]:
-    """The records that follow `after`, and where they end. `Rejected` for one that is too large."""
+    """Encode entries as the records that follow `after`, and return them with the new end.
+
+    Raises `Rejected` if one is too large.
+    """
     pieces: list[bytes] = []
     index = after.index
     chain = after.chain.to_bytes(8, "little")
@@ -170,8 +175,7 @@ def encode(
 
 
 def encode_local(kind: Kind, payload: bytes, *, at: Point) -> bytes:
-    """A record that belongs to one file: it carries the point at which it stands, and is not
-    counted."""
+    """Encode a record that belongs to one file. It carries the point `at` without advancing it."""
     body = _BODY.pack(VERSION, kind, 0, at.epoch, bytes(16), at.index, 0, 0) + payload
     chain = at.chain.to_bytes(8, "little")
     length = HEADER_BYTES + len(payload)
@@ -179,7 +183,7 @@ def encode_local(kind: Kind, payload: bytes, *, at: Point) -> bytes:
 
 
 def length_at(data: bytes | memoryview, offset: int) -> int:
-    """Of the record at `offset`, unchecked; 0 where fewer than its four bytes are left."""
+    """The unverified length of the record at `offset`, or 0 if fewer than four bytes remain."""
     if len(data) - offset < 4:
         return 0
     length: int = _LENGTH.unpack_from(data, offset)[0]
@@ -187,8 +191,7 @@ def length_at(data: bytes | memoryview, offset: int) -> int:
 
 
 def header_at(data: bytes | memoryview, offset: int = 0) -> Header:
-    """Unchecked but for the version and the kind: the caller has checked, or will. `Rejected` for
-    what a newer primacy wrote."""
+    """Parse a header, leaving the checksum to the caller. Raises `Rejected` for a newer format."""
     fields = _HEADER.unpack_from(data, offset)
     length, _, chain, version, kind, flags, epoch, source, index, commit_time_us, schema = fields
     known = _KINDS.get(kind)
@@ -198,7 +201,7 @@ def header_at(data: bytes | memoryview, offset: int = 0) -> Header:
 
 
 def is_sound(data: bytes | memoryview, offset: int, length: int) -> bool:
-    """Whether `length` bytes at `offset` are there and carry their checksum."""
+    """Whether the record at `offset` is complete and has a valid checksum."""
     if length < HEADER_BYTES or length > RECORD_BYTES_MAX or len(data) - offset < length:
         return False
     found: int = _LENGTH.unpack_from(data, offset + 4)[0]
@@ -206,8 +209,10 @@ def is_sound(data: bytes | memoryview, offset: int, length: int) -> bool:
 
 
 def decode(data: bytes) -> Iterator[tuple[Header, bytes]]:
-    """Whole records, each with its payload. `Corrupt` for half a one. Checksums are not compared
-    again: the log has done so when it took the record, or read it from its disk."""
+    """Yield each record's header and payload. Raises `Corrupt` for an incomplete record.
+
+    Checksums are skipped, because the log verified them when it received or read the records.
+    """
     unpack, kinds, size = _HEADER.unpack_from, _KINDS, len(data)
     offset = 0
     while offset < size:
@@ -243,7 +248,7 @@ def _newer(index: int, version: int, kind: int, flags: int) -> Rejected:
 
 
 def follow(header: Header, data: bytes | memoryview, offset: int, *, after: Point) -> Point:
-    """The point behind a sound record, if it continues the history at `after`; else `Conflict`."""
+    """Return a verified record's point, or raise `Conflict` if it does not continue `after`."""
     if header.index != after.index + 1 or header.epoch < after.epoch:
         raise Conflict(
             f"record {header.epoch}/{header.index} does not follow {after.position}",
@@ -269,8 +274,10 @@ def follow(header: Header, data: bytes | memoryview, offset: int, *, after: Poin
 
 
 def plain_run(data: bytes, offset: int, *, after: Point, source: bytes) -> tuple[int, Point]:
-    """Pass over the records from `offset` on that plainly continue `after` in its own epoch, by
-    `source`. Stops before the first that does not, for whatever reason: where, and the point."""
+    """Quickly verify the ordinary records from `source` that continue `after` in its epoch.
+
+    Returns the offset and point reached before the first record that does not qualify.
+    """
     unpack, crc32, size = _PLAIN.unpack_from, zlib.crc32, len(data)
     epoch, index, chain = after.epoch, after.index, after.chain.to_bytes(8, "little")
     while offset + HEADER_BYTES <= size:
