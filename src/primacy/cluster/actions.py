@@ -16,25 +16,25 @@ from primacy.replication.records import BranchRecord, DurabilityRecord
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True):
-    """Base: why it is taken, in words, with numbers."""
+    """Base class of actions. `reason` explains the choice to an operator."""
 
     reason: str
 
 
-# ---- the server's life
+# ---- server lifecycle
 
 
 class Initialise(Action, frozen=True, kw_only=True):
-    """Make an empty database here."""
+    """Create an empty database on this node."""
 
 
 class Start(Action, frozen=True, kw_only=True):
     as_primary: bool
-    """Keep commits that nobody acknowledged; otherwise they are cut."""
+    """Whether to keep unacknowledged commits instead of truncating them."""
 
 
 class Kill(Action, frozen=True, kw_only=True):
-    """SIGKILL the database and see it gone."""
+    """Kill the database with SIGKILL and wait for it to exit."""
 
 
 class Clone(Action, frozen=True, kw_only=True):
@@ -42,20 +42,20 @@ class Clone(Action, frozen=True, kw_only=True):
 
 
 class Salvage(Action, frozen=True, kw_only=True):
-    """Apply what only the relay log holds."""
+    """Apply the transactions that exist only in the relay log."""
 
 
 class SaveDiverged(Action, frozen=True, kw_only=True):
-    """Read the stopped server's logs, save what the new history has not, publish the count."""
+    """Save the diverged transactions from the stopped server's logs and publish their count."""
 
     epoch: Epoch
-    """The newest: what is found is known by it."""
+    """The newest epoch, which identifies the saved transactions."""
     branches: tuple[BranchRecord, ...]
     """Where each epoch begins, oldest first."""
 
 
 class Rewind(Action, frozen=True, kw_only=True):
-    """Take back, row by row, what was found and saved; then the node can follow again."""
+    """Undo the saved diverged transactions so that the node can replicate again."""
 
     found: Diverged
     primary: NodeId
@@ -63,22 +63,22 @@ class Rewind(Action, frozen=True, kw_only=True):
 
 
 class ForgetOldData(Action, frozen=True, kw_only=True):
-    """A healthy replica again: what was kept aside may go."""
+    """Delete the data that was set aside, now that the replica is healthy again."""
 
 
 class StopDatabase(Action, frozen=True, kw_only=True):
-    """A clean stop of a replica's server; it is started again like any stopped one."""
+    """Shut down a replica's server cleanly. The planner then starts it again as usual."""
 
 
 class RestartAgent(Action, frozen=True, kw_only=True):
-    """End this process and begin again with whatever is installed now; the database runs on."""
+    """Restart the agent with the currently installed code. The database keeps running."""
 
 
-# ---- a replica
+# ---- replica
 
 
 class Seal(Action, frozen=True, kw_only=True):
-    """Rule 4: note, stop receiving, publish."""
+    """Persist the seal, stop receiving, and publish the log position (rule 4)."""
 
     epoch: Epoch
 
@@ -88,25 +88,28 @@ class Follow(Action, frozen=True, kw_only=True):
     epoch: Epoch
     acknowledge: bool
     upstream: NodeId | None = None
-    """Of a cascade: the replica from which the log comes. None: from the primary."""
+    """The replica to replicate from in a cascade, or None to replicate from the primary."""
 
 
 class Demote(Action, frozen=True, kw_only=True):
-    """Doors are closed and another record stands: become able to follow; close the page."""
+    """Prepare a former primary to follow its successor, and close the deadline page.
+
+    Writes must already be disabled.
+    """
 
     epoch: Epoch
-    """The one that ends here."""
+    """The epoch that is ending."""
 
 
-# ---- winning the record
+# ---- election
 
 
 class HoldLease(Action, frozen=True, kw_only=True):
-    """Take a lease for a claim that is about to come: a grant costs one round of the store."""
+    """Take a lease ahead of an expected claim, to save a round trip to the store later."""
 
 
 class Claim(Action, frozen=True, kw_only=True):
-    """One transaction: raise the epoch and create the primary record, if nothing moved."""
+    """Atomically raise the epoch and create the primary record, if the inputs are unchanged."""
 
     epoch: Epoch
     kind: str
@@ -115,27 +118,27 @@ class Claim(Action, frozen=True, kw_only=True):
     handover_mod: Revision = Revision(0)
     accepted_loss: tuple[NodeId, ...] = ()
     may_lose: str = ""
-    """Why acknowledged writes may be missing in the new epoch; empty: none can."""
+    """Why the new epoch may lack acknowledged writes. Empty if it cannot."""
 
 
 class Adopt(Action, frozen=True, kw_only=True):
-    """The agent restarted under a running primary: go on with its lease."""
+    """Resume the lease of a primary that kept running while its agent restarted."""
 
     lease: int
     epoch: Epoch
 
 
 class GiveUp(Action, frozen=True, kw_only=True):
-    """Close the page, see every database process gone, release the lease; in this order."""
+    """Step down: close the deadline page, wait for the database to exit, then release the lease."""
 
     epoch: Epoch
 
 
 class DropLease(Action, frozen=True, kw_only=True):
-    """A lease held for a claim that did not come: nothing is bound to it."""
+    """Release a lease that was taken for a claim but never used."""
 
 
-# ---- a primary
+# ---- primary
 
 
 class Arm(Action, frozen=True, kw_only=True):
@@ -145,12 +148,14 @@ class Arm(Action, frozen=True, kw_only=True):
 
 
 class Drain(Action, frozen=True, kw_only=True):
-    """Apply all that was received."""
+    """Apply all received transactions."""
 
 
 class BeginEpoch(Action, frozen=True, kw_only=True):
-    """Write the epoch row, doors closed; from then on commits wait for `acks`; record where the
-    epoch's branch begins."""
+    """Write the epoch row while writes are disabled, and record where the epoch begins.
+
+    Later commits wait for `acks` acknowledgements.
+    """
 
     epoch: Epoch
     acks: int
@@ -159,7 +164,7 @@ class BeginEpoch(Action, frozen=True, kw_only=True):
 class SetAcks(Action, frozen=True, kw_only=True):
     acks: int
     may_release: bool = False
-    """The record already allows fewer: commits that wait may be let go."""
+    """Whether waiting commits may be released because the durability record allows fewer acks."""
 
 
 class SetAckOn(Action, frozen=True, kw_only=True):
@@ -174,7 +179,7 @@ class Mark(Action, frozen=True, kw_only=True):
 
 
 class Swap(Action, frozen=True, kw_only=True):
-    """Record D' in the place of the record written at `base_mod`, while the claim stands."""
+    """Replace the durability record written at `base_mod`, if this node is still primary."""
 
     record: DurabilityRecord
     base_mod: Revision
@@ -185,22 +190,24 @@ class Abandon(Action, frozen=True, kw_only=True):
 
 
 class Open(Action, frozen=True, kw_only=True):
-    """Own D is recorded: open the doors, then the page."""
+    """Enable writes, then open the deadline page. Requires this epoch's durability record."""
 
     epoch: Epoch
 
 
 class Exclude(Action, frozen=True, kw_only=True):
-    """Cut a node off, so that it can acknowledge nothing any more."""
+    """Block and disconnect a replica so that it can no longer acknowledge writes."""
 
     node: NodeId
     is_alarm: bool = False
-    """It acknowledged, and no record names it."""
+    """Whether the node acknowledged writes without being in the durability record."""
 
 
 class CutStrangers(Action, frozen=True, kw_only=True):
-    """Lock out receivers that are no node of this cluster: one of them acknowledges. On a replica:
-    who was locked out by the primary for that, before this server may lead."""
+    """Lock out unknown replication clients because one of them acknowledges writes.
+
+    A replica locks the accounts that the primary locked, before it can become primary itself.
+    """
 
     accounts: tuple[str, ...]
 
@@ -209,26 +216,26 @@ class Admit(Action, frozen=True, kw_only=True):
     node: NodeId
 
 
-# ---- a switchover
+# ---- switchover
 
 
 class AskSwitchover(Action, frozen=True, kw_only=True):
-    """Ask for a switchover as an operator would: the policy says where the primary belongs."""
+    """Request a switchover to the primary that the policy prefers, as an operator would."""
 
     request_id: str
     target: NodeId
 
 
 class BeginHandover(Action, frozen=True, kw_only=True):
-    """Tell the routers that the doors close next: they hold their clients back."""
+    """Tell the routers to queue new connections because writes are about to be disabled."""
 
     mod: Revision
     target: NodeId
-    """From now on the request names it: whoever leads when it has taken over has nothing to do."""
+    """Stored in the request, so that the target sees it as complete once it has taken over."""
 
 
 class OfferHandover(Action, frozen=True, kw_only=True):
-    """Close the doors, then offer the lead at the log's last sequence."""
+    """Disable writes, then offer the primary role at the log's last sequence number."""
 
     request_id: str
     target: NodeId
@@ -236,7 +243,7 @@ class OfferHandover(Action, frozen=True, kw_only=True):
 
 
 class WithdrawHandover(Action, frozen=True, kw_only=True):
-    """Take the offer back; only then open the doors again."""
+    """Withdraw the offer, and only then enable writes again."""
 
     request_id: str
     epoch: Epoch
@@ -252,7 +259,7 @@ class EndRequest(Action, frozen=True, kw_only=True):
 
 
 class EndTask(Action, frozen=True, kw_only=True):
-    """Answer what an operator asked of `node` and remove it."""
+    """Record the outcome of an operator's task for `node` and remove the task."""
 
     node: NodeId
     mod: Revision
@@ -307,9 +314,9 @@ class Plan:
     action: AnyAction | None
     reason: str
     look_again_s: float | None = None
-    """Plan again after this long even if nothing changes; None where only a change matters."""
+    """Seconds after which to plan again even if nothing changes. None waits for a change."""
     donor: NodeId | None = None
-    """From whom this node copies its data, or wants to."""
+    """The node from which this node is cloning or intends to clone."""
 
 
 def act(action: AnyAction) -> Plan:

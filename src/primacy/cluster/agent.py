@@ -48,30 +48,34 @@ from primacy.replication.records import HANDOVER_KEY, PREFIX, PRIMARY_KEY, SWITC
 from primacy.telemetry import Event, Sink
 
 OBSERVE_EVERY_S = 0.2
-"""A calm database is looked at this often; each action is followed by a look of its own."""
+"""The normal interval for polling the database. It is also polled after each action."""
 
 OBSERVE_SOON_S = 0.02
-"""While somebody waits for what this database will show: a row received, a tail applied."""
+"""The polling interval while a promotion, switchover or sync set change is in progress."""
 
 EAGER_FOR_S = 10.0
-"""After that long the wait is not for milliseconds any more."""
+"""How long fast polling lasts. After this, saving milliseconds no longer matters."""
 
 INTERRUPTIBLE = (Clone, Drain, Follow, Salvage)
-"""Actions that may take long, and are pointless once somebody else leads. All others are short, or
-must not be left half done."""
+"""Long actions that become pointless when the primary changes.
+
+All others are short or must not be left half done.
+"""
 
 LOOK_AGAIN_MIN_S = 0.005
-"""A wait whose end is a rounding error away must not become a spin."""
+"""The minimum wait, so that a rounding error cannot cause a busy loop."""
 
 HEARTBEAT_EVERY_S = 1.0
 
 SEEN_WITHIN_S = 1.0
-"""How long a written record may take to come back by the watch before the node goes on without."""
+"""How long to wait for the watch to deliver this node's own write before continuing."""
 
 
 class Agent:
-    """Runs one node of a cluster until it is cancelled. Cancelling leaves the database running
-    under its guard, whose deadline stands."""
+    """Runs one node of a cluster until cancelled.
+
+    Cancellation leaves the database running, and the guard still enforces its deadline.
+    """
 
     def __init__(  # noqa: PLR0913  # The parts list of an agent: each is handed in.
         self,
@@ -90,9 +94,12 @@ class Agent:
         restart: Callable[[], None] | None = None,
         may_idle: bool = False,
     ) -> None:
-        """`show` is given the newest view after each look at the database; `on_role` hears the role
-        with every plan, once the records are known, and returns at once. `life` names this
-        process; `restart` ends it, to begin again."""
+        """Create the agent.
+
+        `show` receives a snapshot after each poll of the database. Once the records are loaded,
+        `on_role` receives the role with every plan, and must not block. `life` identifies this
+        process, and `restart` restarts it.
+        """
         self._node = node
         self._store = store
         self._engine = engine
@@ -128,17 +135,17 @@ class Agent:
         self._confirmed_at_s = clock.now_s()
         self._reason = ""
         self._acting = Acting()
-        """By which records the action that runs now was decided."""
+        """The record revisions on which the current action is based."""
         self._is_eager = False
         self._eager_since_s: float | None = None
         self._failures: dict[str, ActionBackoff] = {}
-        """Of each kind of action: its failures in a row under the present premise."""
+        """Consecutive failures by kind of action, since the epoch or primary last changed."""
         self._premise: tuple[object, ...] = ()
 
     async def run(self) -> None:
-        """Errors: only what no retry can mend (`Rejected`, `InvariantBroken`)."""
+        """Run until cancelled. Raises only permanent errors (`Rejected`, `InvariantBroken`)."""
         await self._engine.attach()
-        await self._observe_once()  # Before any plan: nothing seen yet looks like no data here.
+        await self._observe_once()  # Otherwise the first plan would assume there is no data.
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._watch(), name="agent-watch")
             tasks.create_task(self._confirm(), name="agent-confirm")
@@ -159,10 +166,10 @@ class Agent:
         self._policy = policy
         self._wake.set()
 
-    # ---- look
+    # ---- observe
 
     async def _watch(self) -> None:
-        """Follow the cluster's records; after a gap that the store has compacted, list again."""
+        """Watch the cluster's records, reloading them if missed changes were compacted."""
         while True:
             try:
                 found = await read_all(self._store, PREFIX)
@@ -203,7 +210,7 @@ class Agent:
             self._events(Event("record-unread", {"key": key}))
 
     async def _see(self, revision: Revision) -> None:
-        """Until the watch has brought what was written at `revision`, or is taken to be broken."""
+        """Wait up to `SEEN_WITHIN_S` for the watch to reach `revision`."""
         try:
             async with asyncio.timeout(SEEN_WITHIN_S):
                 while self._records.revision < revision:
@@ -213,7 +220,7 @@ class Agent:
             self._events(Event("watch-late", {"revision": revision}))
 
     async def _confirm(self) -> None:
-        """Is what the watch shows still the present? Asked by linearizable reads."""
+        """Periodically confirm contact with the store through a linearizable read."""
         while True:
             asked_at_s = self._clock.now_s()
             is_recent = asked_at_s - self._publisher.confirmed_at_s < RHYTHM_S
@@ -241,7 +248,7 @@ class Agent:
                 self._look.clear()
 
     async def _observe_once(self) -> None:
-        async with self._looking:  # One look at a time: a second would wait for the first's answer.
+        async with self._looking:  # Concurrent polls would only queue behind each other.
             before = self._sight.engine
             seen = await self._engine.observe()
             self._sight.observe(seen, self._clock.now_s())
@@ -254,7 +261,7 @@ class Agent:
             self._show(self._shown())
 
     async def _watch_exit(self) -> None:
-        """The database or its guard has exited: look at once."""
+        """Poll immediately when the database or its guard exits."""
         while True:
             guardian = self._engine.guardian
             if guardian is None:
@@ -267,7 +274,10 @@ class Agent:
             await self._clock.sleep(RETRY_AFTER_S)
 
     async def _beat(self) -> None:
-        """Numbered heartbeats: a lag that trusts no clock. A blocked one waits with the others."""
+        """Write numbered heartbeats, which measure lag without comparing clocks.
+
+        A heartbeat waits for acknowledgements like any other commit.
+        """
         while True:
             await self._clock.sleep(HEARTBEAT_EVERY_S)
             if self._read_page().state != "open" or self._sight.engine.is_read_only:
@@ -313,7 +323,7 @@ class Agent:
             decided = plan(view, self._policy)
             if (premise := _premise(view)) != self._premise:
                 self._premise = premise
-                # Against another primary anything may go through; a server starts without one.
+                # Failed actions may succeed with a new primary, but `Start` does not depend on it.
                 kept = {Start.__name__} & self._failures.keys()
                 self._failures = {name: self._failures[name] for name in kept}
             self._acting = Acting(
@@ -323,7 +333,7 @@ class Agent:
             )
             step = self._held_back(decided)
             self._note(step, view)
-            if self._on_role is not None and self._is_loaded:  # Before that nobody seems to lead.
+            if self._on_role is not None and self._is_loaded:  # The role is unknown until then.
                 self._on_role(role_of(view))
             if step.action is None:
                 await self._wait(step)
@@ -331,10 +341,10 @@ class Agent:
                 await self._act(step, view)
 
     def _note(self, step: Plan, view: View) -> None:
-        """Every decision with its reason, once, when it changes."""
+        """Adjust the polling rate, and publish the decision if its reason has changed."""
         was_eager, self._is_eager = self._is_eager, self._is_in_a_hurry(view)
         is_new = step.reason != self._reason
-        if self._is_eager and (is_new or not was_eager):  # Else each look would bring the next.
+        if self._is_eager and (is_new or not was_eager):  # Or each poll would trigger another.
             self._look.set()
         if not is_new:
             return
@@ -348,7 +358,7 @@ class Agent:
         self._publisher.decide(action, step.reason, view, steps_s, is_again=is_again)
 
     def _is_in_a_hurry(self, view: View) -> bool:
-        """Somebody waits for what this node's database will show next."""
+        """Whether to poll quickly, because a promotion or transition is waiting on the result."""
         store = view.store
         is_opening = store.primary is not None and (
             store.durability is None or store.durability.epoch < store.primary.epoch
@@ -375,7 +385,7 @@ class Agent:
     # ---- perform
 
     async def _act(self, step: Plan, view: View) -> None:
-        """Perform, unless the premise falls meanwhile."""
+        """Perform the action, cancelling an interruptible one if the epoch or primary changes."""
         if step.action is None:
             return
         try:
@@ -388,16 +398,19 @@ class Agent:
                 await self._hands.perform(step.action, view)
             self._failures.pop(type(step.action).__name__, None)
             if isinstance(step.action, Clone):
-                self._failures.clear()  # Those of the data that was set aside.
+                self._failures.clear()  # They concerned the data that was replaced.
             if isinstance(step.action, BeginHandover):
-                self._failures.pop(OfferHandover.__name__, None)  # Those of an earlier request.
+                self._failures.pop(OfferHandover.__name__, None)  # They concern an earlier request.
         except PrimacyError as error:
             self._failed(step.action, error)
         await self._observe_once()
 
     async def _start_unless_hopeless(self, action: Start, view: View) -> None:
-        """A server may take minutes, or hang, while all wait for this node to open its epoch. Where
-        others can go on, the plan gives the lead up meanwhile; only for that a start is left."""
+        """Start an elected node's server, interrupting the start only to step down.
+
+        A start can hang or take minutes while the whole cluster waits, so the planner may decide to
+        let another node take over.
+        """
 
         def instead() -> AnyAction | None:
             found = plan(self._view(), self._policy).action
@@ -408,10 +421,11 @@ class Agent:
             await self._hands.perform(giving_up, self._view())
 
     async def _act_while(self, holds: Callable[[], bool], action: AnyAction, view: View) -> bool:
-        """False: it was cancelled, since that does not hold any more.
+        """Perform `action` while `holds()` is true. Return False if it was cancelled.
 
-        No TaskGroup: one whose task fails leaves a cancellation counted against this task, which
-        goes on. Before Python 3.11.3 the next `asyncio.timeout` would end it, and not the wait."""
+        This avoids `TaskGroup`, where a failing child leaves a cancellation counted against this
+        task. Before Python 3.11.3, the next `asyncio.timeout` to expire would then end the task.
+        """
         loop = asyncio.get_running_loop()
         performing = loop.create_task(self._hands.perform(action, view), name=type(action).__name__)
         watching = loop.create_task(self._cancel_unless(holds, performing))
@@ -434,7 +448,7 @@ class Agent:
         self._reason = f"{name} failed: {error}"
 
     def _held_back(self, step: Plan) -> Plan:
-        """An action that has just failed waits a little longer each time; all others go on."""
+        """Replace the action with a wait if it is still backing off after a failure."""
         if step.action is None:
             return step
         name = type(step.action).__name__
@@ -455,6 +469,6 @@ class Agent:
 
 
 def _premise(view: View) -> tuple[object, ...]:
-    """What must still hold for a long action to go on: who leads which epoch."""
+    """Return the epoch and primary, which must stay the same for a long action to continue."""
     primary = view.store.primary
     return view.store.epoch, primary.node if primary else None

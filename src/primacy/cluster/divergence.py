@@ -21,7 +21,7 @@ from primacy.replication.records import DIVERGED_PREFIX, DivergedRecord, decoded
 
 
 class DivergenceHandler:
-    """Of one node. Errors: those of the engine and the store."""
+    """Handles one node's diverged transactions. Engine and store errors propagate."""
 
     def __init__(
         self, *, store: Store, engine: Engine, clock: Clock, sight: ViewBuilder, records: Records
@@ -33,7 +33,11 @@ class DivergenceHandler:
         self._records = records
 
     async def save(self, action: do.SaveDiverged, view: View) -> None:
-        """Told in the store before it is known here: what follows may cut."""
+        """Save diverged transactions.
+
+        They are recorded in the store before the planner sees them, since it may then truncate the
+        log.
+        """
         found = await self._engine.save_diverged(
             [
                 Branch(epoch=each.epoch, node=each.node, first_sequence=each.first_sequence)
@@ -42,12 +46,12 @@ class DivergenceHandler:
         )
         if found.count:
             await self._store.txn(diverged_txn(self._record(view.node, found)))
-            if not found.is_errant:  # No change of the primary gave those up.
+            if not found.is_errant:  # Errant transactions were not lost in a failover.
                 await self._note_in_history(view.node, found)
         self._sight.diverged[action.epoch] = found
 
     async def rewind(self, action: do.Rewind) -> None:
-        """What did not go this way goes by a clone: it is not tried again."""
+        """Rewind once. After a failure the planner clones the node instead of retrying."""
         try:
             await self._engine.rewind(action.found, action.primary, action.epoch)
         except PrimacyError as error:
@@ -58,7 +62,7 @@ class DivergenceHandler:
         del self._sight.diverged[action.epoch]
 
     async def ended(self, view: View, how: str) -> None:
-        """What became of the data that held them."""
+        """Record how the diverged transactions were removed from the node."""
         for found in view.diverged.values():
             if found.count:
                 await self._end(found, how)
@@ -68,14 +72,14 @@ class DivergenceHandler:
     async def _end(self, found: Diverged, how: str) -> None:
         held = await self._store.range(f"{DIVERGED_PREFIX}{found.ident}")
         if not held.items:
-            return  # Somebody removed it from the store: the files are still there.
+            return  # The record was deleted from the store. The files remain.
         item = held.items[0]
         known = decoded(DivergedRecord, item.value)
         told = msgspec.structs.replace(known, ended=how, obstacle=found.obstacle)
         await self._store.txn(diverged_ended_txn(told, item.mod))
 
     async def _note_in_history(self, node: NodeId, found: Diverged) -> None:
-        """The epoch that has not what was saved says how much that is."""
+        """Record the number of lost transactions in the history of the epoch that lacks them."""
         held = self._records.history.get(found.epoch)
         lost_count = found.count - found.own_count
         if held is None or held[0].lost_count >= lost_count:
@@ -101,6 +105,6 @@ class DivergenceHandler:
             obstacle=found.obstacle,
             is_errant=found.is_errant,
             wall_s=self._clock.wall_s(),
-            # Heartbeats only: there is nothing for a person to do.
+            # Internal transactions such as heartbeats need no attention from an operator.
             dismissed_wall_s=0.0 if found.count > found.own_count else self._clock.wall_s(),
         )

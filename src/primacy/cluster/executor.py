@@ -39,7 +39,7 @@ from primacy.telemetry import Event, Sink
 
 
 class Executor:
-    """Performs the actions of one node's brain, one at a time."""
+    """Performs the actions of one node's planner, one at a time."""
 
     def __init__(  # noqa: PLR0913  # The parts list of the hands.
         self,
@@ -55,9 +55,11 @@ class Executor:
         seen: Callable[[Revision], Awaitable[None]],
         restart: Callable[[], None] | None,
     ) -> None:
-        """`seen` returns once the node's own view holds what was written at a revision: the next
-        plan must not be made from the state before it. `restart` ends this process, to begin
-        again; None where it is not the agent's own."""
+        """Create the executor.
+
+        `seen` waits until this node's view reaches a revision, so that the next plan reflects the
+        write. `restart` restarts the process, and is None for an embedded agent.
+        """
         self._store = store
         self._engine = engine
         self._holding = holding
@@ -73,10 +75,13 @@ class Executor:
         )
         self.steps = StepTimer(clock)
         self.progress = ""
-        """Of a long action, for `status`."""
+        """The progress of a long action, shown by `status`."""
 
     async def perform(self, action: do.AnyAction, view: View) -> None:
-        """Errors: those of the engine and the store. A disk that refuses is `Unavailable`."""
+        """Perform an action.
+
+        Engine and store errors propagate, and `OSError` becomes `Unavailable`.
+        """
         handlers: dict[type[do.Action], Callable[[Any, View], Awaitable[None]]] = {
             do.Initialise: self._initialise,
             do.Start: self._start,
@@ -127,7 +132,7 @@ class Executor:
                     "will be retried.",
                 ) from error
 
-    # ---- the server's life
+    # ---- server lifecycle
 
     async def _initialise(self, _: do.Initialise, view: View) -> None:
         await self._engine.initialise()
@@ -139,7 +144,7 @@ class Executor:
 
     async def _kill(self, _: do.Kill, view: View) -> None:
         await self._engine.kill()
-        self._sight.diverged.clear()  # The server ran: what was found before is no longer all.
+        self._sight.diverged.clear()  # The server ran, so the earlier findings may be incomplete.
 
     async def _clone(self, action: do.Clone, view: View) -> None:
         def show(progress: Progress) -> None:
@@ -165,7 +170,7 @@ class Executor:
     async def _forget_old_data(self, _: do.ForgetOldData, view: View) -> None:
         await self._engine.forget_old_data()
 
-    # ---- a replica
+    # ---- replica
 
     async def _seal(self, action: do.Seal, view: View) -> None:
         self.steps.begin("sealing")
@@ -182,26 +187,29 @@ class Executor:
         )
 
     async def _demote(self, action: do.Demote, view: View) -> None:
-        """The doors are closed and no commit is in flight: the engine confirms both."""
+        """Demote the server, or kill it unless it is read-only with no commit in flight."""
         guardian = _required(self._engine.guardian)
         try:
             await guardian.close(action.epoch, keep_deadline=True)
             await self._engine.demote()
             if self._engine.guardian is not None:  # An engine may demote by stopping.
-                await guardian.close(action.epoch)  # Read-only for certain: it may live on.
+                await guardian.close(action.epoch)  # It is read-only, so lift the deadline.
         except Conflict as refusal:
             self._events(Event("demotion-refused", {"reason": refusal.what}))
             await self._engine.kill()
         await self._holding.release()
 
-    # ---- winning the record
+    # ---- election
 
     async def _hold_lease(self, _: do.HoldLease, view: View) -> None:
         await self._holding.take(self._policy.lease_ttl_s)
 
     async def _claim(self, action: do.Claim, view: View) -> None:
-        """A target of a hand-over is not sealed for it: were the claim overtaken, it could follow
-        nobody until the next epoch. It refuses older epochs before it writes its epoch row."""
+        """Claim an epoch.
+
+        The target of a handover does not seal first: if its claim failed, it could not follow any
+        primary until the next epoch. It refuses older epochs before it writes its epoch row.
+        """
         if action.kind == "switchover":
             self.steps.restart(0.0)
         self.steps.begin("claiming")
@@ -209,7 +217,7 @@ class Executor:
             await self._holding.take(self._policy.lease_ttl_s)
         incarnation = view.incarnation or Incarnation("")
         txn = claim_txn(view.store, action, view.node, incarnation, self._holding.lease)
-        self._holding.claimed_epoch = action.epoch  # Set before: the answer may be lost.
+        self._holding.claimed_epoch = action.epoch  # Set first, since the reply may be lost.
         result = await self._store.txn(txn)
         if not result.is_success:
             self._holding.claimed_epoch = Epoch(0)
@@ -225,8 +233,10 @@ class Executor:
         await self._holding.arm(action.epoch)
 
     async def _adopt(self, action: do.Adopt, view: View) -> None:
-        """Both records bind while a swap may still be applied, and only the former agent knew of
-        it: first of all it is settled which one stands."""
+        """Adopt a running primary, first invalidating any swap that the previous agent sent.
+
+        While a swap is pending both durability records apply, and this agent knows only one.
+        """
         durability = view.store.durability
         if durability is not None and durability.epoch == action.epoch:
             await self._txn(settle_txn(view.store, durability), "adoption")
@@ -237,8 +247,10 @@ class Executor:
                 await self._tell_history(action.epoch, view)
 
     async def _give_up(self, action: do.GiveUp, view: View) -> None:
-        """First the page, then every process, then the lease: in this order. The guard closes the
-        page before it kills, and a dead guard's page is closed by `kill` before it returns."""
+        """Close the deadline page, kill the database and release the lease, in that order.
+
+        The guard closes the page before it kills. If the guard is dead, `kill` closes the page.
+        """
         await self._engine.kill()
         await self._holding.release()
         self._events(Event("gave-up", {"epoch": action.epoch, "reason": action.reason}))
@@ -246,7 +258,7 @@ class Executor:
     async def _drop_lease(self, _: do.DropLease, view: View) -> None:
         await self._holding.release()
 
-    # ---- a primary
+    # ---- primary
 
     async def _arm(self, action: do.Arm, view: View) -> None:
         await self._holding.arm(action.epoch)
@@ -258,7 +270,7 @@ class Executor:
     async def _begin_epoch(self, action: do.BeginEpoch, view: View) -> None:
         self.steps.begin("promotion")
         first_sequence = await self._engine.begin_epoch(action.epoch, view.node)
-        await self._engine.set_acks(action.acks, may_release=True)  # The doors are closed.
+        await self._engine.set_acks(action.acks, may_release=True)  # Writes are disabled.
         branch = BranchRecord(epoch=action.epoch, node=view.node, first_sequence=first_sequence)
         await self._txn(branch_txn(view.store, branch), "branch")
         self.steps.begin("epoch-row")
@@ -293,13 +305,13 @@ class Executor:
         self.steps.begin("opening")
         guardian = _required(self._engine.guardian)
         await self._engine.open_doors()
-        if view.page.state != "open":  # After the doors: no router sends a client to a closed one.
+        if view.page.state != "open":  # Last, so that routers only use a writable server.
             await guardian.open(action.epoch)
         self._events(Event("doors-open", {"epoch": action.epoch, "reason": action.reason}))
         await self._tell_history(action.epoch, view)
 
     async def _tell_history(self, epoch: Epoch, view: View) -> None:
-        """How the epoch came about, once."""
+        """Write the epoch's history record, unless that has been done."""
         history = self.steps.history(epoch, view.node)
         if history is not None:
             await self._store.txn(opened_txn(view.store, history))
@@ -323,7 +335,7 @@ class Executor:
     async def _admit(self, action: do.Admit, view: View) -> None:
         await self._engine.admit(action.node)
 
-    # ---- a switchover
+    # ---- switchover
 
     async def _ask_switchover(self, action: do.AskSwitchover, view: View) -> None:
         await self._txn(ask_switchover_txn(view.store, action, self._clock.wall_s()), "request")
@@ -332,8 +344,11 @@ class Executor:
         await self._txn(begin_handover_txn(view.store, action), "beginning")
 
     async def _offer(self, action: do.OfferHandover, view: View) -> None:
-        """Where the offer is not recorded, the doors stay closed: the brain ends the request, which
-        makes an offer that is still on its way void, and only then opens them again."""
+        """Disable writes and offer the handover.
+
+        If recording the offer fails, writes stay disabled. The planner enables them only after
+        ending the request, which invalidates an offer that is still in flight.
+        """
         last_sequence = await self._engine.close_doors()
         await self._txn(offer_txn(view.store, action, last_sequence), "hand-over")
 
@@ -344,7 +359,7 @@ class Executor:
     async def _end_request(self, action: do.EndRequest, view: View) -> None:
         await self._txn(end_request_txn(action), "request")
 
-    # ---- what an operator asks of this node
+    # ---- operator tasks
 
     async def _end_task(self, action: do.EndTask, view: View) -> None:
         await self._txn(end_task_txn(action), "task")

@@ -15,38 +15,40 @@ from collections import deque
 from primacy.model import NodeId
 
 STATUS_EVERY_S = 1.0
-"""A status is published at least this often by a node that is well."""
+"""The interval at which a healthy node publishes an unchanged status."""
 
 RHYTHM_S = 1.25
-"""The shortest mean silence that is believed: `STATUS_EVERY_S` and the publisher's own step. A busy
-node speaks more often, and may turn calm at any moment."""
+"""The lower bound on the mean interval: `STATUS_EVERY_S` plus the publisher's polling interval.
+
+A busy node publishes more often, but may become idle at any time.
+"""
 
 SPREAD_MIN_S = 0.2
-"""However regular a peer has been: the scheduler and the disk are not."""
+"""The lower bound on the standard deviation, to allow for scheduling and disk delays."""
 
 WINDOW = 100
-"""Silences remembered of each peer: a minute or two."""
+"""The number of intervals kept per peer, which covers a minute or two."""
 
 ABSENCE_S = 10.0
-"""A silence this long was no pause but a life that ended: it teaches nothing about the next."""
+"""A gap this long is treated as a restart, and resets the peer's statistics."""
 
 STORE_PAUSE_MAX_S = 1.25
-"""Own statuses come by the same watch: when not even these do, it is the store that is silent."""
+"""If even this node's own statuses stop arriving for this long, the store is at fault."""
 
 CERTAIN_PHI = 8.0
-"""One in 10^8 silences of this peer lasts as long: it is taken to have gone."""
+"""The phi at which a peer is considered down: a live one is this late once in 10^8 times."""
 
 PHI_MAX = 99.0
 
 
 def phi_of(silent_s: float, *, mean_s: float, spread_s: float) -> float:
-    """Of a silence of `silent_s`, given how long those before it lasted."""
+    """Return phi for a silence, given the mean and standard deviation of past intervals."""
     tail = 0.5 * math.erfc((silent_s - mean_s) / (spread_s * math.sqrt(2.0)))
     return PHI_MAX if tail < 10.0**-PHI_MAX else max(0.0, -math.log10(tail))
 
 
 class Arrivals:
-    """One peer's arrivals: times on the detector's own clock."""
+    """Statistics of the intervals between one peer's updates, on the detector's clock."""
 
     def __init__(self, heard_at_s: float) -> None:
         self.heard_at_s = heard_at_s
@@ -74,7 +76,7 @@ class Arrivals:
         self._sum_of_squares += sign * silence_s**2
 
     def _learn(self) -> None:
-        """Once for each arrival: phi itself is asked for far more often."""
+        """Cache the mean and deviation, since phi is queried far more often than updates arrive."""
         count = max(1, len(self._silences_s))
         mean_s = self._sum_s / count
         variance = max(0.0, self._sum_of_squares / count - mean_s**2)
@@ -86,22 +88,22 @@ class Arrivals:
 
 
 class FailureDetector:
-    """Fed with every arrival; asked by whoever plans. Times are seconds on one monotonic clock."""
+    """Tracks phi for every peer. Times are seconds on one monotonic clock."""
 
     def __init__(self, now_s: float) -> None:
         self._arrived_at_s = now_s
-        """The last arrival of anything."""
+        """When the last update of any kind arrived."""
         self._counted_s = 0.0
-        """Up to then: time without the pauses of the store."""
+        """The elapsed time at that moment, excluding outages of the store."""
         self._peers: dict[NodeId, Arrivals] = {}
 
     def arrived(self, now_s: float) -> None:
-        """The store has said something, about whomever."""
+        """Record that the store delivered an update of any kind."""
         self._counted_s = self._count(now_s)
         self._arrived_at_s = max(now_s, self._arrived_at_s)
 
     def hear(self, node: NodeId, now_s: float) -> None:
-        """The node has spoken."""
+        """Record a status update from `node`."""
         self.arrived(now_s)
         peer = self._peers.get(node)
         if peer is None:
@@ -113,7 +115,7 @@ class FailureDetector:
         self._peers.pop(node, None)
 
     def silent_for_s(self, now_s: float) -> dict[NodeId, float]:
-        """Of each peer that was ever heard, the pauses of the store left out."""
+        """Return the time since each peer's last update, excluding outages of the store."""
         counted_s = self._count(now_s)
         return {node: counted_s - peer.heard_at_s for node, peer in self._peers.items()}
 

@@ -18,13 +18,13 @@ from primacy.model import NodeId
 from primacy.telemetry import Event, Sink, Value
 
 WAITING_MAX = 8
-"""Changes of role that wait for their turn."""
+"""The maximum number of queued role changes."""
 
 OUTPUT_BYTES_MAX = 4096
-"""Of one run: the rest is read and dropped, so that the command never blocks on it."""
+"""The output kept per run. The rest is read and discarded, so that the command never blocks."""
 
 REAPED_WITHIN_S = 2.0
-"""After SIGKILL: longer only if the kernel itself is stuck."""
+"""How long to wait after SIGKILL. Only a process stuck in the kernel takes longer."""
 
 SEARCH_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -34,12 +34,12 @@ class HookSettings:
     cluster: str
     node: NodeId
     command: tuple[str, ...]
-    """Program and arguments; no shell. Empty: there is no hook."""
+    """The program and its arguments, run without a shell. Empty if there is no hook."""
     timeout_s: float = 10.0
 
 
 class Hooks:
-    """`tell` from the agent; `run` in a task of the owner."""
+    """A queue of role changes. The agent calls `tell`, and a separate task runs `run`."""
 
     def __init__(self, settings: HookSettings, *, clock: Clock, events: Sink) -> None:
         self._settings = settings
@@ -50,8 +50,10 @@ class Hooks:
         self._told: RoleSeen | None = None
 
     def tell(self, seen: RoleSeen) -> None:
-        """Remember a change of role; the same role again is none. The first is told whatever it is:
-        a former agent may have said another, and what that set up is still there."""
+        """Queue the hook if the role has changed.
+
+        The first role is always reported, because a previous agent's hook may have set up another.
+        """
         is_known = self._told is not None and seen.role == self._told.role
         if is_known or not self._settings.command:
             return
@@ -101,7 +103,7 @@ class Hooks:
         self._events(Event("hook-ended", fields | {"how": outcome, "code": code, "took_s": took_s}))
 
     def _environment(self, seen: RoleSeen) -> dict[str, str]:
-        """All of it: nothing is inherited."""
+        """Return the command's complete environment. Nothing is inherited."""
         return {
             "PATH": SEARCH_PATH,
             "LC_ALL": "C.UTF-8",
@@ -121,11 +123,11 @@ async def _read(process: asyncio.subprocess.Process, output: bytearray) -> None:
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """Whatever is left of its group dies, also where it has ended itself."""
-    with contextlib.suppress(ProcessLookupError):  # All have ended, which is what was wanted.
+    """Kill the command's process group, even if the command itself has exited."""
+    with contextlib.suppress(ProcessLookupError):  # The whole group has already exited.
         os.killpg(process.pid, signal.SIGKILL)
     try:
         async with asyncio.timeout(REAPED_WITHIN_S):
             await process.wait()
     except TimeoutError:
-        return  # The kernel holds it; the loop's child watcher reaps it when it lets go.
+        return  # It is stuck in the kernel. The loop's child watcher will reap it.

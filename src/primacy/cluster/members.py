@@ -25,14 +25,16 @@ def member_of(view: View, node: NodeId) -> Member:
 
 
 def is_cut_off(view: View, node: NodeId) -> bool:
-    """Kept from attaching, and not attached any more: a lock alone leaves the connection that it
-    found, and that one goes on acknowledging."""
+    """Whether the node is both blocked and disconnected.
+
+    Blocking its login alone leaves an existing connection acknowledging.
+    """
     sending = view.engine.sending
     return node in sending.excluded and node not in sending.receivers
 
 
 def is_donor(view: View, policy: Policy, node: NodeId) -> bool:
-    """Another node copies its data from this one, or asks for that."""
+    """Whether a live node is cloning from `node` or has asked to."""
     return any(
         status.donor == node and not is_silent(view, policy, each)
         for each, status in view.store.nodes.items()
@@ -40,7 +42,7 @@ def is_donor(view: View, policy: Policy, node: NodeId) -> bool:
 
 
 def is_known_silent(view: View, policy: Policy, node: NodeId, epoch: Epoch) -> bool:
-    """It has been told to follow this very epoch, and acknowledges nothing."""
+    """Whether the node reports that it follows `epoch` without acknowledging."""
     status = view.store.nodes.get(node)
     record = view.store.primary
     return (
@@ -55,8 +57,10 @@ def is_known_silent(view: View, policy: Policy, node: NodeId, epoch: Epoch) -> b
 def may_acknowledge(
     view: View, policy: Policy, epoch: Epoch, named: Collection[NodeId]
 ) -> NodeId | None:
-    """A node outside `named` that could attach by itself and acknowledge: one that was never told
-    of this epoch, because it is cut off from the store or its agent is down."""
+    """Return a node outside `named` that might connect and acknowledge writes, if any.
+
+    A node may not know about `epoch` because its agent is down or cannot reach the store.
+    """
     for node in policy.data_nodes:
         is_outside = node != view.node and node not in named
         if not is_outside or is_cut_off(view, node):
@@ -76,15 +80,17 @@ def acknowledges(view: View, record: DurabilityRecord, member: Member) -> bool:
     )
 
 
-# ---- acknowledgements that nobody asked for
+# ---- unexpected acknowledgements
 
 
 def unexpected_count(sending: Sending, store: StoreView, *, is_strict: bool) -> int:
-    """How many clients acknowledge here beyond the recorded members that are attached; strict:
-    beyond those of them that say themselves that they acknowledge."""
+    """Count the acknowledging connections beyond those of the sync set's members.
+
+    With `is_strict`, only members that report that they acknowledge are expected.
+    """
     record = store.durability
     if record is None or store.primary is None or record.epoch != store.primary.epoch:
-        return 0  # The doors are closed: nobody's acknowledgement lets anything pass.
+        return 0  # Writes are disabled, so acknowledgements have no effect.
     expected = 0
     for member in record.members:
         status = store.nodes.get(member.node)
@@ -96,5 +102,5 @@ def unexpected_count(sending: Sending, store: StoreView, *, is_strict: bool) -> 
 
 
 def connection_count(sending: Sending, node: NodeId) -> int:
-    """A node that has just connected anew may still have its old connection here."""
+    """Count a node's connections. Its old one may linger after it reconnects."""
     return sending.connections.get(node, int(node in sending.receivers))

@@ -10,8 +10,10 @@ from primacy.runtime.processes import boot_id, process_start_time
 
 
 class PageMonitor:
-    """Call it for the page as it stands. A page that a dead guard left open is closed first:
-    only a live guard may keep one open, and a host that lost its power comes back with neither."""
+    """A callable that returns the current state of the deadline page.
+
+    It first closes a page that a dead guard left open, for example after a power failure.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -25,7 +27,7 @@ class PageMonitor:
             try:
                 page = close_page(self._path)
             except Conflict:
-                page = self._read() or page  # A guard took it over this very moment.
+                page = self._read() or page  # A new guard has just taken over the page.
         return PageView(
             epoch=Epoch(page.epoch),
             state=page.state.name.lower(),

@@ -12,12 +12,12 @@ from primacy.replication.records import DurabilityPolicy
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """Durability, preferences and patience. Times are seconds on this node's monotonic clock."""
+    """Durability settings, node preferences and timeouts. Times are in seconds."""
 
     data_nodes: tuple[NodeId, ...]
-    """Sorted by name; witnesses are not among them."""
+    """The nodes that have a database, sorted by name."""
     acks: int = 1
-    """How many replicas must hold a write before its client hears "committed"."""
+    """How many replicas must have a write before it is acknowledged to the client."""
     ack_on: AckOn = "received"
     on_timeout: Literal["block", "degrade"] = "block"
     timeout_s: float = 10.0
@@ -27,7 +27,7 @@ class Policy:
     """With acks = 0: how long the old primary has to come back before a loss is risked."""
     lease_ttl_s: float = 3.0
     priority: Mapping[NodeId, int] = field(default_factory=dict)
-    """Higher goes first among equally advanced nodes. Absent means 0."""
+    """Among equally advanced nodes, the highest priority wins. The default is 0."""
     never_promote: frozenset[NodeId] = frozenset()
     passive: frozenset[NodeId] = frozenset()
     """Nodes kept out of the sync set: non-voters, purpose replicas, the disaster-recovery site, and
@@ -37,37 +37,39 @@ class Policy:
     ack_sites: Mapping[NodeId, str] = field(default_factory=dict)
     """Each node's site if acknowledgements must come from outside the primary's, else empty."""
     upstreams: Mapping[NodeId, NodeId] = field(default_factory=dict)
-    """Of the cascade: replica -> the replica from which it gets the log."""
+    """Maps each cascading replica to its upstream."""
     preferred: frozenset[NodeId] = frozenset()
-    """Of the preferred site, and able to be primary: they go first whatever their priority."""
+    """The promotable nodes of the preferred site. They outrank any `priority`."""
     return_to_preferred: bool = False
-    """The operator wants the primary back on one of them, by a switchover."""
+    """Whether to switch back to a preferred node automatically."""
     return_calm_s: float = 60.0
-    """How long neither the sync set changed nor a switchover ended before that is done."""
+    """How long after the last sync set change or switchover to switch back."""
 
     epoch_floor: int = 0
     """A restored cluster counts its epochs from here."""
     failovers_before_back_off: int = 3
-    """Automatic failovers within five minutes that wait for nothing."""
+    """How many automatic failovers may happen in five minutes before further ones are delayed."""
     member_out_after_s: float = 0.4
     """A member that has been unfit for this long leaves the sync set, if the rest can carry on."""
     position_unit: str = "transactions"
     """What log positions, `join_lag_max` and `handover_lag_max` count."""
     join_lag_max: int = 1000
-    """Transactions behind at which a replica may come into the sync set."""
+    """The maximum lag at which a replica may join the sync set."""
     hung_kill_after_s: float = 10.0
     """A server that has not answered for this long is killed and started again."""
     handover_timeout_s: float = 3.0
-    """After it the primary of a switchover withdraws its offer and opens its doors again."""
+    """How long the primary waits before it withdraws a handover and enables writes again."""
 
     handover_lag_max: int = 20
-    """Transactions that the target of a switchover may still have to receive when the doors close:
-    they are shut for as long as that takes."""
+    """The maximum lag of a switchover's target when writes are disabled.
+
+    They stay disabled until it has caught up.
+    """
     handover_patience_s: float = 20.0
     """How long a target that lags has to catch up before the request is refused."""
 
     def under(self, record: DurabilityPolicy | None) -> "Policy":
-        """This policy with what an operator has set on the running cluster."""
+        """Return this policy with the operator's runtime overrides applied."""
         if record is None:
             return self
         return replace(
@@ -86,9 +88,11 @@ class Policy:
 
     @property
     def ack_nodes(self) -> tuple[NodeId, ...]:
-        """Whose acknowledgements may count. A node that is never promoted would bar all others
-        from a write that it alone holds, so it counts only where the policy needs it; sooner than
-        that one of the cascade does."""
+        """The nodes that are eligible for the sync set.
+
+        Cascading replicas are included only if `acks` needs them. `never_promote` nodes are the
+        last resort, since a write that only they have would block the election of any other node.
+        """
         active = tuple(node for node in self.data_nodes if node not in self.passive)
         for left_out in (self.never_promote | self.upstreams.keys(), self.never_promote):
             able = tuple(node for node in active if node not in left_out)
@@ -97,7 +101,7 @@ class Policy:
         return active
 
     def weight(self, node: NodeId) -> int:
-        """Among equally advanced nodes the highest goes first; those of the cascade go last."""
+        """Rank a node among equally advanced ones: highest first, cascading and passive last."""
         site = PREFERRED_SITE_WEIGHT if node in self.preferred else 0
         below = 2 * PREFERRED_SITE_WEIGHT if node in self.upstreams or node in self.passive else 0
         return site + self.priority.get(node, 0) - below
@@ -114,32 +118,35 @@ class Policy:
 
     @property
     def return_after_s(self) -> float:
-        """How long replicas go first before the recorded primary returns by rule 5(a)."""
+        """How long the previous primary defers to replicas before it returns by rule 5(a)."""
         return self.lease_ttl_s
 
     @property
     def stuck_after_s(self) -> float:
-        """Far longer than an acknowledgement of what is already held can be on its way."""
+        """How long to wait before assuming that the acknowledgement of a received write is lost."""
         return max(1.0, self.lease_ttl_s / 2)
 
     @property
     def unreached_after_s(self) -> float:
-        """Longer than replicas need to find their primary again after a short cut, or its start."""
+        """A generous time for replicas to reconnect after a brief partition or a server start."""
         return max(5.0, 2 * self.lease_ttl_s)
 
     @property
     def tie_wait_s(self) -> float:
-        """How long an equally advanced node with an earlier name goes first."""
+        """How long to defer to an equally advanced node that ranks higher."""
         return self.lease_ttl_s / 2
 
     @property
     def status_stale_after_s(self) -> float:
-        """The usual patience with a node that is not heard."""
+        """The base timeout for a node that has stopped reporting."""
         return max(1.5, self.lease_ttl_s)
 
     def is_silent(self, silent_s: float, phi: float) -> bool:
-        """Taken to have gone: after half the usual patience where that is certain, after twice
-        as long where the node may only be slow. Nothing that must be safe rests on it."""
+        """Whether to consider a node down.
+
+        The base timeout is halved if phi is high, and doubled otherwise. Safety never depends on
+        this.
+        """
         is_certain = phi >= CERTAIN_PHI
         patience_s = self.status_stale_after_s * (0.5 if is_certain else 2.0)
         return silent_s >= patience_s
@@ -154,8 +161,7 @@ AcksWord = Literal["quorum", "all"]
 
 
 def acks_of(acks: int | AcksWord, *, data_node_count: int) -> int:
-    """`durability.acks` as a number. A quorum counts the primary: half of the data nodes, rounded
-    down, beside it."""
+    """Convert `durability.acks` to a number of replicas. The primary is part of a quorum."""
     match acks:
         case "quorum":
             return data_node_count // 2
@@ -166,7 +172,7 @@ def acks_of(acks: int | AcksWord, *, data_node_count: int) -> int:
 
 
 def layout_note(data_node_count: int, *, acks: int, on_timeout: str) -> str:
-    """What two data nodes mean for writes; empty where there is nothing to say."""
+    """Return a warning about the limits of two data nodes, or an empty string."""
     if data_node_count != 2 or acks == 0:
         return ""
     if on_timeout == "block":
@@ -181,12 +187,12 @@ def layout_note(data_node_count: int, *, acks: int, on_timeout: str) -> str:
 
 
 PREFERRED_SITE_WEIGHT = 10_000
-"""Above every priority that a file may give."""
+"""Higher than any configurable priority."""
 
 BACK_OFF_WINDOW_S = 300.0
 BACK_OFF_FIRST_S = 5.0
 BACK_OFF_MAX_S = 60.0
-"""Too many automatic failovers in five minutes: wait 5 s, doubling to 60 s."""
+"""After too many automatic failovers in the window, the delay doubles up to this limit."""
 
 
 def back_off_s(recent_failover_count: int, *, free_count: int) -> float:

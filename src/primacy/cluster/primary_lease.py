@@ -21,11 +21,11 @@ from primacy.telemetry import Event, Sink
 
 KILL_MARGIN_SHARE = 0.03
 KILL_MARGIN_MIN_S = 0.05
-"""How long before the lease's certain end the guard kills: the kernel needs time to tear down."""
+"""How long before the lease can expire the guard kills the database, which takes time to exit."""
 
 
 class PrimaryLease:
-    """At most one lease: taken for a claim, kept while its epoch lasts."""
+    """Holds at most one lease, from before a claim until the end of its epoch."""
 
     def __init__(
         self, *, node: NodeId, store: Store, engine: Engine, clock: Clock, events: Sink
@@ -40,9 +40,9 @@ class PrimaryLease:
         self._extended = asyncio.Event()
         self.claimed_epoch = Epoch(0)
         self.armed_epoch = Epoch(0)
-        """The epoch whose deadline the guard holds: by this process's arming, or adopted."""
+        """The epoch for which the guard is armed, by this agent or by its predecessor."""
         self._unanswered_since_s: float | None = None
-        """When the guard was told a deadline that it has not confirmed; None: it owes nothing."""
+        """When the oldest unconfirmed deadline was sent to the guard, or None."""
 
     @property
     def is_held(self) -> bool:
@@ -54,7 +54,7 @@ class PrimaryLease:
 
     @property
     def deadline_s(self) -> float:
-        """On CLOCK_BOOTTIME: until then the lease stands for certain."""
+        """The time on CLOCK_BOOTTIME until which the lease is certain to be valid."""
         return self._keeper.deadline_boottime_s if self._keeper else 0.0
 
     def view(self, store: StoreView) -> LeaseView | None:
@@ -63,15 +63,15 @@ class PrimaryLease:
         epoch = self.claimed_epoch
         record = store.primary
         if record is not None and record.node == self._node and store.primary_lease == self.lease:
-            epoch = record.epoch  # The store has the claim, whether its answer came or not.
+            epoch = record.epoch  # The claim succeeded, even if its reply was lost.
             self.claimed_epoch = epoch
         left_s = self.deadline_s - self._clock.boottime_s()
         return LeaseView(lease=self.lease, left_s=left_s, epoch=epoch)
 
-    # ---- taking and letting go
+    # ---- acquiring and releasing
 
     async def take(self, ttl_s: float) -> None:
-        """A new lease. Errors: those of the store."""
+        """Acquire a new lease. Store errors propagate."""
         self.claimed_epoch = Epoch(0)
         self._keep(
             await LeaseKeeper.acquire(
@@ -86,8 +86,7 @@ class PrimaryLease:
         )
 
     async def adopt(self, lease: int, epoch: Epoch, ttl_s: float) -> None:
-        """Go on with the lease of an earlier agent of this node: one renewal proves that it lives.
-        `LeaseLost` where it does not."""
+        """Take over a previous agent's lease by renewing it. Raises `LeaseLost` if it has ended."""
         sent_at_s = self._clock.boottime_s()
         renewed = await self._store.renew(LeaseId(lease))
         self.claimed_epoch = self.armed_epoch = epoch
@@ -106,7 +105,7 @@ class PrimaryLease:
         await self._tell_guard()
 
     async def release(self) -> None:
-        """Errors of the store are only told: the lease then ends by itself."""
+        """Release the lease. Store errors are only logged, since the lease expires anyway."""
         keeper, self._keeper = self._keeper, None
         self.claimed_epoch = self.armed_epoch = Epoch(0)
         self._changed.set()
@@ -118,7 +117,7 @@ class PrimaryLease:
             self._events(Event("lease-release-unknown", {"reason": error.what}))
 
     async def arm(self, epoch: Epoch) -> None:
-        """Hand the deadline to the guard of the server that runs, if one does. Errors: its own."""
+        """Give the deadline to the guard, if one is running. Guard errors propagate."""
         guardian = self._engine.guardian
         if guardian is not None:
             await guardian.arm(epoch, self.deadline_s)
@@ -130,10 +129,10 @@ class PrimaryLease:
         self._unanswered_since_s = None
         self._changed.set()
 
-    # ---- keeping
+    # ---- renewing
 
     async def run(self, wake: Callable[[], None]) -> None:
-        """Renews whatever lease is held, and hands each new deadline to the guard."""
+        """Renew the current lease and pass each new deadline to the guard, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._feed_guard(), name="lease-guard")
             while True:
@@ -142,7 +141,7 @@ class PrimaryLease:
                 keeper = self._keeper
                 if keeper is None:
                     continue
-                await keeper.run()  # Returns when it is lost or let go.
+                await keeper.run()  # Returns when the lease is lost or released.
                 wake()
 
     async def _feed_guard(self) -> None:
@@ -164,7 +163,7 @@ class PrimaryLease:
         self._unanswered_since_s = None
 
     def _may_renew(self) -> bool:
-        """Not for a database whose guard has owed the confirmation of a deadline for half a ttl."""
+        """Return False if the guard has exited or left a deadline unconfirmed for half the TTL."""
         guardian = self._engine.guardian
         if self.claimed_epoch == 0 or guardian is None:
             return True

@@ -24,21 +24,21 @@ from primacy.replication.records import DECISIONS_PREFIX, Decision, NodeStatus, 
 from primacy.telemetry import Event, Sink
 
 PUBLISH_AT_MOST_EVERY_S = 0.25
-"""Positions of a busy server change all the time: four times a second is enough for a person."""
+"""Limits how often a busy server's constantly changing positions are published."""
 
 DECISIONS_WAITING_MAX = 100
-"""While the store is away; the oldest is dropped."""
+"""How many decisions to queue while the store is unavailable. The oldest are dropped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Acting:
-    """What a node is at, and by which records that was decided."""
+    """A node's current activity and the record revisions on which it is based."""
 
     doing: str = ""
     durability: Revision = Revision(0)
     policy: Revision = Revision(0)
     donor: NodeId | None = None
-    """From whom it copies its data, or wants to."""
+    """The node from which it is cloning or intends to clone."""
 
 
 class Publisher:
@@ -53,7 +53,7 @@ class Publisher:
         self._decisions: deque[Decision] = deque(maxlen=DECISIONS_WAITING_MAX)
         self._number: int | None = None
         self._gists = ("", "")
-        """The decision before the last, and the last."""
+        """The last two decisions without their digits, oldest first."""
 
     def wake(self) -> None:
         self._wake.set()
@@ -67,9 +67,11 @@ class Publisher:
         *,
         is_again: bool = False,
     ) -> None:
-        """Record a decision; a wait whose reason differs only in its figures is the same one. So is
-        an action that is tried again after it failed: a night of attempts would else leave nothing
-        of how it began."""
+        """Queue a decision for publishing, unless it repeats the previous one.
+
+        Reasons that differ only in their numbers count as repeats, as do retries of a failed
+        action. Otherwise hours of retries would overwrite the decisions that show the cause.
+        """
         gist = action + "".join(letter for letter in reason if not letter.isdigit())
         before, last = self._gists
         if gist == last or (is_again and gist == before):
@@ -145,7 +147,11 @@ class Publisher:
 
 
 def status_of(view: View, acting: Acting) -> NodeStatus:
-    """What is told of a view, which may show newer records already than were acted on. Pure."""
+    """Build the status to publish.
+
+    Revisions come from `acting`, because the view may have records that the node has not yet acted
+    on.
+    """
     engine = view.engine
     alone = [
         each
@@ -153,7 +159,7 @@ def status_of(view: View, acting: Acting) -> NodeStatus:
         if each.node == view.node and not each.dismissed_wall_s
     ]
     durability = view.store.durability
-    # Under load some commit always waits: for the time that an acknowledgement takes.
+    # Under load, some commit is always waiting briefly for its acknowledgement.
     waiting = engine.sending.waiting_commits if view.blocked_for_s >= BLOCKED_SHOWN_AFTER_S else 0
     return NodeStatus(
         node=view.node,
@@ -205,7 +211,7 @@ def _rounded(view: View) -> dict[NodeId, float]:
 def _is_due(
     status: NodeStatus, published: NodeStatus | None, *, age_s: float, is_urgent: bool
 ) -> bool:
-    """Anything new is told; what matters to others at once, what only moves on in a while."""
+    """Whether to publish now. State changes are due at once; position changes are rate-limited."""
     if published is None or age_s >= STATUS_EVERY_S:
         return True
     if _substance(status) != _substance(published):
@@ -215,7 +221,7 @@ def _is_due(
 
 
 def _substance(status: NodeStatus) -> NodeStatus:
-    """A status without what changes all the time."""
+    """Return the status with its constantly changing fields cleared."""
     return msgspec.structs.replace(
         status,
         received=Position(status.received.epoch, 0),

@@ -11,15 +11,14 @@ from primacy.model import Epoch, NodeId
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoleSeen:
     role: Literal["primary", "replica", "none"]
-    """`none`: neither yet, or not any more: the server is down, or between two roles."""
+    """`none` if the server is down or between roles."""
     epoch: Epoch
-    """In which it has it."""
     primary: NodeId | None
-    """Who leads that epoch."""
+    """The primary of `epoch`."""
 
 
 def role_of(view: View) -> RoleSeen:
-    """Primary once the doors are open; replica once it follows the primary of the present epoch."""
+    """Return primary once writes are enabled, or replica once it follows the current epoch."""
     record = view.store.primary
     if record is None:
         return RoleSeen(role="none", epoch=view.store.epoch, primary=None)

@@ -12,11 +12,11 @@ from primacy.replication.records import HistoryRecord
 class AgentSnapshot:
     view: View
     history: tuple[HistoryRecord, ...]
-    """Each epoch's account, as far as the watch has brought it."""
+    """The history records that the watch has delivered so far."""
     doing: str
-    """What the agent is busy with, in words."""
+    """A description of the agent's current activity."""
     at_s: float
-    """On the monotonic clock of this host."""
+    """When the snapshot was taken, on this host's monotonic clock."""
 
 
 class SnapshotSlot:

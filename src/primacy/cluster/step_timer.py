@@ -10,7 +10,7 @@ from primacy.replication.records import HistoryRecord
 
 
 class StepTimer:
-    """A stopwatch with laps. `begin` ends the lap before; a step met twice adds up."""
+    """Times consecutive steps. `begin` ends the previous step, and repeated steps accumulate."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -21,21 +21,20 @@ class StepTimer:
         self.accepted_loss: tuple[NodeId, ...] = ()
         self.may_lose = ""
         self.actions_s: dict[str, float] = {}
-        """Of each kind of action: the seconds that its last performance took."""
+        """The duration of the most recent action of each kind."""
 
     def restart(self, detection_s: float) -> None:
-        """A primary record has gone; how long ago this node last saw its holder alive."""
+        """Start timing a failover. `detection_s` is the time since the primary was last seen."""
         self._laps = {"detection": detection_s}
         self._lap = None
 
     def adopt(self, store: StoreView, node: NodeId, epoch: Epoch) -> None:
-        """A former agent of this node made the claim, and its account went with it: what the store
-        still shows of it."""
+        """Reconstruct from the store what is known about a claim that a previous agent made."""
         self.kind = _kind_of(store, node, epoch)
         self.reason = "recorded after an agent restart; the step times are unknown"
         before, accepted = store.durability, store.failover
         if before is None or before.epoch == epoch:
-            return  # The doors were open: what was accepted, or could be lost, is not known.
+            return  # The previous durability record is gone, so any possible loss is unknown.
         self.accepted_loss = () if accepted is None else accepted.accept_loss
         is_safe = before.acks > 0 or before.primary.node == node or bool(self.accepted_loss)
         self.may_lose = "" if is_safe else f"epoch {before.epoch} had acks = 0"
@@ -54,7 +53,7 @@ class StepTimer:
             self.actions_s[action] = self._clock.now_s() - began_s
 
     def history(self, epoch: Epoch, node: NodeId) -> HistoryRecord | None:
-        """The finished account, once; None where this process did not make the claim."""
+        """Return the history record and reset the timer. None if there is no claim to report."""
         self._end_lap(self._clock.now_s())
         if not self.kind:
             return None
@@ -80,7 +79,7 @@ class StepTimer:
 
 
 def _kind_of(store: StoreView, node: NodeId, epoch: Epoch) -> str:
-    """Of the claim by which `node` came to lead `epoch`, as far as the records tell."""
+    """Infer from the records how `node` became the primary of `epoch`."""
     request = store.switchover
     if request is not None and request.is_begun and request.target == node:
         return "switchover"

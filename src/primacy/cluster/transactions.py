@@ -67,7 +67,7 @@ from primacy.replication.records import (
 
 
 def seal_txn(store: StoreView, note: SealNote) -> Txn:
-    """Publish a seal: void if an epoch was claimed since it was begun."""
+    """Publish a seal, unless an epoch has been claimed in the meantime."""
     return Txn(
         compares=(unchanged(EPOCH_KEY, store.epoch_mod), absent(PRIMARY_KEY)),
         then=(Put(node_key(SEALS_PREFIX, note.node), encoded(note)),),
@@ -90,8 +90,10 @@ def seal_note(node: NodeId, epoch: Epoch, seen: Observation) -> SealNote:
 def claim_txn(
     store: StoreView, claim: Claim, node: NodeId, incarnation: Incarnation, lease: LeaseId
 ) -> Txn:
-    """Raise the epoch and create the primary record, bound to the lease. D names a winner that
-    lost nothing among its heirs, until one of them records its own."""
+    """Raise the epoch and create the primary record, bound to the lease.
+
+    A claim that loses nothing also adds the node to `heirs` in the durability record.
+    """
     if claim.handover_mod:
         right: tuple[Compare, ...] = (
             unchanged(PRIMARY_KEY, store.primary_mod),
@@ -99,7 +101,7 @@ def claim_txn(
         )
     else:
         right = (absent(PRIMARY_KEY), absent(PAUSE_KEY))
-    if claim.accepted_loss:  # Withdrawn by now, it allows nothing.
+    if claim.accepted_loss:  # A withdrawn request must not allow a loss.
         right = (*right, unchanged(FAILOVER_KEY, store.failover_mod))
     record = PrimaryRecord(node=node, incarnation=incarnation, epoch=claim.epoch)
     return Txn(
@@ -120,8 +122,10 @@ def claim_txn(
 
 
 def _heir(store: StoreView, claim: Claim, winner: Member) -> tuple[Op, ...]:
-    """A winner that a person, or the policy, let pass by a loss does not hold all: whoever does may
-    still come back before it opens."""
+    """Add the elected node to `heirs`, unless an operator or the policy allowed a loss.
+
+    In that case a node with more writes may still return before the promotion completes.
+    """
     if store.durability is None or store.durability.acks == 0 or claim.accepted_loss:
         return ()
     others = (each for each in store.durability.heirs if each.node != winner.node)
@@ -137,7 +141,7 @@ def branch_txn(store: StoreView, branch: BranchRecord) -> Txn:
 
 
 def swap_txn(store: StoreView, swap: Swap) -> Txn:
-    """D becomes D', if D is what it was and this node's claim stands."""
+    """Replace the durability record, if it is unchanged and this node is still primary."""
     before = store.durability
     opens = before is None or before.epoch < swap.record.epoch
     return Txn(
@@ -154,7 +158,7 @@ def swap_txn(store: StoreView, swap: Swap) -> Txn:
 
 
 def _end_of_acceptance(store: StoreView, swap: Swap) -> tuple[Op, ...]:
-    """The record that an accepted loss was about is history: so is the acceptance."""
+    """End a request to accept a loss, because the record that it applied to is being replaced."""
     request = store.failover
     if request is None:
         return (Delete(FAILOVER_KEY),)
@@ -171,8 +175,7 @@ def _end_of_acceptance(store: StoreView, swap: Swap) -> tuple[Op, ...]:
 
 
 def settle_txn(store: StoreView, durability: DurabilityRecord) -> Txn:
-    """D once more, unchanged, at a new revision: a swap that was sent by this node's former agent,
-    and may still be on its way, compares the old one and is void."""
+    """Rewrite the durability record unchanged, so that a previous agent's pending swap fails."""
     return Txn(
         compares=(
             unchanged(PRIMARY_KEY, store.primary_mod),
@@ -184,7 +187,7 @@ def settle_txn(store: StoreView, durability: DurabilityRecord) -> Txn:
 
 
 def ask_switchover_txn(store: StoreView, ask: AskSwitchover, wall_s: float) -> Txn:
-    """Only while no other request stands and this node's claim does."""
+    """Request a switchover, if none is pending and this node is still primary."""
     request = SwitchoverRequest(request_id=ask.request_id, target=ask.target, wall_s=wall_s)
     return Txn(
         compares=(unchanged(PRIMARY_KEY, store.primary_mod), absent(SWITCHOVER_KEY)),
@@ -193,8 +196,11 @@ def ask_switchover_txn(store: StoreView, ask: AskSwitchover, wall_s: float) -> T
 
 
 def begin_handover_txn(store: StoreView, begin: BeginHandover) -> Txn:
-    """The request stays bound to the patience of whoever asked: should this primary die now, the
-    next one does not move the lead when nobody expects it any more."""
+    """Mark the switchover as begun.
+
+    It stays bound to the requester's lease, so that a later primary does not carry it out after the
+    requester has given up.
+    """
     request = store.switchover or SwitchoverRequest(request_id="")
     begun = msgspec.structs.replace(request, is_begun=True, target=begin.target)
     return Txn(
@@ -224,7 +230,7 @@ def offer_txn(store: StoreView, offer: OfferHandover, last_sequence: int) -> Txn
 
 
 def withdraw_txn(store: StoreView, withdrawal: WithdrawHandover) -> Txn:
-    """Only the one who still holds the primary record can take an offer back."""
+    """Withdraw a handover offer, if this node is still primary."""
     outcome = RequestOutcome(
         request_id=withdrawal.request_id, is_done=False, detail=withdrawal.reason
     )
@@ -250,7 +256,7 @@ def end_request_txn(end: EndRequest) -> Txn:
 
 
 def end_task_txn(end: EndTask) -> Txn:
-    """As a request's end; the key is of this node alone."""
+    """Remove a node's task and record its outcome."""
     return end_request_txn(
         EndRequest(
             key=node_key(TASKS_PREFIX, end.node),
@@ -263,7 +269,7 @@ def end_task_txn(end: EndTask) -> Txn:
 
 
 def opened_txn(store: StoreView, history: HistoryRecord) -> Txn:
-    """The doors are open: say how it came about, and end the switchover that asked for it."""
+    """Record a completed promotion in the history, and end the switchover that caused it."""
     request = store.switchover
     ended: tuple[Op, ...] = ()
     if request is not None and history.kind == "switchover":
@@ -292,7 +298,7 @@ def decision_txn(decision: Decision) -> Txn:
 
 
 def diverged_txn(record: DivergedRecord) -> Txn:
-    """Found again after a restart, it is known already: also that somebody has seen to it."""
+    """Create the record unless it exists, so that a restart does not undo its dismissal."""
     key = f"{DIVERGED_PREFIX}{record.ident}"
     return Txn(compares=(absent(key),), then=(Put(key, encoded(record)),))
 
@@ -303,6 +309,6 @@ def diverged_ended_txn(record: DivergedRecord, mod: Revision) -> Txn:
 
 
 def loss_txn(history: HistoryRecord, mod: Revision) -> Txn:
-    """Write down what an epoch turned out not to have."""
+    """Update an epoch's history record with the transactions that it turned out to lack."""
     key = epoch_key(HISTORY_PREFIX, history.epoch)
     return Txn(compares=(unchanged(key, mod),), then=(Put(key, encoded(history)),))

@@ -19,14 +19,14 @@ from primacy.replication.records import NodeStatus, PrimaryRecord
 from primacy.replication.topology import Attachment, Replica, Shape, TopologyPolicy
 
 UNSERVED_AFTER_S = 1.0
-"""A log that has not come for so long is looked for elsewhere, whatever the store says."""
+"""How long replication may be down before another upstream is tried, whatever the store shows."""
 
 PASSED_OVER_S = 30.0
-"""How long an upstream that did not serve is left alone: each attempt costs `UNSERVED_AFTER_S`."""
+"""How long to avoid an upstream that failed. Each retry can cost `UNSERVED_AFTER_S`."""
 
 
 def upstream_of(view: View, policy: Policy, record: PrimaryRecord) -> Attachment:
-    """This node's own, with the reason."""
+    """Return this node's upstream and the reason for choosing it."""
     if not policy.upstreams:
         return Attachment(node=view.node, upstream=record.node, reason="it leads")
     counted = ack_nodes(view, policy)
@@ -44,8 +44,7 @@ def upstream_of(view: View, policy: Policy, record: PrimaryRecord) -> Attachment
 
 
 def ack_nodes(view: View, policy: Policy) -> tuple[NodeId, ...]:
-    """Whose acknowledgements may count now: those of the policy, and while too few of them can be
-    heard, also those of the cascade."""
+    """Return the nodes eligible for the sync set, adding cascading ones if too few are healthy."""
     leading = view.store.primary
     if leading is not None:
         policy = policy.led_by(leading.node)
@@ -66,7 +65,7 @@ def ack_nodes(view: View, policy: Policy) -> tuple[NodeId, ...]:
 
 
 def follows(policy: Policy, record: PrimaryRecord, status: NodeStatus) -> bool:
-    """It gets the log of this very epoch: from its primary, or by way of another replica."""
+    """Whether the node replicates the current epoch, directly or through another replica."""
     is_cascaded = status.node in policy.upstreams and status.upstream is not None
     return status.following_epoch == record.epoch and (
         status.upstream == record.node or is_cascaded
@@ -74,7 +73,7 @@ def follows(policy: Policy, record: PrimaryRecord, status: NodeStatus) -> bool:
 
 
 def _is_direct(view: View, policy: Policy, node: NodeId) -> bool:
-    """A receiver of the primary, but for a moment as short as any member may be unfit."""
+    """Whether the node is a usable direct replica, tolerating a brief interruption."""
     unfit_s = view.store.unfit_for_s.get(node, 0.0)
     is_known = node in view.store.nodes and not is_silent(view, policy, node)
     is_fit = is_known and unfit_s < policy.member_out_after_s
@@ -82,13 +81,13 @@ def _is_direct(view: View, policy: Policy, node: NodeId) -> bool:
 
 
 def _is_to_stop(view: View, node: NodeId) -> bool:
-    """An operator waits for its restart or its copy, and that waits until others acknowledge."""
+    """Whether a task will stop the node's server as soon as enough other nodes acknowledge."""
     task = view.store.tasks.get(node)
     return task is not None and task.kind != "restart-agent"
 
 
 def _is_near(view: View, policy: Policy, node: NodeId) -> bool:
-    """It acknowledges, or may be let in: one that has hours to catch up with helps nobody."""
+    """Whether the node acknowledges, or has caught up far enough to join the sync set."""
     status, leading = view.store.nodes[node], view.store.primary
     primary = None if leading is None else view.store.nodes.get(leading.node)
     if primary is None or (status.acknowledges and _is_named(view, node)):
@@ -115,12 +114,14 @@ def _serves(view: View, policy: Policy, record: PrimaryRecord, node: NodeId) -> 
 
 
 class Detours:
-    """Which upstreams have failed this node of late, as it finds by itself: a link may be cut that
-    the store knows nothing of."""
+    """Tracks upstreams that recently failed to serve this node.
+
+    The link between two nodes can fail while both look healthy in the store.
+    """
 
     def __init__(self) -> None:
         self._unserved: tuple[NodeId, float] | None = None
-        """By whom, and since when."""
+        """The upstream that is not delivering, and since when."""
         self._failed_at_s: dict[NodeId, float] = {}
 
     def observe(self, seen: Replication, now_s: float) -> None:
@@ -134,7 +135,11 @@ class Detours:
             self._failed_at_s[upstream] = now_s
 
     def passed_over(self, nodes: Mapping[NodeId, NodeStatus], now_s: float) -> frozenset[NodeId]:
-        """Whoever says itself that it is not well is asked again as soon as it is."""
+        """Return the upstreams to avoid.
+
+        One that reports itself unhealthy is forgotten, so that it is retried as soon as it
+        recovers.
+        """
         for node in [each for each in self._failed_at_s if not _claims_to_be_well(nodes, each)]:
             del self._failed_at_s[node]
         recent = (each for each, at_s in self._failed_at_s.items() if now_s - at_s < PASSED_OVER_S)

@@ -26,19 +26,19 @@ from primacy.replication.records import (
 )
 
 DISK_FULL = "the disk of this node is full"
-"""In reasons: the first thing that whoever is on call wants to read."""
+"""The common prefix of reasons that concern a full disk."""
 HOPELESS_SALVAGES = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreView:
-    """The cluster's records as one revision of the store holds them."""
+    """The cluster's records at one revision of the store."""
 
     revision: Revision = Revision(0)
     epoch: Epoch = Epoch(0)
     epoch_mod: Revision = Revision(0)
     epoch_version: int = 0
-    """How often this very store has written it: equal to `epoch`, the counter began here at 1."""
+    """How often the epoch key was written. It equals `epoch` if this store counted from 1."""
     primary: PrimaryRecord | None = None
     primary_mod: Revision = Revision(0)
     primary_lease: int = 0
@@ -48,23 +48,23 @@ class StoreView:
     durability: DurabilityRecord | None = None
     durability_mod: Revision = Revision(0)
     durability_for_s: float = 0.0
-    """How long this record has stood, as this node saw it."""
+    """The time since this node saw the durability record change."""
     seals: Mapping[NodeId, SealNote] = field(default_factory=dict)
     seal_mods: Mapping[NodeId, Revision] = field(default_factory=dict)
     nodes: Mapping[NodeId, NodeStatus] = field(default_factory=dict)
     silent_for_s: Mapping[NodeId, float] = field(default_factory=dict)
-    """Since each node was last heard; while the store is silent as a whole, nobody's grows."""
+    """The time since each node last reported, excluding outages of the store."""
     suspicion: Mapping[NodeId, float] = field(default_factory=dict)
-    """phi of each node (`suspicion`): how certain it is that it has gone."""
+    """Each node's phi from the failure detector."""
     unfit_for_s: Mapping[NodeId, float] = field(default_factory=dict)
-    """Since each node was last seen as a fit receiver; absent while it is."""
+    """The time since each node was last a healthy receiver. Healthy ones have no entry."""
     branches: Mapping[Epoch, BranchRecord] = field(default_factory=dict)
     switchover: SwitchoverRequest | None = None
     switchover_mod: Revision = Revision(0)
     switchover_lease: int = 0
-    """As long as it stands, somebody waits for it; 0: it ends with the request."""
+    """The requester's lease, to which the switchover request is bound, or 0 if it has none."""
     switchover_for_s: float = 0.0
-    """Since a switchover was last asked for, begun or ended."""
+    """The time since a switchover was last requested, begun or ended."""
     handover: Handover | None = None
     handover_mod: Revision = Revision(0)
     handover_for_s: float = 0.0
@@ -76,19 +76,19 @@ class StoreView:
     tasks: Mapping[NodeId, NodeTask] = field(default_factory=dict)
     task_mods: Mapping[NodeId, Revision] = field(default_factory=dict)
     diverged: Mapping[str, DivergedRecord] = field(default_factory=dict)
-    """What nodes had alone and saved, by its id; dismissed ones too."""
+    """The records of diverged transactions by id, including dismissed ones."""
     recent_failover_count: int = 0
     """Automatic failovers of the last five minutes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaseView:
-    """The lease that this process holds, or believes to hold: `left_s` is by its own deadline."""
+    """The lease that this process believes it holds. `left_s` follows its local deadline."""
 
     lease: int
     left_s: float
     epoch: Epoch
-    """The epoch that was claimed with it; 0 while it is held for a claim to come."""
+    """The epoch claimed with this lease, or 0 before the claim."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,21 +99,23 @@ class PageView:
     state: str = "closed"
     """closed, armed or open."""
     closed_epoch: Epoch = Epoch(0)
-    """The highest epoch that is closed for good."""
+    """The highest epoch that is permanently closed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transition:
-    """A change of the sync set that has begun: its marker stands in the log."""
+    """A change of the sync set whose marker has been written to the log."""
 
     record: DurabilityRecord
-    """What is to be recorded."""
+    """The new durability record."""
     base_mod: Revision
-    """The record that it replaces."""
+    """The revision of the record that it replaces."""
     marker_sequence: int
     is_sent: bool = False
-    """Its swap went to the store and the answer is not known: both records bind until the store
-    shows which stands, so nothing else may be begun."""
+    """Whether the swap was sent.
+
+    Both records then apply, and no other change may begin, until the store shows the result.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,33 +126,33 @@ class View:
     store: StoreView
     engine: Observation
     is_store_current: bool = True
-    """The store view was confirmed by a linearizable read or a live watch within one ttl."""
+    """Whether a linearizable read or a write reached the store within the last TTL."""
     lease: LeaseView | None = None
     page: PageView = field(default_factory=PageView)
     transition: Transition | None = None
     diverged: Mapping[Epoch, Diverged] = field(default_factory=dict)
-    """By the epoch whose branch they were compared with: what `save_diverged` found here."""
+    """The results of `save_diverged`, by the epoch that the log was compared with."""
     state_for_s: float = 0.0
     """How long the engine has been in its present state."""
     failures: Mapping[str, int] = field(default_factory=dict)
-    """Of each kind of action that failed when it was last tried: how often in a row."""
+    """The number of consecutive failures, by action name."""
     why_failed: Mapping[str, str] = field(default_factory=dict)
-    """Of the same: the last failure's own words."""
+    """The last error message, by action name."""
     error_for_s: float = 0.0
     """How long replication has shown an error."""
     blocked_for_s: float = 0.0
     """How long some commit has been waiting for acknowledgements."""
     unexpected_for_s: float = 0.0
-    """How long more clients have acknowledged than the record and their own words explain."""
+    """How long more clients have been acknowledging than the sync set accounts for."""
     unexpected_clients: tuple[str, ...] = ()
-    """Who was cut for that within the last `ALARM_SHOWN_S`: nodes and accounts."""
+    """The nodes and accounts disconnected for that within the last `ALARM_SHOWN_S`."""
     passed_over: frozenset[NodeId] = frozenset()
-    """Upstreams that did not serve this node of late (`upstreams.Detours`)."""
+    """Upstreams to avoid because they recently failed to serve this node."""
     shut_out: frozenset[str] = frozenset()
-    """Strangers that the primary's alarm names and that were locked out of this server for it."""
+    """Unknown clients that the primary reported and that this server has locked out."""
     wall_s: float = 0.0
     agent: str = ""
-    """This life of the agent."""
+    """Identifies this agent process."""
 
     @property
     def incarnation(self) -> Incarnation | None:
@@ -158,18 +160,18 @@ class View:
 
     @property
     def is_primary(self) -> bool:
-        """The record names this node."""
+        """Whether the primary record names this node."""
         return self.store.primary is not None and self.store.primary.node == self.node
 
     @property
     def is_applier_broken(self) -> bool:
-        """It has received what it can never apply, as things are."""
+        """Whether a replication error keeps received transactions from being applied."""
         engine = self.engine
         return engine.replication.error is not None and engine.applied < engine.received
 
     @property
     def is_salvage_hopeless(self) -> bool:
-        """A relay log that cannot be applied so often is of no use: its rows meet others."""
+        """Whether to give up on a relay log that repeatedly conflicts with the existing rows."""
         return self.failures.get(Salvage.__name__, 0) >= HOPELESS_SALVAGES
 
     @property
@@ -177,7 +179,7 @@ class View:
         return self.store.nodes.get(self.node)
 
     def is_fit_receiver(self, node: NodeId, epoch: Epoch) -> bool:
-        """Follows the primary of `epoch` (this node), receives and applies, without an error."""
+        """Whether `node` is a healthy, direct replica of this node in `epoch`."""
         status = self.store.nodes.get(node)
         return (
             status is not None
@@ -189,7 +191,7 @@ class View:
 
 
 def is_given_up(view: View, node: NodeId) -> bool:
-    """An operator wants a new copy of the data in place of this very life of the node."""
+    """Whether a `reinit` is pending for the node's current incarnation and is not paused."""
     task, status = view.store.tasks.get(node), view.store.nodes.get(node)
     if task is None or status is None or task.kind != "reinit":
         return False
@@ -197,8 +199,10 @@ def is_given_up(view: View, node: NodeId) -> bool:
 
 
 def is_asked_before(view: View, node: NodeId, other: NodeId) -> bool:
-    """An operator wants a restart or a new copy of `node`, and asked for that before anything of
-    `other`: of two that cannot both be missed it goes first, and who comes later waits."""
+    """Whether `node` has a task that stops its server and predates any task of `other`.
+
+    If the sync set cannot spare both, the earlier task runs first.
+    """
     task, asked_at = view.store.tasks.get(node), view.store.task_mods
     if task is None or task.kind == "restart-agent":
         return False
@@ -206,6 +210,6 @@ def is_asked_before(view: View, node: NodeId, other: NodeId) -> bool:
 
 
 def is_silent(view: View, policy: Policy, node: NodeId, *, unheard_s: float = 0.0) -> bool:
-    """The node is taken to have gone. One that was never heard has been silent `unheard_s`."""
+    """Whether `node` is considered down. If it never reported, its silence is `unheard_s`."""
     silent_s = view.store.silent_for_s.get(node, unheard_s)
     return policy.is_silent(silent_s, view.store.suspicion.get(node, 0.0))

@@ -49,7 +49,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 ALARM_SHOWN_S = 600.0
-"""A client that was cut for acknowledging unrecorded may come back: people should see it."""
+"""How long an unexpected acknowledger stays in the status, since it may come back."""
 
 SINGLE_KEYS: dict[str, tuple[str, type]] = {
     EPOCH_KEY: ("epoch", int),
@@ -61,11 +61,11 @@ SINGLE_KEYS: dict[str, tuple[str, type]] = {
     PAUSE_KEY: ("pause", Pause),
     POLICY_KEY: ("policy", DurabilityPolicy),
 }
-"""Keys that stand alone: the field of StoreView that holds each, and its type."""
+"""The `StoreView` field and the type of each singleton key."""
 
 
 class Records:
-    """The cluster's records as this node knows them, and since when."""
+    """This node's copy of the cluster's records, with the times at which they changed."""
 
     def __init__(self, node: NodeId, now_s: float) -> None:
         self._node = node
@@ -85,8 +85,7 @@ class Records:
         self._durability_since_s = now_s
 
     def load(self, items: Iterable[KeyValue], revision: Revision, now_s: float) -> list[str]:
-        """Everything under the cluster's prefix, read at one revision: replaces what was known.
-        Returns what `apply` does."""
+        """Replace the copy with a listing taken at `revision`. Return the unreadable keys."""
         found = {item.key: item for item in items}
         gone = [key for key in self._single if key not in found]
         gone += [f"{SEALS_PREFIX}{node}" for node in self._seals]
@@ -98,15 +97,16 @@ class Records:
         return self.apply(changes, revision, now_s)
 
     def apply(self, changes: Iterable[Change], revision: Revision, now_s: float) -> list[str]:
-        """Returns the keys whose new values cannot be read here, such as those of a later version:
-        what was known of them stands. A transaction that rests on it compares the revision, and is
-        void."""
+        """Apply changes, and return the keys that cannot be decoded, such as a newer release's.
+
+        Those keep their old value and revision, so a transaction based on them fails.
+        """
         self._suspicions.arrived(now_s)
         unread: list[str] = []
         for change in changes:
             try:
                 self._apply_one(change, now_s)
-            except msgspec.DecodeError:  # A `ValidationError` is one.
+            except msgspec.DecodeError:  # This includes `ValidationError`.
                 unread.append(change.key)
         self.revision = max(self.revision, revision)
         self._note_fitness(now_s)
@@ -159,11 +159,11 @@ class Records:
         status = self._nodes.get(node)
         if status is None:
             self._suspicions.forget(node)
-        elif status != known:  # A second listing brings what is known already.
+        elif status != known:  # A reload repeats old statuses, which prove nothing.
             self._suspicions.hear(node, now_s)
 
     def _note_fitness(self, now_s: float) -> None:
-        """Since when each node is no fit receiver of the present primary."""
+        """Track since when each node has not been a healthy, direct replica of the primary."""
         record = self._record(PRIMARY_KEY)
         epoch = record.epoch if isinstance(record, PrimaryRecord) else Epoch(0)
         upstream = record.node if isinstance(record, PrimaryRecord) else None
@@ -214,7 +214,7 @@ class Records:
         )
 
     def _alone(self) -> dict[str, object]:
-        """The fields of the keys that are there and stand alone: a record, and when it changed."""
+        """Return the `StoreView` fields for the singleton keys: each record and its revision."""
         found: dict[str, object] = {}
         for key, (record, item) in self._single.items():
             name = SINGLE_KEYS[key][0]
@@ -224,7 +224,7 @@ class Records:
         return found
 
     def _recent_failovers(self, wall_s: float) -> int:
-        """One that lies far ahead was told by a clock that was wrong: it holds nobody up."""
+        """Count recent automatic failovers, ignoring any that a wrong clock dated far ahead."""
         return sum(
             1
             for record, _ in self.history.values()
@@ -235,10 +235,10 @@ class Records:
 
 
 class ViewBuilder:
-    """What this node sees of itself: the engine's newest observation and how long things last."""
+    """Tracks this node's latest engine observation and how long each condition has lasted."""
 
     def __init__(self, node: NodeId, now_s: float, *, agent: str = "") -> None:
-        """`agent` names this life of the agent."""
+        """`agent` identifies this agent process."""
         self._node = node
         self._agent = agent
         self.engine = Observation(state=ServerState.ABSENT)
@@ -254,14 +254,14 @@ class ViewBuilder:
         self._detours = Detours()
 
     def note_cut(self, clients: Iterable[str], now_s: float) -> None:
-        """These acknowledged without being recorded, and were cut."""
+        """Record that `clients` were disconnected for acknowledging from outside the sync set."""
         self._cut_at_s.update(dict.fromkeys(clients, now_s))
 
     def observe(self, seen: Observation, now_s: float) -> None:
         if seen.state is not self.engine.state:
             self._state_since_s = now_s
         self._error_since_s = _since(self._error_since_s, seen.replication.error, now_s)
-        was = self.engine  # Where it has moved, somebody's commit was acknowledged.
+        was = self.engine  # If the position has advanced, a commit was acknowledged.
         if seen.sending.waits_at:
             has_moved = seen.sending.waits_at != was.sending.waits_at
         else:
@@ -283,7 +283,7 @@ class ViewBuilder:
         failing: Mapping[str, ActionBackoff],
     ) -> View:
         if self.transition is not None and self.transition.base_mod != store.durability_mod:
-            self.transition = None  # Another record stands: it was swapped, or overtaken.
+            self.transition = None  # The record has changed, by this swap or another write.
         if store.primary is not None:
             leading = store.nodes.get(store.primary.node)
             self.shut_out &= set(leading.unexpected_clients if leading else ())
@@ -319,7 +319,7 @@ class ViewBuilder:
         )
 
     def _opening_for_s(self, store: StoreView, now_s: float) -> float:
-        """How long this node has been primary without doors: writes are blocked all the while."""
+        """Return how long this node's promotion has been in progress, with writes blocked."""
         record = store.primary
         is_opening = (
             record is not None

@@ -56,12 +56,15 @@ INVARIANTS = (
     Invariant("durable-before-applied", "member", "no state ahead of its log", "Raft, 7"),
     Invariant("reads-are-current", "group", "a read sees all committed before it", "thesis, 6.4"),
 )
-"""What `RaftHistory` holds machines to. `raft.core`, `raft.log` and `raft.node` raise, on their
-own, `committed-is-kept`, `log-is-dense`, `writes-are-asked-for` and some of these."""
+"""The invariants that `RaftHistory` checks.
+
+`raft.core`, `raft.log` and `raft.node` check some of them too, as well as `committed-is-kept`,
+`log-is-dense` and `writes-are-asked-for`.
+"""
 
 
 def check_group(members: Collection[Raft]) -> None:
-    """Election safety, log matching and equal committed prefixes, for members as they stand."""
+    """Check election safety, log matching and equal committed prefixes in the current state."""
     leader_of: dict[int, NodeId] = {}
     for member in members:
         if member.state is State.LEADER:
@@ -91,7 +94,7 @@ def _check_pair(one: Raft, other: Raft) -> None:
 
 
 class _Watched:
-    """What the history keeps of one process of one member."""
+    """The observed state of one member since it last started."""
 
     __slots__ = (
         "applied",
@@ -115,20 +118,20 @@ class _Watched:
         self.writes: list[Persist] = []
 
     def is_kept_by(self, member: Raft) -> bool:
-        """Whether the next process knows of the term and the vote that the disk answered for."""
+        """Whether the restarted member still has the term and vote that its disk confirmed."""
         if member.term != self.hard_term:
             return member.term > self.hard_term
         return self.hard_vote is None or member.voted_for == self.hard_vote
 
 
 class _Disk:
-    """What one member's disk has answered for: the terms of its log, and what a snapshot holds."""
+    """What one member's disk has confirmed as durable: its entries' terms and its snapshot."""
 
     __slots__ = ("_first", "_terms", "snapshot")
 
     def __init__(self) -> None:
         self.snapshot = 0
-        """Everything up to here is held by a snapshot."""
+        """The last index covered by a snapshot."""
         self._first = 1
         self._terms: list[int] = []
 
@@ -137,7 +140,7 @@ class _Disk:
         return max(self.snapshot, self._first + len(self._terms) - 1)
 
     def take(self, write: Persist) -> None:
-        """A write is durable: its entries void whatever stood in their place and behind it."""
+        """Apply a durable write, whose entries replace the log from their first index on."""
         if write.snapshot is not None:
             self.snapshot = max(self.snapshot, write.snapshot.index)
             self._terms = []
@@ -157,8 +160,10 @@ class _Disk:
         return is_in_log or index <= self.snapshot
 
     def lacks_after(self, earlier: "_Disk", unanswered: Sequence[Persist]) -> int | None:
-        """As `lacks_of`, where the first of some further writes may have landed, although nobody
-        was told: they void what stood in their place. Changes `earlier`."""
+        """Like `lacks_of`, but allow for any prefix of `unanswered` having reached the disk.
+
+        Modifies `earlier`.
+        """
         first = lost = self.lacks_of(earlier)
         for write in unanswered:
             if lost is None:
@@ -168,7 +173,7 @@ class _Disk:
         return None if lost is None else first
 
     def lacks_of(self, earlier: "_Disk") -> int | None:
-        """The first place that `earlier` held and this one holds otherwise or not at all."""
+        """Return the first index of `earlier` that is missing or different here, if any."""
         for place, term in enumerate(earlier._terms):  # noqa: SLF001 - of the same class
             index = earlier._first + place  # noqa: SLF001 - of the same class
             if index > self.snapshot and not self.holds(index, term):
@@ -188,20 +193,19 @@ class RaftHistory:
         self._leader_of: dict[int, NodeId] = {}
         self._vote_of: dict[tuple[int, NodeId], NodeId] = {}
         self._entries: dict[tuple[int, int], tuple[int, bytes]] = {}
-        """(index, term) -> term of the entry before it, and the data."""
+        """Maps (index, term) to the previous entry's term and this entry's data."""
         self._disks: dict[NodeId, _Disk] = {}
         self._replaced: list[tuple[NodeId, _Disk]] = []
-        """What it acknowledged may still be on its way."""
+        """Replaced disks, whose acknowledgements may still be in flight."""
         self._committed: dict[int, tuple[int, int]] = {}
         """Term of a leader -> (index, term) of the last entry that it committed."""
         self._applied: dict[int, Entry] = {}
         self._reads: dict[tuple[NodeId, int], int] = {}
         self.commit_index = 0
-        """The highest that any leader has reached."""
+        """The highest commit index of any leader."""
 
     def started(self, member: Raft) -> None:
-        """A process begins: what it restored is what its disk holds, and that is no less than
-        what the disk has answered for."""
+        """Record a member's start, and check that it restored everything its disk confirmed."""
         before = self._watched.get(member.node)
         self._watched[member.node] = _Watched(member)
         name = "durable-before-acknowledged"
@@ -221,11 +225,11 @@ class RaftHistory:
         _require(name, lost is None, detail)
 
     def applied_term(self, index: LogIndex) -> Term:
-        """Of the entry that was applied at `index`, by whichever member."""
+        """Return the term of the entry that any member applied at `index`."""
         return self._applied[index].term
 
     def disk_replaced(self, node: NodeId) -> None:
-        """The disk of `node` is gone, and another stands in its place."""
+        """Record that `node` has lost its disk and received a new one."""
         self._watched.pop(node, None)
         gone = self._disks.pop(node, None)
         if gone is not None:
@@ -237,8 +241,11 @@ class RaftHistory:
         effects: Sequence[Effect[Message]],
         event: Event[Message] | None = None,
     ) -> None:
-        """A step has ended. `event` is what it was told; without it, what is durable and which
-        read was asked when stay unknown, and must be told by `event` of the other steps."""
+        """Check one step of `member`.
+
+        Pass `event` at least for `Persisted` and `ReadIndex`, so that durability and reads can be
+        tracked.
+        """
         watched = self._watched.get(member.node)
         if watched is None:
             self.started(member)
@@ -356,7 +363,7 @@ class RaftHistory:
             if self._applied.setdefault(entry.index, entry) != entry:
                 raise InvariantBroken("state-machine-safety", f"{member} at {entry.index}")
         last, disk = entries[-1], self._disks.get(member.node)
-        # Else a snapshot of the state could be ahead of the log that a restart finds behind it.
+        # Otherwise a snapshot could be ahead of the log that a restart recovers.
         if disk is not None and not disk.holds(last.index, last.term):
             detail = f"{member}: {last.index} is not on its disk"
             raise InvariantBroken("durable-before-applied", detail)
@@ -384,7 +391,7 @@ class RaftHistory:
             return
         term = member.log.term_at(index)
         if term is None:
-            return  # Compacted within the same step: it was applied, so it is checked there.
+            return  # Compacted in the same step. It was checked when it was applied.
         if term != member.term:
             raise InvariantBroken("commit-by-own-term", f"{member}: {index} of term {term}")
         disks = (*self._disks.items(), *self._replaced)
@@ -402,6 +409,6 @@ class RaftHistory:
 
 
 def _require(name: str, holds: bool, detail: str) -> None:  # noqa: FBT001 - the claim itself
-    """For what is seldom asked. What each step asks, it asks by `if`: a detail costs more."""
+    """Check an invariant. Hot paths use `if` instead, to avoid formatting `detail`."""
     if not holds:
         raise InvariantBroken(name, detail)

@@ -20,7 +20,7 @@ M_contra = TypeVar("M_contra", contravariant=True)
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """One place of the log. An empty `data` is the no-op that opens a leader's term."""
+    """A log entry. An empty `data` is the no-op that begins a leader's term."""
 
     term: Term
     index: LogIndex
@@ -33,16 +33,18 @@ class HardState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     term: Term = Term(0)
     voted_for: NodeId | None = None
     incarnations: dict[NodeId, str] = {}
-    """Which life of each peer this member has dealt with. Another life is refused: a voter that
-    lost its disk could vote twice."""
+    """The known incarnation of each peer.
+
+    Any other is refused, because a voter that lost its disk could vote twice.
+    """
     logs_owed: dict[NodeId, tuple[Term, LogIndex]] = {}
-    """Where the log of each peer ended that let this member in, until it has what they had."""
+    """Where each peer's log ended when it admitted this member. Kept until this one catches up."""
     is_joined: bool = False
     """This member joined a running group, so it takes its configuration only from the log."""
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, kw_only=True):
-    """The last entry that a snapshot holds."""
+    """The index and term of the last entry in a snapshot."""
 
     index: LogIndex = LogIndex(0)
     term: Term = Term(0)
@@ -59,7 +61,7 @@ class Received(msgspec.Struct, Generic[M], frozen=True):
 
 
 class Tick(msgspec.Struct, frozen=True):
-    """Time has passed: perhaps `wake_at_s` has come."""
+    """A timer event. The time may or may not have reached `wake_at_s`."""
 
 
 class Persisted(msgspec.Struct, frozen=True):
@@ -73,24 +75,26 @@ class Propose(msgspec.Struct, frozen=True):
 
     commands: tuple[bytes, ...]
     proposal_id: int
-    """Comes back in `Accepted` or `Refused`; the host's own number."""
+    """An id chosen by the host and returned in `Accepted` or `Refused`."""
 
 
 class ReadIndex(msgspec.Struct, frozen=True):
-    """Ask for an index such that a state that has applied it is current (section 6.4 of Ongaro's
-    thesis). Answered by `ReadReady` or `Refused`."""
+    """Request the index that a linearizable read must wait for (Ongaro's thesis, section 6.4).
+
+    The reply is `ReadReady` or `Refused`.
+    """
 
     read_id: int
 
 
 class TransferLeadership(msgspec.Struct, frozen=True):
-    """Hand the lead to `to`; given up after one election timeout."""
+    """Transfer leadership to `to`, giving up after one election timeout."""
 
     to: NodeId
 
 
 class SnapshotSaved(msgspec.Struct, frozen=True):
-    """The host durably holds a snapshot of everything up to `meta`: the log before it may go."""
+    """The host has durably saved a snapshot up to `meta`, so the log can be compacted."""
 
     meta: SnapshotMeta
 
@@ -104,7 +108,7 @@ class SnapshotSent(msgspec.Struct, frozen=True):
 
 
 class SnapshotReceived(msgspec.Struct, frozen=True):
-    """A peer's snapshot has arrived whole and is durable here; the host has not installed it."""
+    """A peer's snapshot has been received and saved durably, but not yet installed."""
 
     sender: NodeId
     term: Term
@@ -117,7 +121,7 @@ class SnapshotReceived(msgspec.Struct, frozen=True):
 
 
 class Send(msgspec.Struct, Generic[M], frozen=True):
-    """Send once, to one peer. Delivery is not promised; order is, between two members."""
+    """Send a message once. It may be lost, but messages between two members keep their order."""
 
     to: NodeId
     message: M
@@ -127,10 +131,10 @@ class Send(msgspec.Struct, Generic[M], frozen=True):
 
 
 class Persist(msgspec.Struct, frozen=True):
-    """Write this, then deliver `Persisted(write_id)`. Writes keep their order.
+    """Write durably, in order, and then deliver `Persisted(write_id)`.
 
-    `entries` replace whatever the log holds from `entries[0].index` on (a conflict truncates).
-    `snapshot` set means: the log restarts behind it; all older entries are void.
+    `entries` replace the log from `entries[0].index` on. If `snapshot` is set, the existing log is
+    discarded and restarts after the snapshot.
     """
 
     write_id: int
@@ -146,8 +150,10 @@ class Apply(msgspec.Struct, frozen=True):
 
 
 class Appended(msgspec.Struct, frozen=True):
-    """These entries now stand in this member's log, uncommitted. An entry with the index of an
-    earlier one replaces it. Leases take their time stamp from here."""
+    """These uncommitted entries were added to the log, replacing any with the same index.
+
+    Lease renewals are timestamped at this point.
+    """
 
     entries: tuple[Entry, ...]
 
@@ -166,8 +172,10 @@ class SendSnapshot(msgspec.Struct, frozen=True):
 
 
 class Accepted(msgspec.Struct, frozen=True):
-    """The proposal stands in the log at `first_index`, ... of `term`. It is not committed yet: the
-    host compares term and index when they are applied."""
+    """The proposal was appended at `first_index` in `term`, but is not yet committed.
+
+    The host must compare term and index when the entries are applied.
+    """
 
     proposal_id: int
     term: Term
@@ -175,7 +183,7 @@ class Accepted(msgspec.Struct, frozen=True):
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """The proposal or read was not taken; nothing was appended."""
+    """The proposal or read was refused, and nothing was appended."""
 
     request_id: int
     leader: NodeId | None
@@ -183,14 +191,14 @@ class Refused(msgspec.Struct, frozen=True):
 
 
 class ReadReady(msgspec.Struct, frozen=True):
-    """A state that has applied `index` answers the read numbered `read_id` linearizably."""
+    """The read `read_id` can be served linearizably once `index` has been applied."""
 
     read_id: int
     index: LogIndex
 
 
 class LeaderChanged(msgspec.Struct, frozen=True):
-    """This member's belief changed. `None` means that it knows of no leader."""
+    """The leader known to this member has changed. `None` means that it knows of none."""
 
     leader: NodeId | None
     term: Term
@@ -200,7 +208,7 @@ class LeaderChanged(msgspec.Struct, frozen=True):
 
 
 class Excluded(msgspec.Struct, frozen=True):
-    """A peer refuses this member as a voter, and says why. A person must act; the host shows it."""
+    """A peer refuses this member as a voter. The host must report it to an operator."""
 
     by: NodeId
     reason: str
@@ -233,7 +241,7 @@ Effect = (
 
 
 class Machine(Protocol[M]):
-    """What hosts and simulators drive."""
+    """The interface through which hosts and simulators drive a consensus algorithm."""
 
     wake_at_s: float
 

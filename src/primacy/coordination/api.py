@@ -24,7 +24,7 @@ KEY_BYTES_MAX = 1024
 VALUE_BYTES_MAX = 1 << 20
 TXN_PARTS_MAX = 128
 RANGE_ITEMS_MAX = 10_000
-"""Limits of one request. Past one the request is `Rejected`; a range is cut and says so."""
+"""The limits of one request. Exceeding one raises `Rejected`, but a long result is truncated."""
 
 LEASE_TTL_MAX_S = 86_400.0
 """The longest lease: one day."""
@@ -39,12 +39,12 @@ class KeyValue(msgspec.Struct, frozen=True, gc=False):
     """The revision that created it: the fencing token of locks and elections."""
     mod: Revision
     version: int
-    """Writes since it was created, from 1."""
+    """The number of writes since the key was created, starting at 1."""
     lease: LeaseId = NO_LEASE
 
 
 class Field(Enum):
-    """What of a key a comparison looks at. A key that does not exist has 0 in all, and no value."""
+    """The attribute of a key to compare. A missing key has no value, and 0 for the others."""
 
     CREATE = "create"
     MOD = "mod"
@@ -61,9 +61,9 @@ class Test(Enum):
 
 
 class Compare(msgspec.Struct, frozen=True):
-    """True or false of one key. `operand` is bytes for VALUE and an int for all others.
+    """A condition on one key. `operand` is bytes for `VALUE` and an int otherwise.
 
-    VALUE of an absent key equals nothing: EQUAL is false, NOT_EQUAL is true.
+    For the `VALUE` of a missing key, only `NOT_EQUAL` is true.
     """
 
     key: str
@@ -81,27 +81,27 @@ class Put(msgspec.Struct, frozen=True, tag=True):
 
 
 class Delete(msgspec.Struct, frozen=True, tag=True):
-    """Remove one key, or with `is_prefix` all keys that begin so."""
+    """Delete one key, or with `is_prefix` all keys that start with `key`."""
 
     key: str
     is_prefix: bool = False
 
 
 class Range(msgspec.Struct, frozen=True, tag=True):
-    """Read one key, or with `is_prefix` all keys that begin so, in order of key."""
+    """Read one key, or with `is_prefix` all keys that start with `key`, sorted by key."""
 
     key: str
     is_prefix: bool = False
     limit: int = RANGE_ITEMS_MAX
     after: str = ""
-    """Of a prefix, only the keys behind this one: the next page."""
+    """For paging through a prefix: return only the keys after this one."""
 
 
 Op = Put | Delete | Range
 
 
 class Txn(msgspec.Struct, frozen=True):
-    """If all `compares` hold, do `then`, else `otherwise`; at one instant."""
+    """Atomically run `then` if all `compares` are true, and `otherwise` if not."""
 
     compares: tuple[Compare, ...] = ()
     then: tuple[Op, ...] = ()
@@ -111,13 +111,13 @@ class Txn(msgspec.Struct, frozen=True):
 class RangeResult(msgspec.Struct, frozen=True, tag=True):
     items: tuple[KeyValue, ...]
     revision: Revision
-    """The state of the store that was read: watch from `revision + 1`."""
+    """The revision that was read. Watch from `revision + 1` to see all later changes."""
     is_cut: bool = False
     """More keys matched than the limit allowed."""
 
 
 class Done(msgspec.Struct, frozen=True, tag=True):
-    """What a put or delete did: how many keys it changed."""
+    """The result of a put or delete: the number of keys changed."""
 
     count: int
 
@@ -126,27 +126,27 @@ class TxnResult(msgspec.Struct, frozen=True):
     is_success: bool
     """Whether the comparisons held."""
     revision: Revision
-    """After the transaction."""
+    """The store's revision after the transaction."""
     results: tuple[RangeResult | Done, ...] = ()
 
 
 class Lease(msgspec.Struct, frozen=True):
     lease: LeaseId
     ttl_s: float
-    """Fixed in the grant."""
+    """The time to live, which is fixed when the lease is granted."""
 
 
 class Change(msgspec.Struct, frozen=True, gc=False):
-    """One key's change. `after` is None where it was deleted (or its lease ended)."""
+    """A change to one key. `after` is None if it was deleted or its lease ended."""
 
     key: str
     after: KeyValue | None
 
 
 class WatchBatch(msgspec.Struct, frozen=True):
-    """All changes of one or more whole transactions up to and including `revision`.
+    """The changes of one or more complete transactions, up to and including `revision`.
 
-    An empty batch only says that nothing happened up to `revision`.
+    An empty batch reports that no watched key changed up to `revision`.
     """
 
     revision: Revision
@@ -163,9 +163,9 @@ class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):
     applied_index: int
     revision: Revision
     lease_left_s: dict[int, float] = {}
-    """By lease id, on the leader's clock. Empty on a follower."""
+    """The time left on each lease, by id, on the leader's clock. Empty on a follower."""
     excluded_reason: str | None = None
-    """Why this member may not vote, where its peers refuse it."""
+    """Why this member may not vote, if its peers refuse it."""
     membership: Membership | None = None
     """The last Raft configuration applied here. None until the members have been changed."""
 
@@ -180,7 +180,7 @@ class Store(Protocol):
     async def range(
         self, key: str, *, is_prefix: bool = False, is_serializable: bool = False
     ) -> RangeResult:
-        """Linearizable unless told otherwise. A serializable read may be old; needs no leader."""
+        """Read keys linearizably. A serializable read needs no leader, but may be stale."""
         ...
 
     async def txn(self, txn: Txn) -> TxnResult: ...
@@ -188,18 +188,23 @@ class Store(Protocol):
     async def grant(self, ttl_s: float) -> Lease: ...
 
     async def renew(self, lease: LeaseId) -> Lease:
-        """One attempt, never repeated by itself: each attempt is a new renewal, and its answer
-        belongs to it. `LeaseLost` where the lease has ended."""
+        """Renew a lease, or raise `LeaseLost` if it has ended.
+
+        The request is never resent, so a reply always confirms this particular renewal.
+        """
         ...
 
     async def revoke(self, lease: LeaseId) -> None:
-        """End the lease and delete its keys. Ending an ended lease is no error."""
+        """End the lease and delete its keys. Does nothing if it has already ended."""
         ...
 
     def watch(
         self, key: str, *, is_prefix: bool = False, from_revision: Revision
     ) -> AbstractAsyncContextManager[AsyncIterator[WatchBatch]]:
-        """Changes from `from_revision` on (inclusive), across reconnects. Raises `Compacted`."""
+        """Watch changes from `from_revision` on, inclusive, across reconnects.
+
+        Raises `Compacted` if they are no longer available.
+        """
         ...
 
     async def status(self) -> StoreStatus: ...

@@ -27,8 +27,11 @@ from primacy.model import Revision
 
 
 def line_prefix(kind: str, name: str) -> str:
-    """Names may hold anything, also what a shell handed over that is no UTF-8: quoted, no line's
-    prefix begins another's."""
+    """Return the key prefix of a queue.
+
+    The name is quoted, so that it can contain anything, even invalid UTF-8 from a shell, and no
+    queue's prefix starts with another's.
+    """
     return f"primacy/{kind}/{quote(name, safe='', errors='surrogatepass')}/"
 
 
@@ -42,22 +45,25 @@ class Contender:
         self.key = f"{prefix}{lease:x}"
 
     async def enter(self, value: bytes) -> Revision:
-        """The token. Safe to repeat: the key names the lease, so that it is ours alone."""
+        """Join the queue and return the token. Idempotent, as the key is unique to the lease."""
         read = Range(self.key)
         txn = Txn((absent(self.key),), (Put(self.key, value, self._lease), read), (read,))
         while True:
             try:
                 result = await self._store.txn(txn)
             except OutcomeUnknown:
-                continue  # It names itself: asking again finds it or writes it.
+                continue  # A retry either finds the key or creates it.
             found = result.results[-1]
             if isinstance(found, RangeResult) and found.items:
                 return found.items[0].create
             raise InvariantBroken("a-put-is-read-back", f"{self.key} at {result.revision}")
 
     async def wait_turn(self, *, is_patient: bool = True) -> None:
-        """Returns when nobody is before us. `LeaseLost` where our own key has gone meanwhile;
-        `Conflict` where somebody is before us and we have no patience."""
+        """Wait until this contender is first in the queue.
+
+        Raises `LeaseLost` if its key is deleted, and `Conflict` instead of waiting if `is_patient`
+        is false.
+        """
         while True:
             line = await read_all(self._store, self._prefix)  # The first may be on the last page.
             place = sorted(line.items, key=_by_create)
@@ -73,7 +79,7 @@ class Contender:
             await self._until_gone(place[ours - 1].key, Revision(line.revision + 1))
 
     async def _until_gone(self, key: str, from_revision: Revision) -> None:
-        """Until the predecessor has gone, or something that only a new look can tell."""
+        """Wait until `key` is deleted or the watch is compacted."""
         try:
             async with self._store.watch(key, from_revision=from_revision) as batches:
                 async for batch in batches:
@@ -83,19 +89,19 @@ class Contender:
             return  # The caller reads again.
 
     async def leave(self, token: Revision) -> None:
-        """Give up the place, if it is still the one that `token` names."""
+        """Delete this contender's key, if it is still the one created at `token`."""
         mine = Compare(self.key, Field.CREATE, Test.EQUAL, token)
         await self._store.txn(Txn((mine,), (Delete(self.key),)))
 
 
 async def first_in_line(store: Store, prefix: str) -> tuple[KeyValue | None, Revision]:
-    """Who holds, linearizably, and the revision of that knowledge."""
+    """Read the holder linearizably, and return it with the revision of the read."""
     line = await read_all(store, prefix)
     return min(line.items, key=_by_create, default=None), line.revision
 
 
 async def holders(store: Store, prefix: str) -> AsyncIterator[KeyValue | None]:
-    """Who holds now, then each change of that; changes in quick succession may be left out."""
+    """Yield the current holder and then each new one. Brief holders may be skipped."""
     told: tuple[KeyValue | None] | None = None
     while True:
         first, revision = await first_in_line(store, prefix)
@@ -108,7 +114,7 @@ async def holders(store: Store, prefix: str) -> AsyncIterator[KeyValue | None]:
             ) as batches:
                 async for batch in batches:
                     if batch.changes:
-                        break  # Look again: one read tells it all.
+                        break  # One new read covers all the changes.
         except Compacted:
             continue
 

@@ -19,14 +19,14 @@ from primacy.model import Revision
 
 
 class Winner(msgspec.Struct, frozen=True):
-    """Who leads, by the value of its campaign, and under which token."""
+    """The leader's campaign value and fencing token."""
 
     value: bytes
     token: Revision
 
 
 class Office:
-    """A won election, until it is lost or resigned."""
+    """Leadership won in an election. It lasts until it is lost or resigned."""
 
     def __init__(self, claim: Claim) -> None:
         self._claim = claim
@@ -48,12 +48,11 @@ class Office:
         return self._claim.keeper.deadline_boottime_s
 
     def guarding(self) -> AbstractAsyncContextManager[None]:
-        """Cancels its block, and raises `LeaseLost`, when the office is lost, or another task
-        resigns it."""
+        """Cancel the block and raise `LeaseLost` if leadership is lost or another task resigns."""
         return self._claim.keeper.guarding()
 
     async def resign(self) -> None:
-        """Give it up now. Leaving the campaign's block does the same, and then does nothing."""
+        """Resign now instead of at the end of the `campaign` block."""
         await self._claim.give_up()
 
 
@@ -71,7 +70,7 @@ class Election:
 
     @asynccontextmanager
     async def campaign(self, value: bytes) -> AsyncIterator[Office]:
-        """Wait until we win. Leaving the block resigns."""
+        """Wait to be elected, and resign when the block ends."""
         claim = Claim(self._store, self._prefix, clock=self._clock, ttl_s=self._ttl_s, value=value)
         await claim.take()
         try:
@@ -80,12 +79,12 @@ class Election:
             await claim.give_up()
 
     async def leader(self) -> Winner | None:
-        """Linearizable. It may have lost by the time this is read: its token tells."""
+        """Read the leader linearizably. It can change at any time, so fence with its token."""
         first, _ = await first_in_line(self._store, self._prefix)
         return _winner(first)
 
     async def observe(self) -> AsyncIterator[Winner | None]:
-        """The winner of now, then each later one; None while nobody leads."""
+        """Yield the current leader and then each new one, or None while there is no leader."""
         async for holder in holders(self._store, self._prefix):
             yield _winner(holder)
 

@@ -25,21 +25,21 @@ class HopAnswer(Answer, frozen=True, kw_only=True):
 
 
 class NodeAnswer(Answer, frozen=True, kw_only=True):
-    """One node, as the store and its member show it. What is not known is null."""
+    """The status of one node. Unknown values are null."""
 
     node: str
     role: str
     health: str
-    """`ok`, or what is wrong, in words."""
+    """`ok`, or a description of the problem."""
     is_healthy: bool
     epoch: int = 0
     behind_transactions: int | None = None
     behind_bytes: int | None = None
-    """Of the primary's log, not received here; not every engine says it."""
+    """Bytes of the primary's log not yet received. Not every engine reports this."""
     behind_s: float | None = None
     is_in_sync_set: bool = False
     suspicion: dict[str, float] = {}
-    """phi of this node as each other one hears it; 8 and more: it has gone."""
+    """Each other node's phi for this node. At 8 or more it is considered down."""
     state: str | None = None
     position: str = ""
     received: str | None = None
@@ -49,9 +49,9 @@ class NodeAnswer(Answer, frozen=True, kw_only=True):
     sql_thread: bool | None = None
     acknowledges: bool | None = None
     upstream: str | None = None
-    """From whom it gets the log."""
+    """The node from which it replicates."""
     path: list[HopAnswer] = []
-    """Of a cascade: the way of the log, from the primary to this node."""
+    """For a cascading replica, the chain from the primary to this node."""
     error: str | None = None
     is_disk_full: bool = False
     heartbeat_age_s: float | None = None
@@ -118,16 +118,16 @@ class PolicyAnswer(Answer, frozen=True, kw_only=True):
 
     acks: int
     ack_on: str
-    """received, or applied: what a replica has done when its acknowledgement counts."""
+    """Whether a replica acknowledges a write once it is `received` or once it is `applied`."""
     on_timeout: str
     timeout_s: float
     degrade_failover: str
     source: str
-    """configuration, or operator: then the file's values are passed over."""
+    """`configuration`, or `operator` if a runtime policy overrides the file."""
     set_at_s: float | None
     is_in_force: bool
     waits_for: str
-    """What keeps it from being in force; empty: it is."""
+    """Why the policy is not yet in effect. Empty once it is."""
     differs_from_configuration: list[str]
 
 
@@ -137,22 +137,22 @@ class DivergedAnswer(Answer, frozen=True, kw_only=True):
     id: str
     node: str
     epoch: int
-    """The one at whose beginning the histories part, or in which a replica wrote by itself."""
+    """The epoch at whose start the logs diverge, or in which errant transactions were written."""
     count: int
     own_count: int
-    """Of primacy itself beside them: heartbeats, markers."""
+    """The number of additional internal transactions, such as heartbeats and markers."""
     first: str
     last: str
     tables: list[str]
     path: str
     is_certain: bool
-    """False: the log could not be read to its end, there may be more."""
+    """False if the log could not be read to its end, so there may be more transactions."""
     ended: str
-    """What became of the node's data: cut, rewound, cloned; empty: nothing yet."""
+    """What was done to the node's data: `cut`, `rewound` or `cloned`. Empty if nothing yet."""
     obstacle: str
-    """Why they were not taken back row by row."""
+    """Why the transactions could not be rewound."""
     is_errant: bool
-    """Somebody wrote them on a replica, past `read_only`."""
+    """Whether they were written directly on a replica, bypassing `read_only`."""
     saved_at_s: float
     dismissed_at_s: float | None
 
@@ -167,7 +167,7 @@ class DivergedTextAnswer(Answer, frozen=True, kw_only=True):
     facts: DivergedAnswer
     text: str
     more_lines: int
-    """Of the file, beyond what is shown."""
+    """The number of lines in the file that `text` omits."""
 
 
 class EpochAnswer(Answer, frozen=True, kw_only=True):
@@ -185,7 +185,7 @@ class EpochAnswer(Answer, frozen=True, kw_only=True):
     lost_path: str
     accepted_loss: list[str]
     may_have_lost: str
-    """Why acknowledged writes may be missing in it; empty: none are."""
+    """Why this epoch may lack acknowledged writes. Empty if it cannot."""
     cause: str = ""
     """Why the previous epoch ended. Empty if that was not recorded."""
 
@@ -203,7 +203,7 @@ class DecisionAnswer(Answer, frozen=True, kw_only=True):
 
 
 class ClusterAnswer(Answer, frozen=True, kw_only=True):
-    """The whole cluster as one reader saw it."""
+    """The status of the whole cluster."""
 
     cluster: str
     epoch: int
@@ -212,19 +212,19 @@ class ClusterAnswer(Answer, frozen=True, kw_only=True):
     durability: DurabilityAnswer | None
     policy: PolicyAnswer | None
     diverged: list[DivergedAnswer]
-    """Those that nobody has dismissed."""
+    """The diverged transactions that have not been dismissed."""
     store: StoreAnswer
     source: str | None
-    """Without a majority: the member whose own, perhaps old, copy this is."""
+    """Without a majority, the member whose possibly stale copy is shown."""
     is_paused: bool
     switchover: str | None
-    """The request that is under way."""
+    """The switchover request in progress, if any."""
     failover: str | None
     last_change: EpochAnswer | None
     problems: list[str]
-    """What to know first, most urgent first. Empty: all is well."""
+    """Current problems, most urgent first. Empty if the cluster is healthy."""
     notes: list[str]
-    """What is as it was wanted, and may surprise somebody one day."""
+    """Consequences of the chosen configuration that an operator might not expect."""
     nodes: list[NodeAnswer]
     objectives: list[ObjectiveAnswer] = []
 
@@ -245,7 +245,7 @@ class DecisionsAnswer(Answer, frozen=True, kw_only=True):
 
 
 class DoneAnswer(Answer, frozen=True, kw_only=True):
-    """How a request ended."""
+    """The outcome of a request."""
 
     is_done: bool
     detail: str
@@ -259,12 +259,12 @@ class RestartedAnswer(Answer, frozen=True, kw_only=True):
 
     node: str
     parts: list[str]
-    """restart-agent, restart-database."""
+    """What was done: `restart-agent`, `restart-database` or both."""
     took_s: float
 
 
 class RestartAnswer(Answer, frozen=True, kw_only=True):
-    """How a restart ended, and how far it came."""
+    """The outcome of a restart, with the nodes that were restarted."""
 
     restarted: list[RestartedAnswer]
     switched_to: str | None
@@ -312,6 +312,6 @@ def done_answer(outcome: RequestOutcome) -> DoneAnswer:
 
 
 def as_json(answer: Answer) -> dict[str, Json]:
-    """For printing: plain dicts and lists."""
+    """Convert a response to plain dicts and lists."""
     shown: dict[str, Json] = msgspec.to_builtins(answer)
     return shown

@@ -7,7 +7,7 @@ Json = str | int | float | bool | None | Sequence["Json"] | Mapping[str, "Json"]
 
 
 def when(wall_s: float) -> str:
-    """Wall time for people, in UTC."""
+    """Format a Unix timestamp in UTC."""
     if wall_s <= 0:
         return "-"
     return datetime.fromtimestamp(wall_s, UTC).strftime("%Y-%m-%d %H:%M:%S")
@@ -18,5 +18,5 @@ def seconds(value: float | None) -> str:
 
 
 def steps(steps_s: Mapping[str, float]) -> str:
-    """`sealing 0.12 s, promotion 0.30 s`."""
+    """Format step durations, as in `sealing 0.12 s, promotion 0.30 s`."""
     return ", ".join(f"{name} {value:.2f} s" for name, value in steps_s.items())

@@ -20,22 +20,21 @@ from primacy.errors import Conflict, NotFound, Rejected, Unavailable
 from primacy.replication.records import DIVERGED_PREFIX, DivergedRecord, decoded, encoded
 
 READABLE_NAME = "readable.sql"
-"""Beside the SQL that replays them."""
+"""The readable listing, saved next to the SQL file that replays the transactions."""
 LINES_SHOWN_MAX = 500
-"""Of the file: a person reads the rest with a pager."""
 LINE_SHOWN_MAX = 2000
-"""Characters: a row may have megabytes, and an agent that answers keeps a lease."""
+"""Characters per line. A row can be megabytes long, and the agent must keep renewing its lease."""
 
 
 async def list_diverged(store: Store) -> DivergedListAnswer:
-    """Oldest first; dismissed ones too."""
+    """List all entries, including dismissed ones, oldest first."""
     records = [decoded(DivergedRecord, item.value) for item in await _items(store)]
     records.sort(key=lambda each: (each.wall_s, each.ident))
     return DivergedListAnswer(diverged=[diverged_answer(each) for each in records])
 
 
 async def find_diverged(store: Store, ident: str) -> DivergedAnswer:
-    """`NotFound` for an id that is none."""
+    """Return the entry with this id, or raise `NotFound`."""
     known = [decoded(DivergedRecord, item.value) for item in await _items(store)]
     for record in known:
         if record.ident == ident:
@@ -45,7 +44,7 @@ async def find_diverged(store: Store, ident: str) -> DivergedAnswer:
 
 
 async def dismiss(desk: ControlContext, ident: str | None) -> DivergedListAnswer:
-    """Somebody has seen to it (None: to all of them): `status` is silent about it from now on."""
+    """Hide an entry from `status`, or all entries if `ident` is None."""
     if ident is not None:
         await find_diverged(desk.store, ident)
     dismissed: list[DivergedAnswer] = []
@@ -67,8 +66,10 @@ async def dismiss(desk: ControlContext, ident: str | None) -> DivergedListAnswer
 
 
 def read_text(answer: DivergedAnswer) -> DivergedTextAnswer:
-    """With the readable file's first lines. Blocks. `Unavailable` where this is not the host that
-    has it."""
+    """Read the first lines of an entry's readable file, with blocking I/O.
+
+    Raises `Unavailable` if the file is not on this host.
+    """
     saved = Path(answer.path)  # PostgreSQL saves a text listing instead of SQL.
     path = saved if saved.suffix == ".txt" else saved.parent / READABLE_NAME
     try:
@@ -112,7 +113,7 @@ def diverged_answer(record: DivergedRecord) -> DivergedAnswer:
 
 
 def diverged_line(answer: DivergedAnswer) -> str:
-    """What an operator should know of it."""
+    """Summarise an entry in one line for `status`."""
     least = "" if answer.is_certain else "at least "
     how = ", written on it while it was a replica," if answer.is_errant else ""
     return (

@@ -42,18 +42,18 @@ OnTimeout = Literal["block", "degrade"]
 DegradeFailover = Literal["refuse", "lossy"]
 
 SETTINGS = ("acks", "ack_on", "on_timeout", "timeout_s", "degrade_failover")
-"""Of the policy, by the names that the configuration has for them."""
+"""The policy's settings, named as in the configuration file."""
 
 _SITE_NEEDS_ACKS = "acks = 0: a linked site with replicas needs acks >= 1"
 
 WITHIN_S = 30.0
-"""How long a caller waits who does not say: a replica that has to catch up first takes longer."""
+"""The default timeout. A change can take longer if a replica must first catch up."""
 TIMEOUT_MAX_S = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PolicyChange:
-    """What should be different; None: as it is."""
+    """The requested settings. None leaves a setting unchanged."""
 
     acks: int | AcksWord | None = None
     ack_on: str | None = None
@@ -64,7 +64,7 @@ class PolicyChange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EffectivePolicy:
-    """What the store holds of it at one moment."""
+    """The records that show which policy is set and whether it is in effect."""
 
     policy: DurabilityPolicy | None = None
     policy_mod: Revision = Revision(0)
@@ -85,7 +85,7 @@ async def set_policy(
     within_s: float = WITHIN_S,
     tell: Tell = tell_nobody,
 ) -> PolicyAnswer:
-    """Record the wish, and wait until the cluster acts by it."""
+    """Save the requested settings and wait until they take effect."""
     if wish == PolicyChange():
         raise Rejected(
             "nothing to set", hint="Name acks, ack_on, on_timeout, timeout_s or degrade_failover."
@@ -111,7 +111,7 @@ async def _is_site_with_replicas(desk: ControlContext) -> bool:
 async def reset_policy(
     desk: ControlContext, *, within_s: float = WITHIN_S, tell: Tell = tell_nobody
 ) -> PolicyAnswer:
-    """The configuration's values again. Wait until the cluster acts by them."""
+    """Return to the configured policy and wait until it takes effect."""
     standing = await read_standing(desk.store)
     if standing.policy is not None:
         if await _is_site_with_replicas(desk) and _configured(desk).acks == 0:
@@ -127,7 +127,7 @@ async def wait_until_in_force(desk: ControlContext, *, within_s: float, tell: Te
             while True:
                 try:
                     return await _seen_in_force(desk, said, tell)
-                except Compacted:  # By a member that has just begun: look again.
+                except Compacted:  # A restarted member has no older history. Read again.
                     continue
     except TimeoutError:
         waits_for = said[-1] if said else "the store has not answered yet"
@@ -138,7 +138,7 @@ async def wait_until_in_force(desk: ControlContext, *, within_s: float, tell: Te
 
 
 async def _seen_in_force(desk: ControlContext, said: list[str], tell: Tell) -> PolicyAnswer:
-    """`said` and `tell` hear what it waits for, when that changes."""
+    """Wait for the policy to take effect, reporting each new obstacle to `said` and `tell`."""
     revision = (await desk.store.range(POLICY_KEY)).revision
     answer = await show(desk)
     if answer.is_in_force:
@@ -161,14 +161,13 @@ def _say(answer: PolicyAnswer, said: list[str], tell: Tell) -> None:
         tell(answer.waits_for)
 
 
-# ---- pure
+# ---- pure functions
 
 
 def resolved(
     wish: PolicyChange, capabilities: Capabilities, data_nodes: tuple[NodeId, ...]
 ) -> PolicyChange:
-    """A word for `acks` as the number that it means for these nodes. `Rejected` where the engine
-    does not keep the word."""
+    """Convert a named `acks` value to a number. Raises `Rejected` if the engine lacks support."""
     if wish.acks is None or isinstance(wish.acks, int):
         return wish
     why = capabilities.acks_problem(wish.acks, replica_count=len(data_nodes) - 1)
@@ -178,7 +177,7 @@ def resolved(
 
 
 def merged(base: DurabilityPolicy, wish: PolicyChange, *, wall_s: float) -> DurabilityPolicy:
-    """`base` with the wish; what is wished is checked by `policy_problems`."""
+    """Apply the requested settings to `base`. Validate the result with `policy_problems`."""
     changes = {name: value for name in SETTINGS if (value := getattr(wish, name)) is not None}
     return msgspec.structs.replace(base, request_id=secrets.token_hex(8), wall_s=wall_s, **changes)
 
@@ -186,7 +185,7 @@ def merged(base: DurabilityPolicy, wish: PolicyChange, *, wall_s: float) -> Dura
 def policy_problems(
     record: DurabilityPolicy, capabilities: Capabilities, data_nodes: tuple[NodeId, ...]
 ) -> list[str]:
-    """Every rule that it breaks."""
+    """Return every reason why the policy is invalid."""
     said: list[str] = []
     why = capabilities.acks_problem(record.acks, replica_count=len(data_nodes) - 1)
     if why:
@@ -222,7 +221,7 @@ def policy_answer(standing: EffectivePolicy, configured: DurabilityPolicy) -> Po
 
 
 def missing(standing: EffectivePolicy, policy: DurabilityPolicy) -> str:
-    """What keeps the policy from being in force; empty: it is."""
+    """Return why the policy is not yet in effect, or an empty string if it is."""
     primary, durability = standing.primary, standing.durability
     if primary is None:
         return "there is no primary to apply it"
@@ -242,7 +241,7 @@ def missing(standing: EffectivePolicy, policy: DurabilityPolicy) -> str:
 
 
 def policy_line(answer: PolicyAnswer) -> str:
-    """For people: what is in force, and where it comes from."""
+    """Describe the policy and its source in one line."""
     fallback = "; writes wait if too few replicas acknowledge"
     if not answer.acks:
         fallback = "; replication is asynchronous"
@@ -269,11 +268,11 @@ def _differences(record: DurabilityPolicy | None, configured: DurabilityPolicy) 
     ]
 
 
-# ---- the store
+# ---- store access
 
 
 async def read_standing(store: Store) -> EffectivePolicy:
-    """Each key as it is when it is read."""
+    """Read the policy and related records. The reads do not form one snapshot."""
     policy = (await store.range(POLICY_KEY)).items
     primary = (await store.range(PRIMARY_KEY)).items
     durability = (await store.range(DURABILITY_KEY)).items

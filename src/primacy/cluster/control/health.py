@@ -11,7 +11,7 @@ STATUS_OLD_AFTER_S = 5.0
 
 
 def who_belongs(view: StoreView) -> frozenset[NodeId]:
-    """Who holds every acknowledged write now: each must do so again before the next one goes."""
+    """Return the primary and its sync set, which must be restored after each node's restart."""
     durability = view.durability
     if durability is None or durability.acks == 0:
         return frozenset()
@@ -24,7 +24,7 @@ def health_problems(
     belong: Collection[NodeId],
     ack_sites: Mapping[NodeId, str] | None = None,
 ) -> list[str]:
-    """What is not well yet, in words; empty where all is. Those in `belong` are to acknowledge."""
+    """List what is unhealthy. The replicas in `belong` are expected to acknowledge writes."""
     primary, durability = view.primary, view.durability
     if primary is None or durability is None or durability.epoch != primary.epoch:
         return ["no primary accepts writes"]
@@ -42,8 +42,8 @@ def health_problems(
         elif node in belong and not durability.names(node, status.incarnation):
             found.append(f"{node} is not in the sync set")
         elif node in belong and not status.acknowledges:
-            # Were the other member to go now, what this one received before it began to
-            # acknowledge would wait for ever, and the primary would have to give up.
+            # If the other member stopped now, commits that this one received before it began to
+            # acknowledge would wait forever, and the primary would have to step down.
             found.append(f"{node} does not acknowledge yet")
     if durability.is_degraded:
         found.append("the cluster is degraded")

@@ -24,7 +24,7 @@ from primacy.replication.records import (
 
 
 async def read_history(store: Store, *, limit: int) -> HistoryAnswer:
-    """The newest epochs, oldest of them first."""
+    """Return the last `limit` epochs and changes, oldest first."""
     found = await read_all(store, HISTORY_PREFIX)
     past = sorted((decoded(HistoryRecord, each.value) for each in found.items), key=_epoch)
     reports = [
@@ -40,7 +40,7 @@ async def read_history(store: Store, *, limit: int) -> HistoryAnswer:
 async def read_decisions(
     store: Store, roster: Roster, *, last: int, node: str | None = None
 ) -> dict[NodeId, list[Decision]]:
-    """The newest decisions of each node, or of one; a node that decided nothing has none."""
+    """Return the most recent decisions of `node`, or of every node."""
     wanted = roster.members if node is None else (roster.node(node),)
     prefix = DECISIONS_PREFIX if node is None else f"{DECISIONS_PREFIX}{node}/"
     found = await store.range(prefix, is_prefix=True)
@@ -49,7 +49,7 @@ async def read_decisions(
 
 
 def newest_decisions(decisions: Iterable[Decision], count: int) -> dict[NodeId, list[Decision]]:
-    """Of each node the newest, oldest of them first."""
+    """Return the last `count` decisions of each node, oldest first."""
     made: dict[NodeId, list[Decision]] = {}
     for each in sorted(decisions, key=lambda decision: (decision.node, decision.number)):
         made.setdefault(each.node, []).append(each)

@@ -57,17 +57,17 @@ from primacy.replication.records import (
 )
 
 Tell = Callable[[str], None]
-"""Hears what happens while somebody waits, line by line; no line twice."""
+"""A callback that receives progress messages, without repeats."""
 
 SWITCHOVER_WITHIN_S = 30.0
 FAILOVER_WITHIN_S = 60.0
-"""How long a caller waits who does not say."""
+"""The default timeouts."""
 
 OUTLIVES_S = 10.0
-"""A request ends by itself so long after its waiter's patience: later than any withdrawal."""
+"""How long a request's lease outlasts the caller's timeout, leaving time to withdraw it."""
 
 FORGET_WITHIN_S = 0.5
-"""A command that was interrupted tries this long to take its request back."""
+"""How long an interrupted command tries to withdraw its request."""
 
 PAUSED = "paused: failovers and rejoins are suspended until `primacy resume`"
 RESUMED = "resumed: failovers and rejoins are enabled"
@@ -81,11 +81,11 @@ class ControlContext:
     roster: Roster
     clock: Clock
     singles: Mapping[NodeId, Store] = field(default_factory=dict)
-    """Stores of one member each, for those who restart members."""
+    """A connection to each individual store member, for rolling restarts."""
 
 
 def tell_nobody(_line: str) -> None:
-    """For a caller who wants the end only."""
+    """Discard a progress message."""
 
 
 async def switchover(
@@ -108,7 +108,7 @@ async def failover(
     timeout_s: float,
     tell: Tell = tell_nobody,
 ) -> RequestOutcome:
-    """Promote although acknowledged writes may be only on `nodes`, which are gone for good."""
+    """Promote a replica, accepting the loss of writes that exist only on the failed `nodes`."""
     recorded = await _recorded(desk.store)
     given_up = tuple(sorted({recorded.get(name) or desk.roster.node(name) for name in nodes}))
     if not given_up:
@@ -130,8 +130,11 @@ async def failover(
 
 
 async def _recorded(store: Store) -> dict[str, NodeId]:
-    """By name, whoever may hold what nobody else does. A host that was replaced for good has left
-    the file, and is waited for all the same until its data are given up."""
+    """Return the nodes in the durability record, by name.
+
+    A replaced host is no longer in the configuration file, but failover still waits for it until
+    its loss is accepted.
+    """
     found = (await store.range(DURABILITY_KEY)).items
     if not found:
         return {}
@@ -140,20 +143,20 @@ async def _recorded(store: Store) -> dict[str, NodeId]:
 
 
 async def pause(desk: ControlContext, *, reason: str) -> str:
-    """No elections and no rejoins until `resume`; fencing goes on. Returns what to say of it."""
+    """Suspend elections and rejoins, but not fencing. Return a message for the operator."""
     record = Pause(reason=reason, wall_s=desk.clock.wall_s())
     await desk.store.txn(Txn(then=(Put(PAUSE_KEY, encoded(record)),)))
     return PAUSED
 
 
 async def resume(desk: ControlContext) -> str:
-    """End a pause; one that is not there is ended already. Returns what to say of it."""
+    """End the pause, if there is one. Return a message for the operator."""
     await desk.store.txn(Txn(then=(Delete(PAUSE_KEY),)))
     return RESUMED
 
 
 def progress_line(change: Change) -> str | None:
-    """What one change of the store tells somebody who waits; None: nothing."""
+    """Return a progress message for a change in the store, or None if it is irrelevant."""
     after = change.after
     if change.key == PRIMARY_KEY:
         if after is None:
@@ -201,7 +204,7 @@ async def ask(
 async def _given_up(
     store: Store, key: str, value: bytes, timeout_s: float
 ) -> Withdrawn | OutcomeUnknown:
-    """Take the request back, if nobody has begun with it; the error for either case."""
+    """Withdraw a timed-out request unless it has been started, and return the error to raise."""
     withdraw = Txn(compares=(holds_value(key, value),), then=(Delete(key),))
     if (await store.txn(withdraw)).is_success:
         return Withdrawn(
@@ -215,7 +218,7 @@ async def _given_up(
 
 
 async def _forgotten(store: Store, key: str, value: bytes) -> None:
-    """Whoever asked has gone: nobody waits for it any more. Within a moment, or not at all."""
+    """Make a brief attempt to withdraw a request whose caller was cancelled."""
     withdraw = Txn(compares=(holds_value(key, value),), then=(Delete(key),))
     with contextlib.suppress(PrimacyError, TimeoutError):
         async with asyncio.timeout(FORGET_WITHIN_S):
@@ -228,7 +231,7 @@ async def _outcome(store: Store, request_id: str, revision: Revision, tell: Tell
     while True:
         try:
             return await _watched_outcome(store, wanted, revision, tell, said)
-        except Compacted:  # By a member that has just begun. The request stands, or has ended.
+        except Compacted:  # A member restarted. The request may have finished during the gap.
             found = await store.range(wanted)
             if found.items:
                 return decoded(RequestOutcome, found.items[0].value)

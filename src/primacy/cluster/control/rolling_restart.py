@@ -23,17 +23,16 @@ from primacy.model import NodeId, Revision
 from primacy.replication.records import PREFIX, PRIMARY_KEY
 
 PARTS: tuple[tasks.Kind, ...] = ("restart-agent", "restart-database")
-"""In this order: a new agent writes the server's new settings before the server reads them."""
+"""The agent restarts first, because it writes the settings that the restarted server reads."""
 
 ALL_WELL = "all nodes are healthy"
-"""How it ends, in words."""
 
 LOOK_AGAIN_S = 1.0
-"""A node that falls silent changes nothing in the store: look again even so."""
+"""The polling interval. A node that stops reporting causes no change for the watch to deliver."""
 
 
 VOTES_AGAIN_S = 0.2
-"""Between two looks at the store's members."""
+"""The interval for polling the store's members."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +44,7 @@ class Restarted:
 
 @dataclass(slots=True)
 class Progress:
-    """What was done before it ended, well or not."""
+    """The steps completed so far, which remain available if the restart fails."""
 
     done: list[Restarted] = field(default_factory=list)
     switched_to: NodeId | None = None
@@ -111,7 +110,7 @@ class _Roll:
     tell: Tell
 
     async def all(self, *, in_place: bool) -> None:
-        """Whoever leads comes last, also where that has changed since the beginning."""
+        """Restart every node, leaving the current primary for last even if it changes."""
         self.begin()
         if "restart-agent" in self.parts:
             for witness in sorted(self.desk.roster.witnesses):
@@ -148,7 +147,7 @@ class _Roll:
         return health_problems(view, roster.data_nodes, self.belong, roster.ack_sites)
 
     def begin(self) -> NodeId:
-        """The primary. `Conflict` where somebody is not well."""
+        """Return the primary, or raise `Conflict` if a restart is not safe now."""
         view = self.watch.view()
         ill = self.problems(view)
         if ill or view.primary is None:
@@ -167,7 +166,7 @@ class _Roll:
         return view.primary.node
 
     async def witness(self, node: NodeId) -> None:
-        """It votes: the store must have its majority without it for a moment."""
+        """Restart a witness's agent once the store has a majority without it."""
         began_s = self.desk.clock.now_s()
         await self.store_goes_on_without(node)
         self.tell(f"{node}: restart-agent")
@@ -189,8 +188,10 @@ class _Roll:
         self.tell(f"{node}: healthy again after {took_s:.1f} s")
 
     async def store_goes_on_without(self, node: NodeId) -> None:
-        """An agent that has just begun is no voter at once, and a witness may be down. Without a
-        majority the primary would lose its lease."""
+        """Wait until the store has a majority without `node`, so the primary keeps its lease.
+
+        A restarted agent cannot vote immediately, and a witness may be down.
+        """
         non_voters, clock = self.desk.roster.non_voters, self.desk.clock
         singles = {name: each for name, each in self.desk.singles.items() if name not in non_voters}
         deadline_s = clock.now_s() + self.timeout_s
@@ -203,7 +204,7 @@ class _Roll:
             await clock.sleep(VOTES_AGAIN_S)
 
     async def switch_away_from(self, primary: NodeId) -> None:
-        """To the best replica; then the others must have followed it."""
+        """Switch over to the best replica and wait for the others to follow it."""
         self.tell(f"{primary} is the primary: switching over")
         try:
             await requests.switchover(
@@ -222,7 +223,7 @@ class _Roll:
         await self.all_well()
 
     async def all_well(self) -> None:
-        """By what the store holds now: an answer may be here before the watch is as far."""
+        """Wait until all nodes are healthy, after letting the watch catch up with the store."""
         await self.watch.caught_up(self.timeout_s)
         await self.watch.until(
             lambda view: "; ".join(self.problems(view)),
@@ -231,20 +232,20 @@ class _Roll:
 
 
 async def _missed_without(node: NodeId, singles: Mapping[NodeId, Store]) -> str:
-    """The other members that know no leader now, where those that do are no majority."""
+    """Name the unavailable members if there would be no majority without `node`."""
     if len(singles) < 3:
-        return ""  # Each of two is needed, and there is no better moment.
+        return ""  # Every member is needed, so waiting would not help.
     stores = await read_statuses(singles)
     others = [each for each in singles if each != node]
     away = [each for each in others if each not in stores or stores[each].leader is None]
     return "" if len(others) - len(away) > len(singles) // 2 else ", ".join(away)
 
 
-# ---- following the store
+# ---- watching the store
 
 
 class Following:
-    """The cluster's records, kept up to date while somebody waits for something."""
+    """A copy of the cluster's records that a watch keeps up to date."""
 
     def __init__(self, desk: ControlContext) -> None:
         self._desk = desk
@@ -262,12 +263,12 @@ class Following:
         return Revision(found.revision + 1)
 
     async def run(self, revision: Revision) -> None:
-        """Until cancelled; an error of the watch is raised by whoever waits."""
+        """Watch until cancelled. If the watch fails, `until` raises its error."""
         try:
             while True:
                 try:
                     await self._follow(revision)
-                except Compacted:  # By a member that has just begun, as they do here one by one.
+                except Compacted:  # A restarted member has no older history.
                     revision = await self.load()
                     self._changed.set()
         except PrimacyError as error:
@@ -284,7 +285,7 @@ class Following:
                 self._changed.set()
 
     async def caught_up(self, within_s: float) -> None:
-        """Until the records are as new as the store is at this moment."""
+        """Wait until the records reach the store's current revision."""
         now = (await self._desk.store.range(PRIMARY_KEY)).revision
         await self.until(
             lambda _: "" if self._records.revision >= now else "waiting for updates from the store",
@@ -292,7 +293,7 @@ class Following:
         )
 
     async def until(self, missing: Callable[[StoreView], str], within_s: float) -> None:
-        """Until nothing is missing. `Unavailable` with what still is, past the time."""
+        """Wait until `missing` returns an empty string. Raises `Unavailable` on timeout."""
         deadline_s = self._desk.clock.now_s() + within_s
         while said := missing(self.view()):
             if self._error is not None:

@@ -25,7 +25,7 @@ class Placement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Roster:
-    """The cluster's name and nodes, by name; each node votes."""
+    """The cluster's name, its nodes and their roles."""
 
     cluster: str
     members: tuple[NodeId, ...]
@@ -33,9 +33,9 @@ class Roster:
     position_unit: PositionUnit = "transactions"
     never_promote: frozenset[NodeId] = frozenset()
     cascaded: frozenset[NodeId] = frozenset()
-    """Who gets the log by way of a replica: in the sync set only while others are missing."""
+    """Cascading replicas, which join the sync set only while other replicas are missing."""
     durability: DurabilityPolicy | None = None
-    """What the file says, resolved to numbers."""
+    """The configured policy, with `acks` resolved to a number."""
 
     non_voters: frozenset[NodeId] = frozenset()
     external_store: str = ""
@@ -64,7 +64,7 @@ class Roster:
         return frozenset(self.members) - frozenset(self.data_nodes)
 
     def node(self, name: str) -> NodeId:
-        """`NotFound` for a name that the file does not have."""
+        """Validate a node name. Raises `NotFound` if it is unknown."""
         if name not in self.members:
             raise NotFound(
                 f"there is no node {name!r}: the nodes are {', '.join(self.members)}",
@@ -73,7 +73,7 @@ class Roster:
         return NodeId(name)
 
     def candidate(self, name: str) -> NodeId:
-        """`NotFound`, or `Rejected` for a node that can never become primary."""
+        """Like `node`, but raise `Rejected` if the node cannot become primary."""
         node = self.node(name)
         if node in self.witnesses:
             raise Rejected(

@@ -36,11 +36,11 @@ from primacy.replication.records import (
 from primacy.replication.topology import Hop
 
 NO_HEARTBEAT_AFTER_S = 5.0
-"""An open primary writes one each second."""
+"""A writable primary writes a heartbeat every second."""
 LAGGING_AFTER_S = 10.0
 """A replica that is this far behind is reported as unhealthy."""
 STALE_AFTER_S = 15.0
-"""A status older than this, on wall clocks, is marked: its agent publishes every few seconds."""
+"""The wall-clock age at which a status is stale. Agents publish every few seconds."""
 
 
 def role(picture: ClusterStatus, node: NodeId) -> Role:
@@ -67,8 +67,10 @@ def behind(picture: ClusterStatus, node: NodeId) -> int | None:
 
 
 def suspicion(picture: ClusterStatus, node: NodeId) -> dict[str, float]:
-    """phi of this node as each of the others hears it, those that are silent themselves left out:
-    how certain it is that it has gone (8: one in 10^8 silences lasts as long)."""
+    """Return the phi of `node` according to each node that is still reporting.
+
+    A phi of 8 means that a live node stays silent this long once in 10^8 times.
+    """
     return {
         each.node: each.suspicion[node]
         for each in picture.nodes.values()
@@ -77,7 +79,7 @@ def suspicion(picture: ClusterStatus, node: NodeId) -> dict[str, float]:
 
 
 def health(picture: ClusterStatus, node: NodeId) -> str:
-    """`ok`, or what is wrong, in words."""
+    """Return `ok` or a description of the node's problem."""
     kind, status, store = role(picture, node), picture.nodes.get(node), picture.stores.get(node)
     if store is None:
         return _why_silent(picture, node)
@@ -114,7 +116,7 @@ def is_reporting(picture: ClusterStatus, node: NodeId) -> bool:
 
 
 def _is_heard(picture: ClusterStatus, node: NodeId) -> bool:
-    """By another node, whose agent answers: a status that looks old is then of another clock."""
+    """Whether a reachable peer considers `node` alive, so an old timestamp is just clock skew."""
     return picture.has_majority and any(
         each.suspicion.get(node, CERTAIN_PHI) < CERTAIN_PHI
         for each in picture.nodes.values()
@@ -139,7 +141,7 @@ def objectives(picture: ClusterStatus) -> list[ObjectiveAnswer]:
 
 
 def problems(picture: ClusterStatus) -> list[str]:
-    """What an operator should know first, most urgent first. Empty: all is well."""
+    """List the cluster's problems, most urgent first."""
     said: list[str] = []
     if not picture.has_majority:
         said.append(_no_majority(picture))
@@ -180,13 +182,16 @@ def problems(picture: ClusterStatus) -> list[str]:
 
 
 def _is_settled(picture: ClusterStatus, epoch: Epoch) -> bool:
-    """What the former primary had alone is saved before it follows, and is a problem of its own."""
+    """Whether the former primary has rejoined.
+
+    By then its diverged transactions have been saved, and are reported separately.
+    """
     former = None if picture.former is None else picture.nodes.get(picture.former)
     return former is not None and former.following_epoch >= epoch
 
 
 def notes(picture: ClusterStatus) -> list[str]:
-    """What is as it was wanted, and may surprise somebody one day."""
+    """List consequences of the chosen configuration that an operator might not expect."""
     policy = picture.policy or picture.configured
     if policy is None:
         return []
@@ -245,7 +250,7 @@ def _policy_answer(picture: ClusterStatus) -> PolicyAnswer | None:
 
 
 def answer_of(picture: ClusterStatus) -> ClusterAnswer:
-    """The whole picture, for programs and for tables."""
+    """Build the status response from a snapshot."""
     record, primary, last = picture.durability, picture.primary, picture.last
     return ClusterAnswer(
         cluster=picture.cluster,
@@ -386,7 +391,7 @@ def _primary_health(picture: ClusterStatus, status: NodeStatus) -> str:
 
 
 def _heartbeat_age_s(picture: ClusterStatus, primary: NodeStatus) -> float:
-    """As those replicas count it that hold all that the primary has; without one nobody knows."""
+    """Return the heartbeat's age as seen by fully caught-up replicas, or 0 if there are none."""
     ages = [
         each.heartbeat_age_s
         for each in picture.nodes.values()

@@ -27,10 +27,10 @@ from primacy.replication.records import (
 )
 
 ANSWER_WITHIN_S = 2.0
-"""A member that takes longer to show itself is shown as silent."""
+"""A member that takes longer to respond is shown as unreachable."""
 
 READ_WITHIN_S = 4.0
-"""Longer than an election: past it the store has no majority as far as this reader can tell."""
+"""Longer than an election. After this, the store is reported as having no majority."""
 
 KEYS = (
     EPOCH_KEY, PRIMARY_KEY, DURABILITY_KEY, POLICY_KEY, PAUSE_KEY, SWITCHOVER_KEY, FAILOVER_KEY
@@ -39,7 +39,7 @@ PREFIXES = (ROUTERS_PREFIX, NODES_PREFIX, HISTORY_PREFIX, DIVERGED_PREFIX, CAUSE
 
 
 async def read_items(store: Store, *, is_serializable: bool = False) -> list[KeyValue]:
-    """All that a picture is made of. Not one instant: each key is current when it is read."""
+    """Read the keys that the status needs. The reads may see different revisions."""
 
     async def read(key: str) -> RangeResult:
         if key in PREFIXES and not is_serializable:
@@ -59,9 +59,9 @@ async def read_items(store: Store, *, is_serializable: bool = False) -> list[Key
 async def read_picture(
     roster: Roster, store: Store, singles: Mapping[NodeId, Store], *, clock: Clock
 ) -> ClusterStatus:
-    """Never raises for a member that is away: the picture says what could not be seen.
+    """Read the cluster's status. Unreachable members are reported in it and raise no error.
 
-    `singles` are stores of one member each.
+    `singles` holds a connection to each individual member.
     """
     stores, untrusted = await poll_members(singles)
     base = ClusterStatus(
@@ -115,7 +115,7 @@ async def poll_members(
 
 
 async def _remembered(base: ClusterStatus, singles: Mapping[NodeId, Store]) -> ClusterStatus:
-    """What the member that got furthest still has, without asking anybody else."""
+    """Read the possibly stale local copy of the most advanced reachable member."""
     furthest = sorted(base.stores.values(), key=lambda each: each.applied_index, reverse=True)
     for status in furthest:
         try:

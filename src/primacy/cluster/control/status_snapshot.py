@@ -42,28 +42,28 @@ R = TypeVar("R")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterStatus:
-    """The cluster as one reader saw it."""
+    """The cluster's records and its members' states, as one reader saw them."""
 
     cluster: str
     members: tuple[NodeId, ...]
     witnesses: frozenset[NodeId] = frozenset()
     position_unit: PositionUnit = "transactions"
     read_at_s: float = 0.0
-    """Wall time of the reader."""
+    """The time of the read, on the reader's wall clock."""
     has_majority: bool = True
     source: NodeId | None = None
-    """Without a majority: the member whose own, perhaps old, copy this is."""
+    """Without a majority, the member whose possibly stale copy was read."""
     epoch: Epoch = Epoch(0)
     primary: PrimaryRecord | None = None
     primary_lease: LeaseId = NO_LEASE
     durability: DurabilityRecord | None = None
     configured: DurabilityPolicy | None = None
-    """The durability policy of the reader's file."""
+    """The durability policy in the reader's configuration file."""
     policy: DurabilityPolicy | None = None
     policy_mod: Revision = Revision(0)
-    """What an operator has set above it."""
+    """The runtime policy that overrides it, and its revision."""
     diverged: tuple[DivergedRecord, ...] = ()
-    """Those that nobody has dismissed, oldest first."""
+    """The entries that have not been dismissed, oldest first."""
     nodes: Mapping[NodeId, NodeStatus] = field(default_factory=dict)
     external_store: str = ""
     stores: Mapping[NodeId, StoreStatus] = field(default_factory=dict)
@@ -75,9 +75,9 @@ class ClusterStatus:
     switchover: SwitchoverRequest | None = None
     failover: FailoverRequest | None = None
     last: HistoryRecord | None = None
-    """How the newest epoch came about."""
+    """The history record of the newest epoch."""
     former: NodeId | None = None
-    """The primary of the epoch before."""
+    """The primary of the previous epoch."""
     cause: str = ""
     """Why that epoch ended."""
     history: tuple[HistoryRecord, ...] = ()
@@ -86,13 +86,13 @@ class ClusterStatus:
 
     @property
     def leader(self) -> NodeId | None:
-        """The store's, as the member of the highest term has it."""
+        """The store's leader, according to the member with the highest term."""
         known = [each for each in self.stores.values() if each.leader is not None]
         return max(known, key=lambda each: each.term).leader if known else None
 
     @property
     def lease_left_s(self) -> float | None:
-        """Of the primary's lease: the store's leader knows best, then the holder."""
+        """Time left on the primary's lease, from the store's leader or else from the primary."""
         if self.primary is None:
             return None
         for each in self.stores.values():
@@ -103,7 +103,7 @@ class ClusterStatus:
 
 
 def picture_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus:
-    """`base` with what the cluster's keys say. Keys of no interest here are passed over."""
+    """Add the decoded records to `base`, ignoring unrelated keys."""
     at = {item.key: item for item in items}
     nodes = [_read(NodeStatus, item) for key, item in at.items() if key.startswith(NODES_PREFIX)]
     past = sorted(

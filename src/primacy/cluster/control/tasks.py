@@ -29,7 +29,7 @@ Kind = Literal["reinit", "restart-database", "restart-agent"]
 
 REINIT_WITHIN_S = 3600.0
 RESTART_WITHIN_S = 120.0
-"""How long a caller waits who does not say: a copy is as long as the data is large."""
+"""The default timeouts. Copying a large database takes a long time."""
 
 
 async def reinit(
@@ -40,8 +40,10 @@ async def reinit(
     timeout_s: float = REINIT_WITHIN_S,
     tell: Tell = tell_nobody,
 ) -> RequestOutcome:
-    """Give the node a new copy of the primary's data. It leaves the sync set first; its old data is
-    kept until the new one is healthy."""
+    """Replace the node's data with a new copy.
+
+    The node leaves the sync set first, and keeps its old data until it is healthy again.
+    """
     name = data_node(desk, node)
     if not is_data_given_up:
         raise Rejected(
@@ -61,7 +63,7 @@ async def reinit(
 async def perform(
     desk: ControlContext, node: NodeId, kind: Kind, *, timeout_s: float, tell: Tell = tell_nobody
 ) -> RequestOutcome:
-    """Ask the node, naming the life that is to end, and wait for its answer."""
+    """Submit a task for the node's current instance and wait for the outcome."""
     of = await _life(desk, node, kind)
     task = NodeTask(
         request_id=secrets.token_hex(8), node=node, kind=kind, of=of, wall_s=desk.clock.wall_s()
@@ -70,7 +72,7 @@ async def perform(
 
 
 async def _life(desk: ControlContext, node: NodeId, kind: Kind) -> str:
-    """The one that is to end. `Conflict` where there is none now."""
+    """Identify the data or process that the task replaces. Raises `Conflict` if there is none."""
     if node in desk.roster.witnesses:
         return await _witness_life(desk, node)
     status = await status_of(desk, node)
@@ -97,7 +99,7 @@ async def _witness_life(desk: ControlContext, node: NodeId) -> str:
 
 
 def data_node(desk: ControlContext, name: str) -> NodeId:
-    """`Rejected` for a name without a database."""
+    """Validate the name of a data node. Raises `Rejected` for a witness."""
     node = desk.roster.node(name)
     if node in desk.roster.witnesses:
         raise Rejected(f"{node} is a witness: it has no data", hint="Name a data node.")
@@ -110,7 +112,7 @@ async def primary_of(desk: ControlContext) -> NodeId | None:
 
 
 async def status_of(desk: ControlContext, node: NodeId) -> NodeStatus:
-    """`Unavailable` where the node's agent has never reported."""
+    """Return the node's last status. Raises `Unavailable` if it has never reported."""
     found = (await desk.store.range(node_key(NODES_PREFIX, node))).items
     if not found:
         raise Unavailable(

@@ -21,8 +21,10 @@ from primacy.engines.api import ServerState
 
 
 def plan(view: View, policy: Policy) -> Plan:
-    """The next step of this node, or what it waits for. `policy` is that of the configuration: what
-    an operator has set on the running cluster stands above it."""
+    """Return this node's next step, or what it is waiting for.
+
+    `policy` comes from the configuration file. A runtime policy in the store overrides it.
+    """
     return _next(view, policy.under(view.store.policy))
 
 
@@ -55,8 +57,10 @@ def _next(view: View, policy: Policy) -> Plan:
 
 
 def _end_without_data(view: View) -> Plan | None:
-    """The record is this very agent's, and what it led with is gone. Nobody else could lead for as
-    long as the agent lives: its lease would be renewed for ever."""
+    """Step down if this node is the primary but its data is gone.
+
+    Otherwise the agent would renew the lease forever and prevent a failover.
+    """
     record, lease = view.store.primary, view.lease
     if record is None or record.node != view.node or lease is None or lease.epoch != record.epoch:
         return None
@@ -67,7 +71,7 @@ def _end_without_data(view: View) -> Plan | None:
 
 
 def _without_record(view: View, policy: Policy) -> Plan:
-    """A lease that was claimed with has ended in the store: what it allowed must end here."""
+    """Step down if this node's lease has ended in the store, and otherwise plan an election."""
     lease = view.lease
     if lease is not None and lease.epoch > 0:
         return act(

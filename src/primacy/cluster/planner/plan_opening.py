@@ -35,11 +35,14 @@ from primacy.model import Epoch, Incarnation, Member, NodeId, Position
 from primacy.replication.records import DurabilityRecord
 
 BROKEN_AFTER_S = 1.0
-"""A first sample of an applier's error may be an old one."""
+"""How long an applier error must persist, since the first observation may be stale."""
 
 STARTS_PER_CLAIM = 5
-"""So often the server of a winner may end while it starts before others may try: a few seconds. As
-many more with each epoch that nobody opened, so that a cluster without others does not count up."""
+"""Failed starts (a few seconds' worth) after which an elected node lets others try.
+
+The limit grows with each incomplete promotion, so that epochs do not climb quickly when no node can
+start.
+"""
 
 
 def plan_opening(view: View, policy: Policy) -> Plan:
@@ -92,7 +95,11 @@ def plan_opening(view: View, policy: Policy) -> Plan:
 
 
 def other_ack_on(view: View, policy: Policy) -> Plan | None:
-    """No transition: whoever has applied a write holds it, and the record asks for no more."""
+    """Plan a change of `ack_on` if it differs from the policy.
+
+    This needs no transition: in either mode the replica has the write, which is all that the
+    durability record requires.
+    """
     if not policy.acks or view.engine.sending.ack_on == policy.ack_on:
         return None
     why = f"the policy asks for acknowledgements of what is {policy.ack_on}"
@@ -100,7 +107,7 @@ def other_ack_on(view: View, policy: Policy) -> Plan | None:
 
 
 def make_able(view: View, policy: Policy, epoch: Epoch) -> Plan | None:
-    """What the holder of a record needs before anything else: a lease, a server, an armed page."""
+    """Plan the next step towards a lease, a running server and an armed guard, if one is missing."""
     if view.lease is None or view.lease.epoch != epoch:
         return _without_lease(view, policy, epoch)
     match view.engine.state:
@@ -110,7 +117,7 @@ def make_able(view: View, policy: Policy, epoch: Epoch) -> Plan | None:
                 return act(GiveUp(epoch=epoch, reason=hopeless))
             return act(Start(as_primary=True, reason=f"this node may be primary of epoch {epoch}"))
         case ServerState.HUNG:
-            is_paused = view.store.pause is not None  # Killed, it would have no successor.
+            is_paused = view.store.pause is not None  # No successor would be elected.
             if is_paused or view.state_for_s < policy.lease_ttl_s / 3:
                 return wait("the database does not answer", look_again_s=policy.lease_ttl_s / 10)
             return act(
@@ -132,12 +139,14 @@ def make_able(view: View, policy: Policy, epoch: Epoch) -> Plan | None:
 
 
 def _why_not_to_start(view: View, policy: Policy, epoch: Epoch) -> str:
-    """Why the lead is given up instead; empty: it is not. While this node holds the record nobody
-    else can lead."""
+    """Return a reason to step down instead of starting the server, or an empty string.
+
+    No other node can be elected while this one holds the primary record.
+    """
     if view.page.closed_epoch >= epoch or view.page.epoch == epoch:
         return "the database exited; a new election is required"
     before = view.store.durability
-    # Without a record no epoch of this store was opened, and the same node may go first each time.
+    # Without a durability record, no promotion has completed, and one node may win every time.
     won_count = view.store.epoch_version if before is None else epoch - before.epoch
     unopened_count = max(1, won_count)
     others = (node for node in policy.data_nodes if node != view.node)
@@ -157,7 +166,7 @@ def _why_not_to_start(view: View, policy: Policy, epoch: Epoch) -> str:
 
 
 def _without_lease(view: View, policy: Policy, epoch: Epoch) -> Plan:
-    """The record is this node's, the lease is not in this process: the agent has restarted."""
+    """Plan for a restarted agent, whose node is the primary but which does not hold the lease."""
     is_page_ours = view.page.epoch == epoch and view.page.state in ("armed", "open")
     if view.engine.state is ServerState.RUNNING and is_page_ours:
         return act(

@@ -35,8 +35,10 @@ from primacy.replication.records import (
 )
 
 OFFERS_MAX = 3
-"""So often the doors may refuse to close. Each attempt keeps clients waiting, and whoever asked
-cannot withdraw a switchover that has begun."""
+"""Failed attempts to offer a handover before the switchover is abandoned.
+
+Each attempt delays clients, and the requester cannot withdraw a switchover that has begun.
+"""
 
 
 def plan_primary(view: View, policy: Policy) -> Plan:
@@ -66,9 +68,9 @@ def plan_primary(view: View, policy: Policy) -> Plan:
 
 
 def _open(view: View, record: DurabilityRecord) -> Plan:
-    """The own record stands, and the doors or the page are closed."""
+    """Plan to enable writes, now that this epoch's durability record is stored."""
     if view.engine.sending.acks > record.acks:
-        return act(  # Degraded while it opened: the first write must not wait for anybody.
+        return act(  # Degraded during promotion: the first write must not wait for replicas.
             SetAcks(
                 acks=record.acks,
                 may_release=True,
@@ -79,7 +81,7 @@ def _open(view: View, record: DurabilityRecord) -> Plan:
 
 
 def _go_on(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
-    """The doors are open."""
+    """Plan for a primary that accepts writes."""
     if view.transition is not None:
         return carry_on(view, policy, record, view.transition)
     if view.store.switchover is not None:
@@ -94,13 +96,13 @@ def _go_on(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
 
 
 def _void_request(view: View, record: DurabilityRecord) -> Plan | None:
-    """An operator's request that has no object, or none any more, is answered and removed."""
+    """Answer and remove an operator's request that no longer applies."""
     if view.page.state != "open":
         return None
     switchover, failover = view.store.switchover, view.store.failover
     if switchover is not None and view.engine.is_read_only:
         why = "the handover could not be recorded: enabling writes again"
-        return _end_switchover(view, switchover, why)  # One that is still on its way is void now.
+        return _end_switchover(view, switchover, why)  # This invalidates an offer in flight.
     if failover is not None and not view.engine.is_read_only:
         return act(
             EndRequest(
@@ -115,7 +117,7 @@ def _void_request(view: View, record: DurabilityRecord) -> Plan | None:
     return None
 
 
-# ---- a planned hand-over
+# ---- switchover
 
 
 def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
@@ -176,7 +178,7 @@ def _end_switchover(
 def _return_to_preferred(
     view: View, policy: Policy, record: DurabilityRecord, rest: Plan
 ) -> Plan | None:
-    """The operator wants the primary on the preferred site, and the cluster has come to rest."""
+    """Request a switchover to the preferred site, if configured, once the cluster is stable."""
     is_away = policy.return_to_preferred and view.node not in policy.preferred
     if not is_away or view.store.pause is not None:
         return None
@@ -212,7 +214,7 @@ def _best_target(view: View, policy: Policy, record: DurabilityRecord) -> NodeId
 def _problem_with(
     view: View, policy: Policy, record: DurabilityRecord, target: NodeId | None
 ) -> str:
-    """Why the lead cannot be handed to `target`; empty where it can."""
+    """Return why `target` cannot take over, or an empty string if it can."""
     if target is None:
         return "no replica is ready to take over: see `primacy status`"
     if target == view.node:
@@ -238,7 +240,7 @@ def _problem_with(
 
 
 def _during_handover(view: View, policy: Policy) -> Plan:
-    """The doors are closed and the offer stands: it is taken by a new record, or withdrawn."""
+    """Wait with writes disabled for the target to take over, or withdraw an expired offer."""
     offer = view.store.handover
     if offer is None:
         return wait("no hand-over is offered")

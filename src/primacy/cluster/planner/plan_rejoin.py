@@ -27,19 +27,23 @@ from primacy.model import ORIGIN, NodeId
 from primacy.replication.records import DurabilityRecord, PrimaryRecord
 
 CUT_NAMED_AFTER_TTLS = 2.0
-"""How long a node that the old record names leaves it to others to hold the new epoch row, before
-its own tail is cut to do so. The winner holds all that was acknowledged; what ends with the cut is
-only this node's way back by rule 5(a), should the winner's disk die before its record stands."""
+"""How many leases a node in the old durability record waits for others to receive the new epoch
+row, before it truncates its own log to do so.
+
+The elected node has every acknowledged write. Truncating only forfeits this node's return under
+rule 5(a), which matters if the elected node loses its disk before it completes its promotion.
+"""
 
 HOPELESS_STARTS = 10
-"""A server that could not start so often in a row, over half a minute of growing pauses, is given
-up: its data is set aside and cloned anew, unless the durability record counts on it."""
+"""Consecutive failed starts (about half a minute) after which the data is set aside and the node is
+cloned, unless it is in the durability record.
+"""
 
 TORN = "a rewind of its data was interrupted"
 
 
 def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
-    """A stopped server with data."""
+    """Plan for a stopped server that has data."""
     if view.engine.received == ORIGIN and view.engine.sealed_epoch == 0:
         return plan_clone(view, policy, record, "this node's data is blank")
     if view.engine.is_torn:
@@ -98,7 +102,7 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
 
 
 def is_spare(view: View, record: PrimaryRecord) -> bool:
-    """The record of the primary's own epoch stands and does not count on this node's data."""
+    """Whether the current epoch has a durability record whose sync set omits this node."""
     durability = view.store.durability
     return (
         durability is not None
@@ -108,14 +112,16 @@ def is_spare(view: View, record: PrimaryRecord) -> bool:
 
 
 def is_settled(view: View, record: PrimaryRecord) -> bool:
-    """The primary has recorded its own D: its log holds all that was ever acknowledged, so what
-    this node alone has may go."""
+    """Whether the primary has stored its own durability record.
+
+    It then has every acknowledged write, so this node's diverged transactions may be removed.
+    """
     durability = view.store.durability
     return durability is not None and durability.epoch == record.epoch
 
 
 def plan_diverged(view: View, policy: Policy, record: PrimaryRecord, error: str | None) -> Plan:
-    """The server runs, and its log is no prefix of the primary's."""
+    """Plan a rewind or a clone for a running server whose log has diverged."""
     found = view.diverged[record.epoch]
     if not found.is_reversible:
         why = found.obstacle or error
@@ -132,11 +138,11 @@ def plan_diverged(view: View, policy: Policy, record: PrimaryRecord, error: str 
 
 
 def plan_errant(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
-    """Somebody wrote on this replica. The server gave those transactions the sequences of the
-    primary's next ones, which it can therefore not apply; it goes on acknowledging them.
+    """Plan the repair of a replica with errant transactions.
 
-    While the record names this very life of the node, its log is not shortened: it may be the only
-    one that has received something. A clone ends that life, and so it may.
+    They took the sequence numbers of the primary's next transactions, which the replica still
+    acknowledges but cannot apply. Its log is not rewound while its incarnation is in the sync set,
+    because no other replica may have those writes. A clone is safe, as it changes the incarnation.
     """
     found, error = view.diverged.get(record.epoch), view.engine.replication.error
     if view.store.pause is not None:
@@ -157,7 +163,7 @@ def plan_errant(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     return plan_clone(view, policy, record, f"{error}, and the sync set still needs this node")
 
 
-# ---- a copy, and from whom
+# ---- cloning and choosing a donor
 
 
 def plan_clone(view: View, policy: Policy, record: PrimaryRecord, why: str) -> Plan:
@@ -184,8 +190,10 @@ def plan_clone(view: View, policy: Policy, record: PrimaryRecord, why: str) -> P
 def _spare(
     view: View, policy: Policy, record: PrimaryRecord, durability: DurabilityRecord
 ) -> NodeId | None:
-    """A healthy replica without which, and without those that others have asked, enough members
-    acknowledge: one outside the set first."""
+    """Choose a healthy replica as the donor, preferring one outside the sync set.
+
+    Enough members must still acknowledge without it and without other nodes' donors.
+    """
     able = [
         each.node
         for each in durability.members

@@ -42,7 +42,7 @@ from primacy.model import Epoch, Position
 from primacy.replication.records import PrimaryRecord
 
 ERROR_CONFIRMED_AFTER_S = 1.0
-"""An applier that shows an error for this long is broken: a first sample may be an old one."""
+"""How long an applier error must persist, since the first observation may be stale."""
 
 
 def plan_replica(view: View, policy: Policy) -> Plan:
@@ -83,7 +83,7 @@ def _next(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
 
 
 def _end_old_epoch(view: View, record: PrimaryRecord) -> Plan | None:
-    """This node led an earlier epoch: that must have ended before it does anything else."""
+    """End this node's role as primary of an earlier epoch, before it does anything else."""
     lease_epoch = view.lease.epoch if view.lease else Epoch(0)
     page_epoch = view.page.epoch if view.page.state != "closed" else Epoch(0)
     old = max(lease_epoch, page_epoch)
@@ -112,7 +112,7 @@ def _end_old_epoch(view: View, record: PrimaryRecord) -> Plan | None:
 
 
 def _unless_paused(view: View, step: Plan) -> Plan:
-    """A pause stops rejoins: nothing is cut and nothing is copied. Who follows goes on."""
+    """Suppress truncating, rewinding and cloning during a pause. Replication continues."""
     cuts = isinstance(step.action, Start) and not step.action.as_primary
     if view.store.pause is None or not (cuts or isinstance(step.action, Clone | Rewind)):
         return step
@@ -126,8 +126,11 @@ def _salvage(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
 
 
 def _is_repair_due(view: View, policy: Policy, record: PrimaryRecord) -> bool:
-    """A tail that cannot be applied goes with the clone: once D stands, or, since D may wait for
-    this very node, after as long as a named node leaves it to others."""
+    """Whether a replication error has lasted long enough to discard the unapplied log.
+
+    Without a durability record for this epoch the wait is longer. It is still bounded, because the
+    primary may need this node in order to store that record.
+    """
     patience_s = ERROR_CONFIRMED_AFTER_S
     if not is_settled(view, record):
         patience_s += CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s
@@ -149,7 +152,7 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     is_attached = (
         view.engine.following_epoch == record.epoch and replication.upstream == source.upstream
     )
-    # An error of the applier keeps it from being attached to anybody: its own tail comes first.
+    # An applier error prevents attaching to any upstream, so the local log is repaired first.
     is_known = is_attached or _is_repair_due(view, policy, record)
     if is_known and replication.is_diverged and view.store.pause is None:
         if view.diverged.get(record.epoch) is None:
@@ -183,7 +186,7 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
 
 
 def _at_rest(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
-    """It follows, and nothing is wrong."""
+    """Plan for a healthy replica that is following the primary."""
     strangers = _strangers(view, policy, record)
     if strangers:
         return act(
@@ -199,7 +202,7 @@ def _at_rest(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
 
 
 def _strangers(view: View, policy: Policy, record: PrimaryRecord) -> tuple[str, ...]:
-    """Whom the primary's alarm names and this server still lets in."""
+    """Return the unknown clients that the primary reported and this node has not yet blocked."""
     leading = view.store.nodes.get(record.node)
     if leading is None:
         return ()
@@ -208,8 +211,10 @@ def _strangers(view: View, policy: Policy, record: PrimaryRecord) -> tuple[str, 
 
 
 def _should_acknowledge(view: View, record: PrimaryRecord) -> bool:
-    """Only by a record of this very epoch that names this very life of the node; also while it asks
-    for no acknowledgement yet, since it will."""
+    """Whether this node is error-free and its incarnation is in the current epoch's sync set.
+
+    A member acknowledges even while `acks` is 0, in preparation for raising it.
+    """
     durability = view.store.durability
     return (
         durability is not None
@@ -220,7 +225,7 @@ def _should_acknowledge(view: View, record: PrimaryRecord) -> bool:
 
 
 def _take_over(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None:
-    """A lead that may soon be this node's: hold a lease early, claim at an offered position."""
+    """Take a lease early if this node may soon be primary, and claim an offered handover."""
     offer = view.store.handover
     request = view.store.switchover
     if offer is not None and offer.target == view.node and offer.epoch == record.epoch:
@@ -256,8 +261,10 @@ def _take_over(view: View, policy: Policy, record: PrimaryRecord) -> Plan | None
 
 
 def _may_soon_claim(view: View, policy: Policy, record: PrimaryRecord) -> bool:
-    """The primary has certainly gone, and only its lease still stands: this node may win. A lease
-    held early saves one round of the store, and gives no right to anything."""
+    """Whether the primary appears to be down and this node could succeed it.
+
+    A lease taken early saves a round trip to the store and grants no rights.
+    """
     durability = view.store.durability
     return (
         durability is not None

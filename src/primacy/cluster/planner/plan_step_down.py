@@ -12,7 +12,10 @@ from primacy.replication.records import DurabilityRecord
 
 
 def why_give_up(view: View, policy: Policy, record: DurabilityRecord) -> str:
-    """Empty: it goes on. So it does while the cluster is paused: nobody would take over."""
+    """Return a reason to step down, or an empty string.
+
+    A primary stays during a pause, because no node would take over.
+    """
     if view.store.pause is not None:
         return ""
     return (
@@ -24,12 +27,12 @@ def why_give_up(view: View, policy: Policy, record: DurabilityRecord) -> str:
 
 
 def _stuck(view: View, policy: Policy, record: DurabilityRecord) -> str:
-    """Commits wait for acknowledgements that will not come, although everything is held.
+    """Detect commits that keep waiting although enough replicas have received them.
 
-    A MariaDB replica that received a commit before it began to acknowledge never acknowledges it,
-    and while that commit waits no later one reaches the log. Whoever takes over holds it. An engine
-    whose replicas repeat what they say loses none: one that holds a commit may have to apply it
-    first, or may just have got space again.
+    A MariaDB replica never acknowledges a commit that it received before it began to acknowledge,
+    and that commit blocks all later ones. The successor will have it. Engines that repeat their
+    acknowledgements cannot lose one: their replica may just be applying the commit or recovering
+    from a full disk.
     """
     if view.engine.sending.repeats_acks:
         return ""
@@ -50,7 +53,7 @@ def _stuck(view: View, policy: Policy, record: DurabilityRecord) -> str:
 
 
 def _full(view: View, record: DurabilityRecord) -> str:
-    """Its disk takes no more writes, and enough members are there to go on without it."""
+    """Detect a full disk, if enough members are available to elect a successor."""
     able = [each.node for each in record.members if acknowledges(view, record, each)]
     if not view.engine.is_disk_full or not _can_seal(able, record):
         return ""
@@ -58,11 +61,9 @@ def _full(view: View, record: DurabilityRecord) -> str:
 
 
 def _out_of_reach(view: View, policy: Policy, record: DurabilityRecord) -> str:
-    """Nothing that is written here gets to a replica, though the replicas are well: a firewall bars
-    the way to this server, say.
+    """Detect that healthy replicas cannot reach this server, for example because of a firewall.
 
-    Where it bars all ways, no other primary does better: after as many turns as wait for nothing
-    this one stays.
+    Every node may have the same problem, so the primary stays once failover back-off applies.
     """
     is_free = view.store.recent_failover_count < policy.failovers_before_back_off
     if view.blocked_for_s < policy.unreached_after_s or not is_free:
@@ -80,9 +81,10 @@ def _out_of_reach(view: View, policy: Policy, record: DurabilityRecord) -> str:
 
 
 def _bars_copies(view: View, policy: Policy, record: DurabilityRecord) -> str:
-    """Commits wait for replicas, and those for a copy of these data: a MariaDB backup ends only
-    once no commit is under way. This node leads again at once, with its doors closed until a copy
-    acknowledges.
+    """Detect a deadlock between waiting commits and the clone that would acknowledge them.
+
+    A MariaDB backup finishes only when no commit is in flight. After stepping down, this node is
+    re-elected and keeps writes disabled until the cloned replica has caught up.
     """
     if view.engine.sending.repeats_acks or not view.engine.sending.waiting_commits:
         return ""
@@ -103,7 +105,7 @@ def _bars_copies(view: View, policy: Policy, record: DurabilityRecord) -> str:
 
 
 def _calls_in_vain(view: View, policy: Policy, node: NodeId) -> bool:
-    """It wants to receive from here, and could lead or acknowledge elsewhere."""
+    """Whether an otherwise healthy replica is failing to connect to this server."""
     status = view.store.nodes.get(node)
     return (
         status is not None
@@ -118,7 +120,7 @@ def _calls_in_vain(view: View, policy: Policy, node: NodeId) -> bool:
 
 
 def others_at_work(view: View, policy: Policy, record: DurabilityRecord) -> list[NodeId]:
-    """Other members whose servers run. Empty where they are too few to promote one of them."""
+    """Return the other members whose servers are running, if they suffice for an election."""
     able = [
         each.node
         for each in record.members
@@ -132,5 +134,5 @@ def others_at_work(view: View, policy: Policy, record: DurabilityRecord) -> list
 
 
 def _can_seal(members: Collection[NodeId], record: DurabilityRecord) -> bool:
-    """Whether these are enough to promote one of them without this node."""
+    """Whether `members` are enough to elect a primary without this node."""
     return record.acks > 0 and len(members) >= seals_needed(len(record.members), record.acks)

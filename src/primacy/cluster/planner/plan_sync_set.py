@@ -41,18 +41,18 @@ from primacy.replication.durability import shown
 from primacy.replication.records import DurabilityRecord
 
 BLOCKED_SHOWN_AFTER_S = 0.5
-"""Every commit waits for its acknowledgement a little; longer than this is worth a word."""
+"""Every commit waits briefly for replicas. Only a longer wait is reported as blocked."""
 
 UNEXPECTED_AFTER_S = 0.4
-"""Two looks: what a server says of its clients in one look is not of one instant."""
+"""Two polling intervals, because one poll does not read a consistent view of the clients."""
 
 UNEXPECTED_STRICTLY_AFTER_S = 2.0
-"""A member that has just begun to acknowledge has said so in its status by then."""
+"""Long enough for a member that has begun to acknowledge to publish that in its status."""
 
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """The record that should stand, and why."""
+    """The desired durability record and the reason for it."""
 
     record: DurabilityRecord
     reason: str
@@ -86,7 +86,7 @@ def steer(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
 
 
 def _toward(view: View, policy: Policy, record: DurabilityRecord, goal: Goal) -> Plan:
-    """What must be true before the marker of this change is written."""
+    """Plan the next prerequisite of a change, and finally its marker."""
     for node in _leaving(record, goal.record):
         if not is_cut_off(view, node):
             why = f"before it leaves the sync set: {goal.reason}"
@@ -112,16 +112,19 @@ def _toward(view: View, policy: Policy, record: DurabilityRecord, goal: Goal) ->
 
 
 def _leaving(record: DurabilityRecord, goal: DurabilityRecord) -> list[NodeId]:
-    """Who must be cut off before the marker. Not a node that comes back under another incarnation:
-    its former life has ended with its connections, and the new one is silent until it is named."""
+    """Return the members to disconnect before the marker is written.
+
+    A node that returns with a new incarnation is exempt: its old connections are gone, and it does
+    not acknowledge until it is recorded.
+    """
     staying = {each.node for each in goal.members}
     return [each.node for each in record.members if each.node not in staying]
 
 
 def carry_on(view: View, policy: Policy, record: DurabilityRecord, transition: Transition) -> Plan:
-    """The marker stands: swap when it is held under D', or give the transition up."""
+    """Swap the record once the new sync set has the marker, or abandon an obsolete change."""
     if transition.is_sent:
-        return resend(transition)  # Sent once, it may still be applied: nothing else may begin.
+        return resend(transition)  # It may still be applied, so no other change may begin.
     goal = _goal(view, policy, record)
     if goal is None or goal.record != transition.record:
         return act(Abandon(reason="this change of the sync set is no longer needed"))
@@ -144,11 +147,11 @@ def resend(transition: Transition) -> Plan:
     )
 
 
-# ---- what should stand
+# ---- the desired record
 
 
 def _goal(view: View, policy: Policy, record: DurabilityRecord) -> Goal | None:
-    """D', if D should change now."""
+    """Return the next durability record, or None if no change is needed."""
     if policy.acks == 0:
         return _unprotected(record)
     fit = [node for node in ack_nodes(view, policy) if _may_join(view, policy, record, node)]
@@ -185,8 +188,11 @@ def _unprotected(record: DurabilityRecord) -> Goal | None:
 
 
 def _going_out(view: View, policy: Policy, record: DurabilityRecord) -> list[Member]:
-    """Who keeps nobody's promise any more; and who is wanted elsewhere, as far as enough others
-    acknowledge: one that cannot be spared must not keep another in that is gone."""
+    """Return the members that should leave the sync set.
+
+    Failed members are always listed. A donor or a node to be reinitialised is listed only if enough
+    others acknowledge, so that it cannot hold up the removal of a failed member.
+    """
     leaving = [each for each in record.members if _must_leave(view, policy, each)]
     for each in record.members:
         is_wanted = is_given_up(view, each.node) or is_donor(view, policy, each.node)
@@ -240,7 +246,7 @@ def _holds(view: View, member: Member, marker: Position) -> bool:
 
 
 def _may_be_admitted(view: View, record: DurabilityRecord, node: NodeId) -> bool:
-    """It has read a record that does not name it (or one that does), and acts on it."""
+    """Whether an excluded node is in `record`, or has read it and stopped acknowledging."""
     status = view.store.nodes.get(node)
     if status is None or status.state != "running" or status.error is not None:
         return False
@@ -257,7 +263,6 @@ def _steady(view: View, record: DurabilityRecord) -> str:
 
 
 def _with_members(record: DurabilityRecord, members: tuple[Member, ...]) -> DurabilityRecord:
-    """The same promise, given by others."""
     return _changed(
         record,
         acks=record.acks,
@@ -285,12 +290,14 @@ def _changed(
     )
 
 
-# ---- who acknowledges without being asked
+# ---- unexpected acknowledgements
 
 
 def _unexpected(view: View, policy: Policy, record: DurabilityRecord) -> Plan | None:
-    """A client that acknowledges and is not in the record ends waits that nobody else may have
-    heard of: it is cut."""
+    """Disconnect a client that acknowledges from outside the sync set.
+
+    It could release commits that no member has received.
+    """
     sending = view.engine.sending
     outside = sorted(
         node
@@ -319,7 +326,7 @@ def _unexpected(view: View, policy: Policy, record: DurabilityRecord) -> Plan | 
 
 
 def _surplus(view: View) -> int:
-    """Clients too many, once that is no matter of two looks at different moments."""
+    """Count unexpected acknowledging clients, once the count cannot be a polling artefact."""
     sending, lasted_s = view.engine.sending, view.unexpected_for_s
     if lasted_s >= UNEXPECTED_STRICTLY_AFTER_S:
         return unexpected_count(sending, view.store, is_strict=True)

@@ -13,7 +13,7 @@ LOOK_AGAIN_S = 0.2
 
 
 def plan_task(view: View) -> Plan | None:
-    """The next step of this node's task; None: there is none, or something else comes first."""
+    """Return the next step of this node's task, or None if there is nothing to do now."""
     task, record = view.store.tasks.get(view.node), view.store.primary
     if task is None or record is None:
         return None
@@ -32,7 +32,7 @@ def plan_task(view: View) -> Plan | None:
 
 
 def is_to_be_copied(view: View) -> bool:
-    """This life of the data is given up, and the sync set of this epoch goes on without it."""
+    """Whether a `reinit` is pending for this incarnation and it has left the current sync set."""
     task, durability = view.store.tasks.get(view.node), view.store.durability
     record = view.store.primary
     return (
@@ -66,7 +66,7 @@ def _restart_database(view: View, record: PrimaryRecord, task: NodeTask) -> Plan
 def _reinit(view: View, record: PrimaryRecord, task: NodeTask) -> Plan | None:
     if record.node == view.node:
         return _ended(view, task, is_done=False, reason=f"{view.node} is the primary: {SWITCH}")
-    if task.of == view.incarnation:  # The primary takes it out; then it is copied (plan_replica).
+    if task.of == view.incarnation:  # `plan_replica` clones it once it has left the sync set.
         lacking = _would_block(view)
         return wait(f"a new copy was requested, but {lacking}", LOOK_AGAIN_S) if lacking else None
     if view.engine.has_old_data:
@@ -80,7 +80,7 @@ SWITCH = "ask for a switchover first"
 
 
 def _ended(view: View, task: NodeTask, *, is_done: bool, reason: str) -> Plan | None:
-    """The task's outcome. Done: only once the node is well in its role."""
+    """Plan to record the task's outcome. Success is reported only once the node is healthy."""
     replication, record = view.engine.replication, view.store.primary
     is_primary = record is not None and record.node == view.node
     is_well = is_primary or (
@@ -103,8 +103,10 @@ def _ended(view: View, task: NodeTask, *, is_done: bool, reason: str) -> Plan | 
 
 
 def _would_block(view: View) -> str:
-    """Why writes would wait if this node's server stopped now; empty: they would not. Who was asked
-    earlier stops first, and acknowledges nothing then."""
+    """Return why stopping this server would block writes, or an empty string.
+
+    Nodes with an earlier task stop first, so they do not count as acknowledging.
+    """
     durability = view.store.durability
     if durability is None or not durability.names(view.node, view.incarnation):
         return ""

@@ -27,7 +27,7 @@ from primacy.replication.durability import (
 from primacy.replication.records import DurabilityRecord, NodeStatus, SealNote
 
 ERRANT_WAIT_TTLS = 2.0
-"""How long a node on which somebody wrote leaves the lead to another that holds as much."""
+"""How many leases a node with errant transactions defers to an equally advanced node."""
 
 
 def plan_vacant(view: View, policy: Policy) -> Plan:
@@ -51,7 +51,7 @@ def plan_vacant(view: View, policy: Policy) -> Plan:
 
 
 def _bootstrap(view: View, policy: Policy) -> Plan:
-    """No durability record: a new cluster, or a store that lost its memory."""
+    """Plan without a durability record: the cluster is new, or the store has lost its data."""
     statuses = {node: view.store.nodes.get(node) for node in policy.data_nodes}
     silent = sorted(node for node, status in statuses.items() if status is None)
     if silent:
@@ -82,7 +82,7 @@ def _is_blank(status: NodeStatus) -> bool:
 
 
 def _epoch_above_all(view: View, statuses: Mapping[NodeId, NodeStatus]) -> Epoch:
-    """Above every epoch row; at or above every seal, so that seals for it can still be given."""
+    """Return an epoch above every epoch row and not below any seal, so all nodes can seal for it."""
     rows = max((status.received.epoch for status in statuses.values()), default=0)
     sealed = max((status.sealed_epoch for status in statuses.values()), default=0)
     notes = max((note.epoch for note in view.store.seals.values()), default=0)
@@ -93,7 +93,7 @@ def _epoch_above_all(view: View, statuses: Mapping[NodeId, NodeStatus]) -> Epoch
 
 
 def _return(view: View, policy: Policy, record: DurabilityRecord, returning: Verdict) -> Plan:
-    """The recorded primary comes back, unless a replica is quicker: it holds everything."""
+    """Re-elect the previous primary, which has every write, unless a replica claims first."""
     able, patience_s = _who_may_go_first(view, policy, record)
     left_s = patience_s - view.store.vacant_for_s
     if able and left_s > 0:
@@ -109,8 +109,10 @@ def _return(view: View, policy: Policy, record: DurabilityRecord, returning: Ver
 def _who_may_go_first(
     view: View, policy: Policy, record: DurabilityRecord
 ) -> tuple[list[NodeId], float]:
-    """Who could lead in its place, and for how long that is waited for. Where nobody acknowledged,
-    a loss is risked only once the server of the recorded primary could not start."""
+    """Return the nodes that could replace the previous primary, and how long it defers to them.
+
+    With `acks` = 0, it defers and risks a loss only if its own server fails to start.
+    """
     others = [member.node for member in record.members]
     needed, patience_s = seals_needed(len(record.members), record.acks), policy.return_after_s
     if record.acks == 0:
@@ -182,7 +184,7 @@ def _seal_or_claim(view: View, policy: Policy, epoch: Epoch) -> Plan:
 
 
 def _broken(view: View, epoch: Epoch) -> Plan:
-    """It has said how far it goes, and cannot lead while it cannot apply that."""
+    """Plan for a sealed node that cannot be elected because it cannot apply its log."""
     if view.engine.needs_salvage:
         return act(Salvage(reason="its relay log could not be applied: retrying"))
     return wait(
@@ -193,7 +195,7 @@ def _broken(view: View, epoch: Epoch) -> Plan:
 
 
 def _news(view: View, own: SealNote) -> str:
-    """What the note says of this node that has changed since."""
+    """Describe what has changed since this node published its seal, or return an empty string."""
     if own.is_broken != view.is_applier_broken:
         return "the state of its applier"
     if own.is_errant != view.engine.is_errant:
@@ -202,7 +204,7 @@ def _news(view: View, own: SealNote) -> str:
 
 
 def _leaves_to_another_s(view: View, policy: Policy, own: SealNote, verdict: Verdict) -> float:
-    """How long an equally advanced node may still go first; 0 where none does."""
+    """Return how much longer to defer to an equally advanced node, or 0."""
     is_first_gone = verdict.goes_first is not None and is_silent(view, policy, verdict.goes_first)
     if not verdict.is_tie or is_first_gone:
         return 0.0
@@ -211,7 +213,7 @@ def _leaves_to_another_s(view: View, policy: Policy, own: SealNote, verdict: Ver
 
 
 def _advice(view: View, policy: Policy, verdict: Verdict) -> str:
-    """Whoever holds more and has gone is waited for until a person says otherwise."""
+    """Return advice for the operator if the election is waiting for a node that is down."""
     gone = verdict.goes_first
     if gone is None or not is_silent(view, policy, gone):
         return ""
@@ -262,12 +264,15 @@ def _judge_by_seals(
 
 
 def _may_lose(policy: Policy, record: DurabilityRecord) -> bool:
-    """Of a record with acks = 0: somebody else than its primary may be promoted."""
+    """Whether a replica may be promoted although `record` has `acks` = 0."""
     return record.is_lossy or policy.degrade_failover == "lossy"
 
 
 def _can_lead(view: View, policy: Policy, note: SealNote) -> bool:
-    """Where a loss is accepted, nobody waits for a node that has sealed and will never claim."""
+    """Whether a sealed node could still claim.
+
+    A lossy election does not wait for one that cannot.
+    """
     if note.node == view.node:
         return True
     status = view.store.nodes.get(note.node)
@@ -279,10 +284,10 @@ def _can_lead(view: View, policy: Policy, note: SealNote) -> bool:
 
 
 def _nodes_to_be_sealed(view: View, policy: Policy) -> tuple[NodeId, ...]:
-    """Without a durability record: all data nodes, unless only a bootstrap was interrupted.
+    """Return the nodes that must seal when there is no durability record.
 
-    Where the counter of epochs began in this very store, every epoch it counted was claimed without
-    a record, so no door was ever open: a node that has no data has none that anybody could miss.
+    Normally these are all data nodes. If this store has counted every epoch, the bootstrap was
+    merely interrupted: writes were never enabled, so empty nodes can be left out.
     """
     if view.store.epoch == 0 or view.store.epoch_version + policy.epoch_floor != view.store.epoch:
         return policy.data_nodes
@@ -294,7 +299,7 @@ def _nodes_to_be_sealed(view: View, policy: Policy) -> tuple[NodeId, ...]:
 
 
 def _claim(view: View, policy: Policy, claim: Claim) -> Plan:
-    """The last gates before a claim: space to lead, and the back-off against flapping."""
+    """Claim the epoch, unless the disk is full or failover back-off applies."""
     if view.engine.is_disk_full:
         return wait(f"{DISK_FULL}: it cannot be elected")
     pause_s = back_off_s(

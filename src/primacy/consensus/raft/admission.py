@@ -36,7 +36,7 @@ class Admission:
         self.hello_due_s = math.inf if core.is_admitted else core.now_s
 
     def on_time(self) -> None:
-        """Ask those that have not answered; with no peers there is nobody to ask."""
+        """Send `Hello` to the voters that have not answered, or finish if none are left."""
         core = self._core
         if core.is_admitted or core.excluded_by is not None or core.now_s < self.hello_due_s:
             return
@@ -101,7 +101,7 @@ class Admission:
         if not core.is_admitted:
             if not isinstance(message, Hello | HelloReply):
                 return False
-            # A later life replaces the one before: that has promised nothing to this member.
+            # The previous incarnation promised this member nothing, so it can be replaced.
             core.note_incarnation(sender, message.incarnation)
             if sender in core.membership.voters:
                 self._unanswered.add(sender)
@@ -137,10 +137,10 @@ class Admission:
             self._admit()
 
     def on_refusal(self, sender: NodeId, message: Refusal) -> None:
-        """Stop for good: only a person can tell that this disk never voted."""
+        """Stop participating. Only an operator can establish that this disk is safe to use."""
         core = self._core
         if message.refused_incarnation != core.incarnation:
-            return  # It is about an earlier life.
+            return  # It refers to an earlier incarnation.
         if core.is_reconfigured or sender not in core.peers:
             return  # The sender's configuration may be out of date.
         if sender not in self._excluders:

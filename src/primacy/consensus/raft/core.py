@@ -41,10 +41,10 @@ class State(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """What the disk gave at the start.
+    """The state recovered from disk at startup.
 
-    `entries` are dense and may begin before the snapshot. `incarnation` is the random id of this
-    disk's life: made when the disk was blank, and kept with it.
+    `entries` are consecutive and may begin before the snapshot. `incarnation` is the random id that
+    the disk received when it was blank.
     """
 
     hard: HardState
@@ -92,7 +92,7 @@ class Core:
         self.election_due_s = math.inf
         self.election_timeout_s = timing.election_timeout_max_s
         self.progress: dict[NodeId, Progress] = {}
-        """Of each peer, while this member leads."""
+        """Each peer's replication progress. Empty unless this member is the leader."""
         self.membership = restored.membership or self._initial
         """The newest configuration in the log, committed or not."""
         self.peers: tuple[NodeId, ...] = ()
@@ -103,7 +103,7 @@ class Core:
         self.is_admitted = _was_admitted(node, restored)
         self.excluded_by: NodeId | None = None
         self.logs_owed = _owed_to(self.peers, restored)
-        """(term, index) of the last entry of each peer when this blank member was let in."""
+        """The (term, index) at which each peer's log ended when this member was admitted."""
 
         self.effects: list[Effect[Message]] = []
         self._told: tuple[NodeId | None, Term] = (None, Term(0))
@@ -111,19 +111,21 @@ class Core:
 
     def _init_writes(self, restored: Restored) -> None:
         self._is_hard_dirty = self._is_hard_outdated = False
-        """Outdated: by what may wait until there is something else to write."""
+        """A dirty hard state is written at once. An outdated one waits for the next write."""
         self._unsaved_from: int | None = None
         is_behind = 0 < restored.snapshot.index == self.log.last_index
         self._unsaved_snapshot = restored.snapshot if is_behind else None
-        """At the start: the crash may have come between a received snapshot and the restart of the
-        log. What the disk has is empty or older then, and the next entry would not fit it."""
+        """A crash may have come between saving a received snapshot and resetting the log.
+
+        The next entry would then not fit the log on disk, so the reset is repeated at startup.
+        """
         self._write_id = 0
         self._hard_write_id = 0
         self._durable_id = 0
         self._asked: deque[tuple[int, float]] = deque()
-        """Writes that the disk has not answered for: their id, and when they were asked for."""
+        """The id and request time of each write that the disk has not confirmed."""
         self._entry_writes: deque[list[int]] = deque()
-        """[write id, last index that it makes stable]: lowered when a conflict voids entries."""
+        """Each pending write's id and last index. Truncating the log lowers the index."""
         self._replies: list[Send[Message]] = []
         self._replies_soon: list[Send[Message]] = []
         self._held: deque[tuple[int, Send[Message]]] = deque()
@@ -233,7 +235,7 @@ class Core:
     # ---- the log ------------------------------------------------------------------------
 
     def extend_log(self, entries: Sequence[Entry]) -> None:
-        """Put `entries` into the log; what they contradict is voided first."""
+        """Append `entries`, first truncating any that they conflict with."""
         first = entries[0].index
         if first <= self.log.last_index:
             if first <= self.commit_index:
@@ -250,7 +252,7 @@ class Core:
         self.effects.append(Appended(tuple(entries)))
 
     def install(self, snapshot: SnapshotMeta, membership: Membership | None) -> None:
-        """The log restarts behind a snapshot that the host already holds durably."""
+        """Restart the log after a snapshot that the host has already saved durably."""
         self.log.restart_behind(snapshot)
         self._restore_membership(snapshot.index, membership)
         self._entry_writes.clear()
@@ -264,14 +266,13 @@ class Core:
             self.commit_index = LogIndex(index)
             self.apply_committed()
             if self.logs_owed and self.log.term_at(index) == self.term:
-                self.logs_owed = {}  # All that was ever committed before stands in this log.
+                self.logs_owed = {}  # This log now has every committed entry.
                 self._is_hard_outdated = True
 
     def apply_committed(self) -> None:
-        """Hand over what is committed and durable here.
+        """Emit `Apply` for the entries that are both committed and durable on this member.
 
-        What is committed but not yet durable here waits: a state machine, or a snapshot of one,
-        never runs ahead of the log that it would be restored from.
+        The state machine and its snapshots must never get ahead of the log on disk.
         """
         last = min(self.commit_index, self.stable_index)
         if last > self.applied_index:
@@ -282,16 +283,16 @@ class Core:
 
     @property
     def is_vote_durable(self) -> bool:
-        """Whether term, vote and incarnations stand on the disk as they stand here."""
+        """Whether the current term, vote and incarnations are on disk."""
         return not self._is_hard_dirty and self._hard_write_id <= self._durable_id
 
     @property
     def disk_silent_s(self) -> float:
-        """For how long the oldest write has been waited for."""
+        """The age of the oldest unconfirmed write."""
         return self.now_s - self._asked[0][1] if self._asked else 0.0
 
     def persisted(self, write_id: int) -> bool:
-        """The disk answered. Whether more of the log became stable."""
+        """Handle a confirmed write. Return whether `stable_index` advanced."""
         if write_id <= self._durable_id:
             return False
         if write_id > self._write_id:
@@ -314,7 +315,7 @@ class Core:
         return True
 
     def flush(self) -> None:
-        """End a step: ask for one write of all that changed, then let go or hold the replies."""
+        """End a step: request one write for all changes, then send or queue the replies."""
         first = self._unsaved_from
         if self._is_hard_dirty or first is not None or self._unsaved_snapshot is not None:
             self._write_id += 1
@@ -334,7 +335,7 @@ class Core:
             if first is not None:
                 entries = self.log.slice(first, self.log.last_index)
                 self._entry_writes.append([self._write_id, self.log.last_index])
-            # First among the effects: the disk starts while the rest is carried out.
+            # Put it first, so that the disk works while the other effects are carried out.
             self.effects.insert(0, Persist(self._write_id, hard, entries, self._unsaved_snapshot))
             self._is_hard_dirty = self._is_hard_outdated = False
             self._unsaved_from = self._unsaved_snapshot = None
@@ -356,8 +357,10 @@ class Core:
         replies.clear()
 
     def _void_stability_from(self, index: int) -> None:
-        """Entries from `index` on were replaced: no earlier write can make the new ones stable,
-        even one of an entry with the same term and index that came, went and came back."""
+        """Keep earlier writes from marking replaced entries, from `index` on, as stable.
+
+        This matters even if an identical entry is removed and later appended again.
+        """
         last = index - 1
         self.stable_index = LogIndex(min(self.stable_index, last))
         for write in self._entry_writes:
@@ -365,7 +368,7 @@ class Core:
 
 
 def _owed_to(peers: Collection[NodeId], restored: Restored) -> dict[NodeId, tuple[Term, LogIndex]]:
-    """Whoever is no voter any more was given up by a person."""
+    """Restore `logs_owed`, without the peers that an operator has removed since."""
     return {peer: end for peer, end in restored.hard.logs_owed.items() if peer in peers}
 
 

@@ -32,7 +32,7 @@ class Election:
     # ---- candidate ----------------------------------------------------------------------
 
     def pre_campaign(self) -> None:
-        """Ask whether a campaign would be won, before anybody is disturbed by one."""
+        """Start a pre-vote, which tests for a majority without disrupting the current term."""
         core = self._core
         log = core.log
         if not core.may_campaign or not self._is_up_to_date(log.last_term, log.last_index):
@@ -61,8 +61,8 @@ class Election:
         core.draw_election_timeout()
         self._granted, self._refused = set(), set()
         for peer in core.peers:
-            # Held until the vote is durable: a candidate that forgot it could ask for the same
-            # term again, with another log.
+            # Sent only once the vote is durable. Otherwise a restarted candidate could campaign in
+            # the same term with a different log.
             core.reply(
                 peer,
                 VoteRequest(
@@ -76,7 +76,7 @@ class Election:
             )
 
     def on_durable(self) -> None:
-        """The own vote counts from here on."""
+        """Count the candidate's own vote once it is durable."""
         core = self._core
         if core.state is State.CANDIDATE and core.is_vote_durable:
             self._granted.add(core.node)
@@ -116,7 +116,7 @@ class Election:
     # ---- voter --------------------------------------------------------------------------
 
     def is_lease_held(self) -> bool:
-        """Whether this member leads, or has heard its leader so lately that it needs no other."""
+        """Whether this member leads or heard from its leader within the election timeout."""
         core = self._core
         if core.leader is None:
             return False
@@ -137,7 +137,7 @@ class Election:
         core = self._core
         if message.term > core.term:
             if self.is_lease_held() and not message.is_transfer:
-                return  # Not even the term: the leader is fine.
+                return  # The leader is alive, so do not even adopt the term.
             core.follow(message.term, None)
         is_granted = (
             message.term == core.term
@@ -154,7 +154,7 @@ class Election:
         core.reply(sender, VoteReply(core.term, core.incarnation, is_granted=True))
 
     def _is_up_to_date(self, last_term: int, last_index: int) -> bool:
-        """Whether whoever has a log that ends there may lead, as far as this member knows."""
+        """Whether a log that ends there is at least as new as this one and all `logs_owed`."""
         core = self._core
         own = (core.log.last_term, core.log.last_index)
         return (last_term, last_index) >= max(own, *core.logs_owed.values(), (0, 0))
@@ -162,7 +162,7 @@ class Election:
     # ---- transfer -----------------------------------------------------------------------
 
     def transfer(self, to: NodeId) -> None:
-        """Hand over to `to` once its log is whole; give up after one election timeout."""
+        """Transfer leadership once `to` has caught up, giving up after one election timeout."""
         core = self._core
         if core.state is not State.LEADER or to == core.node or to not in core.membership.voters:
             return

@@ -13,7 +13,7 @@ from primacy.model import LogIndex, Term
 
 
 def tail_start(entries: Sequence[Entry], end: int, *, entries_max: int, bytes_max: int) -> int:
-    """Where the longest tail of `entries[:end]` begins that is within both bounds."""
+    """Return the start of the longest suffix of `entries[:end]` that fits both limits."""
     start = end
     size_bytes = 0
     while start > max(0, end - entries_max):
@@ -29,7 +29,7 @@ def _term_of(entry: Entry) -> int:
 
 
 class Log:
-    """`base_index` is the last compacted place (0: none); entries follow it without a gap."""
+    """Consecutive entries after `base_index`, which is the last compacted index or 0."""
 
     __slots__ = ("_entries", "base_index", "base_term", "last_index")
 
@@ -49,7 +49,7 @@ class Log:
         return self._entries[-1].term if self._entries else self.base_term
 
     def term_at(self, index: int) -> Term | None:
-        """The term of the entry at `index`; None where the log does not reach or was compacted."""
+        """Return the term at `index`, or None if it is past the end or compacted."""
         place = index - self.base_index
         if place == 0:
             return self.base_term
@@ -58,11 +58,11 @@ class Log:
         return None
 
     def slice(self, first: int, last: int) -> tuple[Entry, ...]:
-        """The entries from `first` to `last`, both included. All must be held."""
+        """Return entries `first` to `last` inclusive, all of which must be in the log."""
         return tuple(self._entries[first - self.base_index - 1 : last - self.base_index])
 
     def batch(self, first: int, *, entries_max: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from `first` on, within both bounds, but at least one if there is one."""
+        """Return entries from `first` on, within both limits. The first may exceed `bytes_max`."""
         start = first - self.base_index - 1
         found = self._entries[start : start + entries_max]
         size_bytes = 0
@@ -73,15 +73,15 @@ class Log:
         return tuple(found)
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries behind the last."""
         if entries:
             self._entries.extend(entries)
             self.last_index = entries[-1].index
 
     def new_of(self, entries: Sequence[Entry]) -> Sequence[Entry]:
-        """Those of `entries`, which fit behind an entry held here, that this log does not hold.
+        """Return `entries` from the first one that is missing or different here.
 
-        A shorter or equal batch that matches yields nothing: it never shortens the log.
+        They must follow an entry of this log. A fully matching batch yields nothing, so it never
+        shortens the log.
         """
         if entries and entries[0].index == self.last_index + 1:
             return entries
@@ -91,7 +91,7 @@ class Log:
         return ()
 
     def truncate_from(self, index: int) -> None:
-        """Void `index` and everything behind it."""
+        """Remove the entry at `index` and all later ones."""
         if index <= self.base_index:
             raise InvariantBroken(
                 "committed-is-kept", f"truncation at {index}, compacted up to {self.base_index}"
@@ -100,7 +100,7 @@ class Log:
         self.last_index = LogIndex(self.base_index + len(self._entries))
 
     def compact(self, snapshot: SnapshotMeta, *, entries_max: int, bytes_max: int) -> None:
-        """Forget what a snapshot holds, but for a tail within both bounds."""
+        """Discard the entries covered by `snapshot`, except for a tail within both limits."""
         held = snapshot.index - self.base_index
         if held > 0:
             self.compact_to(
@@ -109,7 +109,7 @@ class Log:
             )
 
     def compact_to(self, index: int) -> None:
-        """Forget everything up to `index`, which a snapshot holds."""
+        """Discard the entries up to `index`, which a snapshot must cover."""
         place = index - self.base_index
         if place > 0:
             self.base_term = self._entries[place - 1].term
@@ -117,14 +117,16 @@ class Log:
             del self._entries[:place]
 
     def restart_behind(self, snapshot: SnapshotMeta) -> None:
-        """Void everything: the log goes on behind `snapshot`."""
+        """Discard all entries and continue after `snapshot`."""
         self._entries.clear()
         self.base_index, self.base_term = snapshot.index, snapshot.term
         self.last_index = snapshot.index
 
     def last_not_above(self, index: int, term: int) -> tuple[LogIndex, Term]:
-        """The last place up to `index` whose term is at most `term`: the farthest on which a
-        log that has `term` at `index` can agree with this one. Bounded below by the base."""
+        """Find the last entry up to `index` whose term is at most `term`, or else the base.
+
+        A log with `term` at `index` cannot match this one beyond that entry.
+        """
         count = min(index, self.last_index) - self.base_index
         if count > 0:
             place = bisect_right(self._entries, term, 0, count, key=_term_of)
@@ -135,7 +137,7 @@ class Log:
 
 
 def _continues(snapshot: SnapshotMeta, entries: Sequence[Entry]) -> bool:
-    """Whether the entries go on from the snapshot, or reach through it and agree with it."""
+    """Whether the entries directly follow the snapshot, or overlap it and match its last term."""
     if entries[0].index > snapshot.index:
         if entries[0].index != snapshot.index + 1:
             raise InvariantBroken(

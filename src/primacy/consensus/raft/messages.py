@@ -11,15 +11,17 @@ from primacy.model import LogIndex, Term
 
 
 class Hello(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """A member with a blank disk asks: do you know another life of me?"""
+    """A member with a blank disk asks whether the receiver knows another incarnation of it."""
 
     term: Term
     incarnation: str
 
 
 class HelloReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """No other life of `to_incarnation` is known here, and this one is now durably noted. The
-    sender's log ends at the entry `last_index` of `last_term`."""
+    """The sender has accepted and durably recorded `to_incarnation`.
+
+    `last_index` and `last_term` give the end of the sender's log.
+    """
 
     term: Term
     incarnation: str
@@ -29,7 +31,7 @@ class HelloReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class Refusal(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The sender knows another life of the receiver than `refused_incarnation`."""
+    """The sender refuses `refused_incarnation` because it knows a different one."""
 
     term: Term
     incarnation: str
@@ -38,7 +40,7 @@ class Refusal(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Would you vote for me in `term` + 1? Nobody's term changes by asking."""
+    """Asks whether the receiver would grant a vote in `term` + 1, without changing any term."""
 
     term: Term
     incarnation: str
@@ -59,7 +61,7 @@ class PreVoteReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class VoteRequest(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """RequestVote of the paper. `is_transfer`: the old leader asked for this election itself."""
+    """Raft's RequestVote. `is_transfer` means that the leader asked for this election."""
 
     term: Term
     incarnation: str
@@ -70,7 +72,7 @@ class VoteRequest(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class VoteReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """A granted vote of `term` is durable where it comes from."""
+    """The reply to `VoteRequest`. A granted vote is durable before it is sent."""
 
     term: Term
     incarnation: str
@@ -78,8 +80,10 @@ class VoteReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class Append(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """AppendEntries of the paper. `is_notice`: it only spreads the commit index, and is answered
-    only where it does not fit."""
+    """Raft's AppendEntries.
+
+    With `is_notice` it only carries the commit index, and is answered only if it is rejected.
+    """
 
     term: Term
     incarnation: str
@@ -99,8 +103,10 @@ class AppendReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class AppendRejected(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The append behind `prev_index` does not fit. The logs may agree up to `hint_index`, where
-    the sender's log has an entry of `hint_term`, and nowhere behind it."""
+    """The append after `prev_index` does not match the sender's log.
+
+    The logs match at most up to `hint_index`, where the sender has `hint_term`.
+    """
 
     term: Term
     incarnation: str
@@ -110,8 +116,11 @@ class AppendRejected(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class Heartbeat(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """I lead. `commit_index` is never above what the receiver has acknowledged; `round` numbers
-    the broadcast, so that a reply proves leadership after a known moment."""
+    """The leader's heartbeat.
+
+    `commit_index` never exceeds what the receiver has acknowledged. `round` numbers the broadcast,
+    so that a reply confirms leadership after a known time.
+    """
 
     term: Term
     incarnation: str
@@ -122,7 +131,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """You led in `term` when your broadcast `round` arrived."""
+    """Confirms that the sender was in `term` when heartbeat `round` arrived."""
 
     term: Term
     incarnation: str
@@ -130,7 +139,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """Your log is whole: campaign at once, I hand over."""
+    """Tells the receiver to campaign immediately, because the leader is stepping down."""
 
     term: Term
     incarnation: str

@@ -94,7 +94,7 @@ class Raft:
         if self._core.is_admitted:
             self._core.draw_election_timeout()
             if self._core.is_sole_voter:
-                self._core.election_due_s = now_s  # There is nobody to wait for.
+                self._core.election_due_s = now_s  # No other voter could be the leader.
         self.wake_at_s = self._next_wake_s()
 
     def __str__(self) -> str:
@@ -131,12 +131,12 @@ class Raft:
 
     @property
     def applied_index(self) -> LogIndex:
-        """Up to here, entries were handed over in `Apply` or `Install`."""
+        """The last index passed to the host in `Apply` or `Install`."""
         return self._core.applied_index
 
     @property
     def stable_index(self) -> LogIndex:
-        """Up to here, the log is known to be durable on this member's disk."""
+        """The last index known to be durable on this member's disk."""
         return self._core.stable_index
 
     @property
@@ -145,7 +145,7 @@ class Raft:
 
     @property
     def is_admitted(self) -> bool:
-        """Whether this member takes part: not while a blank disk still asks its peers."""
+        """Whether this member's peers have accepted its disk, so that it may participate."""
         return self._core.is_admitted and self._core.excluded_by is None
 
     @property
@@ -196,7 +196,7 @@ class Raft:
         self.wake_at_s = self._next_wake_s()
         return effects
 
-    # ---- the host asks ------------------------------------------------------------------
+    # ---- requests from the host ---------------------------------------------------------
 
     def _on_request(self, event: Propose | ReadIndex | TransferLeadership) -> None:
         match event:
@@ -257,7 +257,7 @@ class Raft:
             self._replication.advance_commit()
 
     def _check_quorum(self) -> None:
-        """A leader that has heard no majority for so long may have been replaced: stand back."""
+        """Step down if a majority has not responded within the election timeout."""
         core = self._core
         moments_s = {peer: progress.heard_at_s for peer, progress in core.progress.items()}
         moments_s[core.node] = core.now_s
@@ -314,7 +314,7 @@ class Raft:
     def _on_leader_message(self, sender: NodeId, message: Append | Heartbeat) -> None:
         core = self._core
         if message.term < core.term:
-            # Tell the deposed leader, or one whose followers have moved on, of the higher term.
+            # Tell the stale leader about the higher term.
             core.reply_soon(sender, HeartbeatReply(core.term, core.incarnation, 0))
             return
         self._follow(sender, message.term)
@@ -325,7 +325,7 @@ class Raft:
             core.reply_soon(sender, HeartbeatReply(core.term, core.incarnation, message.round))
 
     def _follow(self, leader: NodeId, term: Term) -> None:
-        """The sender leads `term`, which is not below the own."""
+        """Accept `leader` for `term`, which must not be lower than this member's term."""
         core = self._core
         if term > core.term or core.leader != leader or core.state is not State.FOLLOWER:
             if term == core.term and core.state is State.LEADER:
@@ -356,7 +356,7 @@ class Raft:
                 assert_never(message)
 
     def _on_candidate_message(self, sender: NodeId, message: PreVoteRequest | VoteRequest) -> None:
-        """These judge the term themselves: not every higher one is followed."""
+        """Dispatch a vote request. Its handler decides whether to adopt a higher term."""
         if isinstance(message, VoteRequest):
             self._election.on_vote_request(sender, message)
         else:

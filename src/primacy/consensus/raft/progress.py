@@ -36,14 +36,14 @@ class Progress:
         self.match_index = LogIndex(0)
         self.next_index = next_index
         self.inflight: deque[tuple[LogIndex, int]] = deque()
-        """Last index and size of each append that is under way."""
+        """The last index and size of each unacknowledged append."""
         self.inflight_bytes = 0
         self.is_probe_out = False
         self.heard_at_s = now_s
         self.round_answered = 0
 
     def sent(self, last_index: LogIndex, size_bytes: int) -> None:
-        """An append with entries is under way."""
+        """Record that an append was sent."""
         if self.pace is Pace.REPLICATE:
             self.next_index = LogIndex(last_index + 1)
             self.inflight.append((last_index, size_bytes))
@@ -52,7 +52,7 @@ class Progress:
             self.is_probe_out = True
 
     def acknowledged(self, match_index: LogIndex) -> bool:
-        """Take note of a match; whether it is news."""
+        """Record an acknowledgement. Return whether `match_index` advanced."""
         while self.inflight and self.inflight[0][0] <= match_index:
             self.inflight_bytes -= self.inflight.popleft()[1]
         is_news = match_index > self.match_index
@@ -63,7 +63,7 @@ class Progress:
         return is_news
 
     def replicate(self) -> None:
-        """The logs agree up to `match_index`: send on without waiting."""
+        """Start pipelining appends, now that the logs match up to `match_index`."""
         self._enter(Pace.REPLICATE, LogIndex(self.match_index + 1))
 
     def probe(self, next_index: LogIndex) -> None:

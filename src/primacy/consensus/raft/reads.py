@@ -11,7 +11,7 @@ from primacy.model import LogIndex, NodeId
 
 
 class Reads:
-    """Reads that arrive while a round is out wait for the next: one round serves many."""
+    """Batches reads: those that arrive during one heartbeat round share the next."""
 
     def __init__(self, core: Core, replication: Replication) -> None:
         self._core = core
@@ -31,7 +31,7 @@ class Reads:
         self._start()
 
     def settle(self) -> None:
-        """End a step: go on where something was waited for, or give up with the lead."""
+        """Complete confirmed reads after a step, or refuse all reads if leadership was lost."""
         if not self._waiting and not self._confirming:
             return
         core = self._core

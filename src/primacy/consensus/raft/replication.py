@@ -24,12 +24,12 @@ from primacy.model import LogIndex, NodeId
 
 
 class Replication:
-    """Both sides of appending. The leader's numbers are valid while it leads."""
+    """Log replication on leaders and followers. The attributes are valid only on a leader."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self.term_start_index = LogIndex(0)
-        """Where the no-op of the own term stands: committed means that reads may be answered."""
+        """The index of this term's no-op. Reads are served only once it is committed."""
         self.uncommitted_bytes = 0
         self.round = 0
         self.heartbeat_due_s = 0.0
@@ -37,7 +37,7 @@ class Replication:
     # ---- leader -------------------------------------------------------------------------
 
     def lead(self) -> None:
-        """Open the own term with a no-op: only that lets older entries be counted."""
+        """Begin the term with a no-op, which allows entries of earlier terms to be committed."""
         core = self._core
         next_index = LogIndex(core.log.last_index + 1)
         core.progress = {peer: Progress(next_index, core.now_s) for peer in core.peers}
@@ -122,7 +122,7 @@ class Replication:
             progress.sent(last, sum(len(entry.data) for entry in entries))
 
     def heartbeat(self) -> None:
-        """One numbered broadcast."""
+        """Broadcast the next round of heartbeats."""
         core = self._core
         self.round += 1
         for peer, progress in core.progress.items():
@@ -132,14 +132,14 @@ class Replication:
         self.heartbeat_due_s = core.now_s + core.timing.heartbeat_s
 
     def on_heartbeat_reply(self, peer: NodeId, progress: Progress) -> None:
-        """The follower is alive: whatever it lacks may have been lost on the way."""
+        """Probe a follower that is alive but behind, in case appends were lost."""
         if progress.match_index >= self._core.log.last_index or progress.pace is Pace.SNAPSHOT:
             return
         if progress.pace is Pace.PROBE:
             progress.is_probe_out = False
             self._send_waiting(peer, progress)
         else:
-            # Behind everything in flight: it is rejected if any of that was lost.
+            # An empty append is rejected if any append in flight was lost.
             self._send_append(peer, progress, is_empty=True)
 
     def on_append_reply(self, peer: NodeId, message: AppendReply) -> None:
@@ -165,26 +165,26 @@ class Replication:
         self._send_waiting(peer, progress)
 
     def on_append_rejected(self, peer: NodeId, message: AppendRejected) -> None:
-        """Step back: to the last place where the two logs can agree."""
+        """Probe again from the last index at which the logs could match."""
         core = self._core
         progress = core.progress[peer]
         match progress.pace:
             case Pace.REPLICATE:
                 if message.prev_index <= progress.match_index:
-                    return  # Rejected before the match was found.
+                    return  # A stale rejection, from before the match was found.
             case Pace.PROBE:
                 if message.prev_index != progress.next_index - 1:
-                    return  # Rejects a probe that is over.
+                    return  # A stale rejection of an earlier probe.
             case Pace.SNAPSHOT:
                 return
         index, term = core.log.last_not_above(message.hint_index, message.hint_term)
         if message.hint_index < index or term > message.hint_term:
-            index = LogIndex(min(message.hint_index, core.log.base_index - 1))  # Takes a snapshot.
+            index = LogIndex(min(message.hint_index, core.log.base_index - 1))  # Needs a snapshot.
         progress.probe(LogIndex(index + 1))
         self._send_waiting(peer, progress)
 
     def advance_commit(self) -> None:
-        """Count what a majority holds durably; entries of older terms only along with own."""
+        """Commit what a quorum has stored durably, if that includes an entry of this term."""
         core = self._core
         reached = {peer: progress.match_index for peer, progress in core.progress.items()}
         reached[core.node] = core.stable_index
@@ -198,14 +198,14 @@ class Replication:
             self._tell_commit(peer, progress)
 
     def _tell_commit(self, peer: NodeId, progress: Progress) -> None:
-        """At once, so that watches on followers are prompt."""
+        """Send the new commit index immediately, so that watches on followers are prompt."""
         core = self._core
         if progress.pace is not Pace.REPLICATE:
             return
         sent_before = len(core.effects)
         self._send_waiting(peer, progress)
         if len(core.effects) != sent_before:
-            return  # The index travelled with entries.
+            return  # An append has just carried the commit index.
         prev_index = LogIndex(progress.next_index - 1)
         prev_term = core.log.term_at(prev_index)
         if prev_term is not None:
@@ -226,7 +226,7 @@ class Replication:
             return
         delivered = event.meta.index if event.is_delivered else progress.match_index
         progress.probe(LogIndex(delivered + 1))
-        progress.is_probe_out = True  # Until it answers, or the next heartbeat is answered.
+        progress.is_probe_out = True  # Wait for its reply or its next heartbeat reply.
 
     # ---- follower -----------------------------------------------------------------------
 
@@ -234,7 +234,7 @@ class Replication:
         core, log = self._core, self._core.log
         prev_index, entries = message.prev_index, message.entries
         if prev_index < log.base_index:
-            # What is compacted here is committed, so it is the same there.
+            # Compacted entries are committed, so they match the leader's.
             entries = tuple(entry for entry in entries if entry.index > log.base_index)
             if not entries:
                 self._acknowledge(leader, core.commit_index)
@@ -258,7 +258,7 @@ class Replication:
             self._acknowledge(leader, match_index)
 
     def on_heartbeat(self, commit_index: LogIndex) -> None:
-        """What it names was acknowledged here, in this term."""
+        """Commit up to `commit_index`, which this member has acknowledged in this term."""
         core = self._core
         if commit_index > core.log.last_index:
             raise InvariantBroken(
@@ -268,8 +268,7 @@ class Replication:
         core.commit_to(commit_index)
 
     def on_snapshot(self, event: SnapshotReceived) -> None:
-        """A snapshot of the leader of this term has arrived. Install it, unless the log already
-        reaches through it: then only the commit index moves."""
+        """Install the leader's snapshot, or just commit up to it if the log already matches."""
         core, meta = self._core, event.meta
         if meta.index > core.commit_index:
             if core.log.term_at(meta.index) == meta.term:

@@ -9,19 +9,21 @@ class Timing:
 
     heartbeat_s: float
     election_timeout_min_s: float
-    """Also how long a follower that has heard its leader refuses to vote for another."""
+    """Also how long a follower refuses to vote after a message from its leader."""
     election_timeout_max_s: float
-    """Also how long a leader goes on without hearing from a majority."""
+    """Also how long a leader waits for a majority to respond before it steps down."""
 
     @property
     def disk_silence_max_s(self) -> float:
-        """How long a leader waits for its own disk. Nothing can be answered meanwhile, and with the
-        election that follows it is still shorter than a lease."""
+        """How long a leader waits for its own disk before it steps down.
+
+        It can serve no writes meanwhile, so this wait and the next election must fit in a lease.
+        """
         return self.election_timeout_min_s + self.election_timeout_max_s
 
     @classmethod
     def for_lease(cls, ttl_s: float) -> "Timing":
-        """The store's election ends well within a lease."""
+        """Derive timeouts with which an election takes much less than `ttl_s`."""
         return cls(
             heartbeat_s=ttl_s / 20,
             election_timeout_min_s=ttl_s / 5,
@@ -31,18 +33,18 @@ class Timing:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """What one member holds at most."""
+    """Limits on one member's message sizes and memory use."""
 
     append_bytes_max: int = 256 * 1024
-    """Data in one append. A single larger entry travels alone."""
+    """The maximum data in one append. A larger entry is sent by itself."""
     append_entries_max: int = 1024
     inflight_messages_max: int = 64
-    """Appends under way to one follower, unacknowledged."""
+    """The maximum number of unacknowledged appends per follower."""
     inflight_bytes_max: int = 4 * 1024 * 1024
     uncommitted_bytes_max: int = 16 * 1024 * 1024
-    """Above this a leader refuses proposals. A single larger one passes when nothing waits."""
+    """A leader refuses proposals beyond this, unless nothing else is uncommitted."""
     reads_waiting_max: int = 10_000
     trailing_entries: int = 5_000
-    """Kept behind a snapshot, so that a slow follower needs no snapshot."""
+    """Entries kept after compaction, so that a slow follower does not need a snapshot."""
     trailing_bytes: int = 64 * 1024 * 1024
-    """Data of those entries at most: in memory, and several snapshots' worth of writes."""
+    """The memory limit for those entries. It is several snapshot intervals' worth of writes."""

@@ -62,23 +62,23 @@ from primacy.model import Address, NodeId, Revision
 from primacy.net.tls import Tls
 
 WITHIN_S = 5.0
-"""How long a call looks for an answer: longer than any election of the store."""
+"""The total time allowed for a call, including retries. It exceeds a store election."""
 
 ATTEMPT_S = 1.0
-"""How long one member may take for one answer before another is asked."""
+"""How long to wait for one member before trying another."""
 
 CONNECT_S = 0.5
 
 WRITES_MAX = 32
-"""Writes under way at once: half of the answers that a session keeps."""
+"""The limit on concurrent writes: half the number of replies that a session retains."""
 
 RETRY_MIN_S = 0.01
 RETRY_MAX_S = 0.1
-"""Between two attempts that found no leader: doubled each time, half of it by chance."""
+"""Bounds of the retry delay, which doubles each time and has up to 50% jitter."""
 
 
 class _Session:
-    """What exactly-once needs to know: which sequences still want an answer."""
+    """Tracks the sequence numbers of unfinished writes, for exactly-once execution."""
 
     def __init__(self, name: SessionId) -> None:
         self.name = name
@@ -122,7 +122,7 @@ class _Attempts:
 
 
 class StoreClient:
-    """Use it as an async context manager; share it among all tasks of a loop."""
+    """A `Store` over TCP. Use it as an async context manager, shared by the tasks of a loop."""
 
     def __init__(  # noqa: PLR0913 - the options are keywords with defaults.
         self,
@@ -136,8 +136,11 @@ class StoreClient:
         cluster_id: str | None = None,
         tls: Tls | None = None,
     ) -> None:
-        """`chance` spreads retries and watches over the members; nothing else rests on it. Watches
-        begin at `near`, the member on this host: no network can silence that one unnoticed."""
+        """Create a client.
+
+        `chance` only spreads retries and watches. Watches start at `near`, the member on this host,
+        where a network fault cannot silently stall them.
+        """
         if not addresses:
             raise Rejected("a store client was given no address", hint="Name at least one member.")
         self._addresses = addresses  # Not copied: the members may change.
@@ -180,8 +183,10 @@ class StoreClient:
         self._connections.clear()
 
     def led_by(self, leader: NodeId) -> None:
-        """Told by somebody who knows, such as the member on this host. What waits for another
-        member's answer is asked again there: the one before may be silent for good."""
+        """Switch to a leader learned elsewhere, such as from the member on this host.
+
+        Pending requests are retried there, since the previous leader may never respond.
+        """
         before = self._leader
         if leader == before or leader not in self._addresses:
             return
@@ -202,20 +207,20 @@ class StoreClient:
         raise _surprise(answer)
 
     async def status(self, node: NodeId | None = None) -> StoreStatus:
-        """Of `node`, or of any member that answers."""
+        """Return the status of `node`, or of any member that responds."""
         answer = await self._ask_any(ReadStatus(), node)
         if isinstance(answer, StatusRead):
             return answer.status
         raise _surprise(answer)
 
     async def _ask_any(self, body: RequestBody, node: NodeId | None = None) -> Answer:
-        """Each member once, the last known leader first."""
+        """Ask `node`, or try each member once, starting with the last known leader."""
         others = [each for each in self._nodes if each != self._leader]
         last = "no member was tried"
         for each in [self._leader, *others] if node is None else [node]:
             try:
                 answer = await self._ask(each, body)
-            except (Unavailable, OutcomeUnknown) as error:  # A read whose answer was lost.
+            except (Unavailable, OutcomeUnknown) as error:  # A read is safe to retry.
                 if isinstance(error, Untrusted) and not others:
                     raise
                 last = error.what
@@ -224,7 +229,7 @@ class StoreClient:
         raise Unavailable(f"no member of the store answers: {last}", hint="Are they running?")
 
     async def _ask_leader(self, body: RequestBody) -> Answer:
-        """For what may be sent again without harm."""
+        """Send a request to the leader, with retries. It must be safe to repeat."""
         last: PrimacyError | None = None
         async for _ in self._attempts():
             node = self._leader
@@ -247,7 +252,7 @@ class StoreClient:
         raise _surprise(answer)
 
     async def renew(self, lease: LeaseId) -> Lease:
-        """A member that refuses without looking is not an attempt; the next one is asked."""
+        """Renew a lease, retrying only after a failure that certainly had no effect."""
         last: PrimacyError | None = None
         async for _ in self._attempts():
             node = self._leader
@@ -260,7 +265,7 @@ class StoreClient:
                 last = error
                 self._try_next(node)
             except OutcomeUnknown:
-                self._try_next(node)  # For the holder's next attempt.
+                self._try_next(node)  # The caller's next renewal goes to another member.
                 raise
             else:
                 if isinstance(answer, Renewed):
@@ -295,7 +300,7 @@ class StoreClient:
             raise Unavailable("the store evicted two sessions in a row", hint="Retry shortly.")
 
     async def _write_once(self, session: _Session, sequence: int, body: Body) -> Answer | None:
-        """None: the session is gone, and this write has certainly not taken effect under it."""
+        """Send one write, with retries. Return None if its session is gone and it had no effect."""
         last: PrimacyError | None = None
         is_lost_on_the_way = False
         async for _ in self._attempts():
@@ -374,11 +379,11 @@ class StoreClient:
                         delays = self._delays_s()
                         batch = told.batch
                         if batch.changes and batch.revision < next_revision:
-                            continue  # Told already, by another member.
+                            continue  # Another member already delivered this batch.
                         next_revision = Revision(max(next_revision, batch.revision + 1))
                         yield batch
             except Unavailable:
-                pass  # Nobody listens there.
+                pass  # Try the next member.
             node = next_node
             await self._clock.sleep(next(delays))
 
@@ -391,7 +396,7 @@ class StoreClient:
                 connection = await self._connection(node)
             return await connection.ask(body, within_s=self._attempt_s)
         except asyncio.CancelledError:
-            self._try_next(node)  # The caller's patience ended first: it may be for this member.
+            self._try_next(node)  # The caller may have timed out because of this member.
             raise
 
     async def _connection(self, node: NodeId) -> Connection:
@@ -418,7 +423,7 @@ class StoreClient:
             self._try_next(instead_of)
 
     def _try_next(self, failed: NodeId) -> None:
-        """Unless another request has moved on already."""
+        """Move on to the next member, unless another request has already done so."""
         if self._leader == failed:
             self._leader = self._after(failed)
 

@@ -22,8 +22,10 @@ def address_of(addresses: Mapping[NodeId, Address], node: NodeId) -> Address:
 
 
 class InTurn:
-    """One call at a time. Whoever waited for one that failed has failed with it: where a member is
-    silent, the last of many callers would else wait for as many silences."""
+    """A lock whose waiters all fail when its holder fails.
+
+    Otherwise the timeouts of callers queued for an unresponsive member would add up.
+    """
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -43,7 +45,7 @@ class InTurn:
 
 
 class WatchConnections:
-    """One to each member for all watches whose readers keep up, open as long as there are any."""
+    """One connection per member, shared by the watches that keep up and closed with the last."""
 
     def __init__(
         self, addresses: Mapping[NodeId, Address], *, within_s: float, credentials: Credentials
@@ -57,7 +59,7 @@ class WatchConnections:
 
     @asynccontextmanager
     async def connection(self, node: NodeId, *, is_shared: bool) -> AsyncIterator[Connection]:
-        """`Unavailable` where nobody listens."""
+        """Yield a connection to `node`. Raises `Unavailable` if it cannot be reached."""
         connection = await (self._joined(node) if is_shared else self._opened(node))
         self._watch_counts[connection] += 1
         try:

@@ -32,13 +32,13 @@ from primacy.errors import InvariantBroken
 from primacy.model import LogIndex, NodeId
 
 SessionId = NewType("SessionId", int)
-"""The log index of the entry that opened the session: never used again."""
+"""The log index of the entry that opened the session. It is never reused."""
 
 TXN_BYTES_MAX = 4 << 20
-"""Keys, values and operands of one transaction together: what one log entry may weigh."""
+"""The limit on a transaction's values and operands, which bounds the size of a log entry."""
 
 LEASE_TTL_MIN_S = 1.0
-"""Below this an election of the store's own leader does not fit into a lease."""
+"""A shorter lease could not survive an election of the store's leader."""
 
 
 # ---- commands -------------------------------------------------------------------------------
@@ -57,7 +57,7 @@ class Revoke(msgspec.Struct, frozen=True, tag=True):
 
 
 Body = Commit | Grant | Revoke
-"""What takes effect once, however often it is sent."""
+"""The commands that take effect once, however often they are sent."""
 
 
 class OpenSession(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
@@ -73,12 +73,12 @@ class Write(msgspec.Struct, frozen=True, tag=True):
     session: SessionId
     sequence: int
     done_below: int
-    """The client needs no answer below this sequence any more, and will send none of them again."""
+    """The client has finished with all lower sequence numbers and will not resend them."""
     body: Body
 
 
 class Renew(msgspec.Struct, frozen=True, tag=True):
-    """All renewals that arrived in one tick: one entry. A lease may stand here more than once."""
+    """The renewals of one tick, batched into one entry. A lease may appear more than once."""
 
     leases: tuple[LeaseId, ...]
 
@@ -97,19 +97,19 @@ Command = OpenSession | Write | Renew | Expire
 
 
 class Refusal(Enum):
-    """Why a request was not carried out; each has one error at the client."""
+    """Why a request failed. The client maps each reason to an exception."""
 
     NOT_LEADER = "not-leader"
     UNAVAILABLE = "unavailable"
     UNKNOWN = "unknown"
-    """The entry may or may not survive: ask again under the same session and sequence."""
+    """The entry may or may not be committed. Retry with the same session and sequence."""
     REJECTED = "rejected"
     LEASE_LOST = "lease-lost"
     COMPACTED = "compacted"
     SESSION_UNKNOWN = "session-unknown"
-    """Evicted, or never opened. Whether an earlier attempt took effect is not known any more."""
+    """The session was evicted or never opened, so an earlier attempt's outcome is unknown."""
     ANSWER_GONE = "answer-gone"
-    """The client has said that it needs this answer no more. Nothing was executed now."""
+    """The client had already released this reply. Nothing was executed this time."""
 
 
 class Failure(msgspec.Struct, frozen=True, tag=True):
@@ -117,10 +117,10 @@ class Failure(msgspec.Struct, frozen=True, tag=True):
     what: str = ""
     hint: str = ""
     leader: NodeId | None = None
-    """Of NOT_LEADER."""
+    """For `NOT_LEADER`: the leader, if known."""
     asked: int = 0
     oldest: int = 0
-    """Both of COMPACTED: the oldest revision is what a watch may start from."""
+    """For `COMPACTED`: the requested revision, and the oldest from which a watch can start."""
 
 
 class Committed(msgspec.Struct, frozen=True, tag=True):
@@ -140,7 +140,7 @@ class SessionOpened(msgspec.Struct, frozen=True, tag=True):
 
 
 class Renewed(msgspec.Struct, frozen=True, tag=True):
-    """The lease stood when its renewal was applied."""
+    """The lease was still valid when its renewal was applied."""
 
     lease: Lease
 
@@ -150,26 +150,26 @@ class StatusRead(msgspec.Struct, frozen=True, tag=True):
 
 
 Outcome = Committed | Granted | Revoked | Failure
-"""Of a `Body`: what a session keeps for a retry."""
+"""The result of a `Body`, which the session retains for retries."""
 
 StoreReply = Committed | Granted | Revoked | SessionOpened | Renewed | RangeResult | StatusRead
-"""What a client that was not refused hears."""
+"""Any successful reply."""
 
 Answer = StoreReply | Failure
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """What applying one entry did."""
+    """The result of applying one log entry."""
 
     reply: Outcome | SessionOpened | tuple[Renewed | Failure, ...] | None = None
-    """None for a no-op and an `Expire`; for `Renew` one answer for each lease, in its order."""
+    """None for a no-op or `Expire`. For `Renew`, one reply per lease, in order."""
     batch: WatchBatch | None = None
-    """The changes, where there were any."""
+    """The changes to keys, if any."""
     renewed: tuple[LeaseId, ...] = ()
     """The leases whose last renewal (or grant) is this entry."""
 
 
-# ---- bytes ----------------------------------------------------------------------------------
+# ---- encoding -------------------------------------------------------------------------------
 
 _ENCODER = msgspec.msgpack.Encoder()
 _DECODER: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
@@ -186,7 +186,7 @@ def decoded(data: bytes) -> Command:
         raise InvariantBroken("log-holds-commands", f"an entry cannot be read: {error}") from error
 
 
-# ---- the check at the door ------------------------------------------------------------------
+# ---- validation -----------------------------------------------------------------------------
 
 
 def rejected(what: str, hint: str) -> Failure:
@@ -194,7 +194,7 @@ def rejected(what: str, hint: str) -> Failure:
 
 
 def problem_with(body: Body, *, ttl_min_s: float = LEASE_TTL_MIN_S) -> Failure | None:
-    """Why this can never succeed as written; None where nothing speaks against it."""
+    """Validate a request. Return a `Failure` if it can never succeed, and otherwise None."""
     match body:
         case Commit():
             return _problem_with_txn(body.txn)

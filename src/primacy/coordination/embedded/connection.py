@@ -30,8 +30,10 @@ from primacy.net.tls import Tls
 from primacy.wire import FrameDecoder, encode_frame
 
 WATCH_QUEUE_MAX = 256
-"""Batches that wait for a slow reader of a watch. Then the socket is not read any more, where the
-watch has it for itself; where it shares the socket with others, it is ended with `BEHIND`."""
+"""The batches queued for a slow watcher.
+
+At this limit, a dedicated connection stops reading, and a shared one ends the watch with `BEHIND`.
+"""
 
 BEHIND = Failure(Refusal.UNAVAILABLE, "its reader is behind", "Watch on a connection of its own.")
 
@@ -61,7 +63,7 @@ class Credentials:
 
 
 class _Watch:
-    """What one watch was told and has not read yet."""
+    """The messages that one watch has received and not yet consumed."""
 
     def __init__(self) -> None:
         self.told: deque[Watched | Failure] = deque()
@@ -73,10 +75,10 @@ class _Watch:
 
 
 class Connection(asyncio.Protocol):
-    """Use `connected`. It is over for good when `is_lost`."""
+    """A connection made by `connected`. It cannot be reused once `is_lost` is set."""
 
     def __init__(self, *, is_shared: bool = False, credentials: Credentials | None = None) -> None:
-        """`is_shared`: by watches, none of which may hold up the others."""
+        """Set `is_shared` if several watches use it, so that none can block the others."""
         self._is_shared = is_shared
         self._credentials = credentials or Credentials()
         self.version = VERSIONS.oldest
@@ -92,7 +94,7 @@ class Connection(asyncio.Protocol):
     # ---- asyncio ---------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = cast(asyncio.Transport, transport)  # uvloop's is one only in kind.
+        transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass.
         self._transport = transport
         self._writer = BatchWriter(transport)
         set_options(transport)
@@ -120,7 +122,7 @@ class Connection(asyncio.Protocol):
             for payload in self._reader.feed(data):
                 self._on_response(response_in(payload))
         except Corrupt:
-            self.close()  # Whatever waits learns that its answer is lost.
+            self.close()  # Pending requests fail with `OutcomeUnknown`.
 
     def _on_response(self, response: Response) -> None:
         watch = self._watches.get(response.number)
@@ -134,7 +136,7 @@ class Connection(asyncio.Protocol):
                 if len(watch.told) >= WATCH_QUEUE_MAX:
                     self._hold_back(response.number, watch)
             case Watched():
-                return  # Of a watch that was ended meanwhile.
+                return  # The watch has ended in the meantime.
             case answer:
                 future = self._waiting.pop(response.number, None)
                 if future is not None and not future.done():
@@ -150,8 +152,11 @@ class Connection(asyncio.Protocol):
     # ---- the client ------------------------------------------------------------------------
 
     async def ask(self, body: RequestBody, *, within_s: float) -> Answer:
-        """`Unavailable`: not sent. `OutcomeUnknown`: sent, and no answer in time. A connection on
-        which nothing at all arrived meanwhile is closed."""
+        """Send a request and wait for its reply.
+
+        Raises `Unavailable` if it was not sent, and `OutcomeUnknown` if no reply came in time. A
+        timeout closes the connection if nothing at all was received meanwhile.
+        """
         number = self._send(body)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Answer] = loop.create_future()
@@ -172,7 +177,10 @@ class Connection(asyncio.Protocol):
             self._waiting.pop(number, None)
 
     async def watch(self, asked: WatchKeys) -> AsyncGenerator[Watched | Failure, None]:
-        """Ends after a `Failure`, when the connection is lost, or after too long a silence."""
+        """Yield a watch's messages until the connection is lost or idle for too long.
+
+        The caller must stop after a `Failure`.
+        """
         number = self._send(asked)
         watch = self._watches[number] = _Watch()
         try:
@@ -222,7 +230,7 @@ async def connected(
     is_shared: bool = False,
     credentials: Credentials | None = None,
 ) -> Connection:
-    """`Unavailable` where nobody listens, or not in time."""
+    """Connect to a member. Raises `Unavailable` on failure or timeout."""
     connection = Connection(is_shared=is_shared, credentials=credentials)
     tls = credentials.tls if credentials else None
     try:

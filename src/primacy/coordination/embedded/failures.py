@@ -17,7 +17,7 @@ READ_FIRST = "Read the keys to see whether the write took effect."
 
 
 def raised_by(failure: Failure) -> PrimacyError:
-    """The error for a refusal that is final: whoever retries looks at the refusal itself."""
+    """Return the exception for a failure. Retry logic should inspect `failure.refusal`."""
     what, hint = failure.what or failure.refusal.value, failure.hint
     match failure.refusal:
         case Refusal.NOT_LEADER:

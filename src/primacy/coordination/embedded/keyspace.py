@@ -24,25 +24,29 @@ from primacy.model import Revision
 
 KEYS_MAX = 1_000_000
 STORE_BYTES_MAX = 512 << 20
-"""Keys and values together. The store holds small facts; past this a write is `Rejected`."""
+"""Limits on the whole store, which is meant for metadata. A write beyond them is `Rejected`."""
 
 READ_BYTES_MAX = 4 << 20
-"""Keys and values that one range returns: past it the range is cut and says so. Also what one
-transaction may read by name: past it the transaction is `Rejected`."""
+"""The size at which a range's result is truncated.
+
+Also the limit on a transaction's single-key reads, beyond which it is `Rejected`.
+"""
 
 TXN_READ_BYTES_MAX = 1 << 20
-"""What all ranges of one transaction return: its session keeps it for a retry, and an answer fits a
-frame."""
+"""The limit on all prefix reads of a transaction.
+
+Its reply is retained for retries and must fit in a frame.
+"""
 
 DELETE_KEYS_MAX = 10_000
-"""Keys that one operation deletes: they all stand in one batch of every watch."""
+"""The most keys that one operation may delete, since watches receive them in a single batch."""
 
 HISTORY_MAX = 10_000
 HISTORY_BYTES_MAX = 64 << 20
-"""Revisions, and their bytes, that a watch may still ask for. What is older is compacted."""
+"""Limits on the history available to watches, in revisions and bytes."""
 
 KEY_OVERHEAD_BYTES = 200
-"""What a key costs in memory beside its text and its value, about."""
+"""The approximate memory used per key, besides its name and value."""
 
 
 class KeySpace:
@@ -68,8 +72,10 @@ class KeySpace:
     def range(
         self, op: Range, revision: Revision, *, bytes_max: int = READ_BYTES_MAX
     ) -> RangeResult:
-        """Cut at `op.limit` items or `bytes_max`, whichever comes first. One item is found however
-        large it is, unless `bytes_max` is 0."""
+        """Read up to `op.limit` items or `bytes_max` bytes.
+
+        The first item is returned whatever its size, unless `bytes_max` is 0.
+        """
         if not op.is_prefix:
             item = self._items.get(op.key)
             return RangeResult((), revision) if item is None else RangeResult((item,), revision)
@@ -99,7 +105,7 @@ class KeySpace:
         return after
 
     def delete(self, key: str) -> KeyValue | None:
-        """What stood there."""
+        """Delete a key and return its previous state, if any."""
         before = self._items.pop(key, None)
         if before is not None:
             del self._order[bisect_left(self._order, key)]
@@ -112,16 +118,16 @@ class KeySpace:
         return [key] if key in self._items else []
 
     def load(self, items: Iterable[KeyValue]) -> None:
-        """Add what `frozen` gave, in its order."""
+        """Add items in the order in which `frozen` returned them."""
         for item in items:
             self._items[item.key] = item
             self._order.append(item.key)
             self.size_bytes += weight_of(item)
 
     def frozen(self) -> Iterator[KeyValue]:
-        """The items of this moment, in order of key, whatever is written meanwhile.
+        """Iterate over the current items in key order, unaffected by later writes.
 
-        The copy is shallow and taken at the call; values are shared, since they never change.
+        A shallow copy, taken at the call, is enough because items are immutable.
         """
         items, order = self._items.copy(), self._order.copy()
         return (items[key] for key in order)
@@ -136,7 +142,7 @@ class KeySpace:
 
 
 class History:
-    """The last revisions, for watches. Not part of a snapshot: each member has its own floor."""
+    """Recent changes, for watches. Snapshots omit them, so `floor` differs between members."""
 
     def __init__(self, floor: Revision) -> None:
         """Revisions up to and including `floor` are not known."""
@@ -157,10 +163,7 @@ class History:
             self._bytes -= self._weights.popleft()
 
     def since(self, from_revision: Revision) -> Iterator[WatchBatch]:
-        """The batches of `from_revision` and later, as they stand at the call.
-
-        Raises `Compacted` where any of them is gone.
-        """
+        """Return a copy of the batches from `from_revision` on, or raise `Compacted`."""
         if from_revision <= self.floor:
             raise Compacted(asked=from_revision, oldest=self.floor + 1)
         first = from_revision - self.floor - 1  # Revisions have no gaps.
