@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Any, cast
 
-if TYPE_CHECKING:  # Imported when asked for: the guard imports this package and nothing else.
+if TYPE_CHECKING:  # These load lazily, because the guard imports this package and must stay small.
     from contextlib import AbstractContextManager
 
     from primacy.coordination.client import election as election

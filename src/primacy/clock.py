@@ -9,7 +9,7 @@ _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", Non
 
 
 class Clock(Protocol):
-    """Three clocks, each for one purpose, and a way to wait."""
+    """Monotonic, boot and wall-clock time, and sleeping."""
 
     def now_s(self) -> float:
         """Monotonic seconds, for waiting and for ages. Never compared across hosts."""
@@ -20,7 +20,7 @@ class Clock(Protocol):
         ...
 
     def wall_s(self) -> float:
-        """Seconds since 1970, for people to read. No decision rests on it."""
+        """Seconds since 1970, for timestamps. Safety never depends on it."""
         ...
 
     async def sleep(self, delay_s: float) -> None: ...

@@ -10,8 +10,11 @@
 
 
 def _parts(error: Exception) -> tuple[object, ...]:
-    """`__reduce__` of all. `pickle` and `copy` make an exception anew from its text alone, which
-    none of ours can be made of: a `multiprocessing.Pool` then waited for ever."""
+    """Implement `__reduce__` without calling `__init__`.
+
+    By default, `pickle` and `copy` rebuild an exception from its message alone. That fails for
+    these classes, and makes a `multiprocessing.Pool` hang.
+    """
     return _without_init, (type(error), *error.args), error.__dict__
 
 
@@ -59,7 +62,7 @@ class NotFound(Rejected):
 
 
 class NotLeader(Unavailable):
-    """This member does not lead the store. `leader` names who does, where that is known."""
+    """This member is not the store's leader. `leader` names the leader, if it is known."""
 
     def __init__(self, leader: str | None) -> None:
         where = "no leader is known yet" if leader is None else f"{leader} leads"
@@ -69,7 +72,7 @@ class NotLeader(Unavailable):
 
 
 class Compacted(Conflict):
-    """A watch or read asked for history that is gone. List again, then watch from there."""
+    """The requested history is no longer available. Read the keys again and watch from there."""
 
     def __init__(self, *, asked: int, oldest: int) -> None:
         super().__init__(

@@ -7,26 +7,26 @@ from typing import NewType
 import msgspec
 
 NodeId = NewType("NodeId", str)
-"""A member of the cluster, by the name that the configuration gives it. Never an address."""
+"""A node's name in the configuration. It is never an address."""
 
 Incarnation = NewType("Incarnation", str)
-"""One life of a disk: new after every wipe, clone or restore. Random, never reused."""
+"""A random identity of a node's data, replaced after every wipe, clone or restore."""
 
 Term = NewType("Term", int)
-"""Raft's: each has at most one leader. Starts at 0, before the first election."""
+"""A Raft term, which has at most one leader. It is 0 before the first election."""
 
 LogIndex = NewType("LogIndex", int)
-"""A place in Raft's log, from 1. Index 0 is the empty log."""
+"""An index in the Raft log, starting at 1. 0 denotes the empty log."""
 
 Epoch = NewType("Epoch", int)
-"""The fencing token of a primary: grows with each. 0 means that there was none yet."""
+"""A primary's fencing token, which increases with each new primary. It is 0 before the first."""
 
 Revision = NewType("Revision", int)
-"""One state of the store: each write transaction raises it by one. The empty store has 0."""
+"""A version of the store. It starts at 0, and each transaction that writes adds one."""
 
 
 class Role(Enum):
-    """What a node's database is to the cluster."""
+    """A node's role in the cluster."""
 
     PRIMARY = "primary"
     REPLICA = "replica"
@@ -34,7 +34,7 @@ class Role(Enum):
 
 
 class Address(msgspec.Struct, frozen=True, order=True):
-    """Where a TCP door listens."""
+    """A TCP host and port."""
 
     host: str
     port: int
@@ -44,9 +44,9 @@ class Address(msgspec.Struct, frozen=True, order=True):
 
 
 class Position(msgspec.Struct, frozen=True, order=True):
-    """How far a log goes: ordered by the epoch of its last record, then by its sequence.
+    """A log position, ordered by epoch and then by sequence number.
 
-    Sequences alone tie across branches of history; (epoch, sequence) does not.
+    Diverged logs can reuse a sequence number, but not within the same epoch.
     """
 
     epoch: Epoch
@@ -57,12 +57,12 @@ class Position(msgspec.Struct, frozen=True, order=True):
 
 
 ORIGIN = Position(Epoch(0), 0)
-"""The empty log."""
+"""The position of an empty log."""
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A data node in one of its lives. Other incarnations of the same name do not count."""
+    """One incarnation of a data node. Other incarnations of that node are different members."""
 
     node: NodeId
     incarnation: Incarnation

@@ -12,7 +12,7 @@ Value = str | int | float | bool | None
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One fact. `name` is kebab-case; values are plain."""
+    """A log event with a kebab-case name and scalar fields."""
 
     name: str
     fields: dict[str, Value] = field(default_factory=dict)
@@ -24,7 +24,7 @@ class Event:
 
 
 Sink = Callable[[Event], None]
-"""Takes an event and returns at once. A slow sink must queue or drop, and count what it drops."""
+"""Receives events without blocking. A slow sink must queue them, or drop and count them."""
 
 
 class Counted:
@@ -40,7 +40,7 @@ class Counted:
 
 
 def ignore(_event: Event) -> None:
-    """The sink for those who do not want to know."""
+    """Discard an event."""
 
 
 def _shown(value: Value) -> str:

@@ -12,15 +12,17 @@ from primacy.errors import Corrupt, Rejected
 VERSION = 1
 
 FRAME_BYTES_MAX = 20 << 20
-"""Above the largest thing that members send: an append of one largest transaction."""
+"""Larger than the largest message between members: an append of a maximum-size transaction."""
 
 _HEADER = struct.Struct("<IBI")
 _CHECKED = struct.Struct("<IB")
 
 
 def encode_frame(*parts: bytes, size_max: int = FRAME_BYTES_MAX) -> bytes:
-    """One payload, given in parts so that a large one is copied once. `Rejected` above `size_max`:
-    the other end would close the connection."""
+    """Frame a payload, which can be given in parts to avoid an extra copy.
+
+    Raises `Rejected` above `size_max`, since the receiver would close the connection.
+    """
     length = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
     if length > size_max:
         raise Rejected(
@@ -35,7 +37,7 @@ def encode_frame(*parts: bytes, size_max: int = FRAME_BYTES_MAX) -> bytes:
 
 
 class FrameDecoder:
-    """Feed it what arrives, in pieces of any size. After an error the connection must be closed."""
+    """An incremental frame decoder. After an error, the connection must be closed."""
 
     def __init__(self, *, size_max: int = FRAME_BYTES_MAX) -> None:
         self._size_max = size_max
@@ -46,15 +48,15 @@ class FrameDecoder:
         return len(self._buffer)
 
     def allow(self, size_max: int) -> None:
-        """From now on: the other end has shown who it is."""
+        """Change the frame size limit, once the peer has authenticated."""
         self._size_max = size_max
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The payloads that are complete now, in order. `Corrupt` for what is no frame of ours."""
+        """Add data and return the completed payloads. Raises `Corrupt` for an invalid frame."""
         buffer = self._buffer
         if not buffer and len(data) >= _HEADER.size:
             length, version, checksum = _HEADER.unpack_from(data)
-            if len(data) == _HEADER.size + length:  # One whole frame, as nearly always.
+            if len(data) == _HEADER.size + length:  # The common case: exactly one frame.
                 self._check_header(length, version)
                 return [_checked(data[: _CHECKED.size], data[_HEADER.size :], checksum)]
         buffer += data

@@ -15,6 +15,6 @@ def reached_by_majority(values: Iterable[int]) -> int:
 
 
 def heard_by_majority_s(moments_s: Iterable[float]) -> float:
-    """Return the latest time since which a majority has responded, given each voter's last reply."""
+    """Return when a majority last responded, given the time of each voter's last reply."""
     ordered = sorted(moments_s, reverse=True)
     return ordered[len(ordered) // 2]

@@ -37,7 +37,7 @@ EXCLUSION = frozenset(
         Guarantee.ORDERED_WATCHES,
     }
 )
-"""What a lock or an election cannot do without."""
+"""The guarantees that locks and elections require."""
 
 
 def require(store: DeclaredStore, needs: Iterable[Guarantee], *, what: str) -> None:

@@ -20,14 +20,16 @@ from primacy.errors import LeaseLost, PrimacyError
 
 RENEWALS_PER_TTL = 8
 TRUSTED_SHARE = 0.95
-"""Of the ttl: what two clocks within 2.5 % of true can agree on."""
+"""The fraction of the TTL that is safe if both clocks run within 2.5% of the true rate."""
 
 ATTEMPTS_MAX = 8
-"""Renewals on their way at once: one ttl's worth. An older one can extend nothing any more."""
+"""The limit on renewals in flight: one TTL's worth, as an older one cannot extend the lease."""
 
 LOOK_S = 1.0
-"""Timers stand still while a host is suspended, and a lease does not: a holder that woke up looks
-at the clock within this time, however long it would have slept."""
+"""The longest sleep between clock checks.
+
+Timers stop while a host is suspended, but the lease keeps running out.
+"""
 
 
 class Leases(Protocol):
@@ -43,11 +45,11 @@ def always() -> bool:
 
 
 def ignore_deadline(_deadline_boottime_s: float) -> None:
-    """For holders that only ask `deadline_boottime_s`."""
+    """The default `on_extended` callback, which does nothing."""
 
 
 def ignore_loss(_reason: str) -> None:
-    """For holders that wait for `lost`."""
+    """The default `on_lost` callback, which does nothing."""
 
 
 class LeaseKeeper:
@@ -70,7 +72,7 @@ class LeaseKeeper:
         on_extended: Callable[[float], None] = ignore_deadline,
         on_lost: Callable[[str], None] = ignore_loss,
     ) -> None:
-        """`sent_at_boottime_s`: when the grant, or the renewal that proved `lease`, was sent."""
+        """`sent_at_boottime_s` is when the request that granted or renewed `lease` was sent."""
         self._store = store
         self._lease = lease
         self._clock = clock
@@ -97,12 +99,15 @@ class LeaseKeeper:
         on_extended: Callable[[float], None] = ignore_deadline,
         on_lost: Callable[[str], None] = ignore_loss,
     ) -> "LeaseKeeper":
-        """Take a new lease. Errors are those of the store and `LeaseLost`; after `OutcomeUnknown`
-        a lease may stand that nobody holds, and ends by itself."""
+        """Acquire a new lease.
+
+        Raises store errors and `LeaseLost`. After `OutcomeUnknown`, an unused lease may exist until
+        it expires.
+        """
         sent_at_s = clock.boottime_s()
         lease = await store.grant(ttl_s)
         if clock.boottime_s() - sent_at_s > ttl_s / RENEWALS_PER_TTL:
-            # The store was electing its leader: count from a renewal, not from that long ago.
+            # The grant was slow, perhaps due to an election. Renew to get a later deadline.
             sent_at_s = clock.boottime_s()
             lease = await store.renew(lease.lease)
         return cls(
@@ -126,17 +131,19 @@ class LeaseKeeper:
 
     @property
     def deadline_boottime_s(self) -> float:
-        """Until then the lease stands for certain; it never goes back."""
+        """The time until which the lease is certain to be valid. It never decreases."""
         return self._deadline_s
 
     @property
     def is_held(self) -> bool:
-        """Whether the holder may act at this moment. False for ever once lost or let go."""
+        """Whether the holder may act now. Permanently false once lost or released."""
         return not self._over.is_set() and self._clock.boottime_s() < self._deadline_s
 
     async def run(self) -> None:
-        """Renew every ttl/8. Returns when the lease is lost or let go; cancelling lets nothing go:
-        the lease stands until its ttl has passed."""
+        """Renew eight times per TTL until the lease is lost or released.
+
+        Cancelling this does not release the lease, which lasts until its TTL expires.
+        """
         every_s = self.ttl_s / RENEWALS_PER_TTL
         attempts: set[asyncio.Task[None]] = set()
         async with asyncio.TaskGroup() as tasks:
@@ -154,7 +161,7 @@ class LeaseKeeper:
                 attempt.cancel()
 
     async def _rest(self, pause_s: float) -> None:
-        """Until the next attempt, the deadline or the end."""
+        """Sleep for `pause_s`, or until the deadline passes or the lease ends."""
         while pause_s > 0 and not self._over.is_set():
             slept_s = min(pause_s, LOOK_S)
             try:
@@ -165,24 +172,27 @@ class LeaseKeeper:
                 pause_s = min(pause_s - slept_s, left_s)
 
     def abandon(self) -> None:
-        """Stop renewing, now; ignore what still arrives. The lease ends by itself."""
+        """Stop renewing, ignore late replies, and leave the lease to expire."""
         if not self._over.is_set():
             self._end(spared=asyncio.current_task() if self._scopes else None)
 
     async def release(self) -> None:
-        """Let the lease go and end it. At the call, before anything is awaited, `is_held` is false.
+        """Stop renewing and revoke the lease. `is_held` is false before the request is sent.
 
-        `Unavailable` or `OutcomeUnknown`: it ends by itself, after its ttl at the latest.
+        After `Unavailable` or `OutcomeUnknown`, the lease is left to expire.
         """
         self.abandon()
         await self._store.revoke(self.lease)
 
     @asynccontextmanager
     async def guarding(self) -> AsyncIterator[None]:
-        """Cancels the block, and raises `LeaseLost` from it, at the moment the lease is lost, or
-        another task lets it go. A task that does so within its own block knows, and goes on.
-        A block that ends too late, since it held up the loop or its process stood still, raises
-        `LeaseLost` too: what it did at the end, it did beside the next holder."""
+        """Cancel the block and raise `LeaseLost` if the lease is lost or another task releases it.
+
+        A task that releases the lease inside its own block is not cancelled.
+
+        A block that finishes after the deadline, because it blocked the loop or the process was
+        paused, also raises `LeaseLost`: its last actions may have overlapped with the next holder.
+        """
         if not self.is_held:
             raise self._loss()
         scope = asyncio.timeout(None)
@@ -208,12 +218,12 @@ class LeaseKeeper:
         except LeaseLost as error:
             self._lose(error.what)
         except (PrimacyError, TimeoutError):
-            return  # The next attempt is on its way, or the deadline decides.
+            return  # A later attempt may still succeed before the deadline.
         else:
             self._extend(sent_at_s)
 
     def _extend(self, sent_at_s: float) -> None:
-        """An answer that comes after the deadline changes nothing: the holder has stopped."""
+        """Extend the deadline, unless it has already passed and the holder has had to stop."""
         deadline_s = self._deadline_from(sent_at_s)
         is_late = self._clock.boottime_s() >= self._deadline_s
         if self._over.is_set() or is_late or deadline_s <= self._deadline_s:
@@ -233,7 +243,7 @@ class LeaseKeeper:
         self._on_lost(reason)
 
     def _end(self, *, spared: asyncio.Task[object] | None) -> None:
-        """Once. Spared are the blocks of a task that lets go: they would cut short what it does."""
+        """Cancel the guarded blocks, except those of `spared`, the task that is releasing."""
         self._over.set()
         for scope, task in self._scopes.items():
             if spared is None or task is not spared:

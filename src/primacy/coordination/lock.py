@@ -47,11 +47,11 @@ class Claim:
         self._contender: Contender | None = None
         self._token: Revision | None = None
         self._is_won = False
-        """A place in line is no right: its token is higher than that of whoever holds now."""
+        """A waiter must not use its token, which is already higher than the holder's."""
 
     @property
     def keeper(self) -> LeaseKeeper:
-        """`Conflict` before our turn has come, as for the token."""
+        """The lease keeper. Like `token`, it raises `Conflict` until the claim is won."""
         if self._keeper is None or not self._is_won:
             raise self._not_yet()
         return self._keeper
@@ -67,9 +67,11 @@ class Claim:
         return self._is_won and self.keeper.is_held
 
     async def take(self, *, is_patient: bool = True) -> None:
-        """Returns when it is ours. `Unavailable` where the store did not answer: nobody holds
-        anything then. `Rejected` while it is in use: the second lease would take the place of the
-        first, which nobody could give up then."""
+        """Wait until the claim is won.
+
+        Raises `Unavailable`, with nothing held, if the store does not respond. Raises `Rejected` if
+        the claim is already in use, since replacing its lease would leak the first one.
+        """
         if self._is_in_use:
             raise Rejected(
                 f"this claim on {self._prefix} is already in use",
@@ -79,7 +81,7 @@ class Claim:
         self._is_won = False
         try:
             while not self._is_won:
-                with suppress(LeaseLost):  # A place in line, no right: we stand at its end again.
+                with suppress(LeaseLost):  # Only a place in the queue was lost. Queue again.
                     await self._wait_in_line(is_patient=is_patient)
                     self._is_won = True
         except BaseException:
@@ -102,8 +104,10 @@ class Claim:
             raise
 
     async def _new_keeper(self) -> LeaseKeeper:
-        """Cancelled, it ends the lease that it may have got: without a key it is of no use, takes
-        one of the store's 10,000 places from everybody, and may have a ttl of a day."""
+        """Acquire a lease, and try to release it if the caller is cancelled meanwhile.
+
+        A leaked lease counts against the store's limit for up to a day.
+        """
         async with asyncio.TaskGroup() as tasks:
             acquiring = tasks.create_task(self._keeper_or_error())
             try:
@@ -118,16 +122,16 @@ class Claim:
         return found
 
     async def _keeper_or_error(self) -> LeaseKeeper | PrimacyError:
-        """An error as a value: raised, it would come out of the group of tasks as one of many."""
+        """Return errors instead of raising them, so that the task group does not wrap them."""
         try:
             return await LeaseKeeper.acquire(self._store, self._ttl_s, self._clock)
-        except OutcomeUnknown as error:  # At worst of a lease without a key, which ends by itself.
+        except OutcomeUnknown as error:  # At worst an unused lease is left to expire.
             return Unavailable(error.what, hint="The lock was not acquired. Try again.")
         except PrimacyError as error:
             return error
 
     async def give_up(self) -> None:
-        """Leave the line and end the lease. Where the store cannot be reached it ends by itself."""
+        """Leave the queue and revoke the lease, or let it expire if the store is unreachable."""
         try:
             await self._leave()
         finally:
@@ -137,7 +141,7 @@ class Claim:
         tasks, self._tasks = self._tasks, None
         keeper, contender = self._keeper, self._contender
         if tasks is None or keeper is None:
-            return  # Given up already.
+            return  # Already released.
         keeper.abandon()
         try:
             if keeper.lost.is_set() or _cancel_count() > 0:
@@ -147,7 +151,7 @@ class Claim:
                 await contender.leave(self._token)
             await keeper.release()
         except (Unavailable, OutcomeUnknown):
-            pass  # Nobody renews it any more: it ends after its ttl, and its key with it.
+            pass  # The lease is no longer renewed, so it will expire along with its key.
         except asyncio.CancelledError:
             await _release_quickly(keeper)
             raise
@@ -159,7 +163,7 @@ class Claim:
 
 
 def _cancel_count() -> int:
-    """Above 0 also where a timeout around the lock has passed, until that has been left."""
+    """Count this task's pending cancellations, including that of an expired enclosing timeout."""
     task = asyncio.current_task()
     return 0 if task is None else task.cancelling()
 
@@ -170,11 +174,11 @@ async def _release_quickly(keeper: LeaseKeeper) -> None:
         async with asyncio.timeout(RELEASE_WITHIN_S):
             await keeper.release()
     except (Unavailable, OutcomeUnknown, TimeoutError):
-        return  # It ends by itself.
+        return  # The lease will expire.
     except asyncio.CancelledError:
         if _cancel_count() > cancel_count:
             raise
-        # Before Python 3.11.4 a timeout says so where its task had been cancelled already.
+        # Before Python 3.11.4, a timeout in an already cancelled task raises `CancelledError`.
 
 
 class Lock:
@@ -197,17 +201,17 @@ class Lock:
 
     @property
     def token(self) -> Revision:
-        """The fencing token: hand it to whatever the lock protects, with every write."""
+        """The fencing token. Pass it to the protected resource with every write."""
         return self._claim.token
 
     @property
     def lost(self) -> asyncio.Event:
-        """Set at once when the lock is lost, before anybody else can hold it."""
+        """An event that is set as soon as this process detects the loss of the lock."""
         return self._claim.keeper.lost
 
     @property
     def is_held(self) -> bool:
-        """Whether its holder may act at this moment. Any task may ask, also while one waits."""
+        """Whether the holder may act now. Any task may read this, even during acquisition."""
         return self._claim.is_held
 
     @property
@@ -215,11 +219,11 @@ class Lock:
         return self._claim.keeper.deadline_boottime_s
 
     def guarding(self) -> AbstractAsyncContextManager[None]:
-        """Cancels its block, and raises `LeaseLost`, when the lock is lost, or given up outside."""
+        """Cancel the block and raise `LeaseLost` if the lock is lost or released elsewhere."""
         return self._claim.keeper.guarding()
 
     async def __aenter__(self) -> "Lock":
-        """Waits for its turn; bound the wait with `asyncio.timeout`."""
+        """Wait for the lock. Use `asyncio.timeout` to limit the wait."""
         await self._claim.take(is_patient=self._is_patient)
         return self
 

@@ -123,9 +123,11 @@ class MemoryStore:
     async def _changes(
         self, key: str, *, is_prefix: bool, from_revision: Revision
     ) -> AsyncIterator[WatchBatch]:
-        """Tells of every revision, and at once how far it is: whoever takes an empty batch for a
-        change shall not learn that from a cluster's members only."""
-        self._kv.history.since(from_revision)  # `Compacted` comes before any word.
+        """Yield a batch at once, and then one for every revision.
+
+        The empty ones expose callers that mistake a real store's progress messages for changes.
+        """
+        self._kv.history.since(from_revision)  # Raise `Compacted` before the first batch.
         yield WatchBatch(Revision(min(from_revision - 1, self._kv.revision)), ())
         while True:
             self._end_leases()
@@ -161,7 +163,7 @@ class MemoryStore:
         self._stamps.appended(now_s, [Entry(_TERM, index, data)])
         applied = self._kv.apply(index, _TERM, data)
         self._stamps.applied(now_s, index, applied.renewed)
-        # Granted or renewed counts too: a watch must learn when to look again.
+        # Grants and renewals also wake the watches, which must recompute the next expiry.
         if applied.batch is not None or applied.renewed:
             self._changed.set()
             self._changed = asyncio.Event()

@@ -6,8 +6,10 @@ from primacy.model import Revision
 
 
 async def read_all(store: Store, prefix: str) -> RangeResult:
-    """Page by page. The revision is the first page's: a watch from the next one on tells again
-    what changed while the others were read, so that both together miss nothing."""
+    """Read all pages, and return them with the revision of the first.
+
+    A watch from the next revision delivers any change made while the later pages were read.
+    """
     found = await store.range(prefix, is_prefix=True)
     items = list(found.items)
     page = found

@@ -11,10 +11,10 @@ NONCE_BYTES = 32
 
 
 def proof_of(secret: bytes, purpose: str, said: bytes) -> str:
-    """`purpose` names door and role: neither end's proof can be sent back as the other's."""
+    """Compute a proof. `purpose` must name the service and the role, to prevent reflection."""
     return hmac.new(secret, purpose.encode() + b":" + said, hashlib.sha256).hexdigest()
 
 
 def is_proof(given: str, expected: str) -> bool:
-    """Compared in constant time."""
+    """Compare two proofs in constant time."""
     return hmac.compare_digest(given.encode(), expected.encode())

@@ -26,16 +26,16 @@ from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder, encode_frame
 
 QUEUE_BYTES_MAX = 64 << 20
-"""Waiting for one slow peer; past it the newest is dropped. Above Raft's bytes in flight."""
+"""The send buffer per peer, beyond which messages are dropped. It exceeds Raft's window."""
 
 STRANGER_BYTES_MAX = 1024
-"""What a connection may buffer before it has said who it is."""
+"""How much a connection may buffer before it has identified itself."""
 
 CONNECTIONS_MAX = 64
-"""Accepted at a time; more are closed at once."""
+"""The limit on incoming connections. Further ones are closed at once."""
 
 STRANGER_S = 5.0
-"""How long a connection may take to say who it is."""
+"""How long a connection may take to identify itself."""
 
 BACKOFF_MIN_S = 0.02
 BACKOFF_MAX_S = 1.0
@@ -62,7 +62,7 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag="accepted"):
 
 @dataclass
 class TransportCounts:
-    """What an operator can see of the transport; all since the start."""
+    """The transport's counters since it started."""
 
     sent: int = 0
     received: int = 0
@@ -125,11 +125,11 @@ class TcpTransport:
         return VERSIONS.oldest if link is None else link.version
 
     def deliver_to(self, on_message: OnMessage) -> None:
-        """Called in the event loop for each payload. It must return soon and must not raise."""
+        """Set the callback for incoming payloads. It must neither block nor raise."""
         self._deliver = on_message
 
     def send(self, to: NodeId, payload: bytes) -> None:
-        """Send once, or drop and count. Never waits."""
+        """Send a message without waiting, or drop it and count the drop."""
         link = self._outgoing.get(to)
         if link is None:
             self.counts.dropped_unconnected += 1
@@ -137,7 +137,7 @@ class TcpTransport:
             link.send(encode_frame(payload))
 
     def is_connected(self, to: NodeId) -> bool:
-        """Whether a connection to `to` stands now. It may be dead without anyone knowing yet."""
+        """Whether a connection to `to` is open. It may have failed without being noticed yet."""
         return to in self._outgoing
 
     async def __aenter__(self) -> "TcpTransport":
@@ -183,13 +183,13 @@ class TcpTransport:
                 was_told = False
                 began_s = self._clock.now_s()
                 await self._use(peer, link)
-                if self._clock.now_s() - began_s >= BACKOFF_MAX_S:  # Else it may have refused us.
+                if self._clock.now_s() - began_s >= BACKOFF_MAX_S:  # A short one may be a refusal.
                     backoff_s = BACKOFF_MIN_S
             await self._clock.sleep(backoff_s * (0.5 + self._chance.random()))
             backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
 
     async def _use(self, peer: NodeId, link: "_Outgoing") -> None:
-        """Until the connection is lost."""
+        """Send `Hello`, and then use the connection until it is lost."""
         hello = Hello(VERSIONS.oldest, self._cluster, self._node, VERSIONS.newest)
         link.send(encode_frame(msgspec.msgpack.encode(hello)))
         self._outgoing[peer] = link
@@ -205,7 +205,7 @@ class TcpTransport:
     # ---- incoming -----------------------------------------------------------------------
 
     def accepted(self, connection: "_Incoming") -> bool:
-        """Called by a new connection. False: it must close."""
+        """Register a new connection. Return False if it must be closed."""
         if len(self._incoming) >= CONNECTIONS_MAX:
             self.refuse("too many connections")
             return False
@@ -213,7 +213,7 @@ class TcpTransport:
         return True
 
     def lost(self, connection: "_Incoming") -> None:
-        """Called by a connection that has ended."""
+        """Unregister a closed connection."""
         self._incoming.discard(connection)
 
     def greeted(self, payload: bytes, transport: asyncio.Transport) -> NodeId | None:
@@ -245,7 +245,7 @@ class TcpTransport:
         self._sink(Event("connection-refused", {"why": why[:200]}))
 
     def received(self, sender: NodeId, payload: bytes) -> None:
-        """Called with each further frame."""
+        """Deliver a frame that follows the `Hello`."""
         self.counts.received += 1
         if self._deliver is not None:
             self._deliver(sender, payload)
@@ -262,7 +262,7 @@ class _Outgoing(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = cast(asyncio.Transport, transport)  # uvloop's is one only in kind.
+        transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass.
         self._transport = transport
         set_options(transport)
 
@@ -303,7 +303,7 @@ class _Incoming(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = cast(asyncio.Transport, transport)  # uvloop's is one only in kind.
+        transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass.
         self._transport = transport
         set_options(transport)
         if not self._owner.accepted(self):
@@ -349,8 +349,10 @@ class _Incoming(asyncio.Protocol):
 
 
 def set_options(transport: asyncio.Transport, *, silent_peer_ms: int = SILENT_PEER_MS) -> None:
-    """Send at once, and notice a peer that is gone without a word. To the kernel one that does not
-    read is gone as well."""
+    """Disable Nagle's algorithm and enable dead peer detection.
+
+    The kernel also times out a peer that stops reading.
+    """
     sock = transport.get_extra_info("socket")
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -7,7 +7,10 @@ from primacy.runtime.page import PageReader
 
 
 class LazyPage:
-    """`permits(epoch)`: false until there is a page. None: this host has no database."""
+    """Opens the page on demand, and permits nothing until it exists.
+
+    `path` is None on a host without a database.
+    """
 
     def __init__(self, path: Path | None) -> None:
         self._path = path

@@ -35,18 +35,18 @@ class PortKind(Enum):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListenerLimits:
     connections_max: int = 1000
-    """At all doors together, those that are held included."""
+    """The limit for all ports together, including queued connections."""
     held_max: int = 500
-    """Waiting for a database at one time."""
+    """The limit on connections that are waiting for a database."""
 
 
 @dataclass(slots=True)
 class Counts:
-    """Since the start of this router. The owner is the event loop's one thread."""
+    """The router's counters since it started. Only the event loop's thread updates them."""
 
     opened: int = 0
     held: int = 0
-    """No database was open to them when they came."""
+    """Connections that had to wait for a database."""
     refused: int = 0
     cut: int = 0
     from_clients_bytes: int = 0
@@ -79,7 +79,7 @@ class Listeners:
 
     @property
     def counts_now(self) -> Counts:
-        """With what the sessions that are open have carried so far."""
+        """The counters, including the traffic of open sessions so far."""
         counts = replace(self.counts)
         for session in self._sessions:
             _add(counts, session)
@@ -90,14 +90,20 @@ class Listeners:
         return sum(1 for session in self._sessions if not session.is_passing)
 
     def review(self, *, is_rw_changed: bool) -> None:
-        """The view has changed or aged: every session looks at once; those that are open only if it
-        concerns them. Replicas tell their positions many times a second."""
+        """Make sessions re-check the view.
+
+        Established ones do so only if `is_rw_changed`, because position updates change the view
+        many times a second.
+        """
         for session in tuple(self._sessions):
             if is_rw_changed or not session.is_passing:
                 session.review()
 
     async def open(self, door: PortKind, where: Address, stack: AsyncExitStack) -> Address:
-        """Where it listens in the end: port 0 asks for any. `Rejected` where it cannot."""
+        """Listen and return the bound address.
+
+        Port 0 picks a free port. Raises `Rejected` if the address cannot be bound.
+        """
         server = await self._around.network.listen(
             where,
             lambda: _Entrance(self, door).side,
@@ -110,7 +116,7 @@ class Listeners:
         return Address(where.host, port)
 
     def admit(self, side: ClientSide, arrival: Arrival) -> Session | None:
-        """Begin a session; None where a limit refuses it."""
+        """Start a session, or refuse the client and return None if a limit is reached."""
         limits = self._limits
         if len(self._sessions) >= limits.connections_max:
             self._turn_away(side, arrival, f"{limits.connections_max} connections are open")
@@ -136,7 +142,7 @@ class Listeners:
         return False
 
     def distrust(self, side: ClientSide, why: str) -> None:
-        """Something came to the peer door that no router of this cluster sends."""
+        """Reject a connection to the peer port that is not from a router of this cluster."""
         self.counts.refused += 1
         self._events(Event("router-peer-refused", {"why": why}))
         side.abort()
@@ -162,8 +168,11 @@ class Listeners:
             self._events(Event("router-cut", {"reason": outcome.cut, "to_client": outbound}))
 
     def _turn_away(self, side: ClientSide, arrival: Arrival, why: str) -> None:
-        """In words, but for a reader whom another router sent: while that one hears nothing it can
-        lead him to another replica."""
+        """Refuse a client with an error message.
+
+        A forwarded read-only connection is closed without one, so that the sending router can try
+        another replica.
+        """
         self.counts.refused += 1
         self._events(Event("router-full", {"why": why}))
         if arrival.forwarded is None or arrival.intent is not Intent.RO:
@@ -179,7 +188,7 @@ def _add(counts: Counts, session: Session) -> None:
 
 
 class _Entrance:
-    """Between the accepted socket and its session."""
+    """Handles an accepted socket until its session starts, reading any PROXY header."""
 
     def __init__(self, doors: Listeners, door: PortKind) -> None:
         self._doors = doors
@@ -243,7 +252,7 @@ class _Entrance:
 
 
 def ends_of(side: ClientSide) -> Ends:
-    """The socket's two addresses, without IPv6's scope and flow."""
+    """Return the socket's two addresses, without the IPv6 scope and flow fields."""
     client = side.transport.get_extra_info("peername") or ("0.0.0.0", 0)
     door = side.transport.get_extra_info("sockname") or ("0.0.0.0", 0)
     return Ends((client[0], client[1]), (door[0], door[1]))

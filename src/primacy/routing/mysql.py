@@ -7,14 +7,14 @@ its text.
 from primacy.routing.refusals import Refusal
 
 MESSAGE_BYTES_MAX = 480
-"""The servers cut theirs at 512 bytes, and some drivers keep no more."""
+"""Servers truncate messages at 512 bytes, and some drivers keep no more than that."""
 
 
 _CODES = {
     Refusal.NO_DATABASE: (1053, b"08S01"),  # ER_SERVER_SHUTDOWN. Never sent for a statement.
     Refusal.TOO_MANY: (1040, b"08004"),  # ER_CON_COUNT_ERROR
 }
-"""Code and SQL state. Both are connection errors (class 08), which pools retry."""
+"""The error code and SQLSTATE. Both are connection errors (class 08), which pools retry."""
 
 
 def error_packet(refusal: Refusal, message: str) -> bytes:

@@ -14,28 +14,35 @@ from typing import Protocol, cast
 
 HIGH_WATER_BYTES = 256 * 1024
 LOW_WATER_BYTES = 64 * 1024
-"""Per direction. A chunk from the socket is at most as large again."""
+"""Write buffer limits per direction. One more chunk of up to `HIGH_WATER_BYTES` can be added."""
 
 EARLY_BYTES_MAX = 16 * 1024
-"""What a client may say before a server has answered: kept, so that it can be said again to
-another server. MariaDB's clients say nothing; a PROXY header takes at most 528 bytes."""
+"""How much a client may send before a server answers.
+
+It is kept for replay to another server. MariaDB clients send nothing, and a PROXY header has at
+most 528 bytes.
+"""
 
 CLIENT_PROBES_S = (60, 10, 6)
 SERVER_PROBES_S = (10, 5, 3)
-"""A host that is gone without a word is noticed by the kernel's probes: the first after so much
-silence, the others so far apart, and so many in vain. A client's network may pause for a minute."""
+"""TCP keepalive settings: idle time, probe interval and probe count.
+
+Clients get more time, because their network may pause for a minute.
+"""
 
 REPLICA_SILENT_MS = 25_000
-"""The same where a question is on its way, which probes do not see. Only towards replicas: who
-writes may send for longer than a primary that is blocked takes; and a host that is no primary any
-more is cut by the view."""
+"""The timeout for unacknowledged data, which keepalive does not cover.
+
+It applies only to replicas: a blocked primary may stop reading for longer, and connections to a
+former primary are closed when the view changes.
+"""
 
 _PROBES = (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
 
 class Why(Enum):
-    """Why an end is not read for a while."""
+    """The reasons for which reading from a socket is paused."""
 
     OTHER_IS_FULL = auto()
     EARLY_IS_FULL = auto()
@@ -43,7 +50,7 @@ class Why(Enum):
 
 
 class Side(asyncio.Protocol):
-    """One socket. Its owner is told by `on_news` of all that it may have to act upon."""
+    """One socket of a session. It calls `on_news` whenever its owner may need to act."""
 
     probes_s = CLIENT_PROBES_S
 
@@ -55,7 +62,7 @@ class Side(asyncio.Protocol):
         self.other: Side | None = None
         self.is_gone = False
         self.byte_count = 0
-        """Received from this socket and passed on."""
+        """The number of bytes received from this socket and forwarded."""
 
     @property
     def transport(self) -> asyncio.Transport:
@@ -68,7 +75,7 @@ class Side(asyncio.Protocol):
         return self._transport is not None and not self._transport.is_closing()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = cast(asyncio.Transport, transport)  # uvloop's is one only in kind.
+        transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass.
         self._transport = transport
         transport.set_write_buffer_limits(high=HIGH_WATER_BYTES, low=LOW_WATER_BYTES)
         found = transport.get_extra_info("socket")
@@ -89,7 +96,7 @@ class Side(asyncio.Protocol):
         return self.other is not None
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """A loss is passed on as what it was: a clean end as an end, a reset as a reset."""
+        """Close the other side in the same way: cleanly, or with a reset."""
         self.is_gone = True
         if self.other is not None:
             if exc is None:
@@ -107,7 +114,7 @@ class Side(asyncio.Protocol):
             self.other.release(Why.OTHER_IS_FULL)
 
     def hold(self, why: Why) -> None:
-        """Stop reading this socket until every reason is gone."""
+        """Pause reading until every reason has been released."""
         self._holds.add(why)
         if self.is_open and self.transport.is_reading():
             self.transport.pause_reading()
@@ -124,7 +131,7 @@ class Side(asyncio.Protocol):
             self.transport.write(data)
 
     def end_writing(self) -> None:
-        """The other direction stays open, unless it has ended too."""
+        """Half-close the socket, or close it if the other direction has ended too."""
         if not self.is_open:
             return
         if self._has_ended:
@@ -133,12 +140,12 @@ class Side(asyncio.Protocol):
             self.transport.write_eof()
 
     def close(self) -> None:
-        """After what has been written has been sent."""
+        """Close the socket after sending the buffered data."""
         if self._transport is not None:
             self._transport.close()
 
     def abort(self) -> None:
-        """At once, with a reset: neither our buffer nor the kernel's sends another byte."""
+        """Reset the connection, discarding data buffered here and in the kernel."""
         if self._transport is None:
             return
         found = self._transport.get_extra_info("socket")
@@ -148,12 +155,12 @@ class Side(asyncio.Protocol):
 
 
 class ClientSide(Side):
-    """The end that came in by a door. Keeps the first bytes until a server has answered."""
+    """The client's socket. It keeps the first bytes until a server has answered."""
 
     def __init__(self, on_news: Callable[[], None]) -> None:
         super().__init__(on_news)
         self.early: bytearray | None = bytearray()
-        """None once a server has answered: nothing can be said twice from then on."""
+        """The bytes to replay. None once a server has answered, when a retry is no longer safe."""
 
     def data_received(self, data: bytes) -> None:
         self.byte_count += len(data)
@@ -167,12 +174,11 @@ class ClientSide(Side):
             self.other.write(data)
 
     def eof_received(self) -> bool:
-        """Databases speak first: whoever ends before that waits for no answer, and has to make room
-        for those who do."""
+        """Close at once if no server has answered yet: the client has given up its place."""
         return self.early is None and super().eof_received()
 
     def join(self, server: "ServerSide", preface: bytes) -> None:
-        """Connect the two ends: first the preface, then what the client said already."""
+        """Link the two sockets, and send the preface followed by the client's early bytes."""
         server.write(preface)
         if self.early:
             server.write(self.early)
@@ -187,35 +193,35 @@ class ClientSide(Side):
         self.release(Why.OTHER_IS_FULL)
 
     def settle(self) -> None:
-        """A server has answered: forget the early bytes."""
+        """Discard the early bytes, now that a server has answered."""
         self.early = None
         self.release(Why.EARLY_IS_FULL)
 
 
 class ServerOwner(Protocol):
-    """Who opened a server's end, and decides what comes through it."""
+    """The session that opened a server socket and decides whether its data is forwarded."""
 
     def wake(self) -> None: ...
 
     def may_pass(self) -> bool:
-        """Asked for each chunk on its way to the client."""
+        """Whether the next chunk may be sent to the client."""
         ...
 
     def on_connected(self, server: "ServerSide") -> None:
-        """Join the ends here and now: the greeting may be the next event."""
+        """Link the two sockets immediately, since the server's greeting may arrive next."""
         ...
 
     def on_answered(self) -> None:
-        """The first byte is about to pass."""
+        """Called just before the server's first byte is forwarded."""
         ...
 
     def on_withheld(self) -> None:
-        """Something came that may not pass; it was dropped."""
+        """Called when data from the server was dropped because `may_pass` was false."""
         ...
 
 
 class ServerSide(Side):
-    """The end towards the database."""
+    """The socket to the database or to a peer router."""
 
     probes_s = SERVER_PROBES_S
 
@@ -246,7 +252,7 @@ class ServerSide(Side):
         client.write(data)
 
     def eof_received(self) -> bool:
-        """Before its first byte an end is a refusal, which the client is not told of."""
+        """Treat EOF before the first byte as a refusal, and hide it from the client."""
         if not self.has_answered:
             return False
         if not self._owner.may_pass():

@@ -14,4 +14,4 @@ class Refusal(Enum):
 
 
 RefusalEncoder = Callable[[Refusal, str], bytes]
-"""The bytes that say so, with the reason for people; then the connection is closed."""
+"""Encodes a refusal and its message, to be sent before the connection is closed."""

@@ -18,21 +18,25 @@ from primacy.replication.records import PrimaryRecord
 from primacy.routing.view import RouterView, Seen
 
 SWITCHOVER_HOLD_S = 5.0
-"""Longer than a switchover that works: after it a request that stands holds nobody back."""
+"""The longest time for which a switchover pauses clients. A successful one takes less."""
 
 STANDSTILL_S = 60.0
-"""A replica that does not follow, and has heard no heartbeat for so long, loses its readers to
-others. One that follows and is behind keeps them: a long query may itself be why."""
+"""A broken replica's readers are disconnected after this long without a heartbeat.
+
+A replica that merely lags keeps them, since a long query may be the cause.
+"""
 
 FAILOVER_TTLS = 2.0
-"""After so many leases' times without a heartbeat this is no failover that soon ends, and readers
-are let in without a primary. During one they wait: whoever is elected cuts its readers."""
+"""After this many leases without a heartbeat, readers are admitted without a primary.
+
+Until then they wait for the failover, because the elected node disconnects its readers.
+"""
 
 NOBODY: frozenset[NodeId] = frozenset()
 
 
 class Intent(Enum):
-    """What a client asked for by its choice of door."""
+    """The access that a client requested by its choice of port."""
 
     RW = "rw"
     RO = "ro"
@@ -40,16 +44,16 @@ class Intent(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoutePolicy:
-    """What the operator wants of the routes."""
+    """The configured routing rules."""
 
     ttl_s: float
-    """Of the primary's lease: a view unconfirmed for so long closes rw."""
+    """The primary's lease TTL. Read-write routing stops if the view is unconfirmed this long."""
     lag_max_transactions: int = 1000
     lag_max_s: float = 5.0
     ro_to_primary: bool = True
-    """Whether ro may use the primary where no replica is within the bound."""
+    """Whether reads may go to the primary if no replica is within the lag limits."""
     status_age_max_s: float = 15.0
-    """A node whose agent has been silent for so long is no place to read."""
+    """A node whose status is older than this gets no new read-only connections."""
     sites: Mapping[NodeId, str] = field(default_factory=dict)
     purposes: Mapping[NodeId, str] = field(default_factory=dict)
     """A node with a purpose gets no connections from a router."""
@@ -59,23 +63,23 @@ class RoutePolicy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Question:
-    """What is asked about one connection."""
+    """The routing request for one connection."""
 
     here: NodeId
     intent: Intent
     is_forwarded: bool = False
-    """Another router sent it: it goes to the database here or nowhere."""
+    """Whether another router sent it. If so, it can go only to the local database."""
     asked_epoch: Epoch = Epoch(0)
     """The epoch that the sending router knew."""
     turn: int = 0
-    """Counts the questions, so that replicas are used in turn."""
+    """A counter for choosing replicas in round-robin order."""
     avoid: Set[NodeId] = NOBODY
-    """Nodes that did not answer this very connection: they are asked again where no other fits."""
+    """Nodes that failed to answer this connection. They are retried only as a last resort."""
 
 
 @dataclass(frozen=True, slots=True)
 class ToDatabase:
-    """The database on this host. With an epoch, answers pass only while the page permits it."""
+    """Route to the local database. With an epoch, the deadline page must permit each response."""
 
     node: NodeId
     epoch: Epoch | None
@@ -83,7 +87,7 @@ class ToDatabase:
 
 @dataclass(frozen=True, slots=True)
 class ToPeer:
-    """The peer door of that node's router. With an epoch it is a connection to the primary."""
+    """Route to the peer port of `node`'s router. `epoch` is set if `node` is the primary."""
 
     node: NodeId
     epoch: Epoch | None
@@ -91,14 +95,14 @@ class ToPeer:
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Nobody fits now: wait for the view to change."""
+    """No node is suitable now, so wait for the view to change."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """Waiting cannot help."""
+    """Refuse the connection, because waiting would not help."""
 
     reason: str
 
@@ -108,7 +112,6 @@ Route = Destination | Hold | Refuse
 
 
 def route(question: Question, view: RouterView, policy: RoutePolicy, *, now_s: float) -> Route:
-    """Where the connection goes now."""
     match question.intent:
         case Intent.RW:
             return _to_primary(question, view, policy, now_s=now_s)
@@ -121,7 +124,7 @@ def route(question: Question, view: RouterView, policy: RoutePolicy, *, now_s: f
 def why_cut(
     destination: Destination, view: RouterView, policy: RoutePolicy, *, now_s: float
 ) -> str | None:
-    """Why an open connection to there must end now; None while it may go on."""
+    """Return why an open connection to `destination` must be closed, or None."""
     primary = view.primary
     if destination.epoch is None:
         if destination.node == waiting_primary(view, policy, now_s=now_s):
@@ -143,7 +146,7 @@ def why_cut(
 def state_of_rw(
     view: RouterView, policy: RoutePolicy, *, now_s: float
 ) -> tuple[PrimaryRecord | None, bool, bool, Set[NodeId], NodeId | None]:
-    """All that an open session depends on: while it is the same, none has to be looked at."""
+    """Return the state that established sessions depend on, to tell when they need a review."""
     return (
         view.primary,
         is_confirmed(view, policy, now_s=now_s),
@@ -165,7 +168,7 @@ def waiting_primary(view: RouterView, policy: RoutePolicy, *, now_s: float) -> N
 
 
 def standing_still(view: RouterView, policy: RoutePolicy, *, now_s: float) -> Set[NodeId]:
-    """Replicas whose data grows old without end, while their readers have somewhere to go."""
+    """Return the replicas that have stopped replicating, if their readers can go elsewhere."""
     if view.open_epoch is None:
         return NOBODY
     found = frozenset(
@@ -187,7 +190,7 @@ def is_confirmed(view: RouterView, policy: RoutePolicy, *, now_s: float) -> bool
 
 
 def is_switching(view: RouterView, *, now_s: float) -> bool:
-    """A planned change is under way: nothing new is sent to the primary that stands."""
+    """Whether a switchover is in progress, so that nothing new may be sent to the primary."""
     return view.is_switching and now_s - view.switchover_seen_at_s < SWITCHOVER_HOLD_S
 
 
@@ -265,7 +268,7 @@ def _one_of(fits: Sequence[NodeId], question: Question) -> Destination | None:
 
 
 def _here(question: Question, view: RouterView) -> Route:
-    """The database here as a replica, unless this view knows that it leads by now."""
+    """Route to the local replica, unless it has become the primary."""
     if view.primary is not None and view.primary.node == question.here:
         return Refuse(f"{question.here} is the primary by now")
     return ToDatabase(question.here, None)
@@ -297,7 +300,7 @@ def _is_fit(seen: Seen, view: RouterView, policy: RoutePolicy, *, now_s: float) 
 
 
 def _is_level(seen: Seen, running: Sequence[Seen], leading: Seen, policy: RoutePolicy) -> bool:
-    """Nobody writes: who is level with the others has what there is."""
+    """Whether a replica is close enough to the most advanced node while there is no primary."""
     received = max(each.status.received.sequence for each in running)
     if received - seen.status.applied.sequence > policy.lag_max_transactions:
         return False
@@ -306,7 +309,7 @@ def _is_level(seen: Seen, running: Sequence[Seen], leading: Seen, policy: RouteP
 
 
 def _heard_at_s(seen: Seen) -> float:
-    """When the newest heartbeat came there, on this router's clock."""
+    """Return when the node received its last heartbeat, on this router's clock."""
     return seen.at_s - seen.status.heartbeat_age_s
 
 
@@ -317,7 +320,7 @@ def _leader(view: RouterView) -> Seen | None:
 def _has_newest_heartbeat(
     seen: Seen, view: RouterView, policy: RoutePolicy, *, now_s: float
 ) -> bool:
-    """Of a primary that is heard."""
+    """Whether the node has the latest heartbeat of a primary that is still reporting."""
     leader = _leader(view)
     return (
         leader is not None
@@ -333,7 +336,7 @@ def _stale(view: RouterView, *, now_s: float) -> str:
 
 
 def _no_primary(view: RouterView) -> str:
-    """No primary, and what is missing for the next one as far as the records tell."""
+    """Explain what the election is waiting for, as far as the records show."""
     record = view.durability
     if record is None:
         return "there is no primary yet"

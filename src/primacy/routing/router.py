@@ -27,32 +27,34 @@ from primacy.routing.view import RouterView, confirmed, followed, listed, with_e
 from primacy.telemetry import Event, Sink
 
 RECONNECT_S = 0.1
-"""Between two attempts to follow the store. Its client waits for a leader by itself."""
+"""The delay before watching the store again. The store client itself waits for a leader."""
 
 PAGE_LOOK_S = 0.01
-"""The deadline page is memory and tells nobody when it opens: it is looked at so often, once for
-all who wait for exactly that, and only while somebody does."""
+"""The interval for polling the deadline page, which has no notifications.
+
+One task polls for all sessions, and only while some are waiting for it to open.
+"""
 
 RESOLVE_AGAIN_S = 1.0
-"""Between two looks at the addresses of the other nodes' hosts, while strangers come."""
+"""The minimum interval between the peer name lookups that unknown addresses trigger."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RouterSettings:
-    """What the configuration says of one router. Ports of 0 ask for any that is free."""
+    """The configuration of one router. A port of 0 selects any free port."""
 
     node: NodeId
     databases: Mapping[NodeId, Address]
-    """Of every data node; only this host's own is connected to."""
+    """The database address of every data node. The router connects only to the local one."""
     peer_doors: Mapping[NodeId, Address]
-    """Of every node's router, this one's own included."""
+    """The peer port of every router, including this one."""
     rw: Address
     ro: Address
     peer: Address
-    """Where this router itself listens."""
+    """The addresses on which this router listens."""
     policy: RoutePolicy
     words: RefusalEncoder
-    """How a refusal is said, in the databases' protocol."""
+    """Encodes refusals in the database's protocol."""
     hold_s: float = 10.0
     send_proxy_header: bool = True
     session_type: type[Session] = Session
@@ -63,7 +65,7 @@ class RouterSettings:
 
 
 class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """What the router says of itself."""
+    """The state and counters that a router reports."""
 
     node: str
     is_rw_open: bool
@@ -107,14 +109,14 @@ class Router:
         self._rw: tuple[object, ...] = ()
         self.listening = asyncio.Event()
         self.addresses: dict[PortKind, Address] = {}
-        """Where each door listens, once `listening` is set."""
+        """The bound address of each port, once `listening` is set."""
 
     @property
     def view(self) -> RouterView:
         return self._view
 
     async def run(self) -> None:
-        """Raises `Rejected` where a door cannot be opened. Sessions end with it."""
+        """Serve until cancelled, which ends all sessions. Raises `Rejected` if it cannot listen."""
         await self._resolve_peers()
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
             doors = Listeners(
@@ -186,7 +188,7 @@ class Router:
         return self._turn
 
     async def _look_at_page(self) -> None:
-        """Whoever waits in vain, since the view has changed, has been reviewed with it."""
+        """Wake waiting sessions when the deadline page opens. View changes wake them too."""
         while True:
             await self._page_awaited.wait()
             self._page_awaited.clear()
@@ -196,7 +198,7 @@ class Router:
                 self._doors.review(is_rw_changed=False)
 
     def _is_opening_here(self) -> bool:
-        """The records say that the database here is open, and its page does not yet."""
+        """Whether the store shows this node as a ready primary, but its page is not open yet."""
         view, epoch = self._view, self._view.open_epoch
         if view.primary is None or epoch is None or view.primary.node != self._settings.node:
             return False
@@ -209,7 +211,7 @@ class Router:
         return is_known
 
     async def _know_strangers(self) -> None:
-        """A host may have got its address, or another, since we looked: its router tries again."""
+        """Resolve the peers again when an unknown address connects, in case a host has moved."""
         while True:
             await self._stranger_came.wait()
             self._stranger_came.clear()
@@ -217,8 +219,7 @@ class Router:
             await self._clock.sleep(RESOLVE_AGAIN_S)
 
     async def _resolve_peers(self) -> None:
-        """The addresses that the nodes' hosts have now. One that has none now keeps what it had,
-        and is reported."""
+        """Resolve the peers' host names. A failed lookup is logged and keeps the old addresses."""
         loop = asyncio.get_running_loop()
         for node, address in list(self._settings.peer_doors.items()):
             try:
@@ -230,7 +231,7 @@ class Router:
             self._peer_hosts[node] = frozenset(str(entry[4][0]) for entry in entries)
 
     async def _follow(self) -> None:
-        """Keep the view up to date for ever; whatever breaks, list again and go on."""
+        """Keep the view up to date, reloading the records after any store error."""
         while True:
             try:
                 await self._list_and_watch()
@@ -253,8 +254,10 @@ class Router:
                 self._take(followed(self._view, batch, now_s=self._clock.boottime_s()))
 
     async def _confirm(self) -> None:
-        """A linearizable read each ttl/4, answered or given up within ttl/2; then a review, so
-        that a view which has become too old is acted upon."""
+        """Confirm the view with linearizable reads, each after a pause of a quarter of the TTL.
+
+        Sessions are reviewed even if the read fails, so that they notice a stale view.
+        """
         ttl_s = self._settings.policy.ttl_s
         while True:
             await self._clock.sleep(ttl_s / 4)

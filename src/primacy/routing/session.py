@@ -36,18 +36,20 @@ from primacy.telemetry import Event, Sink
 
 CONNECT_TIMEOUT_S = 2.0
 ANSWER_TIMEOUT_S = 3.0
-"""For a database's first byte, connecting included, however short a client is held. Then another
-replica is tried; there is one primary only, and it is waited for as long as the client is held."""
+"""The time allowed to connect and receive the first byte, even if `hold_s` is shorter.
+
+Another replica is then tried. The primary has no alternative, so it also gets the rest of `hold_s`.
+"""
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 0.5
-"""A server that refused or closed is asked again after so long; at once when the view changes."""
+"""Bounds of the delay before retrying a server that refused. A view change ends the delay."""
 
 
 class Permits(Protocol):
     """The deadline page of this host."""
 
     def permits(self, epoch: int) -> bool:
-        """Whether an answer given under `epoch` may pass at this moment."""
+        """Whether a response from `epoch` may be sent now."""
         ...
 
 
@@ -67,7 +69,7 @@ class SessionContext:
     peer_doors: Mapping[NodeId, Address]
     permits: Permits
     await_page: Callable[[], None]
-    """A session waits for the page to open: it is to be reviewed then."""
+    """Requests a review of the waiting sessions when the deadline page opens."""
     clock: Clock
     events: Sink
     view: Callable[[], RouterView]
@@ -85,14 +87,14 @@ class Arrival:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How it ended. At most one of the reasons is set."""
+    """How a session ended. At most one of the reasons is set."""
 
     refused: str | None = None
     cut: str | None = None
 
 
 class Session:
-    """Owned by one task, which runs `run` to its end. `review` may be called at any moment."""
+    """A client session. One task runs `run`, and `review` may be called at any time."""
 
     server_side: type[ServerSide] = ServerSide
     pauses_for_switchover = True
@@ -109,20 +111,20 @@ class Session:
         self._avoid: set[NodeId] = set()
         self._trouble = ""
         self.was_held = False
-        """No database was open to it when it came."""
+        """Whether the session had to wait for a database."""
         self.is_passing = False
-        """A server has answered. Before that the connection is held."""
+        """Whether a server has answered. Until then the connection counts as queued."""
 
     @property
     def byte_counts(self) -> tuple[int, int]:
-        """From the client, and to it."""
+        """The bytes received from the client and the bytes sent to it."""
         return self._client.byte_count, self._server.byte_count if self._server else 0
 
     def wake(self) -> None:
         self._news.set()
 
     def review(self) -> None:
-        """The view has changed, or has become old: cut at once what may not go on."""
+        """Close, pause or resume the session as the current view requires."""
         self._news.set()
         if self._destination is None:
             return
@@ -150,7 +152,7 @@ class Session:
             self._client.close()
 
     async def _reach(self) -> str | None:
-        """Until a server has answered or the client has left: None. Else why there is none."""
+        """Find a server. Return None once one answers or the client leaves, or else an error."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._around.hold_s
         pause_s = RETRY_FIRST_S
@@ -189,7 +191,7 @@ class Session:
             self._around.events(Event("router-held", {**fields}))
 
     async def _try(self, found: Destination, deadline_s: float) -> bool:
-        """Connect and wait for the first byte. True: passing, or the client has left."""
+        """Try one server. Return True if it sent its first byte or the client has left."""
         until_s = asyncio.get_running_loop().time() + ANSWER_TIMEOUT_S
         if found.epoch is not None:
             until_s = max(until_s, deadline_s)
@@ -205,7 +207,7 @@ class Session:
                 if is_over or (connecting.done() and not server.is_open):
                     break
                 await self._news_until(until_s)
-            if not server.has_answered:  # Else it is about to return, and may not be undone.
+            if not server.has_answered:  # Cancelling would close a working connection.
                 connecting.cancel()
         if server.has_answered:
             self.review()
@@ -264,7 +266,7 @@ class Session:
                 assert_never(found)
 
     def _preface(self, found: Destination) -> bytes:
-        """What is said before the client's own bytes: who the client is."""
+        """Return the PROXY header that identifies the client, if one is needed."""
         ends = self._arrival.ends
         match found:
             case ToDatabase():
@@ -276,7 +278,7 @@ class Session:
                 assert_never(found)
 
     async def _until_ended(self) -> None:
-        """Passing, until both ends are gone."""
+        """Wait until both sockets are closed."""
         while not self._client.is_gone or (self._server and not self._server.is_gone):
             await self._news.wait()
             self._news.clear()
@@ -287,7 +289,7 @@ class Session:
                 return epoch is None or self._around.permits.permits(epoch)
             case ToPeer(_, None):
                 return True
-            case ToPeer():  # The page is the peer's to read; the age of the view is ours.
+            case ToPeer():  # The peer checks its page. This router checks its view's age.
                 view = self._around.view()
                 return is_confirmed(view, self._around.policy, now_s=self._now_s())
             case _:
@@ -314,7 +316,7 @@ class Session:
             self._server.abort()
 
     def _refuse(self, reason: str) -> None:
-        """In words to a client. A peer router hears nothing and asks its own view again."""
+        """Send the client an error and close. A peer router gets none, so that it can retry."""
         if self._arrival.forwarded is None:
             text = f"primacy: no database for {self._around.hold_s:.1f} s: {reason}"
             self._client.write(self._around.words(Refusal.NO_DATABASE, text))
@@ -335,7 +337,7 @@ class Session:
         return self._around.clock.boottime_s()
 
     async def _news_until(self, until_s: float) -> None:
-        """Wait for news since the last `clear`, on the loop's clock at most until then."""
+        """Wait for a wake-up since the last `clear`, or until `until_s` on the loop's clock."""
         try:
             async with asyncio.timeout_at(until_s):
                 await self._news.wait()

@@ -21,10 +21,10 @@ ANSWER_BYTES_MAX = 64 * 1024
 
 @asynccontextmanager
 async def telling(path: Path, status: Callable[[], RouterStatus]) -> AsyncIterator[None]:
-    """Answers for as long as the block lasts. Raises `OSError` where there can be no socket."""
+    """Serve the status during the block. Raises `OSError` if the socket cannot be created."""
 
     async def tell(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.suppress(ConnectionError):  # Whoever asked has gone.
+        with contextlib.suppress(ConnectionError):  # The client has disconnected.
             writer.write(msgspec.json.encode(status()))
             writer.close()
             await writer.wait_closed()
@@ -34,9 +34,9 @@ async def telling(path: Path, status: Callable[[], RouterStatus]) -> AsyncIterat
 
 
 async def heard(path: Path) -> RouterStatus | None:
-    """None: no router runs here, or it stands still."""
+    """Read the local router's status. Return None if it is not running or does not respond."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    sock.settimeout(0)  # A router that stands still accepts nobody.
+    sock.settimeout(0)  # Connecting to a stalled router must not block.
     try:
         connect(sock, path)
         async with asyncio.timeout(ANSWER_WITHIN_S):

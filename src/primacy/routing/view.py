@@ -36,7 +36,7 @@ NEVER_S = float("-inf")
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """A node's status and when this router first saw it so, on its own clock."""
+    """A node's status and the time at which this router received it."""
 
     status: NodeStatus
     at_s: float
@@ -44,39 +44,39 @@ class Seen:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RouterView:
-    """Times are this host's CLOCK_BOOTTIME, so that a suspended router knows that it is old."""
+    """The cluster as a router sees it. Times use CLOCK_BOOTTIME, so a suspension ages the view."""
 
     revision: Revision = Revision(0)
     confirmed_at_s: float = NEVER_S
-    """When the newest linearizable read that was answered had been sent."""
+    """When the last successful linearizable read was sent."""
     primary: PrimaryRecord | None = None
     primary_mod: Revision = Revision(0)
     primary_as_of: Revision = Revision(0)
-    """The state of the store that `primary` is taken from; at or after `revision`."""
+    """The store revision at which `primary` was read. It can be ahead of `revision`."""
     elected_at_s: float = float("inf")
     """When this router first saw `primary`."""
     epoch: Epoch = Epoch(0)
-    """The counter: the epoch of the last primary record that was created."""
+    """The highest epoch claimed."""
     durability: DurabilityRecord | None = None
     handover: Handover | None = None
     switchover_mod: Revision = Revision(0)
-    """Of the request that has begun: its doors close next. 0: there is none."""
+    """The revision of a switchover request that has begun, or 0 if there is none."""
     switchover_seen_at_s: float = NEVER_S
     nodes: Mapping[NodeId, Seen] = field(default_factory=dict)
     seals: Mapping[NodeId, SealNote] = field(default_factory=dict)
     unreadable: tuple[str, ...] = ()
-    """Keys of the last change whose value is not the record that it should be."""
+    """The keys in the last update that could not be decoded."""
 
     @property
     def open_epoch(self) -> Epoch | None:
-        """The epoch of a primary whose own durability record stands, so that its doors open."""
+        """The primary's epoch, once it has stored its durability record and can enable writes."""
         if self.primary is None or self.durability is None:
             return None
         return self.primary.epoch if self.durability.epoch == self.primary.epoch else None
 
     @property
     def is_switching(self) -> bool:
-        """A planned change of the very primary that stands is under way."""
+        """Whether a switchover from the current primary is in progress."""
         if self.primary is None:
             return False
         if self.handover is not None and self.handover.epoch == self.primary.epoch:
@@ -97,7 +97,7 @@ def listed(view: RouterView, found: RangeResult, *, sent_at_s: float, now_s: flo
 
 
 def followed(view: RouterView, batch: WatchBatch, *, now_s: float) -> RouterView:
-    """The view after one batch of the watch. Confirms nothing: a watch may run behind."""
+    """Apply a watch batch. This does not confirm the view, because a watch can lag."""
     changes = ((change.key, change.after) for change in batch.changes)
     after = _changed(view, changes, as_of=batch.revision, now_s=now_s)
     return replace(after, revision=max(view.revision, batch.revision))
@@ -118,7 +118,7 @@ def with_election_time(view: RouterView, before: RouterView, *, now_s: float) ->
 
 
 def _as_old_as(old: RouterView, fresh: RouterView) -> RouterView:
-    """A list says of nothing how old it is: what it repeats keeps the time at which it was seen."""
+    """Keep the original arrival times of the records that a reload merely repeats."""
     nodes = {
         node: known
         if (known := old.nodes.get(node)) is not None and known.status == seen.status
@@ -186,7 +186,7 @@ def _record(kind: type[R], item: KeyValue | None) -> R | None:
 
 
 def _with_primary(view: RouterView, item: KeyValue | None, *, as_of: Revision) -> RouterView:
-    """A record that cannot be read counts as none: nothing is sent where nobody knows."""
+    """Set the primary. An unreadable record counts as none, so no writes are routed."""
     primary = None
     if item is not None:
         try:

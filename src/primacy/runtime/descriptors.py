@@ -4,8 +4,10 @@ import resource
 
 
 def allow_open_files(wanted: int) -> int:
-    """Raise this process's own limit to `wanted`, or as far as the system lets it; it is never
-    lowered. Returns the limit that holds now: systems begin a process with 1024, and allow more."""
+    """Raise the soft limit towards `wanted`, up to the hard limit, and return the result.
+
+    The limit is never lowered. It usually starts at 1024.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return wanted

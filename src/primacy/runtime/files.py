@@ -8,7 +8,7 @@ from pathlib import Path
 from primacy.errors import Conflict, Unavailable
 
 PRIVATE = 0o600
-"""Readable by their owner only."""
+"""The mode of files that only their owner may access."""
 
 
 class DiskFull(Unavailable):
@@ -16,19 +16,21 @@ class DiskFull(Unavailable):
 
 
 def is_full(error: OSError) -> bool:
-    """No block, or no quota, is left."""
+    """Whether the error means that the disk or the quota is exhausted."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 def free_bytes(directory: Path) -> int:
-    """What is left for an ordinary user on the disk of `directory`."""
+    """Return the space available to an unprivileged user on the disk of `directory`."""
     found = os.statvfs(directory)
     return found.f_bavail * found.f_frsize
 
 
 def make_open_folder(path: Path) -> None:
-    """With the parents that it lacks, each to be entered by everybody, whatever the umask: a server
-    that runs as another user has its own folders in it."""
+    """Create a directory and its missing parents with mode 0755, regardless of the umask.
+
+    A server that runs as another user must be able to reach its own directories inside.
+    """
     if not path.is_dir():
         make_open_folder(path.parent)
         path.mkdir(exist_ok=True)
@@ -42,9 +44,11 @@ def replace_file(
     mode: int = PRIVATE,
     owner: tuple[int, int] | None = None,
 ) -> None:
-    """Write beside, sync, rename, sync the directory. Blocks. After a crash the old or the new
-    content stands at `path`, and at worst a leftover `.new` beside it. `mode` is taken as it is,
-    whatever the umask; `owner` is a user and a group by number, and needs root."""
+    """Replace a file atomically and durably, with blocking I/O.
+
+    A crash leaves either the old or the new content, and possibly a `.new` file. `mode` ignores the
+    umask. `owner` is a (uid, gid) pair and requires root.
+    """
     beside = path.with_name(path.name + ".new")
     fd = new_file(beside)
     with os.fdopen(fd, "wb") as file:
@@ -60,14 +64,16 @@ def replace_file(
 
 
 def new_file(path: Path, *, mode: int = PRIVATE) -> int:
-    """Open for writing, and never what a link leads to: root writes in folders that belong to the
-    database's user, who could put one there. What stood at `path` is gone."""
+    """Create a file for writing, replacing any existing one without following symlinks.
+
+    Root writes in directories of the database's user, who could plant a link there.
+    """
     path.unlink(missing_ok=True)
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
 
 
 def sync_file(path: Path) -> None:
-    """What was written to it, by whomever, and its name."""
+    """Make a file's contents and its directory entry durable, whichever process wrote it."""
     fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -86,8 +92,10 @@ def sync_directory(directory: Path) -> None:
 
 
 def lock_directory(directory: Path) -> int:
-    """Hold `directory` for this process until the returned descriptor is closed. `Conflict` while
-    another process has it."""
+    """Lock `directory` until the returned descriptor is closed.
+
+    Raises `Conflict` if another process holds the lock.
+    """
     fd = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
     try:
         import fcntl  # Store clients import this module, also on Windows.

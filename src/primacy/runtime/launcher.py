@@ -21,7 +21,7 @@ from primacy.runtime.spawn import Launch, peer_uid, received, spawn
 from primacy.runtime.stderr import tell
 
 REQUEST_WITHIN_S = 1.0
-"""A connection that has said nothing by then is dropped: nobody can hold the launcher up."""
+"""The timeout for reading a request, so that an idle client cannot block the launcher."""
 
 LAUNCHED_NAME = "launched.json"
 
@@ -45,7 +45,7 @@ class Launcher:
                 self._children[name.pid] = child
 
     def run(self) -> None:
-        """Until SIGTERM, and then until every child has exited."""
+        """Serve until SIGTERM has arrived and every child has exited."""
         _tell(f"ready at {self._path}, {len(self._children)} process(es) of an earlier launcher")
         poll = select.poll()
         poll.register(self._wakeup, select.POLLIN)
@@ -62,7 +62,7 @@ class Launcher:
                 elif fd == self._listener.fileno():
                     self._serve()
             for child in [each for each in self._children.values() if each.has_exited()]:
-                if child.fileno() in known:  # Else it exited before it was ever waited for.
+                if child.fileno() in known:  # It may have exited before it was registered.
                     known.remove(child.fileno())
                     poll.unregister(child.fileno())
                 self._bury(child)
@@ -70,7 +70,7 @@ class Launcher:
                 self._end_children()
         _tell("all child processes have exited")
 
-    # ---- one request
+    # ---- requests
 
     def _serve(self) -> None:
         connection, _ = self._listener.accept()
@@ -130,10 +130,10 @@ class Launcher:
     def _on_sigterm(self, _number: int, _frame: object) -> None:
         self._is_ending = True
 
-    # ---- for the next launcher
+    # ---- state for the next launcher
 
     def _remember(self) -> None:
-        """A full disk must not stop the launcher: the next one then knows fewer."""
+        """Save the list of children. Errors such as a full disk are only logged."""
         names = [list(child.name) for child in self._children.values()]
         beside = self._path.parent / f"{LAUNCHED_NAME}.new"
         try:

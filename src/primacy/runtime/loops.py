@@ -17,8 +17,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 
 def run(main: Coroutine[object, object, T]) -> T:
-    """As `asyncio.run`. What is imported by now stays: later looks for garbage, for which the loop
-    stands still, leave it out."""
+    """Like `asyncio.run`, but first freeze existing objects to shorten garbage collections."""
     gc.freeze()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(main)

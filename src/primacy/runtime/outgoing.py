@@ -20,38 +20,36 @@ from primacy.runtime.processes import Watched
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _PIDFD_GETFD = 438
-"""One number on every architecture that Python's Linux wheels know."""
+"""The system call number, which is the same on all architectures that have Linux wheels."""
 _WAITING_STATES = (0x01, 0x02, 0x04, 0x05, 0x08)
-"""ESTABLISHED, SYN_SENT, FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT: somebody may wait for an answer."""
+"""The states in which a reply may be awaited: ESTABLISHED, SYN_SENT, FIN_WAIT1/2, CLOSE_WAIT."""
 _LOCAL, _REMOTE, _STATE, _QUEUES, _INODE = 1, 2, 3, 4, 9
 """Columns of /proc/PID/net/tcp."""
 
 
 class TcpSocket(NamedTuple):
-    """One line of the kernel's list."""
+    """One entry of the kernel's TCP socket table."""
 
     local_port: int
     host: ipaddress.IPv4Address | ipaddress.IPv6Address
     port: int
     state: int
     undelivered_bytes: int
-    """Written, and not confirmed by the other host."""
+    """Bytes written but not yet acknowledged by the other host."""
     inode: int
 
 
 def cut_outgoing(
     process: Watched, to: Address, *, own_port: int, only_undelivered: bool = False
 ) -> int:
-    """Shut down each connection of `process` to that address. Returns how many; 0 where it has
-    none, or has exited. Milliseconds, so not for the event loop.
+    """Shut down the connections from `process` to `to`, and return how many there were.
 
-    `own_port` is where the process listens: a connection there was opened by the other side. Where
-    `to` is a name and no number, every host counts that is connected to at that port: a name may
-    have been looked up differently then.
+    This blocks for milliseconds, so keep it off the event loop. It returns 0 if the process has
+    exited, and raises `OSError` if the kernel does not permit it.
 
-    `only_undelivered`: those alone on whose way something is stuck that the process has written.
-
-    `OSError` where the kernel or its policy does not let one process do that to another.
+    Connections on `own_port`, where the process listens, are incoming and are skipped. If `to` is a
+    host name, any host matches at that port, since the process may have resolved it differently.
+    `only_undelivered` selects only connections with unacknowledged data.
     """
     try:
         wanted = {
@@ -70,11 +68,11 @@ def _is_to(found: TcpSocket, to: Address, own_port: int) -> bool:
     try:
         return found.host == ipaddress.ip_address(to.host)
     except ValueError:
-        return True  # A name.
+        return True  # A host name matches any address.
 
 
 def _sockets(pid: int) -> Iterator[TcpSocket]:
-    """Of the network namespace of that process, whosever they are."""
+    """List all TCP sockets in the process's network namespace, including other processes'."""
     for name in ("tcp", "tcp6"):
         try:
             text = Path(f"/proc/{pid}/net/{name}").read_text(encoding="ascii")
@@ -84,7 +82,7 @@ def _sockets(pid: int) -> Iterator[TcpSocket]:
 
 
 def parsed(line: str) -> TcpSocket:
-    """One line of /proc/PID/net/tcp or tcp6."""
+    """Parse one line of /proc/PID/net/tcp or tcp6."""
     columns = line.split()
     _, local_port = columns[_LOCAL].split(":")
     host, port = columns[_REMOTE].split(":")
@@ -107,7 +105,7 @@ def _host(packed: bytes) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 
 
 def _descriptors(process: Watched, inodes: set[int]) -> Iterator[int]:
-    """Which of the process's descriptors are these sockets."""
+    """Yield the process's descriptors that refer to these sockets."""
     if not inodes:
         return
     links = {f"socket:[{inode}]" for inode in inodes}
@@ -128,12 +126,12 @@ def _shut(process: Watched, number: int, inodes: set[int]) -> bool:
         if isinstance(error, ProcessLookupError) or error.errno == errno.EBADF:
             return False
         raise error
-    if os.fstat(copy).st_ino not in inodes:  # Closed, and the number given again.
+    if os.fstat(copy).st_ino not in inodes:  # The descriptor was closed and reused.
         os.close(copy)
         return False
     with socket.socket(fileno=copy) as found:
         try:
             found.shutdown(socket.SHUT_RDWR)
         except OSError:
-            return False  # It has ended by itself.
+            return False  # The connection has already ended.
     return True

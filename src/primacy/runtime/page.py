@@ -28,42 +28,42 @@ from primacy.runtime.processes import ProcessName, boot_id
 PAGE_BYTES = 64
 MAGIC = b"PRMYPG01"
 READS_MAX = 8
-"""A write takes well under a microsecond; a page that is torn eight times in a row stays torn."""
+"""Attempts to read a torn page. A write takes under a microsecond, so more would not help."""
 
 _FIELDS = struct.Struct("<8s16sIB3xQQqI")
 _CHECKSUM = struct.Struct("<I")
 
 
 PAGE_MODE = 0o600
-"""In shared memory everybody may make files; and whoever may read one may lock it."""
+"""Owner only: shared memory is open to all users, and any reader of a file can lock it."""
 
 
 class PageState(Enum):
-    """What may pass."""
+    """Whether the database's responses may reach clients."""
 
     CLOSED = 1
-    """Nothing, and for this epoch never again."""
+    """No responses pass, and this epoch can never be opened again."""
     ARMED = 2
-    """Nothing yet; the guard kills at the deadline."""
+    """No responses pass yet, but the guard kills the database at the deadline."""
     OPEN = 3
-    """Everything until the deadline."""
+    """Responses pass until the deadline."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Page:
-    """One reading. `epoch` is the number of a primary.model.Epoch."""
+    """The contents of the page. `epoch` is a `primacy.model.Epoch` as a plain integer."""
 
     boot: bytes = bytes(16)
     guard: ProcessName = ProcessName(0, 0)  # noqa: RUF009 -- a frozen value, shared on purpose
     state: PageState = PageState.CLOSED
     epoch: int = 0
     deadline_ns: int = 0
-    """On CLOCK_BOOTTIME; 0: none."""
+    """The deadline on CLOCK_BOOTTIME, or 0 if there is none."""
     sequence: int = 0
 
     @property
     def highest_closed(self) -> int:
-        """Neither this epoch nor one below it will ever be opened again."""
+        """The highest epoch that is permanently closed, along with all earlier ones."""
         return self.epoch if self.state is PageState.CLOSED else self.epoch - 1
 
     def encode(self) -> bytes:
@@ -81,16 +81,16 @@ class Page:
 
 
 NO_PAGE = Page()
-"""What a torn or empty page counts as: closed."""
+"""The closed page that is used in place of a torn or empty one."""
 
 
 def boottime_ns() -> int:
-    """CLOCK_BOOTTIME: counts suspension too."""
+    """Read CLOCK_BOOTTIME, which includes time spent suspended."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
 def decode(raw: bytes) -> Page | None:
-    """None: torn, or not a page."""
+    """Decode a page. Return None if it is torn or invalid."""
     if len(raw) != PAGE_BYTES or _CHECKSUM.unpack_from(raw, _FIELDS.size)[0] != zlib.crc32(
         raw[: _FIELDS.size]
     ):
@@ -112,7 +112,7 @@ class PageReader:
     """A read-only mapping of the page. `permits` takes about a microsecond."""
 
     def __init__(self, path: Path, *, now_ns: Callable[[], int] = boottime_ns) -> None:
-        """`Unavailable` where no guard has made the page yet."""
+        """Map the page. Raises `Unavailable` if no guard has created it yet."""
         self._now_ns = now_ns
         self._boot = boot_id()
         try:
@@ -131,7 +131,7 @@ class PageReader:
         self._map.close()
 
     def read(self) -> Page:
-        """The page as it is. Torn for too long: `NO_PAGE`."""
+        """Return the current page, or `NO_PAGE` if it stays torn."""
         for _ in range(READS_MAX):
             page = decode(self._map[:PAGE_BYTES])
             if page is not None:
@@ -140,15 +140,18 @@ class PageReader:
         return NO_PAGE
 
     def permits(self, epoch: int) -> bool:
-        """May an answer that was given under `epoch` pass now? The page is read before the
-        clock, so that a process which is frozen in between refuses."""
+        """Whether a response from `epoch` may be sent now.
+
+        The page is read before the clock, so a process that is paused between the two reads still
+        notices the deadline.
+        """
         raw = self._map[:PAGE_BYTES]
         if raw != self._raw:
             self._remember(raw)
         return epoch == self._open_epoch and self._now_ns() < self._deadline_ns
 
     def left_ns(self, epoch: int) -> int:
-        """How long `permits(epoch)` can still be true, as the page stands. 0: it is not."""
+        """Return the time until the current deadline of `epoch`, or 0 if it is not permitted."""
         return max(0, self._deadline_ns - self._now_ns()) if self.permits(epoch) else 0
 
     def _remember(self, raw: bytes) -> None:
@@ -162,13 +165,13 @@ class PageReader:
 
 
 class PageWriter:
-    """For the guard: the only writer, by a lock on the file. Starts closed.
+    """The guard's exclusive handle on the page, enforced by a file lock. It starts closed.
 
-    Refusals are `Conflict`s that say why; nothing has changed then.
+    An invalid transition raises `Conflict` and changes nothing.
     """
 
     def __init__(self, path: Path, *, guard: ProcessName) -> None:
-        """`Conflict` where another process holds the page."""
+        """Lock and close the page. Raises `Conflict` if another process holds it."""
         self._fd, self._map = _open_locked(path)
         self.page = replace(_last(self._map), boot=boot_id(), guard=guard)
         self._write(state=PageState.CLOSED, deadline_ns=0)
@@ -180,13 +183,12 @@ class PageWriter:
         self.release()
 
     def release(self) -> None:
-        """Let the lock go. The page stays as it is."""
+        """Release the lock, leaving the page unchanged."""
         self._map.close()
         os.close(self._fd)
 
     def arm(self, epoch: int, deadline_ns: int, *, now_ns: int) -> None:
-        """closed(e) -> armed(epoch), for an epoch that is above e. Asked again for the same
-        epoch, it is an extension."""
+        """Arm a closed page for a higher epoch, or extend the deadline of the current one."""
         if self.page.state is not PageState.CLOSED and epoch == self.page.epoch:
             self.extend(epoch, deadline_ns)
             return
@@ -211,7 +213,7 @@ class PageWriter:
             self._write(deadline_ns=deadline_ns)
 
     def open(self, epoch: int, *, now_ns: int) -> None:
-        """armed(epoch) -> open(epoch). Open already: nothing changes."""
+        """Open an armed epoch before its deadline. Does nothing if it is already open."""
         self._require(epoch)
         if now_ns >= self.page.deadline_ns:
             raise _refused(f"the deadline of epoch {epoch} has passed", "Stop the database.")
@@ -219,7 +221,10 @@ class PageWriter:
             self._write(state=PageState.OPEN)
 
     def close(self, epoch: int, *, keep_deadline: bool = False) -> None:
-        """-> closed(epoch). Closed already: only the deadline is lifted, where it was kept."""
+        """Close `epoch` and clear its deadline, unless `keep_deadline` is set.
+
+        Closing it again clears a deadline that was kept.
+        """
         if epoch > self.page.epoch:
             raise _refused(
                 f"epoch {epoch} was never armed: the page is at epoch {self.page.epoch}",
@@ -230,7 +235,7 @@ class PageWriter:
             self._write(state=PageState.CLOSED, deadline_ns=kept_ns)
 
     def close_for_good(self) -> None:
-        """The database must go or has gone: closed, whatever the epoch."""
+        """Close the current epoch because the database has exited or is about to be killed."""
         self._write(state=PageState.CLOSED, deadline_ns=0)
 
     @property
@@ -264,10 +269,9 @@ class PageWriter:
 
 
 def close_page(path: Path) -> Page:
-    """Close the page of a guard that has exited, and return what stands then.
+    """Close the page of a guard that has exited, and return its new contents.
 
-    Assumes that the caller knows the guard to be dead; the lock proves it (`Conflict`
-    otherwise). A page that does not exist is made, closed.
+    Raises `Conflict` if a guard still holds the lock. A missing page is created closed.
     """
     fd, mapped = _open_locked(path)
     try:
@@ -311,7 +315,7 @@ def _open_locked(path: Path) -> tuple[int, mmap.mmap]:
                 f"the deadline page {path} belongs to user {owner}, who could write it",
                 hint="Remove the file, once no guard of that user runs.",
             )
-        os.fchmod(fd, PAGE_MODE)  # Earlier releases made it readable for all.
+        os.fchmod(fd, PAGE_MODE)  # Earlier releases made it world-readable.
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         size = os.fstat(fd).st_size
         if size not in (0, PAGE_BYTES):
@@ -333,7 +337,10 @@ def _open_locked(path: Path) -> tuple[int, mmap.mmap]:
 
 
 def _last(mapped: mmap.mmap) -> Page:
-    """What the last writer left. Of a torn page the epoch alone is true (docs/formats/page.md)."""
+    """Read the previous writer's page.
+
+    If it is torn, only its epoch is reliable (see docs/formats/page.md).
+    """
     raw = mapped[:PAGE_BYTES]
     page = decode(raw)
     if page is not None:

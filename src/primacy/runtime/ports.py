@@ -15,7 +15,7 @@ from primacy.errors import Unavailable
 from primacy.model import Address
 
 FIRST_PORT = 10_000
-"""Below are the usual servers' ports, primacy's own defaults among them."""
+"""Lower ports are left to well-known servers and to primacy's own defaults."""
 
 BLOCK_PORTS = 64
 """Enough for four nodes."""
@@ -32,7 +32,7 @@ class PortBlocks:
         self._left: list[int] = []
 
     def take(self, count: int) -> list[int]:
-        """`count` different ports. Raises `Unavailable` where every block is held."""
+        """Return `count` distinct free ports. Raises `Unavailable` if all blocks are reserved."""
         taken: list[int] = []
         while len(taken) < count:
             if not self._left:
@@ -51,7 +51,7 @@ class PortBlocks:
         return first
 
     def close(self) -> None:
-        """Give every block back."""
+        """Release all blocks."""
         for each in self._held:
             each.close()
         self._held.clear()
@@ -77,7 +77,7 @@ class PortBlocks:
             try:
                 holder.bind(f"\0primacy-ports-{start}")
             except OSError:
-                holder.close()  # Somebody else's.
+                holder.close()  # The block is already reserved.
                 continue
             self._held.append(holder)
             return list(range(start, start + BLOCK_PORTS))
@@ -97,7 +97,7 @@ def is_listening(address: Address) -> bool:
 
 
 def is_free(port: int) -> bool:
-    """Whether a server could bind it now, on any address."""
+    """Whether a server could bind the port on all IPv4 addresses now."""
     with socket.socket() as door:
         try:
             door.bind(("0.0.0.0", port))

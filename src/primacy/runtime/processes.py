@@ -21,15 +21,15 @@ if TYPE_CHECKING:
     import asyncio
 
 _STATE, _PARENT, _SESSION, _STARTED = 0, 1, 3, 19
-"""Places in /proc/PID/stat after the command's closing bracket: fields 3, 4, 6 and 22."""
+"""Indices of fields 3, 4, 6 and 22 of /proc/PID/stat, counted from after the command name."""
 
 
 class ProcessName(NamedTuple):
-    """One process of this boot, never another one with the same number."""
+    """Identifies a process within one boot, even if its pid is reused."""
 
     pid: int
     started: int
-    """Clock ticks since boot."""
+    """The start time in clock ticks since boot."""
 
 
 class _Entry(NamedTuple):
@@ -41,27 +41,26 @@ class _Entry(NamedTuple):
 
 @cache
 def boot_id() -> bytes:
-    """16 bytes that are new with every boot of this kernel. No process outlives one."""
+    """Return the kernel's 16-byte boot id, which cannot change while a process runs."""
     text = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
     return bytes.fromhex(text.strip().replace("-", ""))
 
 
 def process_start_time(pid: int) -> int | None:
-    """Clock ticks since boot; None where there is no such process."""
+    """Return the start time in clock ticks since boot, or None if there is no such process."""
     entry = _entry(pid)
     return None if entry is None else entry.name.started
 
 
 def own_name() -> ProcessName:
-    """This process."""
     return ProcessName(os.getpid(), process_start_time(os.getpid()) or 0)
 
 
 def family(leader: ProcessName) -> list[ProcessName]:
-    """Every living process of `leader`'s session or descent, itself included.
+    """Return the running processes among `leader`, its session and their descendants.
 
-    Orphans are found by the session that `leader` led: its number is not given again while
-    they live. Reads all of /proc once: milliseconds, so not for the event loop.
+    Orphans are found by session id, which is not reused while they run. Reading all of /proc takes
+    milliseconds, so keep this off the event loop.
     """
     entries = [entry for entry in map(_entry, _pids()) if entry is not None]
     here = {entry.name.pid: entry.name for entry in entries}
@@ -75,14 +74,14 @@ def family(leader: ProcessName) -> list[ProcessName]:
         if entry.session == leader.pid and entry.name.started >= leader.started
     )
     found = 0
-    while found != len(members):  # Ends: a round without a new member is the last.
+    while found != len(members):  # Repeat until a round adds no descendant.
         found = len(members)
         members.update(entry.name.pid for entry in entries if entry.parent in members)
     return [entry.name for entry in entries if entry.name.pid in members and not entry.is_zombie]
 
 
 def children(pid: int) -> list[ProcessName]:
-    """The direct children of `pid`, zombies left out."""
+    """Return the direct children of `pid`, excluding zombies."""
     entries = (_entry(other) for other in _pids())
     return [e.name for e in entries if e is not None and e.parent == pid and not e.is_zombie]
 
@@ -106,17 +105,17 @@ class Watched:
     """A process that is watched by its pidfd. Close it when done."""
 
     def __init__(self, name: ProcessName, pidfd: int) -> None:
-        """Use `watch`, which checks that the two belong together."""
+        """Use `watch` instead, which checks that `pidfd` refers to `name`."""
         self.name = name
         self._pidfd = pidfd
         self._exit: asyncio.Future[None] | None = None
 
     def fileno(self) -> int:
-        """Readable once the process has exited."""
+        """Return the pidfd, which becomes readable when the process exits."""
         return self._pidfd
 
     def has_exited(self) -> bool:
-        """Once closed: whether the exit was heard before."""
+        """Whether the process has exited. After `close`, whether its exit had been observed."""
         if self._pidfd < 0:
             return self._exit is not None and not self._exit.cancelled()
         poll = select.poll()
@@ -124,22 +123,25 @@ class Watched:
         return bool(poll.poll(0))
 
     def kill(self, signal_number: int = signal.SIGKILL) -> None:
-        """Send a signal to exactly this process. Exited already, or closed: nothing happens."""
+        """Send a signal to this process. Does nothing after its exit or after `close`."""
         if self._pidfd < 0:
             return
         try:
             pidfd_send_signal(self._pidfd, signal_number)
         except ProcessLookupError:
-            return  # It has exited, which is what a killer wants.
+            return  # It has already exited.
 
     async def exited(self) -> None:
         """Return when the process has exited. Any number of tasks may wait."""
-        import asyncio  # Here and not above: the guard must not load an event loop.
+        import asyncio  # Imported lazily, because the guard must not load it.
 
         await asyncio.shield(self.exit_future(asyncio.get_running_loop()))
 
     def exit_future(self, loop: "asyncio.AbstractEventLoop") -> "asyncio.Future[None]":
-        """Done when the process has exited; cancelled by `close`. One loop for its life."""
+        """Return a future that completes on exit, or is cancelled by `close`.
+
+        Every call must pass the same loop.
+        """
         if self._exit is None:
             self._exit = self._listen(loop)
         return self._exit
@@ -168,16 +170,18 @@ class Watched:
 
 
 def watch(pid: int, *, started: int | None = None) -> Watched | None:
-    """Watch `pid`, if it is the process that began at `started` (None: whoever has the number
-    now). None: that process has exited and was reaped, or the number belongs to another one."""
+    """Watch `pid`. Return None if it no longer exists or its start time is not `started`.
+
+    Without `started`, any process with that pid is accepted.
+    """
     try:
         pidfd = pidfd_open(pid)
     except ProcessLookupError:
         return None
     begun = process_start_time(pid)
     watched = Watched(ProcessName(pid, 0 if begun is None else begun), pidfd)
-    # Read after the pidfd was opened: a process that has the right start time now had the number
-    # then too, so the pidfd is its own.
+    # The start time is read after opening the pidfd. If it matches, the process already had this
+    # pid when the pidfd was opened.
     if begun is None or (started is not None and begun != started):
         watched.close()
         return None
@@ -185,12 +189,11 @@ def watch(pid: int, *, started: int | None = None) -> Watched | None:
 
 
 def reap(pid: int) -> None:
-    """Take the exit code of a child that has exited, so that it is no zombie any more. Whoever is
-    not this process's child has a parent of its own for that."""
+    """Reap a child that has exited. Does nothing if `pid` is not a child of this process."""
     try:
         os.waitpid(pid, os.WNOHANG)
     except ChildProcessError:
-        return  # Somebody reaped it already.
+        return  # Already reaped, or not a child.
 
 
 def _pids() -> list[int]:

@@ -25,18 +25,21 @@ ANSWER_WITHIN_S = 5.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Launch:
-    """What is started. The environment is all of it: nothing is inherited."""
+    """A program to start. `environment` is complete: nothing is inherited."""
 
     argv: Sequence[str]
     environment: Mapping[str, str]
     stdout: int | None = None
-    """A file descriptor of the caller's; None: its own, or the launcher's."""
+    """One of the caller's descriptors, or None to inherit from the caller or the launcher."""
     stderr: int | None = None
 
 
 def launch(what: Launch, *, launcher: Path | None) -> int:
-    """Start it, by the launcher at that socket if there is one; returns its pid. Blocks for
-    milliseconds. `Unavailable`: no launcher answers. `Conflict`: it could not start the program."""
+    """Start a program, through the `launcher` socket if given, and return its pid.
+
+    Blocks for milliseconds. Raises `Unavailable` if the launcher does not respond, and `Conflict`
+    if the program cannot be started.
+    """
     return spawn(what) if launcher is None else _asked(what, launcher)
 
 
@@ -102,7 +105,7 @@ def _asked(what: Launch, launcher: Path) -> int:
 
 
 def connected(path: Path) -> socket.socket:
-    """To the launcher. `Unavailable` where none listens."""
+    """Connect to the launcher. Raises `Unavailable` if it is not listening."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     sock.settimeout(ANSWER_WITHIN_S)
     try:
@@ -114,13 +117,15 @@ def connected(path: Path) -> socket.socket:
 
 
 def received(sock: socket.socket) -> tuple[Launch | None, list[int]]:
-    """The launcher's end: one request and the files that came with it, which the caller closes.
-    None: nothing that this version understands. Raises `OSError`."""
+    """Receive a launch request and its descriptors, which the caller must close.
+
+    The request is None if this version cannot parse it. May raise `OSError`.
+    """
     message, files, _, _ = socket.recv_fds(
         sock,
         MESSAGE_BYTES_MAX,
         2,
-        socket.MSG_CMSG_CLOEXEC,  # Else the child would hold them open.
+        socket.MSG_CMSG_CLOEXEC,  # The child must not inherit extra copies.
     )
     try:
         raw = json.loads(message)
@@ -142,7 +147,7 @@ def received(sock: socket.socket) -> tuple[Launch | None, list[int]]:
 
 
 def peer_uid(sock: socket.socket) -> int:
-    """Who is at the other end, by the kernel's word."""
+    """Return the peer's user id, as reported by the kernel."""
     credentials = array.array("i")
     credentials.frombytes(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     return credentials[1]

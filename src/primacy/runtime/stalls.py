@@ -7,7 +7,7 @@ from primacy import telemetry
 from primacy.telemetry import Event, Sink
 
 STALL_S = 0.020
-"""No step may hold the loop for longer."""
+"""Blocking the event loop for longer than this counts as a stall."""
 
 PERIOD_S = 0.050
 """Sampling this often finds two in five stalls of STALL_S, and every one longer than both."""
@@ -21,7 +21,7 @@ class StallMeter:
 
     def __init__(self, *, sink: Sink = telemetry.ignore) -> None:
         self.stall_count = 0
-        """Looks that came more than STALL_S late."""
+        """The number of samples that ran more than `STALL_S` late."""
         self.longest_s = 0.0
         self._calm_at_s = 0.0
         self._sink = sink

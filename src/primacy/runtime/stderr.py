@@ -7,8 +7,10 @@ STDERR = 2
 
 
 def tell(line: str) -> None:
-    """Left out where nobody takes it: a disk that is full, a reader that is gone or stands still
-    (a journal on a disk that hangs). A leader that waited for it would lose its lease."""
+    """Write a line, or drop it if standard error is full, closed or stalled.
+
+    A primary that blocked on a hung journal would lose its lease.
+    """
     poll = select.poll()
     poll.register(STDERR, select.POLLOUT)
     if not poll.poll(0):

@@ -9,8 +9,11 @@ T = TypeVar("T")
 
 
 async def to_its_end(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """As `asyncio.to_thread`, for what changes files. A thread cannot be cancelled: the caller that
-    is hears so once it has ended. Else whoever calls next would find it at the same files."""
+    """Like `asyncio.to_thread`, but delay cancellation until the thread has finished.
+
+    Use it for work that changes files. A thread cannot be cancelled, so it would otherwise race
+    with the next caller.
+    """
     task = asyncio.get_running_loop().create_task(asyncio.to_thread(work, *args, **kwargs))
     try:
         return await asyncio.shield(task)
@@ -19,7 +22,7 @@ async def to_its_end(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) ->
             try:
                 await asyncio.wait([task])
             except asyncio.CancelledError:
-                continue  # Told again: it is no sooner.
+                continue  # Keep waiting despite repeated cancellation.
         if not task.cancelled():
-            task.exception()  # Nobody is there to hear of it.
+            task.exception()  # Mark any exception as retrieved.
         raise

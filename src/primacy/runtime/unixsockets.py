@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def connect(sock: socket.socket, path: Path) -> None:
-    """Through the directory, so that only the name counts. Raises `OSError`."""
+    """Connect through a directory descriptor, to keep the address short. May raise `OSError`."""
     folder = os.open(path.parent, os.O_PATH | os.O_CLOEXEC)
     try:
         sock.connect(f"/proc/self/fd/{folder}/{path.name}")
@@ -15,12 +15,12 @@ def connect(sock: socket.socket, path: Path) -> None:
 
 
 def listener(path: Path) -> socket.socket:
-    """Bound, of mode 0600 from its first moment; what stood there is replaced. Raises `OSError`."""
+    """Bind a socket with mode 0600, replacing any existing file. May raise `OSError`."""
     path.unlink(missing_ok=True)
     folder = os.open(path.parent, os.O_PATH | os.O_CLOEXEC)
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
-        os.fchmod(sock.fileno(), 0o600)  # Before it has a name: the file gets this mode.
+        os.fchmod(sock.fileno(), 0o600)  # Set before binding, so the file never has another mode.
         sock.bind(f"/proc/self/fd/{folder}/{path.name}")
     except BaseException:
         sock.close()

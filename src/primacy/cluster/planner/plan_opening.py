@@ -107,7 +107,7 @@ def other_ack_on(view: View, policy: Policy) -> Plan | None:
 
 
 def make_able(view: View, policy: Policy, epoch: Epoch) -> Plan | None:
-    """Plan the next step towards a lease, a running server and an armed guard, if one is missing."""
+    """Plan the next step towards a lease, a running server and an armed guard, if needed."""
     if view.lease is None or view.lease.epoch != epoch:
         return _without_lease(view, policy, epoch)
     match view.engine.state:

@@ -82,7 +82,7 @@ def _is_blank(status: NodeStatus) -> bool:
 
 
 def _epoch_above_all(view: View, statuses: Mapping[NodeId, NodeStatus]) -> Epoch:
-    """Return an epoch above every epoch row and not below any seal, so all nodes can seal for it."""
+    """Return an epoch above every epoch row and not below any seal, so all nodes can seal."""
     rows = max((status.received.epoch for status in statuses.values()), default=0)
     sealed = max((status.sealed_epoch for status in statuses.values()), default=0)
     notes = max((note.epoch for note in view.store.seals.values()), default=0)

@@ -171,7 +171,7 @@ class History:
 
 
 def matches(batch: WatchBatch, key: str, *, is_prefix: bool) -> WatchBatch | None:
-    """The part of the batch that a watch of `key` sees; None where it sees nothing."""
+    """Return the changes in `batch` that match a watch of `key`, or None if there are none."""
     if len(batch.changes) == 1:  # The common case, which every watch pays for on every write.
         changed = batch.changes[0].key
         return batch if (changed.startswith(key) if is_prefix else changed == key) else None
@@ -190,12 +190,12 @@ def batch_of(revision: Revision, changes: dict[str, KeyValue | None]) -> WatchBa
 
 
 def put_bytes(ops: Sequence[Put]) -> int:
-    """At most what these puts add to the store."""
+    """Return an upper bound on the size that these puts add to the store."""
     return sum(map(weight_of, ops))
 
 
 def weight_of(item: KeyValue | Put) -> int:
-    """About what it takes in memory, and at least what it takes in an answer."""
+    """Estimate an item's size in memory. This is never less than its size in a reply."""
     return KEY_OVERHEAD_BYTES + len(item.key.encode()) + len(item.value)
 
 
@@ -216,7 +216,7 @@ def _field(item: KeyValue | None, field: Field) -> int | bytes:
 
 
 def _compares(value: int | bytes, test: Test, operand: int | bytes) -> bool:
-    """Of one type: `problem_with` has refused everything else."""
+    """Compare two values. `problem_with` has ensured that they have the same type."""
     match test:
         case Test.EQUAL:
             return value == operand

@@ -71,7 +71,7 @@ class Kv:
     """The keys, leases and sessions as of one log index."""
 
     def __init__(self, *, ttl_min_s: float = LEASE_TTL_MIN_S) -> None:
-        """`ttl_min_s` is the same on all members; lower than the default only in tests."""
+        """`ttl_min_s` must be the same on all members. Only tests lower it."""
         self.ttl_min_s = ttl_min_s
         self._keys = KeySpace()
         self._sessions = Sessions()
@@ -99,13 +99,13 @@ class Kv:
         return self._keys.get(key)
 
     def range(self, op: Range) -> RangeResult:
-        """The state as it stands; `problem_with_range` has been asked before."""
+        """Read the applied state. The caller must validate `op` with `problem_with_range`."""
         return self._keys.range(op, self.revision)
 
     # ---- the log --------------------------------------------------------------------------
 
     def apply(self, index: LogIndex, term: Term, data: bytes) -> Applied:
-        """Carry out one entry. Empty `data` is the no-op that opens `term`."""
+        """Apply one log entry. Empty `data` is the no-op that begins `term`."""
         if index != self.index + 1:
             raise InvariantBroken(
                 "state-machine-safety", f"entry {index} of term {term} follows {self.index}"
@@ -181,7 +181,7 @@ class Kv:
     def _expire(self, lease: LeaseId, renewal: LogIndex) -> Applied:
         record = self.leases.get(lease)
         if record is None or record.renewal != renewal:
-            return Applied()  # It has ended, or was renewed after the leader looked.
+            return Applied()  # The lease has ended, or was renewed after this was proposed.
         return Applied(batch=self._end(lease))
 
     def _end(self, lease: LeaseId) -> WatchBatch | None:
@@ -210,7 +210,7 @@ class Kv:
         return Applied(Committed(TxnResult(is_success, self.revision, results)), batch=batch)
 
     def _refusal_of(self, puts: list[Put]) -> Outcome | None:
-        """Everything that could stop a transaction half way, asked before it begins."""
+        """Check the puts in advance, so that a transaction cannot fail halfway."""
         of_lease: dict[LeaseId, list[str]] = {}
         for put in puts:
             if put.lease != NO_LEASE:
@@ -238,7 +238,7 @@ class Kv:
         return None
 
     def _refusal_of_reads(self, ops: tuple[Op, ...]) -> Outcome | None:
-        """Of keys by name: they are answered whole, where a prefix is cut."""
+        """Check the total size of single-key reads, which cannot be truncated like prefix reads."""
         written: dict[str, int] = {}
         for op in ops:
             if isinstance(op, Put):
@@ -258,7 +258,7 @@ class Kv:
     def _perform(
         self, ops: tuple[Op, ...], changes: dict[str, KeyValue | None]
     ) -> tuple[RangeResult | Done, ...]:
-        """In order; an operation sees what those before it did. `changes` takes the last state."""
+        """Run the operations in order, recording each key's final state in `changes`."""
         results: list[RangeResult | Done] = []
         next_revision = Revision(self.revision + 1)
         bytes_left = TXN_READ_BYTES_MAX
@@ -304,9 +304,9 @@ class Kv:
     # ---- snapshots ------------------------------------------------------------------------
 
     def freeze(self) -> Iterator[bytes]:
-        """This moment's state in pieces of bounded size, whatever is applied meanwhile.
+        """Return the current state in pieces of bounded size, unaffected by later entries.
 
-        The shallow copy is made at the call; each piece is encoded when it is asked for.
+        A shallow copy is taken at the call, and the pieces are encoded lazily.
         """
         return pieces_of(
             index=self.index,
@@ -319,7 +319,7 @@ class Kv:
 
     @classmethod
     def from_pieces(cls, pieces: Iterator[bytes], *, ttl_min_s: float = LEASE_TTL_MIN_S) -> Self:
-        """The state that `freeze` saw. `Corrupt` where the pieces are not whole."""
+        """Restore the output of `freeze`. Raises `Corrupt` if it is damaged or incomplete."""
         restorer = Restorer()
         for piece in pieces:
             restorer.add(piece)
@@ -327,7 +327,7 @@ class Kv:
 
     @classmethod
     def from_restorer(cls, restorer: Restorer, *, ttl_min_s: float = LEASE_TTL_MIN_S) -> Self:
-        """For whoever must not hold its loop: feed the restorer piece by piece, then come here."""
+        """Build the state from a restorer, which can be fed gradually to avoid blocking."""
         whole = restorer.finished()
         kv = cls(ttl_min_s=ttl_min_s)
         kv.index, kv.revision = whole.index, whole.revision

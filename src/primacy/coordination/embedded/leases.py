@@ -17,23 +17,23 @@ from primacy.model import LogIndex
 
 LEASES_MAX = 10_000
 LEASE_KEYS_MAX = 1000
-"""Keys under one lease: they all go in one revision."""
+"""The limit on keys per lease, since they are all deleted in one revision."""
 
 HEAP_SLACK = 64
-"""Outdated ends that may lie in the heap beside as many as there are leases."""
+"""The heap is rebuilt when its stale entries outnumber the leases by more than this."""
 
 
 class LeaseRecord(msgspec.Struct, frozen=True):
-    """One lease, as the log has it. Its keys are found by their own `lease` field."""
+    """The replicated state of a lease. Its keys refer to it through their `lease` field."""
 
     lease: LeaseId
     ttl_s: float
     renewal: LogIndex
-    """The entry of its last applied renewal. The grant counts as the first."""
+    """The log index of the last applied renewal, or of the grant."""
 
 
 class LeaseTable:
-    """The replicated part: equal on all members that have applied the same entries."""
+    """The leases and their keys, identical on all members that have applied the same entries."""
 
     def __init__(self) -> None:
         self._records: dict[LeaseId, LeaseRecord] = {}
@@ -53,7 +53,7 @@ class LeaseTable:
         self._keys[record.lease] = {}
 
     def renew(self, lease: LeaseId, at: LogIndex) -> LeaseRecord | None:
-        """None where the lease has ended."""
+        """Record a renewal at log index `at`. Return None if the lease has ended."""
         record = self._records.get(lease)
         if record is None:
             return None
@@ -62,7 +62,7 @@ class LeaseTable:
         return renewed
 
     def remove(self, lease: LeaseId) -> list[str]:
-        """The keys that go with it, sorted: every member deletes them in one order."""
+        """Remove a lease and return its keys, sorted so that all members agree on the order."""
         self._records.pop(lease, None)
         return sorted(self._keys.pop(lease, ()))
 
@@ -78,10 +78,10 @@ class LeaseTable:
 
 
 class LeaseStamps:
-    """One member's memory of when it appended what, on its own monotonic clock. Never saved."""
+    """When this member appended each renewal, on its own monotonic clock. Never persisted."""
 
     def __init__(self, now_s: float, table: LeaseTable, entries: Sequence[Entry] = ()) -> None:
-        """After a restart: whatever the snapshot and the log hold was appended "now"."""
+        """Treat every renewal recovered from the snapshot and the log as appended now."""
         self._appended_s: dict[LogIndex, float] = {}
         self._renewed_s: dict[LeaseId, float] = {}
         self._heap: list[tuple[float, LeaseId, LogIndex]] = []
@@ -91,20 +91,20 @@ class LeaseStamps:
         self.appended(now_s, entries)
 
     def installed(self, now_s: float, table: LeaseTable) -> None:
-        """The state was replaced by a snapshot: all its renewals count as of now."""
+        """Switch to a snapshot's lease table, treating all its leases as renewed now."""
         self._table = table
         self._renewed_s = {record.lease: now_s for record in table}
         self._proposed.clear()
         self._rebuild()
 
     def appended(self, now_s: float, entries: Sequence[Entry]) -> None:
-        """An entry that replaces another takes its place here too."""
+        """Timestamp new entries, including those that replace an earlier one."""
         for entry in entries:
             self._appended_s[entry.index] = now_s
 
     def applied(self, now_s: float, index: LogIndex, renewed: Sequence[LeaseId]) -> None:
-        """Entry `index` was applied and is the last renewal of `renewed`."""
-        stamp_s = self._appended_s.pop(index, now_s)  # Unknown: now, which is never too early.
+        """Record that entry `index` was applied and renewed the leases in `renewed`."""
+        stamp_s = self._appended_s.pop(index, now_s)  # Defaulting to now is never too early.
         for lease in renewed:
             self._renewed_s[lease] = stamp_s
             self._push(lease)
@@ -112,7 +112,7 @@ class LeaseStamps:
             self._rebuild()
 
     def ended(self, now_s: float) -> list[Expire]:
-        """Each lease that may end by now, once until `propose_again`. Only the leader asks."""
+        """Return expiries for the leader to propose, each only once until `propose_again`."""
         due: list[Expire] = []
         while (end := self.next_end_s) is not None and end <= now_s:
             _, lease, renewal = heapq.heappop(self._heap)
@@ -121,13 +121,13 @@ class LeaseStamps:
         return due
 
     def propose_again(self) -> None:
-        """What `ended` has named may not have reached the log: name it again."""
+        """Make `ended` repeat its results, since they may not have reached the log."""
         self._proposed.clear()
         self._rebuild()
 
     @property
     def next_end_s(self) -> float | None:
-        """When `ended` has something to say next."""
+        """The time at which the next lease expires, if any."""
         while self._heap:
             end_s, lease, renewal = self._heap[0]
             record = self._table.get(lease)
@@ -137,7 +137,7 @@ class LeaseStamps:
         return None
 
     def left_s(self, now_s: float) -> Mapping[int, float]:
-        """By lease. Below zero where the end is proposed and not applied yet."""
+        """Return the time left on each lease. It is negative while an expiry is pending."""
         return {
             record.lease: self._renewed_s[record.lease] + record.ttl_s - now_s
             for record in self._table

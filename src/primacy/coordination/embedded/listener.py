@@ -50,25 +50,28 @@ from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder, encode_frame
 
 CONNECTIONS_MAX = 1000
-"""Of one member. Past it the one that has been idle for longest makes room: its client comes back
-when it has something to ask. Where none is idle the newcomer is refused."""
+"""The connection limit of one member.
+
+At the limit, the longest idle connection is closed, and its client reconnects when needed. If none
+is idle, the new one is refused.
+"""
 
 ANONYMOUS_S = 2.0
 
 WATCHES_MAX = 4000
-"""Of one member. Past it a newcomer is refused and tries another member."""
+"""The watch limit of one member. A client that is refused tries another member."""
 
 OUTSTANDING_MAX = 256
-"""Requests of one connection without an answer."""
+"""The limit on unanswered requests per connection."""
 
 UNREAD_BYTES_MAX = 64 << 20
-"""Answers that wait for one connection. Past it the connection is cut; its client asks again."""
+"""The limit on buffered responses per connection. Beyond it, the connection is closed."""
 
 STALLED_REVISIONS_MAX = 1000
-"""How far a watch may fall behind while its connection does not read."""
+"""How far a watch may fall behind while its client is not reading."""
 
 PROGRESS_REVISIONS = 1000
-"""After so many revisions that a watch did not see it is told where the store stands."""
+"""A watch gets a progress message after this many revisions without a matching change."""
 
 
 class _Watch:
@@ -83,7 +86,7 @@ class _Watch:
 
 
 class Connection(asyncio.Protocol):
-    """One client. It knows its own requests and watches, and nothing of others."""
+    """One client's connection, with its requests and watches."""
 
     def __init__(self, door: "StoreListener") -> None:
         self._door = door
@@ -99,11 +102,10 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_idle(self) -> bool:
-        """Nobody waits for anything on it."""
         return not self.watches and self.outstanding_count == 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = cast(asyncio.Transport, transport)  # uvloop's is one only in kind.
+        transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass.
         self._transport = transport
         self._writer = BatchWriter(transport)
         set_options(transport)
@@ -169,7 +171,7 @@ class _Anonymous(asyncio.Protocol):
 
 
 class StoreListener:
-    """Hands requests to the member through `post`, and takes its replies in `on_reply`."""
+    """Passes requests to the member through `post`, and receives its replies in `on_reply`."""
 
     def __init__(  # noqa: PLR0913 - keyword options
         self,
@@ -190,16 +192,16 @@ class StoreListener:
         self._post = post
         self._events = events
         self._connections: dict[Connection, None] = {}
-        """Whoever asked last stands last."""
+        """Ordered from least to most recently used."""
         self._asked: dict[int, tuple[Connection, int, int]] = {}
         self._queue: quota.WorkQueue[tuple[Connection, int, RequestBody]] = quota.WorkQueue()
         self._last_id = 0
         self._server: asyncio.Server | None = None
         self.cut_count = 0
-        """Connections that were cut because they did not read their watches."""
+        """The number of connections closed for not reading their watches."""
 
     async def __aenter__(self) -> "StoreListener":
-        """Listens. `Rejected` where the address is taken."""
+        """Start listening. Raises `Rejected` if the address is in use."""
         self._server = await self.network.listen(
             self._address,
             lambda: Connection(self),
@@ -221,17 +223,17 @@ class StoreListener:
             connection.cut()
 
     async def run(self) -> None:
-        """Tells the watches, until it is cancelled, that nothing has happened."""
+        """Send periodic progress messages to the watches until cancelled."""
         while True:
             await self._clock.sleep(PROGRESS_S)
             self._tell_progress()
 
-    # ---- what the member says --------------------------------------------------------------
+    # ---- effects from the member -----------------------------------------------------------
 
     def on_reply(self, reply: Reply) -> None:
         asked = self._asked.pop(reply.request_id, None)
         if asked is None:
-            return  # Its connection has gone.
+            return  # The request is no longer pending.
         connection, number, cost = asked
         self._queue.finish(cost)
         if self._queue.has_ready:  # Not at once: renewals may be waiting in the sockets.
@@ -246,7 +248,7 @@ class StoreListener:
                 self._tell(connection, batch)
 
     def on_replaced(self) -> None:
-        """The state jumped: whoever was behind its revision has a gap, and is told so."""
+        """After a snapshot is installed, end the watches that missed changes with `COMPACTED`."""
         for connection in tuple(self._connections):
             self.catch_up(connection)
 
@@ -268,7 +270,7 @@ class StoreListener:
         return True
 
     def forget(self, connection: Connection, error: Exception | None) -> None:
-        """A reset is how a client ends that had not read all: a command that is done, say."""
+        """Remove a closed connection. A reset is normal when a client exits with unread data."""
         self._connections.pop(connection, None)
         if error is not None and not isinstance(error, ConnectionResetError):
             self.tell("store-client-lost", str(error))
@@ -370,7 +372,7 @@ class StoreListener:
 
     def _catch_up_watch(self, connection: Connection, watch: _Watch) -> None:
         if watch.next_revision > self._member.kv.revision:
-            return  # From the future: this member is behind, or nothing has happened.
+            return  # The watch is up to date, or ahead of this member.
         try:
             batches = self._member.kv.history.since(watch.next_revision)
         except Compacted as error:
@@ -380,7 +382,7 @@ class StoreListener:
             return
         for batch in batches:
             if not connection.is_writable:
-                return  # `resume_writing` goes on from here.
+                return  # `resume_writing` continues from here.
             self._tell_watch(connection, watch, batch)
 
     def _tell(self, connection: Connection, batch: WatchBatch) -> None:
@@ -416,12 +418,12 @@ class StoreListener:
         connection.send(Response(watch.number, Watched(batch)))
 
     def _tell_how_far(self, connection: Connection, watch: _Watch) -> None:
-        """Nothing else has happened up to there. Changes that it is still to be sent lie behind."""
+        """Send a progress message, never beyond a change that the watch has yet to receive."""
         told = min(watch.next_revision - 1, self._member.kv.revision)
         self._send(connection, watch, WatchBatch(Revision(told), ()))
 
     def _tell_progress(self) -> None:
-        """Only what this member has told already counts, and only while it knows a leader."""
+        """Report progress to all watches, or end them if this member knows no leader."""
         knows_leader = self._member.raft.leader is not None
         for connection in tuple(self._connections):
             for watch in tuple(connection.watches.values()):

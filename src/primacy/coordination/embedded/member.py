@@ -70,25 +70,25 @@ TARGET_KEY = "cluster/membership/target"
 """Holds the `Target` that the Raft leader moves the store's members towards."""
 
 REQUESTS_MAX = 10_000
-"""Requests that one member holds unanswered. Past it a request is refused at once."""
+"""The limit on a member's unanswered requests. Further ones are refused at once."""
 
 BATCH_MAX = 512
-"""Writes that wait for the tick. With more the proposal is made at once."""
+"""With this many queued writes, they are proposed without waiting for the next tick."""
 
 EXPIRE_AGAIN_S = 0.05
-"""How long a leader waits before it proposes an end again that its log did not take."""
+"""How long a leader waits before retrying a lease expiry whose proposal was refused."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberLimits:
-    """When the log has grown enough for a snapshot, since the last one."""
+    """How much the log may grow before the next snapshot is taken."""
 
     snapshot_entries: int = 10_000
     snapshot_bytes: int = 16 << 20
 
 
 class _Slot(msgspec.Struct, frozen=True):
-    """Who waits for one entry: one request, or for `Renew` one for each of its leases."""
+    """The requests waiting for one log entry. A `Renew` has one per lease."""
 
     request_ids: tuple[int, ...]
     term: Term = Term(0)
@@ -123,7 +123,7 @@ class StoreMember:
         limits: MemberLimits = MemberLimits(),
         cluster_id: str = "",
     ) -> None:
-        """`kv` is the state of `restored.snapshot`; `raft` was built from the same `restored`."""
+        """`kv` must be the state in `restored.snapshot`, and `raft` be built from `restored`."""
         if kv.index != restored.snapshot.index:
             raise InvariantBroken(
                 "state-machine-safety",
@@ -158,16 +158,16 @@ class StoreMember:
         self._effects: list[MemberEffect] = []
         self.wake_at_s = raft.wake_at_s
 
-    # ---- what a host may ask --------------------------------------------------------------
+    # ---- queries from the host ------------------------------------------------------------
 
     @property
     def raft(self) -> Consensus:
-        """To look at; only `step` drives it."""
+        """The consensus member, for inspection. Only `step` may drive it."""
         return self._raft
 
     @property
     def is_ready_leader(self) -> bool:
-        """Leads, and has applied an entry of its own term: its state is current."""
+        """Whether this member leads and is up to date, having applied an entry of its term."""
         return self._raft.state is State.LEADER and self._ready_term == self._raft.term
 
     def status(self, now_s: float) -> StoreStatus:
@@ -186,7 +186,7 @@ class StoreMember:
         )
 
     def freeze(self) -> tuple[SnapshotMeta, Iterator[bytes]]:
-        """The applied state of this moment in pieces, encoded as they are asked for."""
+        """Return a snapshot of the applied state, whose pieces are encoded lazily."""
         return SnapshotMeta(index=self.kv.index, term=self._applied_term), self.kv.freeze()
 
     # ---- stepping -------------------------------------------------------------------------
@@ -210,11 +210,11 @@ class StoreMember:
     def install(
         self, now_s: float, meta: SnapshotMeta, pieces: Iterator[bytes]
     ) -> list[MemberEffect]:
-        """The state that `Install(meta)` announced, all at once. See `installed`."""
+        """Decode and install the snapshot announced by `Install(meta)`. See `installed`."""
         return self.installed(now_s, meta, Kv.from_pieces(pieces, ttl_min_s=self.kv.ttl_min_s))
 
     def installed(self, now_s: float, meta: SnapshotMeta, kv: Kv) -> list[MemberEffect]:
-        """Take over a state that was read back. Ignored where a later `Install` has come since."""
+        """Install a decoded snapshot, unless a later `Install` has superseded it."""
         self._now_s = now_s
         if self._installing != meta:
             return []
@@ -301,7 +301,7 @@ class StoreMember:
         self._effects.append(Reply(request_id, answer))
 
     def _flush(self) -> None:
-        """Everything that has arrived becomes one proposal and one read confirmation."""
+        """Submit the queued requests as one proposal and one read confirmation."""
         if self._raft.state is not State.LEADER:
             self._refuse_queued()
             return
@@ -380,7 +380,7 @@ class StoreMember:
                 self._effects.append(effect)
 
     def _refused(self, number: int, reason: str) -> None:
-        """Nothing was appended: whoever waits may send it again."""
+        """Fail the requests of a refused proposal or read. They can safely be retried."""
         request_ids = [each.request_id for each in self._confirming.pop(number, ())]
         for slot in self._proposed.pop(number, ()):
             request_ids += slot.request_ids
@@ -395,7 +395,7 @@ class StoreMember:
             self._answer(request_id, failure)
 
     def _lost_the_lead(self) -> None:
-        """What was appended may survive or not; what was not, was not."""
+        """Fail appended writes as `UNKNOWN`, and other unconfirmed requests as `NOT_LEADER`."""
         waiting, self._waiting = self._waiting, {}
         for slot in waiting.values():
             for request_id in slot.request_ids:
@@ -442,7 +442,7 @@ class StoreMember:
                 for request_id, reply in zip(slot.request_ids, replies, strict=True):
                     self._answer(request_id, reply)
             case None:
-                pass  # An end of a lease: nobody waits for it.
+                pass  # No request waits for a lease expiry.
             case reply:
                 for request_id in slot.request_ids:
                     self._answer(request_id, reply)

@@ -16,15 +16,18 @@ from primacy.net.versions import Versions
 VERSIONS = Versions("store", 1, 1)
 
 PROGRESS_S = 0.33
-"""A watch hears this often that nothing happened."""
+"""The interval between progress messages on a watch."""
 
 SILENCE_MAX_S = 1.0
-"""A watch that has heard nothing for this long looks for another member. The shortest lease: what
-a watch of a host that froze or was cut off misses is known by then."""
+"""A watch moves to another member after this long without a message.
+
+It equals the shortest lease, so a frozen or partitioned member hides changes for no longer than
+that.
+"""
 
 
 class WatchKeys(msgspec.Struct, frozen=True, tag=True):
-    """Tell all changes from `from_revision` on. The first answer comes at once."""
+    """Stream all changes from `from_revision` on. The first response is sent immediately."""
 
     key: str
     is_prefix: bool
@@ -32,7 +35,7 @@ class WatchKeys(msgspec.Struct, frozen=True, tag=True):
 
 
 class CancelWatch(msgspec.Struct, frozen=True, tag=True):
-    """End the watch that request `number` began. It is answered by the watch's own `Failure`."""
+    """End the watch started by request `number`. That watch then receives a `Failure`."""
 
     number: int
 
@@ -62,7 +65,7 @@ class Response(msgspec.Struct, omit_defaults=True, frozen=True, array_like=True)
 
 
 class _Numbered(msgspec.Struct, frozen=True, array_like=True):
-    """Any request, as far as it must be understood to be refused."""
+    """Just the number of a request, which is enough to reject it."""
 
     number: int
 
@@ -74,7 +77,7 @@ _RESPONSES: msgspec.msgpack.Decoder[Response] = msgspec.msgpack.Decoder(Response
 
 
 def payload_of(message: Request | Response) -> bytes:
-    """`Rejected` for a key that no UTF-8 can hold, such as one that a shell handed over so."""
+    """Encode a message. Raises `Rejected` for a key that is not valid UTF-8."""
     try:
         return _ENCODER.encode(message)
     except UnicodeEncodeError as error:
@@ -84,7 +87,10 @@ def payload_of(message: Request | Response) -> bytes:
 
 
 def request_in(payload: bytes) -> Request | Response:
-    """The request, or its refusal. `Corrupt` where the bytes are neither."""
+    """Decode a request, or return a response that rejects it.
+
+    Raises `Corrupt` if even its number cannot be read.
+    """
     try:
         return _REQUESTS.decode(payload)
     except msgspec.ValidationError as error:
@@ -102,7 +108,7 @@ def _number_in(payload: bytes) -> int:
 
 
 def response_in(payload: bytes) -> Response:
-    """`Corrupt` where the bytes are no response."""
+    """Decode a response. Raises `Corrupt` if it is invalid."""
     try:
         return _RESPONSES.decode(payload)
     except msgspec.DecodeError as error:

@@ -24,7 +24,7 @@ from primacy.coordination.embedded.commands import Answer, OpenSession, Write
 class Read(msgspec.Struct, frozen=True, tag=True):
     op: Range
     is_serializable: bool = False
-    """Answer from what is applied here, however old; needs no leader."""
+    """Whether to read this member's possibly stale state, which needs no leader."""
     cluster_id: str | None = None
     """If given, a member with another cluster id refuses the read."""
 
@@ -41,7 +41,7 @@ RequestBody = Read | RenewLease | ReadStatus | OpenSession | Write
 
 
 class ClientRequest(msgspec.Struct, frozen=True):
-    """A client asks. The number is the host's own, new for each request; `Reply` brings it back."""
+    """A client's request. The host assigns a unique `request_id`, which `Reply` returns."""
 
     request_id: int
     body: RequestBody
@@ -56,19 +56,19 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 class Changes(msgspec.Struct, frozen=True):
-    """A revision was applied here: tell the watches."""
+    """A revision was applied, and the host must notify the watches."""
 
     batch: WatchBatch
 
 
 @dataclass(frozen=True, slots=True)
 class Replaced:
-    """The state was replaced by a snapshot: watches have a gap and must look again."""
+    """A snapshot has replaced the state, so watches may have missed changes."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotDue:
-    """Call `freeze` now, before the next step; write it; then deliver `SnapshotSaved(meta)`."""
+    """The host must `freeze` before the next step, save the result and deliver `SnapshotSaved`."""
 
     meta: SnapshotMeta
 

@@ -63,7 +63,7 @@ class StoreSettings:
     node: NodeId
     members: Mapping[NodeId, Address]
     door: Address
-    """Where clients connect."""
+    """The address on which the member listens for clients."""
     directory: Path
     timing: Timing
     consensus: Algorithm = "raft"
@@ -75,15 +75,15 @@ class StoreSettings:
     """The cluster secret, which signs the tickets of store users."""
     limits: MemberLimits = field(default_factory=MemberLimits)
     ttl_min_s: float = LEASE_TTL_MIN_S
-    """The same on all members; lower than the default only in tests."""
+    """The shortest lease. It must be the same on all members, and only tests lower it."""
 
 
 def ignore_leader(_: NodeId) -> None:
-    """Nobody asks this member who leads."""
+    """The default `on_leader` callback, which does nothing."""
 
 
 class StoreServer:
-    """`run()` in a task of the owner. `member` is there to look at once `is_open` is set."""
+    """A store member. Start `run` in a task; `member` is available once `is_open` is set."""
 
     def __init__(
         self,
@@ -94,8 +94,11 @@ class StoreServer:
         events: Sink,
         on_leader: Callable[[NodeId], None] = ignore_leader,
     ) -> None:
-        """`chance` spreads elections and reconnects; safety does not rest on it. `on_leader` hears
-        at once whom this member follows, itself included."""
+        """Create the server.
+
+        `chance` randomises election and reconnect delays, and does not affect safety. `on_leader`
+        is called with each new leader, which may be this member.
+        """
         self._settings = settings
         self._on_leader = on_leader
         self._clock = clock
@@ -110,7 +113,7 @@ class StoreServer:
         self.incarnation = ""
         """The id of this member's disk, known once `is_open` is set."""
         self.is_open = asyncio.Event()
-        """Set when both doors listen. Whether the store has a leader is another matter."""
+        """Set once the peer and client ports are open. The store may not have a leader yet."""
 
     @property
     def member(self) -> StoreMember | None:
@@ -118,12 +121,12 @@ class StoreServer:
 
     @property
     def counts(self) -> HostCounts:
-        """Of the member's host, since its start; zeros before it."""
+        """The host's counters since it started, or zeros before that."""
         return self._host.counts if self._host is not None else HostCounts()
 
     @property
     def stalls(self) -> StallMeter | None:
-        """How late this event loop is; None before the start."""
+        """The event loop's stall meter, or None before the server has started."""
         return self._host.stalls if self._host is not None else None
 
     def update_peers(self) -> None:
@@ -135,13 +138,17 @@ class StoreServer:
         return {n: a for n, a in self._settings.members.items() if n != self._settings.node}
 
     def transfer_leadership(self, to: NodeId) -> None:
-        """Ask this member, if it leads, to hand the lead to `to`. Nothing is promised."""
+        """Try to transfer leadership to `to`, if this member is the leader."""
         if self._host is not None:
             self._host.post(TransferLeadership(to))
 
     async def run(self) -> None:
-        """`Rejected` for a taken port or another's directory, `Conflict` for one in use, `Corrupt`
-        for damage; after the start in an ExceptionGroup. After `DiskFull` it may be run again."""
+        """Run the member until cancelled. It can be run again after `DiskFull`.
+
+        Raises `Rejected` if a port is in use or the directory belongs to another node, `Conflict`
+        if the directory is locked, and `Corrupt` if it is damaged. Errors after startup are wrapped
+        in an `ExceptionGroup`.
+        """
         settings = self._settings
         storage = await asyncio.to_thread(
             MemberStorage.open,
@@ -204,13 +211,13 @@ class StoreServer:
             self._transport = None
 
     def _restored_state(self, restored: Restored) -> Kv:
-        """Blocks: at the start there is nobody to hold up."""
+        """Load the initial state, with blocking I/O."""
         if restored.snapshot.index == 0:
             return Kv(ttl_min_s=self._settings.ttl_min_s)
         return self._read_back(restored.snapshot)
 
     def _read_back(self, meta: SnapshotMeta) -> Kv:
-        """Blocks for the disk; `Corrupt` names what is wrong."""
+        """Load a snapshot, with blocking I/O. Raises `Corrupt` if it is damaged."""
         restorer = Restorer()
         if self._snapshots is not None:
             for piece in self._snapshots.load(meta):
@@ -238,7 +245,7 @@ class StoreServer:
             cluster_id=settings.cluster_id,
         )
 
-    # ---- what the member says ---------------------------------------------------------------
+    # ---- effects from the member ------------------------------------------------------------
 
     def _on_effect(self, effect: MemberEffect) -> None:
         match effect:
@@ -267,8 +274,10 @@ class StoreServer:
             self._host.save_snapshot(meta, pieces)
 
     async def _install_received(self) -> None:
-        """Reads a received snapshot off the loop, then has the member take it over between two
-        steps. One that a newer has replaced meanwhile is ignored by the member."""
+        """Load each received snapshot in a thread, and install it between two steps.
+
+        The member ignores one that has been superseded in the meantime.
+        """
         while True:
             meta = await self._installs.get()
             kv = await asyncio.to_thread(self._read_back, meta)

@@ -20,20 +20,20 @@ from primacy.coordination.embedded.commands import (
 
 SESSIONS_MAX = 4096
 ANSWERS_MAX = 64
-"""Answers that one session keeps: twice what a client may have outstanding."""
+"""The replies retained per session: twice a client's limit on concurrent writes."""
 
 ANSWER_BYTES_MAX = 32 << 20
-"""All kept answers together."""
+"""The limit on the retained replies of all sessions together."""
 
 ANSWER_OVERHEAD_BYTES = 100
 
 
 RECORD_BYTES_MAX = 256 << 10
-"""Answers in one record of a snapshot: a session with more takes several."""
+"""The size at which a session's replies are split across several snapshot records."""
 
 
 class SessionRecord(msgspec.Struct, frozen=True):
-    """One session, or the next part of it, as a snapshot holds it."""
+    """A session, or one part of it, in a snapshot."""
 
     session: SessionId
     floor: int
@@ -50,7 +50,7 @@ class _Session:
 
 
 class Sessions:
-    """In order of last use: the first is evicted first."""
+    """All sessions, with least-recently-used eviction."""
 
     def __init__(self) -> None:
         self._sessions: dict[SessionId, _Session] = {}
@@ -68,7 +68,7 @@ class Sessions:
         return session is not None and write.sequence in session.answers
 
     def answer_to(self, write: Write) -> Outcome | None:
-        """The answer of an earlier attempt, or a refusal. None: execute it now, then `keep`."""
+        """Return the stored reply or a refusal. On None, execute the write and call `keep`."""
         session = self._sessions.pop(write.session, None)
         if session is None:
             return Failure(
@@ -76,7 +76,7 @@ class Sessions:
                 f"session {write.session} is not known, or was idle too long",
                 "Read the keys to see whether the write took effect.",
             )
-        self._sessions[write.session] = session  # Now the one used last.
+        self._sessions[write.session] = session  # Mark it as most recently used.
         self._forget_below(session, write.done_below)
         if write.sequence < session.floor:
             return Failure(
@@ -85,7 +85,7 @@ class Sessions:
                 "Read the keys to see whether the write took effect.",
             )
         known = session.answers.get(write.sequence)
-        # The oldest open write always passes: only its answer lets go of those that are kept.
+        # Always admit the oldest open write: the retained replies are freed only after it.
         is_full = len(session.answers) >= ANSWERS_MAX and write.sequence > session.floor
         if known is None and is_full:
             return Failure(
@@ -101,7 +101,7 @@ class Sessions:
         self._evict()
 
     def frozen(self) -> Iterator[SessionRecord]:
-        """The sessions of this moment, in order of last use, whatever is applied meanwhile."""
+        """Iterate over the current sessions in order of use, unaffected by later entries."""
         kept = [(name, each.floor, each.answers.copy()) for name, each in self._sessions.items()]
         return (
             SessionRecord(name, floor, part, is_first=place == 0)
@@ -110,7 +110,7 @@ class Sessions:
         )
 
     def restore(self, record: SessionRecord) -> None:
-        """In the order in which `frozen` gave them."""
+        """Add a record. Records must come in the order in which `frozen` returned them."""
         if record.is_first:
             self._sessions[record.session] = _Session(record.floor, {})
         self._sessions[record.session].answers.update(record.answers)
@@ -124,7 +124,7 @@ class Sessions:
             self._bytes -= _weight(session.answers.pop(sequence))
 
     def _evict(self) -> None:
-        """The session used last always stays."""
+        """Evict sessions until the limits are met, but never the most recently used one."""
         while len(self._sessions) > 1 and (
             len(self._sessions) > SESSIONS_MAX or self._bytes > ANSWER_BYTES_MAX
         ):
@@ -144,7 +144,7 @@ def _weight(outcome: Outcome) -> int:
 
 
 def _parts(answers: dict[int, Outcome]) -> Iterator[tuple[tuple[int, Outcome], ...]]:
-    """At least one part, each of about `RECORD_BYTES_MAX` at most."""
+    """Split the replies into one or more parts of up to about `RECORD_BYTES_MAX`."""
     part: list[tuple[int, Outcome]] = []
     part_bytes = 0
     for sequence, outcome in answers.items():

@@ -23,7 +23,7 @@ FORMAT_WITH_MEMBERSHIP = 2
 
 PIECE_ITEMS_MAX = 1000
 PIECE_BYTES_MAX = 256 << 10
-"""A piece ends at whichever comes first: a millisecond or two of encoding."""
+"""The limits of one piece, which then takes a millisecond or two to encode."""
 
 
 class Head(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
@@ -46,7 +46,7 @@ class SessionPiece(msgspec.Struct, frozen=True, tag="Sessions"):
 
 
 class Tail(msgspec.Struct, frozen=True, tag=True):
-    """Last: without it the snapshot is cut."""
+    """The last piece. A snapshot without it is truncated."""
 
     keys_count: int
     leases_count: int
@@ -68,7 +68,7 @@ def pieces_of(
     sessions: Iterator[SessionRecord],
     membership: Membership | None = None,
 ) -> Iterator[bytes]:
-    """Takes values that nobody changes any more; encodes each piece when it is asked for."""
+    """Encode a state lazily. The arguments must not change during the iteration."""
     keys_count = sessions_count = 0
     version = FORMAT if membership is None else FORMAT_WITH_MEMBERSHIP
     yield _ENCODER.encode(Head(version, index, revision, membership))
@@ -105,7 +105,7 @@ def _grouped(keys: Iterator[KeyValue]) -> Iterator[tuple[KeyValue, ...]]:
 
 
 class Whole(msgspec.Struct, frozen=True):
-    """A state read back."""
+    """The complete state decoded from a snapshot."""
 
     index: LogIndex
     revision: Revision
@@ -116,7 +116,7 @@ class Whole(msgspec.Struct, frozen=True):
 
 
 class Restorer:
-    """Takes the pieces in order, one `add` each."""
+    """Rebuilds the state from a snapshot. Call `add` for each piece in order, then `finished`."""
 
     def __init__(self) -> None:
         self._head: Head | None = None

@@ -40,10 +40,10 @@ from primacy.runtime.stalls import StallMeter
 from primacy.telemetry import Event, Sink
 
 INBOX_MAX = 20_000
-"""Events that may wait. Above it messages of peers are dropped and `post` refuses."""
+"""The limit on queued events. Beyond it, peer messages are dropped and `post` returns False."""
 
 TURN_S = 0.005
-"""How long the machine is stepped before the loop gets a turn."""
+"""How long to step the machine before yielding to the event loop."""
 
 _MESSAGE, _PIECE, _RECEIPT = b"\x00", b"\x01", b"\x02"
 
@@ -55,7 +55,7 @@ F_co = TypeVar("F_co", covariant=True)
 
 
 class HostedMachine(Protocol[M, E_contra, F_co]):
-    """Messages M between members, events E of its own beside Raft's, effects F."""
+    """A state machine with peer messages M, additional events E and effects F."""
 
     wake_at_s: float
 
@@ -68,7 +68,7 @@ SLOW_SYNC_S = 0.25
 
 @dataclass
 class HostCounts:
-    """What an operator can see of a host; all since the start."""
+    """A host's counters since it started."""
 
     steps: int = 0
     dropped_messages: int = 0
@@ -76,12 +76,12 @@ class HostCounts:
     log_writes: int = 0
     """Writes that became durable."""
     log_write_total_s: float = 0.0
-    """From asking for each until it was durable."""
+    """The total time from requesting each write until it was durable."""
     log_write_longest_s: float = 0.0
 
 
 class MachineHost(Generic[M, E, F]):
-    """`run()` inside a TaskGroup of the owner. All else may be called from the same event loop."""
+    """Drives a state machine. Start `run` in a task, and call the rest from the same loop."""
 
     def __init__(  # noqa: PLR0913 - all that a host is made of, once
         self,
@@ -114,14 +114,14 @@ class MachineHost(Generic[M, E, F]):
         self._tasks: asyncio.TaskGroup | None = None
         self._saving: set[SnapshotMeta] = set()
         self._asked: deque[tuple[int, float]] = deque()
-        """Writes under way, in order: their id, and when they were asked for."""
+        """The id and request time of each pending write, in order."""
         self._sender = SnapshotSender(storage.snapshots, self._send_piece, sink=sink)
         self._receiver = SnapshotReceiver(
             storage.snapshots, self._send_receipt, sink=sink, membership_of=membership_of
         )
 
     async def run(self) -> None:
-        """Until cancelled, or until the disk fails."""
+        """Run until cancelled or until the disk fails."""
         self._storage.start(self._on_durable, self._on_failure)
         self._transport.deliver_to(self._on_payload)
         with self.stalls:
@@ -134,7 +134,7 @@ class MachineHost(Generic[M, E, F]):
                     self._transport.deliver_to(_drop)
 
     def post(self, event: machine.Event[M] | E) -> bool:
-        """Hand the machine an event. False: too much waits already, and it was not taken."""
+        """Queue an event for the machine. Return False if the queue is full."""
         if len(self._inbox) >= INBOX_MAX:
             return False
         self._put(event)
@@ -145,14 +145,17 @@ class MachineHost(Generic[M, E, F]):
         self._put(_Call(work))
 
     def save_snapshot(self, meta: SnapshotMeta, pieces: Iterator[bytes]) -> None:
-        """Write a snapshot in the background; then the machine hears `SnapshotSaved`. The pieces
-        are taken in this event loop, a few at a time. A second one of the same place is ignored."""
+        """Write a snapshot in the background, and then deliver `SnapshotSaved`.
+
+        The pieces are consumed on this event loop, a few at a time. The call is ignored if the same
+        snapshot is already being saved.
+        """
         if meta in self._saving:
             return
         self._saving.add(meta)
         self._group().create_task(self._save(meta, pieces), name="snapshot-save")
 
-    # ---- the one task that steps ----------------------------------------------------------
+    # ---- the task that steps the machine --------------------------------------------------
 
     async def _drive(self) -> None:
         turn_ends_s = self._clock.now_s() + TURN_S
@@ -172,7 +175,7 @@ class MachineHost(Generic[M, E, F]):
             await self._clock.sleep(0)
 
     async def _wait(self) -> None:
-        """Until something is put, or `wake_at_s`."""
+        """Wait for an event or until `wake_at_s`."""
         self._wake.clear()
         timer: asyncio.TimerHandle | None = None
         delay_s = self._hosted.wake_at_s - self._clock.now_s()
@@ -302,7 +305,7 @@ class MachineHost(Generic[M, E, F]):
 
 
 def _drop(_sender: NodeId, _payload: bytes) -> None:
-    """What arrives when the machine has stopped: as good as lost on the way."""
+    """Discard a message that arrives after the machine has stopped."""
 
 
 @dataclass(frozen=True, slots=True)

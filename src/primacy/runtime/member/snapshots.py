@@ -20,14 +20,14 @@ from primacy.runtime.files import PRIVATE, sync_directory
 from primacy.runtime.threads import to_its_end
 
 KEEP_COUNT = 2
-"""The newest, and the one before it: a receiver may still be reading that."""
+"""The previous snapshot is kept too, because a transfer may still be reading it."""
 
 PIECE_BYTES_MAX = 64 << 20
 SNAPSHOT_BYTES_MAX = 4 << 30
-"""A received file above this is refused; the store holds small facts."""
+"""The size limit of a received snapshot. The store is meant for metadata."""
 
 _SLICE_S = 0.004
-"""How long pieces are taken from the iterator before the loop gets a turn."""
+"""How long to consume pieces before yielding to the event loop."""
 
 _BUFFER_BYTES = 1 << 20
 _MAGIC = b"PRMYSNP1"
@@ -46,7 +46,7 @@ class SnapshotStore:
             leftover.unlink()
 
     def metas(self) -> list[SnapshotMeta]:
-        """All that stand here, the newest first. Reads names only."""
+        """List the snapshots, newest first, from their file names alone."""
         found = [_meta_of(path) for path in self._directory.glob("snapshot-*.snap")]
         return sorted(found, key=lambda meta: (meta.index, meta.term), reverse=True)
 
@@ -54,18 +54,20 @@ class SnapshotStore:
         return self._directory / f"snapshot-{meta.index:020d}-{meta.term:020d}.snap"
 
     def load(self, meta: SnapshotMeta) -> Iterator[bytes]:
-        """Its pieces, each checked as it is read; blocks. `Corrupt` names file and offset."""
+        """Read and verify the pieces, with blocking I/O. Raises `Corrupt` on damage."""
         return _read_pieces(self.path(meta), meta)
 
     def verify(self, meta: SnapshotMeta) -> None:
-        """Read it once. `Corrupt` where it is not whole."""
+        """Read a whole snapshot. Raises `Corrupt` if it is damaged or incomplete."""
         for _ in self.load(meta):
             pass
 
     async def save(self, meta: SnapshotMeta, pieces: Iterator[bytes], clock: Clock) -> None:
-        """Write the pieces durably under the name of `meta`. On cancellation or error nothing but
-        a `.new` is left, which the next start removes, and no thread writes any more: whatever is
-        opened next may get the number of the file that was closed."""
+        """Write a snapshot durably.
+
+        An interrupted save leaves a `.new` file, which the next start removes. No thread keeps
+        writing afterwards, since the closed descriptor could be reused for another file.
+        """
         path = self.path(meta)
         beside = path.with_name(path.name + ".new")
         header = _HEADER.pack(_MAGIC, _VERSION, meta.index, meta.term)
@@ -90,7 +92,7 @@ class SnapshotStore:
         await to_its_end(self._publish, beside, path)
 
     def begin_receiving(self, meta: SnapshotMeta, sender: str) -> "SnapshotFile":
-        """Open a file for a peer's pieces. Blocks shortly."""
+        """Open a temporary file for a peer's snapshot, with blocking I/O."""
         path = self.path(meta)
         return SnapshotFile(self, meta, path.with_name(f"{path.name}.{sender}.new"))
 
@@ -101,7 +103,7 @@ class SnapshotStore:
             self.path(meta).unlink()
 
     def adopt(self, beside: Path, meta: SnapshotMeta) -> None:
-        """Verify a received file, make it durable, and give it its name. Blocks."""
+        """Verify, sync and rename a received file, with blocking I/O."""
         for _ in _read_pieces(beside, meta):
             pass
         fd = os.open(beside, os.O_RDONLY | os.O_CLOEXEC)
@@ -123,7 +125,7 @@ class SnapshotFile:
         self._fd = _create(beside)
 
     def write(self, offset: int, data: bytes) -> None:
-        """`Rejected` for a gap, or above SNAPSHOT_BYTES_MAX."""
+        """Append data. Raises `Rejected` for a wrong offset or beyond `SNAPSHOT_BYTES_MAX`."""
         if offset != self.offset:
             raise Rejected(
                 f"a snapshot's piece for offset {offset} came at {self.offset}",
@@ -138,12 +140,12 @@ class SnapshotFile:
         self.offset += len(data)
 
     def finish(self) -> None:
-        """Verify it and make it durable. `Corrupt` where it is not whole."""
+        """Verify the file and make it durable. Raises `Corrupt` if it is damaged."""
         self._close()
         self._store.adopt(self._beside, self.meta)
 
     def abandon(self) -> None:
-        """Remove what has arrived. Harmless after `finish`."""
+        """Remove the partial file. Does nothing after a successful `finish`."""
         self._close()
         self._beside.unlink(missing_ok=True)
 

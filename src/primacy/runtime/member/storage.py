@@ -28,7 +28,7 @@ from primacy.runtime.member.wal import Image, Wal, segment_numbers, segment_path
 from primacy.telemetry import Event, Sink
 
 TRAILING_ENTRIES = 5_000
-"""Entries kept behind a snapshot, as Raft's own `Limits.trailing_entries`."""
+"""The entries kept after compaction. This matches Raft's `Limits.trailing_entries`."""
 
 V = TypeVar("V")
 
@@ -37,7 +37,7 @@ _VERSION = 1
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Whose disk this is, and which life of it."""
+    """The cluster and node that own a directory, and its incarnation."""
 
     version: int
     cluster: str
@@ -47,7 +47,7 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 class MemberStorage:
-    """Open with `MemberStorage.open`, then hand it to a host, which starts and closes it."""
+    """A member's storage. Create it with `open`, let a host `start` it, and close it afterwards."""
 
     def __init__(
         self, opened: "_Opened", restored: Restored, lock: int, *, trailing_entries: int
@@ -70,8 +70,11 @@ class MemberStorage:
         trailing_entries: int = TRAILING_ENTRIES,
         sink: Sink = telemetry.ignore,
     ) -> "MemberStorage":
-        """Create or recover. Blocks. `Rejected` for another's directory or one that cannot be
-        used, `Conflict` while another process has it, `Corrupt` for damage, `DiskFull`."""
+        """Create or recover the directory, with blocking I/O.
+
+        Raises `Rejected` if it is unusable or belongs to another node, `Conflict` if another
+        process has locked it, `Corrupt` if it is damaged, and `DiskFull`.
+        """
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             with contextlib.ExitStack() as undo:
@@ -97,7 +100,7 @@ class MemberStorage:
     def start(
         self, on_durable: Callable[[int], None], on_failure: Callable[[Exception], None]
     ) -> None:
-        """Begin to write. Both callbacks run in this event loop."""
+        """Start the writer thread. Both callbacks run on the current event loop."""
         loop = asyncio.get_running_loop()
 
         def tell_durable(write_id: int) -> None:
@@ -109,23 +112,23 @@ class MemberStorage:
         self._wal.start(tell_durable, tell_failure)
 
     def write(self, persist: Persist) -> None:
-        """Returns at once; `on_durable` tells of it."""
+        """Queue a write. `on_durable` is called when it has been synced."""
         self._wal.write(persist)
 
     async def save_snapshot(
         self, meta: SnapshotMeta, pieces: Iterator[bytes], clock: Clock
     ) -> None:
-        """Write it durably, then have the log compacted behind it."""
+        """Write a snapshot durably, and then schedule the log's compaction."""
         await self.snapshots.save(meta, pieces, clock)
         self._wal.compact(meta, trailing=self._trailing_entries)
 
     @property
     def sync_count(self) -> int:
-        """Group commits so far."""
+        """The number of group commits so far."""
         return self._wal.sync_count
 
     def close(self) -> None:
-        """Ends the writer and gives the directory free. Blocks for a sync or a few."""
+        """Stop the writer and unlock the directory. Blocks until queued writes are synced."""
         self._wal.close()
         if self._lock >= 0:
             os.close(self._lock)
@@ -174,13 +177,13 @@ def _restored(opened: _Opened, sink: Sink) -> Restored:
 
 
 def _call_if_open(loop: asyncio.AbstractEventLoop, callback: Callable[[V], None], value: V) -> None:
-    """From the writer's thread. A loop that was closed has nobody left who waits."""
+    """Schedule a callback from the writer thread, unless the loop has been closed."""
     if not loop.is_closed():
         loop.call_soon_threadsafe(callback, value)
 
 
 def _check_identity(directory: Path, cluster: str, node: NodeId) -> bool:
-    """Whether the directory has one, of this cluster and node, and a log."""
+    """Return whether the directory has an identity, which must match and come with a log."""
     path = directory / _IDENTITY
     if not path.exists():
         return False
@@ -220,7 +223,7 @@ def _read_identity(directory: Path) -> Identity:
 def _write_identity(
     directory: Path, cluster: str, node: NodeId, algorithm: str, image: Image
 ) -> None:
-    """The last file of a new directory: once it stands, all of it does."""
+    """Write the identity file. It comes last, so it marks a new directory as complete."""
     if image != Image() or any(directory.glob("snapshot-*.snap")):
         raise Corrupt(
             f"{directory} holds a log and no {_IDENTITY}",
@@ -232,10 +235,10 @@ def _write_identity(
 
 
 def _newest_usable(snapshots: SnapshotStore, image: Image, sink: Sink) -> SnapshotMeta:
-    """The newest snapshot that is whole and from which the log goes on.
+    """Return the newest intact snapshot that leaves no gap before the log.
 
-    It may be newer than the log knows: it was received, and the crash came before the log
-    restarted behind it. An older one serves where the log reaches back to it.
+    It can be ahead of the log after a crash between receiving it and resetting the log. An older
+    snapshot is usable if the log reaches back to it.
     """
     damage: Corrupt | None = None
     for meta in snapshots.metas():

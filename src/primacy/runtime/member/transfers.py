@@ -20,7 +20,7 @@ from primacy.runtime.member.snapshots import SnapshotFile, SnapshotStore
 from primacy.telemetry import Event, Sink
 
 PIECE_BYTES = 256 << 10
-"""About 2 ms of a gigabit link."""
+"""A piece takes about 2 ms on a gigabit link."""
 
 RECEIPT_TIMEOUT_S = 10.0
 """The last receipt comes after the receiver has read the whole file and synced it."""
@@ -43,7 +43,7 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SnapshotSender:
-    """Sends files; one transfer to a peer at a time."""
+    """Sends snapshot files, at most one to each peer at a time."""
 
     def __init__(
         self, snapshots: SnapshotStore, send: Callable[[NodeId, Piece], None], *, sink: Sink
@@ -60,8 +60,7 @@ class SnapshotSender:
             answer.set_result(receipt)
 
     async def send(self, to: NodeId, term: Term) -> SnapshotSent:
-        """Send the newest snapshot. Tells whether it was delivered, and never raises for a peer
-        or a file that failed."""
+        """Send the newest snapshot. Peer and file errors are reported in the result."""
         metas = self._snapshots.metas()
         if not metas or to in self._waiting:
             return SnapshotSent(to, SnapshotMeta(), is_delivered=False)
@@ -94,7 +93,7 @@ class SnapshotSender:
 
 
 class SnapshotReceiver:
-    """Files that are arriving; one from a peer at a time."""
+    """Receives snapshot files, at most one from each peer at a time."""
 
     def __init__(
         self,
@@ -112,9 +111,11 @@ class SnapshotReceiver:
         self._busy: set[NodeId] = set()
 
     async def on_piece(self, sender: NodeId, piece: Piece) -> SnapshotReceived | None:
-        """Take a piece, and answer it. Returns the event when the last has made the file durable.
-        A piece that comes while another of the sender is being written is dropped: the sender
-        began anew, and will again."""
+        """Write and acknowledge a piece. Return an event once the whole file is durable.
+
+        A piece that arrives while the sender's previous one is being written is dropped. The sender
+        has restarted its transfer, and will retry.
+        """
         if sender in self._busy:
             return None
         self._busy.add(sender)
@@ -139,7 +140,7 @@ class SnapshotReceiver:
         return self._membership_of(next(self._snapshots.load(_meta(piece)), b""))
 
     def _take(self, sender: NodeId, piece: Piece) -> bool:
-        """In a thread. Whether the file is whole and durable now."""
+        """Write a piece, in a thread. Return whether the file is now complete and durable."""
         transfer, file = self._files.get(sender, (None, None))
         if piece.offset == 0:
             self._abandon(sender)

@@ -29,11 +29,13 @@ from primacy.runtime.files import DiskFull, is_full, replace_file
 from primacy.telemetry import Event, Sink
 
 GROUP_BYTES_MAX = 8 << 20
-"""Entry bytes after which a group commit takes no further write: bounds its time and memory."""
+"""The size at which a group commit takes no more writes, to bound its time and memory."""
 
 TRAILING_BYTES_MAX = 8 << 20
-"""Entry bytes kept behind a snapshot: each compaction writes them again, and no other write is
-durable meanwhile."""
+"""The size of the entries kept after compaction.
+
+Each compaction rewrites them, and blocks other writes meanwhile.
+"""
 
 _MAGIC = b"PRMYWAL1"
 _VERSION = 1
@@ -45,7 +47,7 @@ _RECORD_BYTES = _RECORD.size + 4
 
 
 class Write(msgspec.Struct, frozen=True, array_like=True):
-    """One write as it stands in a record: carried out in the order snapshot, hard, entries."""
+    """One write within a record. It is applied in the order `snapshot`, `hard`, `entries`."""
 
     hard: HardState | None
     snapshot: SnapshotMeta | None
@@ -58,14 +60,14 @@ _DECODER = msgspec.msgpack.Decoder(list[Write])
 
 @dataclass
 class Image:
-    """What the log on disk amounts to. Recovery and the writer build it by the same function."""
+    """The state that the log on disk represents. Recovery and the writer both use `apply`."""
 
     hard: HardState = field(default_factory=HardState)
     snapshot: SnapshotMeta = field(default_factory=SnapshotMeta)
     entries: list[Entry] = field(default_factory=list)
 
     def apply(self, write: Write) -> None:
-        """`InvariantBroken` where the entries leave a gap."""
+        """Apply a write. Raises `InvariantBroken` if its entries would leave a gap."""
         if write.snapshot is not None:
             self.snapshot = write.snapshot
             self.entries = []
@@ -85,8 +87,7 @@ class Image:
             self.entries.extend(write.entries)
 
     def compact(self, meta: SnapshotMeta, *, trailing: int) -> None:
-        """A snapshot up to `meta` is durable: keep `trailing` entries up to it at most, and all
-        after."""
+        """Drop the entries covered by the durable snapshot `meta`, except up to `trailing`."""
         self.snapshot = meta
         if self.entries:
             held = min(len(self.entries), max(0, meta.index - self.entries[0].index + 1))
@@ -102,7 +103,7 @@ class _Compact:
 
 
 class Wal:
-    """Open one with `Wal.open`; `image` is what was recovered until `start` is called."""
+    """A log created with `Wal.open`. Read the recovered `image` before calling `start`."""
 
     def __init__(self, directory: Path, number: int, fd: int, salt: int, image: Image) -> None:
         self.image = image
@@ -117,12 +118,11 @@ class Wal:
 
     @classmethod
     def open(cls, directory: Path, *, sink: Sink = telemetry.ignore) -> "Wal":
-        """Recover the newest segment, and go on in a new one. Blocks; call it before the loop runs
-        or in a thread. `Corrupt` names file and offset.
+        """Recover the newest segment into a new one. Blocks, and raises `Corrupt` on damage.
 
-        What was read may stand in the page cache only: its writer died before its sync, or that
-        sync failed. After a failure the kernel takes the pages for written, and another sync of
-        them says yes; so all of it is written again, to another file.
+        The recovered data may exist only in the page cache, if the writer died before syncing or
+        its sync failed. After a failed sync the kernel marks the pages clean, and another sync
+        falsely succeeds. Everything is therefore rewritten to a new file.
         """
         for leftover in directory.glob("wal-*.log.new"):
             leftover.unlink()
@@ -138,24 +138,26 @@ class Wal:
     def start(
         self, on_durable: Callable[[int], None], on_failure: Callable[[Exception], None]
     ) -> None:
-        """Both are called in the writer's thread: `on_durable` with the last write id of each
-        group, `on_failure` once, after which nothing more is written."""
+        """Start the writer thread, which calls both callbacks.
+
+        `on_durable` receives the last write id of each group. `on_failure` is called at most once,
+        and nothing is written after it.
+        """
         self._thread = threading.Thread(
             target=self._run, args=(on_durable, on_failure), name="wal-writer", daemon=True
         )
         self._thread.start()
 
     def write(self, persist: Persist) -> None:
-        """Ask for a write; returns at once. The machine bounds how much it has under way."""
+        """Queue a write. The queue is unbounded, because the state machine limits its writes."""
         self._queue.put(persist)
 
     def compact(self, meta: SnapshotMeta, *, trailing: int) -> None:
-        """Start a new segment without what a durable snapshot up to `meta` holds, in order with
-        the writes."""
+        """Queue a switch to a new segment that omits what the durable snapshot `meta` covers."""
         self._queue.put(_Compact(meta, trailing))
 
     def close(self) -> None:
-        """End the writer after what it was asked for. Blocks for one sync at most, or a few."""
+        """Stop the writer, blocking until the queued writes are synced."""
         if self._thread is not None:
             self._queue.put(None)
             self._thread.join()
@@ -200,7 +202,10 @@ class Wal:
             on_failure(error)
 
     def _gather(self, first: Persist) -> tuple[list[Persist], _Compact | None, bool]:
-        """All that waits now, up to the limit, a compaction, or the end."""
+        """Collect queued writes up to the size limit.
+
+        Also return the compaction that ended the group, if any, and whether the log is closing.
+        """
         group = [first]
         size_bytes = sum(len(entry.data) for entry in first.entries)
         while size_bytes < GROUP_BYTES_MAX:
@@ -233,9 +238,9 @@ class Wal:
 
     def _rotate(self, meta: SnapshotMeta, trailing: int) -> None:
         if meta.index < self.image.snapshot.index:
-            return  # An older snapshot was saved late; a newer one already rules.
+            return  # A newer snapshot has already superseded this one.
         self.image.compact(meta, trailing=trailing)
-        with self._needing_space():  # The old segment stands until the new one is whole.
+        with self._needing_space():  # The old segment remains until the new one is complete.
             fd, salt = _create_segment(self._directory, self._number + 1, self.image)
         os.close(self._fd)
         self._fd, self._salt = fd, salt
@@ -245,8 +250,11 @@ class Wal:
 
     @contextmanager
     def _needing_space(self) -> Iterator[None]:
-        """Around writes before a sync: what fails here for want of space leaves a torn tail, or a
-        file beside, which recovery cuts off. A *sync* that fails leaves more in doubt."""
+        """Turn a lack of space into `DiskFull`.
+
+        Recovery removes the resulting torn tail or temporary file. Do not wrap a sync of the
+        current segment, whose failure can lose more.
+        """
         try:
             yield
         except OSError as error:
@@ -275,7 +283,7 @@ def _remove_segments(directory: Path, numbers: Iterable[int]) -> None:
 
 
 def _create_segment(directory: Path, number: int, image: Image) -> tuple[int, int]:
-    """Write header and head beside, sync, rename, sync the directory. Returns (fd, salt)."""
+    """Atomically create a durable segment that contains `image`. Return (fd, salt)."""
     salt = secrets.randbits(32)
     head = b"".join(_record(salt, [write]) for write in _head_writes(image))
     header = _SEGMENT.pack(_MAGIC, _VERSION, number, _SEGMENT_BYTES + len(head), salt)
@@ -284,13 +292,13 @@ def _create_segment(directory: Path, number: int, image: Image) -> tuple[int, in
     try:
         replace_file(path, [header, head])
     except OSError:
-        path.with_name(path.name + ".new").unlink(missing_ok=True)  # It would take the last space.
+        path.with_name(path.name + ".new").unlink(missing_ok=True)  # Free the space it uses.
         raise
     return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC), salt
 
 
 def _head_writes(image: Image) -> list[Write]:
-    """The whole image, entries in records of at most about GROUP_BYTES_MAX."""
+    """Split the image into writes of up to about `GROUP_BYTES_MAX`."""
     writes: list[Write] = []
     part: list[Entry] = []
     size_bytes = 0
@@ -362,7 +370,7 @@ def _read_header(path: Path, data: bytes, number: int) -> tuple[int, int]:
 def _sound_record_end(
     path: Path, data: bytes, offset: int, *, head_end: int, salt: int
 ) -> int | None:
-    """Where the record at `offset` ends; None for a torn tail; `Corrupt` for any other damage."""
+    """Return the record's end offset, or None for a torn tail. Other damage raises `Corrupt`."""
     header = _read_record_header(data, offset, salt)
     if header is None:
         if offset < head_end or _sound_header_follows(data, offset + 1, salt):
