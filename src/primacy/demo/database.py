@@ -15,7 +15,7 @@ from primacy.model import NodeId
 
 
 class Held(Protocol):
-    """Something done to a server that ends with `close`, whatever became of the server."""
+    """A fault that lasts until `close`, which works even if the server has died."""
 
     def close(self) -> None: ...
 
@@ -24,53 +24,56 @@ class DemoDatabase(Protocol):
     """The demo's access to one cluster's servers. Methods block and may raise `Unavailable`."""
 
     settings: ClassVar[str]
-    """Lines of the configuration for servers that share one small machine."""
+    """Configuration lines for servers that share one small machine."""
     answers_by_page: ClassVar[bool]
-    """Its server looks at the deadline page before each answer, also where no router stands between
-    it and the client."""
+    """Whether the server itself checks the deadline page before each response."""
     bears_room: ClassVar[bool]
-    """Its agents and servers run where they are taken for root and are not (`local.disks`)."""
+    """Whether the engine can run as the mapped root of a user namespace (`local.disks`)."""
 
     def __init__(self, cluster: LocalCluster) -> None:
-        """Before the cluster is started: it may write what the configuration names."""
+        """Called before the cluster starts, so it may create files that `settings` refers to."""
         ...
 
     def prepare(self, primary: NodeId) -> None:
-        """The clients' table, and whoever may write to it. Called again: nothing changes."""
+        """Create the clients' table and user. Idempotent."""
         ...
 
     def writers(self) -> WritersSpec:
-        """Four clients at the routers' doors, and one attached directly to each server."""
+        """Describe four clients that use the routers, and one direct client for each server."""
         ...
 
     def rows(self, node: NodeId) -> set[int]:
-        """The ids of all rows that this node's server shows."""
+        """Return the IDs of all rows that are visible on a node."""
         ...
 
     def checksums(self) -> dict[NodeId, tuple[int, int]]:
-        """Per node: rows and a checksum of them."""
+        """Return the row count and checksum of each node."""
         ...
 
     def block_applier(self, node: NodeId) -> Held:
-        """What this node receives is not applied any more, until `close` or its server's end."""
+        """Block a replica's applier until `close` is called or its server exits."""
         ...
 
     def put_in_the_way(self, node: NodeId, rows: Collection[int]) -> None:
-        """On this node alone, past its server's rules: rows that the primary does not have. Where
-        the clients' rows of these ids come, its applier stops on an error."""
+        """Insert rows on this replica only, bypassing its server's restrictions.
+
+        Its applier fails when the clients' rows with these IDs arrive.
+        """
         ...
 
     def keep_down(self, node: NodeId) -> Held:
-        """Once it has ended, this node's server cannot start again, until `close`. `Unavailable`
-        where the node has no data."""
+        """Prevent the node's server from restarting until `close` is called.
+
+        Raises `Unavailable` if the node has no data.
+        """
         ...
 
     def data_directory(self, node: NodeId) -> Path:
-        """Of the node's server: without it the node has lost all data."""
+        """Return the directory that holds all of the node's data."""
         ...
 
 
 def database_of(engine: str) -> type[DemoDatabase]:
-    """`Rejected` with the engines that there are. Only the one that is asked for is imported."""
+    """Import only this engine's demo class. Raises `Rejected` for an unknown engine."""
     database: type[DemoDatabase] = resolve_name(installed_engine(engine).demo)
     return database

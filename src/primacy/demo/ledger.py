@@ -17,26 +17,28 @@ class Account(msgspec.Struct, frozen=True):
     lost: int
     late: int
     late_direct: int
-    """Of the late ones, those that a client attached directly to the old primary was given."""
+    """The number of late acknowledgements that went to direct clients of the old primary."""
     outage_s: float
     outage_from_s: float
-    """When it began, in wall seconds."""
+    """The wall time at which the outage began."""
 
     def against_promise(self, *, answers_by_page: bool) -> int:
-        """How many of the late ones should not be. A client attached directly is promised nothing,
-        unless its server looks at the deadline page before each answer."""
+        """Return the number of late acknowledgements that violate the guarantees.
+
+        Direct clients are covered only if the server itself checks the deadline page.
+        """
         return self.late if answers_by_page else self.late - self.late_direct
 
 
 class Owner(msgspec.Struct, frozen=True):
-    """A primary record: since when it stood, in wall seconds, and its node."""
+    """The wall time at which a primary record appeared, and its node."""
 
     since_s: float
     node: str
 
 
 class LedgerFile:
-    """A ledger that grows: each line is read once."""
+    """Reads a growing ledger incrementally."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -44,7 +46,7 @@ class LedgerFile:
         self._read_bytes = 0
 
     def lines(self) -> list[LedgerLine]:
-        """All lines so far. The list is the same one each time, and longer."""
+        """Return all lines so far. Later calls extend and return the same list."""
         if self._path.exists():
             with self._path.open("rb") as file:
                 file.seek(self._read_bytes)
@@ -56,7 +58,7 @@ class LedgerFile:
 
 
 def read_ledger(path: Path) -> list[LedgerLine]:
-    """Whole lines only: the last may be on its way."""
+    """Read a ledger, ignoring a last line that is still being written."""
     return LedgerFile(path).lines()
 
 
@@ -66,8 +68,10 @@ def _parsed(text: bytes) -> list[LedgerLine]:
 
 
 def outage(lines: Iterable[LedgerLine], *, from_s: float, until_s: float) -> tuple[float, float]:
-    """The longest time without an acknowledgement at the router's door, between the last one
-    before `from_s` and the first one after `until_s`; and when it began."""
+    """Return the length and start of the longest gap between writes acknowledged via a router.
+
+    The search runs from the last such write before `from_s` to the first after `until_s`.
+    """
     acked = sorted(line.acked_s for line in lines if line.door == RW_DOOR)
     before = [at for at in acked if at <= from_s][-1:]
     after = [at for at in acked if at >= until_s][:1]
@@ -85,8 +89,11 @@ def settle(
     from_s: float,
     until_s: float,
 ) -> Account:
-    """`present` are the rows on the new primary. A write is late where it was acknowledged by a
-    node whose primary record was the newest at no moment between sending and acknowledgement."""
+    """Count lost and late writes, and measure the outage.
+
+    `present` lists the rows on the new primary. A write is late if the node that acknowledged it
+    did not hold the newest primary record at any time between sending and acknowledgement.
+    """
     held = set(present)
     since = sorted(owners, key=lambda each: each.since_s)
     moments = [each.since_s for each in since]

@@ -20,7 +20,7 @@ USER = "demo"
 
 
 class Lock:
-    """A table lock of a session of its own. Its server may die meanwhile."""
+    """A table lock held by a dedicated session. It can be closed even if the server has died."""
 
     def __init__(self, session: "pymysql.connections.Connection") -> None:
         self._session = session
@@ -30,7 +30,7 @@ class Lock:
 
 
 class Unreadable:
-    """A file that may not be read any more. It may be gone when it may be again."""
+    """Makes a file unreadable until `close`, by which time the file may have been removed."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
@@ -48,14 +48,14 @@ class MariaDbDemo:
 
     settings: ClassVar[str] = "[mariadb]\ninnodb_buffer_pool_mb = 32"
     answers_by_page: ClassVar[bool] = False
-    bears_room: ClassVar[bool] = False  # Of root it becomes a user who does not exist there.
+    bears_room: ClassVar[bool] = False  # As root it switches to a user that is not mapped there.
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
         self.password = secrets.token_hex(16)
 
     def prepare(self, primary: NodeId) -> None:
-        """The demo's table and user, made by the database's own root over its socket."""
+        """Create the demo's table and user, as the database's superuser over its socket."""
         account = f"'{USER}'@'{self._client_host()}'"
         self._as_root(
             primary,
@@ -94,7 +94,7 @@ class MariaDbDemo:
     # ---- faults
 
     def block_applier(self, node: NodeId) -> Lock:
-        """By a lock on the clients' table."""
+        """Block the applier with a lock on the clients' table."""
         return Lock(self._root_session(node, f"LOCK TABLES {TABLE} READ"))
 
     def put_in_the_way(self, node: NodeId, rows: Collection[int]) -> None:
@@ -106,19 +106,19 @@ class MariaDbDemo:
         )
 
     def keep_down(self, node: NodeId) -> Unreadable:
-        """One of its files may not be read any more."""
+        """Make the system tablespace unreadable."""
         return Unreadable(self.data_directory(node) / "ibdata1")
 
     def data_directory(self, node: NodeId) -> Path:
         return self._cluster.nodes[node].state_dir / "data"
 
-    # ---- inside
+    # ---- internals
 
     def _client_host(self) -> str:
         return self._cluster.network.clients_host
 
     def _as_root(self, node: NodeId, *statements: str) -> None:
-        """On that node's server, by its own socket. `Unavailable` where it refuses."""
+        """Run statements over a node's socket. Raises `Unavailable` on any error."""
         with closing(self._root_session(node, *statements)):
             return
 

@@ -44,7 +44,7 @@ class MariaDbClient:
         except (pymysql.err.Error, OSError) as error:
             raise _unavailable(error) from error
         place = int(found[0]) // SERVER_IDS_PER_NODE if found else 1
-        self.node = self._whole.nodes[place - 1]  # As the engine numbers them: sorted, from 1.
+        self.node = self._whole.nodes[place - 1]  # The engine numbers nodes from 1, sorted by name.
         self._connection = connection
 
     def insert(self, row: int, door: str, sent_s: float) -> None:

@@ -15,7 +15,7 @@ from primacy.model import NodeId
 WRITING_WITHIN_S = 30.0
 LOOK_S = 0.05
 SECOND_AFTER_MAX_S = 3.0
-"""In a pair, the second fault strikes so long after the first, or sooner."""
+"""The longest delay between the two faults of a pair."""
 
 
 class FaultResult(msgspec.Struct, frozen=True):
@@ -37,11 +37,11 @@ class Rounds:
         self._ledger = LedgerFile(ledger)
 
     async def written(self, count: int) -> None:
-        """Until the ledger holds more than `count` writes."""
+        """Wait until the ledger has more than `count` writes."""
         await self._until(lambda: len(self._ledger.lines()) > count, "acknowledged writes")
 
     async def play(self, round_: Round) -> FaultResult:
-        """`Unavailable` where the demo cannot go on."""
+        """Run one round and measure it. Raises `Unavailable` if the demo cannot continue."""
         stage = self._stage
         await stage.calm()
         old = await stage.led()
@@ -86,7 +86,7 @@ class Rounds:
             tasks.create_task(self._one_of_two(second, primary, after_s=after_s))
 
     async def _one_of_two(self, fault: Fault, primary: NodeId, *, after_s: float) -> None:
-        """The other fault may have taken away what this one would break: then it does nothing."""
+        """Run one fault of a pair, tolerating errors: the other may have removed its target."""
         await self._stage.pause(after_s)
         now = self._stage.scene.primary or primary
         self._stage.say("demo", f"injecting {fault.name} (the primary is {now})")
@@ -96,7 +96,7 @@ class Rounds:
             self._stage.say("demo", f"{fault.name}: {error.what}")
 
     async def _written_after(self, wall_s: float) -> float:
-        """When the first write through a router was acknowledged that was sent after `wall_s`."""
+        """Return when the first write sent through a router after `wall_s` was acknowledged."""
         found: list[float] = []
 
         def is_written() -> bool:
@@ -120,7 +120,7 @@ class Rounds:
 
     async def _settle(self, *, until_s: float) -> Account:
         stage = self._stage
-        lines = self._ledger.lines().copy()  # Before the rows are read: each must be among them.
+        lines = self._ledger.lines().copy()  # Before reading the rows, so that all must be present.
         present = await asyncio.to_thread(stage.database.rows, await stage.led())
         owners = [Owner(at_s, node) for node, at_s in stage.scene.primaries.values()]
         return settle(

@@ -62,10 +62,10 @@ class DemoOptions:
     is_kept: bool = False
     acks: int = 1
     promote_laggard: bool = False
-    """The negative control: a replica that does not hold everything is promoted on purpose."""
+    """The negative control: deliberately promote a replica that lacks acknowledged writes."""
     seed: int | None = None
     is_relayed: bool = False
-    """By a relay, although namespaces could be made."""
+    """Whether to partition with a relay even if network namespaces are available."""
 
 
 class DemoResult(msgspec.Struct, frozen=True):
@@ -76,8 +76,8 @@ class DemoResult(msgspec.Struct, frozen=True):
 
 
 def run_demo(options: DemoOptions) -> int:
-    """Returns the exit code: 0 only if nothing was lost, all healed and all nodes are equal."""
-    database_of(options.engine)  # `Rejected` before anything is done.
+    """Run the demo. Return 0 only if no write was lost or late and all nodes recover and agree."""
+    database_of(options.engine)  # Reject an unknown engine before starting anything.
     chance = random.Random(options.seed)
     plan = programme(options.fault, engine=options.engine, rounds=options.rounds, chance=chance)
     if options.store:
@@ -90,12 +90,12 @@ def run_demo(options: DemoOptions) -> int:
     if plan.needs(DISK) and needs_room():
         enter_room([sys.executable, *sys.orig_argv[1:], "--relay"])
     root = Path(tempfile.mkdtemp(prefix="primacy-demo-"))
-    root.chmod(0o755)  # The server runs as another user and must get to its own directory.
+    root.chmod(0o755)  # The server runs as another user and must reach its own directory.
     return asyncio.run(_until_told(Demo(options, plan, chance).run(root)))
 
 
 async def _until_told(play: Coroutine[None, None, int]) -> int:
-    """SIGTERM and SIGINT end the play, and everything that it started."""
+    """Run the demo until it ends, or until SIGTERM or SIGINT cancels it and its processes."""
     running = asyncio.current_task()
     if running is not None:
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -110,7 +110,7 @@ class Demo:
     """One run of the demo, from starting the cluster to printing the results."""
 
     def __init__(self, options: DemoOptions, plan: FaultSchedule, chance: random.Random) -> None:
-        """`chance` chooses the victims of a fault."""
+        """`chance` chooses the nodes that faults affect."""
         self._options = options
         self._plan = plan
         self._has_regions = options.fault == REGION.name
@@ -139,7 +139,7 @@ class Demo:
 
     @contextmanager
     def _network(self) -> Iterator[Network]:
-        """One that can be cut where a fault cuts it; else all on loopback."""
+        """Yield a network that can be partitioned if a fault needs one, and otherwise loopback."""
         network: Network = Loopback()
         if self._has_regions:
             network = self._cut = relay = RelayNetwork(list(regions.SITES), random.Random())
@@ -209,7 +209,7 @@ class Demo:
         if who == "store" or self._options.is_verbose or self._options.is_json:
             self._say(who, what)
 
-    # ---- the play
+    # ---- running the faults
 
     async def _play(self, cluster: LocalCluster, disk: SmallDisk | None) -> bool:
         self._say("demo", f"starting {len(cluster.nodes)} nodes in {cluster.root}")
@@ -269,7 +269,7 @@ class Demo:
         return _start_writers(path)
 
     async def _compare(self, scene: ClusterObserver, database: DemoDatabase) -> bool:
-        """All nodes hold the same rows, once the last have been applied."""
+        """Return whether all nodes have the same rows, allowing time for replicas to catch up."""
         checksums: dict[NodeId, tuple[int, int]] = {}
 
         def are_equal() -> bool:
@@ -291,7 +291,7 @@ class Demo:
         return are_equal()
 
     async def _tell_differences(self, scene: ClusterObserver, database: DemoDatabase) -> None:
-        """Which rows, and from which client: the first thing that one wants to know."""
+        """Print the rows that only some nodes have, with the clients that wrote them."""
         rows = {node: await asyncio.to_thread(database.rows, node) for node in scene.nodes}
         everywhere = set.intersection(*rows.values())
         for node, held in rows.items():
@@ -299,10 +299,10 @@ class Demo:
             shown = ", ".join(f"{row >> 40}:{row & (1 << 40) - 1}" for row in only)
             self._say(node, f"{len(held)} rows; missing elsewhere (client:row): {shown or 'none'}")
 
-    # ---- the account
+    # ---- the report
 
     def _report(self, *, is_equal: bool | None) -> int:
-        """`is_equal`: None where the nodes could not be compared."""
+        """Print the results and return the exit code. `is_equal` is None if not compared."""
         expected = len(self._plan.rounds)
         ok = (
             is_equal is True

@@ -21,16 +21,18 @@ from primacy.sqlwire.scram import SALT_BYTES, verifier_of
 CONNECT_TIMEOUT_S = 10.0
 TIMEOUT_S = 30.0
 BUSY_S = 5.0
-"""How long an applier may be in the middle of a commit."""
+"""How long to wait for the applier to finish a commit."""
 PAGE_ROWS = 20_000
-"""Asked for at a time: a server does not answer with any number of rows."""
+"""The number of rows per query, because the server limits the size of a result."""
 USER = "demo"
 USERS_FILE = "demo.users"
 
 
 class Away:
-    """A file is gone, and something that is no file stands in its place: root may read any file,
-    whatever its mode. What was cloned anew meanwhile is left alone."""
+    """Replaces a file with a directory until `close`, because no file mode would stop root.
+
+    If the node was cloned meanwhile, `close` leaves the new data alone.
+    """
 
     def __init__(self, file: Path) -> None:
         self._file = file
@@ -53,7 +55,7 @@ class SqliteDemo:
     bears_room: ClassVar[bool] = True
 
     def __init__(self, cluster: LocalCluster) -> None:
-        """Writes the file of those who may connect."""
+        """Write the users file."""
         self._cluster = cluster
         self._password = secrets.token_hex(16)
         path = cluster.root / USERS_FILE
@@ -96,14 +98,14 @@ class SqliteDemo:
     # ---- faults
 
     def block_applier(self, node: NodeId) -> sqlite3.Connection:
-        """By a transaction that holds the file's only lock for writing."""
+        """Block the applier with a transaction that holds the file's write lock."""
         connection = self._opened(node)
         with _told(f"{node}'s file"):
             connection.execute("BEGIN IMMEDIATE")
         return connection
 
     def put_in_the_way(self, node: NodeId, rows: Collection[int]) -> None:
-        """Written into the file behind its server's back."""
+        """Insert the rows directly into the file, bypassing the server."""
         with closing(self._opened(node)) as connection, _told(f"{node}'s file"), connection:
             connection.executemany(
                 f"INSERT INTO {TABLE} VALUES (?, 'x', 0)", ((row,) for row in rows)
@@ -115,7 +117,7 @@ class SqliteDemo:
     def data_directory(self, node: NodeId) -> Path:
         return self._cluster.nodes[node].state_dir / "data"
 
-    # ---- inside
+    # ---- internals
 
     def _file(self, node: NodeId) -> Path:
         return self.data_directory(node) / f"{DATABASE}.sqlite"
@@ -126,11 +128,11 @@ class SqliteDemo:
                 f"{self._file(node).as_uri()}?mode=rw",
                 uri=True,
                 timeout=BUSY_S,
-                check_same_thread=False,  # Made in a thread, and closed by whoever made the thread.
+                check_same_thread=False,  # Opened in a worker thread and closed by the caller.
             )
 
     def _all(self, node: NodeId) -> Iterator[tuple[int, str, float]]:
-        """All rows of one moment, by their ids."""
+        """Yield all rows of one snapshot, ordered by ID."""
         with self._connected(node) as connection:
             connection.begin(read_only=True)
             after: int | None = -1
@@ -144,7 +146,7 @@ class SqliteDemo:
 
     @contextmanager
     def _connected(self, node: NodeId) -> Iterator[Connection]:
-        """To that node's server, past every router."""
+        """Connect directly to a node's server, bypassing the routers."""
         door = self._cluster.nodes[node].address("database_port")
         url = url_of(door.host, door.port, user=USER, password=self._password)
         try:
@@ -163,7 +165,7 @@ class SqliteDemo:
 
 @contextmanager
 def _told(what: str) -> Iterator[None]:
-    """Plain SQLite's errors, in the words of the tree."""
+    """Translate `sqlite3` errors into `Unavailable`."""
     try:
         yield
     except sqlite3.Error as error:

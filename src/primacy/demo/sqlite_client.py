@@ -36,7 +36,7 @@ class SqliteClient:
             )
 
     def insert(self, row: int, door: str, sent_s: float) -> None:
-        """A refusal leaves the connection as it was."""
+        """Insert one row. The connection stays open if the write is refused."""
         if self._connection is None:
             raise Unavailable("there is no connection", hint="Connect first.")
         self._connection.execute(f"INSERT INTO {TABLE} VALUES (?, ?, ?)", (row, door, sent_s))
@@ -48,6 +48,9 @@ class SqliteClient:
 
 
 def url_of(host: str, port: int, *, user: str, password: str) -> str:
-    """Of this door and no other: the driver would leave it for the primary that a replica names,
-    and the ledger could not say which door an answer came through."""
+    """Return a URL that pins the driver to this endpoint.
+
+    Otherwise it would follow a replica's redirect to the primary, and the ledger would record the
+    wrong endpoint.
+    """
     return f"primacy://{user}:{password}@{host}:{port}/{DATABASE}?target=any"

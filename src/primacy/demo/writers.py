@@ -21,14 +21,18 @@ from primacy.errors import PrimacyError
 from primacy.local.nodes import LocalNode
 
 PAUSE_S = 0.05
-"""A steady load that a small and busy machine can carry, so that a node which was away catches up
-beside it."""
+"""The pause between writes.
+
+It keeps the load light enough for a returning node to catch up on a small, busy machine.
+"""
 RETRY_S = 0.02
-"""After a failure, at a door that leads to whoever is primary: an outage is measured by it. A
-replica refuses its direct client all the time, which is busy enough with one try in a pause."""
+"""The retry delay of clients that use a router, which is the resolution of outage measurements.
+
+Direct clients wait for the normal pause instead, because a replica always refuses them.
+"""
 CONNECT_TIMEOUT_S = 12
 READ_TIMEOUT_S = 15
-"""A commit may wait long for its acknowledgement; after this its outcome is left unknown."""
+"""How long a commit may wait for its acknowledgement before its outcome counts as unknown."""
 SYNC_EVERY_S = 0.05
 
 RW_DOOR = "rw"
@@ -36,7 +40,7 @@ ROUTER_WRITERS = 4
 
 
 class WriterSpec(msgspec.Struct, frozen=True):
-    """One client: `door` is `rw` or the name of the node that it is attached to."""
+    """One client. `door` is `rw`, or the name of the node that it connects to directly."""
 
     number: int
     door: str
@@ -53,7 +57,7 @@ class WritersSpec(msgspec.Struct, frozen=True):
     password: str
     ledger: str
     pause_s: float = PAUSE_S
-    """Between two writes of one writer."""
+    """The pause between two writes of one writer."""
 
 
 class LedgerLine(msgspec.Struct, frozen=True, array_like=True):
@@ -64,11 +68,11 @@ class LedgerLine(msgspec.Struct, frozen=True, array_like=True):
     sent_s: float
     acked_s: float
     node: str
-    """Whose server acknowledged it."""
+    """The node that acknowledged the write."""
 
 
 def at_doors(nodes: Sequence[LocalNode]) -> tuple[WriterSpec, ...]:
-    """Four at the routers' doors, one at each server."""
+    """Return four writers that use the routers, and one direct writer for each server."""
     through = [
         WriterSpec(number, RW_DOOR, node.host, node.ports["rw_port"])
         for number in range(ROUTER_WRITERS)
@@ -85,20 +89,20 @@ class Client(Protocol):
     """A writer's connection. After a `PrimacyError`, call `connect` again."""
 
     def connect(self) -> None:
-        """Where it is connected already, nothing happens."""
+        """Connect, unless already connected."""
         ...
 
     @property
     def node(self) -> str:
-        """Whose server has answered."""
+        """The node whose server answered."""
         ...
 
     def insert(self, row: int, door: str, sent_s: float) -> None:
-        """One row in a transaction of its own; acknowledged when this returns."""
+        """Insert one row in its own transaction, and return once it is acknowledged."""
         ...
 
     def close(self) -> None:
-        """Without a word to the server, which may be frozen."""
+        """Close the connection without waiting for the server, which may be frozen."""
         ...
 
 
@@ -106,7 +110,7 @@ Clients = Callable[[WriterSpec, WritersSpec], Client]
 
 
 class Ledger:
-    """Appends acknowledged writes; synced every few hundredths of a second."""
+    """Appends acknowledged writes to a file, which is synced every `SYNC_EVERY_S`."""
 
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -121,7 +125,7 @@ class Ledger:
 
 
 class Writer:
-    """One thread, one connection, one row at a time."""
+    """A client thread that inserts one row at a time on one connection."""
 
     def __init__(self, spec: WriterSpec, client: Client, ledger: Ledger, *, pause_s: float) -> None:
         self._door = spec.door
@@ -152,7 +156,7 @@ class Writer:
 
 
 def clients_of(engine: str) -> Clients:
-    """Only the driver that is asked for is imported."""
+    """Return an engine's client class, importing only that engine's driver."""
     clients: Clients = resolve_name(installed_engine(engine).demo_client)
     return clients
 

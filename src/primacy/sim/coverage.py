@@ -39,7 +39,7 @@ COMMON = (
     "struck when a replica began to acknowledge",
     "struck when a member took a snapshot of the store",
 )
-"""Of every engine."""
+"""The situations expected on every engine."""
 
 EXPECTED: dict[EngineName, tuple[str, ...]] = {
     "mariadb": (*COMMON, "late acknowledgement", "relay log salvaged"),

@@ -14,7 +14,7 @@ from primacy.sim.checks.invariants import Invariants
 from primacy.sim.node import Node
 
 STORE_LAG_MAX = 50
-"""Revisions: what is on its way at any moment."""
+"""The number of revisions that a member may lag, to allow for those in flight."""
 
 
 class LivenessCheck:
@@ -33,14 +33,14 @@ class LivenessCheck:
         self._invariants = invariants
         self._spoiled = spoiled
         self._end: tuple[NodeId, int] | None = None
-        """Whose log had to be held, and how far, when `lacking` was asked last."""
+        """The primary and its log's end at the last check, which the replicas must reach."""
 
     def lacking(self) -> str:
-        """What is missing, in words."""
+        """Describe what has not recovered yet, or return an empty string."""
         return self._in_store() or self._in_primary() or self._in_replicas()
 
     def check_whole(self) -> None:
-        """Once nothing is lacking: the logs agree, and hold all that they must."""
+        """Check, after recovery, that the logs agree and have every acknowledged write."""
         record = self._invariants.primary
         if record is None:
             return
@@ -62,7 +62,7 @@ class LivenessCheck:
             if member is None or not node.agent_process.is_running:
                 return f"the agent of {name} does not run"
             if name in self._spoiled and not member.raft.is_admitted:
-                continue  # Refused: only a person can tell that its new disk never voted.
+                continue  # A voter with a new disk stays excluded until an operator acts.
             members[name] = member
         leaders = [name for name, member in members.items() if member.is_ready_leader]
         if len(leaders) != 1:

@@ -28,7 +28,7 @@ from primacy.telemetry import Event
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parts:
-    """What a host is put together from; a planted bug replaces one of these."""
+    """The classes that a host is built from. A mutant replaces one of them."""
 
     store: StoreParts
     agent: type[Agent] = Agent
@@ -41,16 +41,16 @@ class Parts:
 
 
 LATE_START_S = 2.0
-"""After a boot services start in any order: a router may be up this long before its agent."""
+"""Services start in any order after a boot, so a router may run this long before its agent."""
 
 RESTART_AFTER_S = 1.0
-"""How soon a service manager starts an agent again that stopped by itself."""
+"""How soon the service manager restarts an agent that exited."""
 
 
 class Node:
     """A host, across reboots. A witness runs only a store member."""
 
-    def __init__(  # noqa: PLR0913  # The parts of a host: each is handed in.
+    def __init__(  # noqa: PLR0913  # One argument per dependency.
         self,
         name: NodeId,
         world: World,
@@ -127,10 +127,10 @@ class Node:
         self.member.peers = {name: node.member for name, node in nodes.items()}
         self.engine.fleet = {name: node.engine for name, node in nodes.items()}
 
-    # ---- lives
+    # ---- lifecycle
 
     def boot(self) -> None:
-        """Power on: the agent starts; it starts the database when its brain says so."""
+        """Start the router and the agent. The agent's planner later starts the database."""
         self.is_up = True
         if self._has_booted:
             self.agent_process.clock.restart(self._world.now_s)
@@ -141,7 +141,7 @@ class Node:
         self._world.after(delay_s, None, self._restart_agent)
 
     def crash(self) -> None:
-        """Power off: every process at one instant; the page and all unsynced data are gone."""
+        """Cut the power: kill all processes at once, and lose the page and unsynced data."""
         self._world.note(self.name, "host-crash")
         self.is_up = False
         self.engine.guard = None
@@ -154,7 +154,7 @@ class Node:
         self._network.forget_flows(self.name)
 
     def start_agent(self) -> None:
-        """Refused where the store's disk is damaged: the process ends at once."""
+        """Start the agent, which exits at once if its store disk is corrupt."""
         self._world.start(self.agent_process)
         try:
             self.member.boot()
@@ -169,7 +169,7 @@ class Node:
             self._world.after(0.0, self.agent_process, self._run_agent, loop)
 
     def _store_disk_failed(self, why: str) -> None:
-        """The member stops rather than go on, and the agent with it; it is started again."""
+        """Stop the store member and its agent after a disk error, and restart them later."""
         self._world.note(self.name, "store-stops", why)
         self.crash_agent()
         self._world.after(RESTART_AFTER_S, None, self._restart_agent)
@@ -238,7 +238,7 @@ class Node:
         task.add_done_callback(lambda done: self._agent_ended(done.exception()))
 
     def _agent_ended(self, error: BaseException | None) -> None:
-        """An agent never ends by itself."""
+        """Fail the run, because an agent's main task must never end."""
         if isinstance(error, InvariantBroken):
             self._witness.stop(error)
         else:

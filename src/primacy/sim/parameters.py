@@ -33,19 +33,19 @@ class Setup:
     disk: DiskRates
     clock_rates: tuple[float, ...]
     faults: tuple[tuple[str, float], ...]
-    """Weights: what may happen, and how often beside the others."""
+    """The possible faults and their relative weights."""
     fault_every_s: float
     wall_rate: float
-    """People's clocks may run fast: so that the back-off against flapping ends within a run."""
+    """The rate of the wall clocks. A high one lets the failover back-off expire within a run."""
     write_every_s: float
     store_patience_s: float
-    """How long a client of the store looks for an answer before it says that nobody knows."""
+    """How long a store client retries before it reports an unknown outcome."""
     are_disks_returned: bool = True
-    """A data disk that was taken away comes back at the end of the run."""
+    """Whether a removed data disk is returned at the end, even if its writes exist elsewhere."""
     follow_s: float = 0.0
-    """How long a server takes to turn to its source."""
+    """How long a server takes to switch to a new upstream."""
     are_requests_bound: bool = False
-    """What an operator asks for is bound to a lease, as the commands do it."""
+    """Whether switchover requests are bound to a lease, as those of the CLI are."""
 
     def __str__(self) -> str:
         policy = self.policy

@@ -8,7 +8,7 @@ from primacy.sim.coverage import EXPECTED
 from primacy.sim.parameters import EngineName, Setup
 
 DURATION_S = 60.0
-"""Of a run, unless it is told otherwise."""
+"""The default duration of a run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,13 +24,13 @@ class Break:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """What came of one seed."""
+    """The result of one run."""
 
     seed: int
     setup: Setup
     broken: Break | None
     at_s: float
-    """Simulated seconds when it ended."""
+    """The simulated time at which the run ended."""
     digest: int
     events_count: int
     commits_count: int
@@ -38,7 +38,7 @@ class Verdict:
     lost_count: int
     counters: Counter[str]
     choices: Choices
-    """What chance decided: told to another run of this seed, it goes the same way."""
+    """The run's random choices, with which it can be replayed exactly."""
 
     @property
     def replay_command(self) -> str:
@@ -93,7 +93,7 @@ class Report:
             self.failures.append(verdict)
 
     def lines(self) -> list[str]:
-        """For people: counters, speed, and each failure with the command that replays it."""
+        """Format the counters, the speed, and each failure with its replay command."""
         seen = [f"  {count:8d}  {name}" for name, count in sorted(self.counters.items())]
         return [
             f"{self.verdicts_count} seeds, {len(self.failures)} failed;"

@@ -44,23 +44,23 @@ from primacy.sim.store.store_client import SimStore
 from primacy.sim.workload import CLIENT_HOST, DirectWriter, Uids, Writer, write_in_order, write_once
 
 CALM_SHARE = 0.75
-"""Of a run's duration faults strike; the rest is calm."""
+"""The fraction of a run during which faults are injected."""
 
 CONVERGE_WITHIN_S = 150.0
-"""After the faults: the longest back-off is 60 s, a clone and some elections come on top."""
+"""The time allowed for recovery: the longest back-off of 60 s, a clone and several elections."""
 
 CONVERGE_LOOK_S = 0.5
 
 REQUEST_TTL_S = 5.0
-"""An operator has gone by then."""
+"""The TTL of the lease that an operator's request is bound to."""
 
 GARBAGE_AFTER = 100_000
-"""New objects between two looks for garbage."""
+"""The number of new objects between two garbage collections."""
 
 ROUTED_WRITERS = 3
 
 CONTESTED_NODES = 3
-"""Beside so many nodes a client of the store sits; one more is outside."""
+"""The number of nodes that host a contending store client. One more client runs outside."""
 
 NUMBERS = "numbers"
 """The client that writes numbered keys into the store, each once."""
@@ -74,7 +74,7 @@ ENGINES: dict[EngineName, type[ModelEngine]] = {"mariadb": ModelEngine, "sqlite"
 
 
 def genuine(setup: Setup) -> Parts:
-    """The real parts, with nothing planted."""
+    """Return the real components, without any mutant."""
     return Parts(
         store=StoreParts(
             timing=setup.timing,
@@ -99,7 +99,7 @@ class Run:
         listener: Callable[[str], None] | None = None,
         choices: Choices | None = None,
     ) -> None:
-        """What the choices say goes before `engine`."""
+        """If `choices` is given, it overrides `engine` and `consensus`."""
         if choices is not None:
             engine, consensus = choices.engine, choices.consensus
         drawn = draw(seed, engine, consensus)
@@ -141,7 +141,7 @@ class Run:
         )
         self._requests = 0
         self._operator: asyncio.Queue[Op] | None = None
-        """What an operator writes, once there is anything."""
+        """The queue of an operator's store writes, created on first use."""
         self._add_contest()
 
     def _observe(self, data: list[Node]) -> None:
@@ -212,7 +212,7 @@ class Run:
         self._chooser.check_clients([*writers, NUMBERS, *self._contest.names])
 
     def go(self, duration_s: float, *, until_s: float | None = None) -> Verdict:
-        """Both phases, or only up to `until_s`. What the choices say goes before `duration_s`."""
+        """Run both phases, or stop at `until_s`. Replayed choices override `duration_s`."""
         told = self._chooser.told
         duration_s = duration_s if told is None else told.duration_s
         heal_at_s = duration_s * CALM_SHARE if told is None else told.heal_at_s
@@ -228,7 +228,7 @@ class Run:
             self._contest.histories.close()
         except InvariantBroken as broken:
             self.invariants.stop(broken)
-        except Exception as error:  # noqa: BLE001  # Whatever breaks is the verdict of this seed.
+        except Exception as error:  # noqa: BLE001  # Any error fails this seed.
             where = traceback.extract_tb(error.__traceback__)[-1]
             self.invariants.fail("no-exception", f"{error!r} at {where.filename}:{where.lineno}")
         verdict = self._verdict(duration_s, heal_at_s)
@@ -297,7 +297,7 @@ class Run:
         task.add_done_callback(self._client_ended)
 
     def _client_ended(self, task: "asyncio.Task[None]") -> None:
-        """What a client found out by its answers is the verdict of the run."""
+        """Fail the run if a client ended with a violation or another error."""
         error = task.exception()
         if isinstance(error, InvariantBroken):
             self.invariants.stop(error)
@@ -310,7 +310,7 @@ class Run:
             raise self.invariants.broken
 
     def _converge(self, healed_at_s: float) -> None:
-        """no-dead-end: everything is whole, and a write goes through a router again."""
+        """Check `no-dead-end`: the cluster recovers and a write through a router succeeds."""
         started = {each.name for each in self._chooser.clients}
         writers = [writer for writer in self.writers if writer.name in started]
         healing = LivenessCheck(
@@ -330,7 +330,7 @@ class Run:
         ok_at_s = max((writer.ok_at_s for writer in writers), default=inf)
         return "" if ok_at_s > healed_at_s + 1.0 else "no write was acknowledged through a router"
 
-    # ---- people
+    # ---- operator requests
 
     def _primary(self) -> NodeId | None:
         record = self.invariants.primary
@@ -358,7 +358,7 @@ class Run:
         self._loop.run_inside(partial(self._operator.put_nowait, op))
 
     async def _ask(self, key: str, value: bytes) -> None:
-        """The request ends with its lease at the latest; that may outlive it, and meet the next."""
+        """Write a request. Its lease, if any, may outlast it and overlap the next request."""
         lease = NO_LEASE
         try:
             if self.setup.are_requests_bound:
@@ -369,13 +369,13 @@ class Run:
 
 
 def world_of(seed: int, choices: Choices | None, trace: Trace) -> World:
-    """With the luck that the choices tell, or with the seed's own."""
+    """Create the world, with the salt and mishaps of `choices` if they are given."""
     if choices is None:
         return World(seed, trace=trace)
     return World(seed, trace=trace, salt=choices.salt, luck=Luck(choices.mishaps))
 
 
-def run_seed(  # noqa: PLR0913  # What decides a run: each by its name.
+def run_seed(  # noqa: PLR0913  # One argument per input.
     seed: int,
     duration_s: float,
     *,
@@ -386,7 +386,7 @@ def run_seed(  # noqa: PLR0913  # What decides a run: each by its name.
     until_s: float | None = None,
     choices: Choices | None = None,
 ) -> Verdict:
-    """One seed, from its first event to its verdict; or its run by other choices."""
+    """Run one seed and return its verdict. `choices` replaces the seed's own random choices."""
     with _garbage_seldom_collected():
         run = Run(
             seed,
@@ -401,7 +401,7 @@ def run_seed(  # noqa: PLR0913  # What decides a run: each by its name.
 
 @contextmanager
 def _garbage_seldom_collected() -> Iterator[None]:
-    """At Python's own threshold a sixth of a run goes into looking for garbage."""
+    """Collect garbage less often. At Python's default threshold it takes a sixth of a run."""
     before = gc.get_threshold()
     gc.set_threshold(GARBAGE_AFTER)
     try:
@@ -410,7 +410,7 @@ def _garbage_seldom_collected() -> Iterator[None]:
         gc.set_threshold(*before)
 
 
-def run_seeds(  # noqa: PLR0913  # And what decides a budget of them.
+def run_seeds(  # noqa: PLR0913  # One argument per input.
     first_seed: int,
     count: int,
     duration_s: float = DURATION_S,
@@ -421,8 +421,10 @@ def run_seeds(  # noqa: PLR0913  # And what decides a budget of them.
     failures_max: int = 10,
     workers: int | None = None,
 ) -> Report:
-    """Genuine seeds from `first_seed` on, as many at a time as there are processors; stops early
-    once `failures_max` have failed. Verdicts come in the order of their seeds."""
+    """Run consecutive seeds in parallel, by default with one worker per processor.
+
+    Verdicts are reported in seed order. Stops early once `failures_max` seeds have failed.
+    """
     report = Report(engine=engine)
     context = multiprocessing.get_context("spawn")
     workers = workers or len(os.sched_getaffinity(0))
@@ -443,7 +445,7 @@ def run_seeds(  # noqa: PLR0913  # And what decides a budget of them.
 def _timed(
     seed: int, duration_s: float, engine: EngineName, consensus: Algorithm
 ) -> tuple[Verdict, float]:
-    """In a process of its own: the verdict, and the CPU seconds that it took."""
+    """Run a seed in a worker process, and return its verdict and CPU seconds."""
     began_s = time.process_time()
     verdict = run_seed(seed, duration_s, engine=engine, consensus=consensus)
     return verdict, time.process_time() - began_s
@@ -459,7 +461,7 @@ def replay(  # noqa: PLR0913 - one keyword for each input of a run
     listener: Callable[[str], None] | None = None,
     choices: Choices | None = None,
 ) -> Verdict:
-    """The same seed again; `listener` hears one line per event of note."""
+    """Run a seed again, passing each line of its trace to `listener`."""
     return run_seed(
         seed,
         duration_s,

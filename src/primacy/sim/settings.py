@@ -25,24 +25,26 @@ from primacy.sim.faults.membership import MEMBERSHIP_FAULTS
 from primacy.sim.parameters import EngineName, Setup
 
 PARTS = ("network", "disk")
-"""Parts of a setup whose rates, where they are not the default, are small misfortunes."""
+"""The parts of a setup whose rates shrinking can reset to their defaults."""
 
 CLOCK_RATES = "clock_rates"
 
 SWARM_FACTORS = (0.0, 1.0, 1.0, 3.0)
-"""One fault of four is absent from a run, and one is frequent."""
+"""On average, a quarter of the faults are absent from a run and a quarter are frequent."""
 
 FOCUSED = tuple(
-    "restart-agents" if name == "crash-agent" else name  # One at a time is part of every mix.
+    "restart-agents" if name == "crash-agent" else name  # Mixed runs already crash single agents.
     for name, weight in FAULTS.items()
     if weight >= 1.5 and name != "ambush"
 )
 FOCUSED_EVERY, FOCUSED_PLACE = 6, 4
-"""No seed that is on record for what it once found is one of them."""
+"""Chosen so that none of the recorded regression seeds is a single-fault seed."""
 
 SPECIAL_EVERY, STORE_PLACE, MOMENT_PLACE, SERVER_PLACE = 18, 13, 12, 6
-"""As above: of eighteen seeds one is about the store, one about a moment of the brain, and one
-about a server."""
+"""Of every 18 seeds, one targets the store, one a race in the planner and one a server.
+
+These too avoid the recorded regression seeds.
+"""
 
 Kinds = tuple[tuple[str, Mapping[str, object]], ...]
 
@@ -53,7 +55,7 @@ MOMENTS: Kinds = (
     ("slow-record", {"on_timeout": "degrade", "timeout_s": 1.0, "degrade_failover": "refuse"}),
     ("brief-lead", {}),
 )
-"""There one kind of `data_loss.py` strikes alone, with the policy that it needs."""
+"""The faults of `data_loss.py` that run alone in such a seed, each with the policy it needs."""
 
 SERVER_MOMENTS: Mapping[str, Kinds] = {
     "mariadb": (("guard-asleep", {}), ("full-primary", {})),
@@ -63,10 +65,10 @@ SERVER_MOMENTS: Mapping[str, Kinds] = {
         ("short-of-space", {}),
     ),
 }
-"""The same about a server and its log, by engine."""
+"""Like `MOMENTS`, for faults that target each engine's server and log."""
 
 LATE_EVERY = 36
-"""One seed of so many is about what somebody knows too late, or says of itself too early."""
+"""One seed in this many tests nodes that act on stale state or report their own too early."""
 
 LATE_MOMENTS: Kinds = (
     ("fresh-holder", {"acks": 1, "never_promote": frozenset()}),
@@ -77,13 +79,13 @@ LATE_MOMENTS: Kinds = (
 )
 
 FOLLOW_S = (0.05, 0.6)
-"""How long a server takes there to turn to its source; else it does so at once."""
+"""The range of `Setup.follow_s` in those seeds. In the others it is 0."""
 
 LATE_PATIENCE_S = 0.5
-"""Shorter there than many a request is on its way."""
+"""The store timeout in those seeds, which is shorter than the delay of many requests."""
 
 WISHES_EVERY, WISHES_PLACE = 72, 54
-"""And one of so many about people who ask for something every few moments."""
+"""One seed in 72 makes frequent operator requests."""
 
 WISHES: Kinds = (("operator", {"degrade_failover": "refuse"}),)
 
@@ -95,20 +97,20 @@ REGION_SEEDS = range(9_000_000, 10_000_000)
 """These seeds have sites, acknowledgements from another site and, mostly, a reserved replica."""
 
 APPLIED_SHARE = 0.3
-"""Of the seeds of an engine that can wait until a write is applied: so many do."""
+"""The fraction of seeds that use `ack_on = applied`, on engines that support it."""
 
 MORE_ACKS_SHARE = 0.3
-"""And so many ask for more acknowledgements than MariaDB can give: up to all replicas."""
+"""The fraction of seeds on those engines that draw any `acks` up to the number of replicas."""
 
 CASCADE_SHARE = 0.4
 CASCADE_NODES_MIN = 3
 
 FAULT_EVERY_TTLS = (1.0, 2.0, 3.0, 6.0)
-"""A cluster that is struck again before it has healed shows less than one that is not."""
+"""Mean fault intervals, in lease TTLs. A fault tests more if the cluster has recovered first."""
 
 
 def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft") -> Setup:
-    """The same for all engines, but for what only some can do: that is drawn apart."""
+    """Derive a setup. Engine features use separate streams, so the rest is the same for all."""
     setup = _drawn(seed)
     if engine != "mariadb":
         setup = _with_own_log(setup, engine)
@@ -150,7 +152,7 @@ def _with_sites(setup: Setup) -> Setup:
 
 
 def _with_own_log(setup: Setup, engine: EngineName) -> Setup:
-    """It can wait until a write is applied, for more acknowledgements, and stand in a cascade."""
+    """Draw the features that the MariaDB model lacks: `applied`, more `acks` and cascades."""
     chance = random.Random(f"{setup.seed}/{engine}")
     ack_on: AckOn = "applied" if chance.random() < APPLIED_SHARE else "received"
     policy = setup.policy
@@ -162,7 +164,7 @@ def _with_own_log(setup: Setup, engine: EngineName) -> Setup:
 
 
 def _cascade(seed: int, data_nodes: tuple[NodeId, ...]) -> Mapping[NodeId, NodeId]:
-    """Of the seeds with a node to spare so many have one, two of five in a row or side by side."""
+    """Sometimes cascade one node of three, or two of five in a chain or side by side."""
     chance = random.Random(f"{seed}/cascade")
     if len(data_nodes) < CASCADE_NODES_MIN or chance.random() >= CASCADE_SHARE:
         return {}
@@ -192,7 +194,7 @@ def _of_one_moment(setup: Setup, moments: Kinds, *, every: int = SPECIAL_EVERY) 
     name, policy = moments[setup.seed // every % len(moments)]
     return replace(
         setup,
-        policy=replace(setup.policy, **policy),  # type: ignore[arg-type]  # Of its own fields.
+        policy=replace(setup.policy, **policy),  # type: ignore[arg-type]  # Keys are its fields.
         faults=((name, 1.0),),
         fault_every_s=setup.policy.lease_ttl_s * 3.0,
         are_disks_returned=False,
@@ -200,8 +202,11 @@ def _of_one_moment(setup: Setup, moments: Kinds, *, every: int = SPECIAL_EVERY) 
 
 
 def _of_the_store(setup: Setup) -> Setup:
-    """Only the store is struck. Its logs are short, so that members restart from snapshots and are
-    sent them; its messages are small, so that several are under way."""
+    """Target only the store.
+
+    Short logs make members restart from snapshots and send them, and small messages keep several in
+    flight.
+    """
     chance = random.Random(f"{setup.seed}/store")
     weights = (
         (name, weight * chance.choice(SWARM_FACTORS)) for name, weight in STORE_FAULTS.items()
@@ -258,8 +263,10 @@ def _mixed(seed: int) -> Setup:
 
 
 def _focused(seed: int, faults: tuple[tuple[str, float], ...]) -> tuple[tuple[str, float], ...]:
-    """Every sixth seed has one kind of fault alone, one after another of those that wait for a rare
-    moment: with fifty others around it that moment seldom comes undisturbed."""
+    """Give every sixth seed a single kind of fault, taking those of `FOCUSED` in turn.
+
+    They wait for rare situations, which other faults would usually disturb.
+    """
     turn, place = divmod(seed, FOCUSED_EVERY)
     if place != FOCUSED_PLACE:
         return faults
@@ -292,7 +299,7 @@ def _policy(
 def _preferences(
     seed: int, data_nodes: tuple[NodeId, ...]
 ) -> tuple[frozenset[NodeId], frozenset[NodeId]]:
-    """Who is never promoted, and where the primary belongs; drawn apart, and mostly nobody."""
+    """Draw the never-promoted and the preferred nodes, usually none, from a separate stream."""
     chance = random.Random(f"{seed}/preferences")
     never: set[NodeId] = set()
     if len(data_nodes) > 2 and chance.random() < 0.2:
@@ -303,7 +310,7 @@ def _preferences(
 
 
 def misfortunes(setup: Setup) -> tuple[str, ...]:
-    """What `Choices.quiet` can name in this setup."""
+    """Return the names that `Choices.quiet` may list for this setup."""
     names = [
         f"{part}.{each.name}"
         for part in PARTS
@@ -314,7 +321,7 @@ def misfortunes(setup: Setup) -> tuple[str, ...]:
 
 
 def narrowed(setup: Setup, choices: Choices) -> Setup:
-    """The seed's setup with the nodes that the choices name, and without what they quieten."""
+    """Restrict a setup to the nodes in `choices`, and reset the rates in `choices.quiet`."""
     foreign = [name for name in choices.nodes if name not in setup.nodes]
     unknown = [name for name in choices.quiet if name not in misfortunes(setup)]
     if foreign or unknown:

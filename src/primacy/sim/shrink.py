@@ -23,19 +23,19 @@ from primacy.sim.settings import draw, misfortunes
 
 OWN_LUCK = (0,)
 OTHER_LUCKS = (1, 2, 3)
-"""Added to a candidate's salt. The others are tried once nothing is found under its own."""
+"""Offsets to a candidate's salt, tried once its own salt gives no more progress."""
 
 LENGTHS = (1, 2, 4, 8, 16, 32)
-"""Of the first or last faults that may be enough."""
+"""The lengths of the prefixes and suffixes of the fault list that are tried."""
 
 CALM_S = 3.0
-"""A run goes on for so long after the moment at which it used to break."""
+"""How long a shortened run continues past the time of the violation."""
 
 GAP_S = 2.0
-"""Between two faults, and from a cluster's birth to the first: what is longer can be shortened."""
+"""The gap to which longer waits before a fault are shortened."""
 
 PAIRS_MAX = 4
-"""Pairs of nodes that are tried: those that faults strike least."""
+"""The number of node pairs whose removal is tried, starting with those that have fewest faults."""
 
 NO_DEAD_END = "no-dead-end"
 """The one invariant that breaks only after the repair."""
@@ -45,13 +45,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a run by some choices came to."""
+    """The result of running one set of choices."""
 
     broken: str | None
     text: str
     at_s: float
     record: Choices
-    """What it decided: told to another run, it comes to the same."""
+    """The choices that the run made, which reproduce it."""
 
 
 @dataclass(slots=True)
@@ -64,15 +64,15 @@ class Effort:
 
 
 Listener = Callable[[str, Outcome | None, Effort], None]
-"""Hears of each run: its pass, and what it came to where it broke the same."""
+"""Called after each run with the pass, the outcome if it reproduced the failure, and the effort."""
 
 
 def unheard(name: str, outcome: Outcome | None, effort: Effort) -> None:
-    """For whoever does not listen."""
+    """The default listener, which does nothing."""
 
 
 class Shrinker:
-    """Makes one failing run's choices smaller."""
+    """Minimizes the choices of one failing run."""
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class Shrinker:
         is_time_left: Callable[[], bool],
         on_run: Listener = unheard,
     ) -> None:
-        """`noise`: the names that `Choices.quiet` may hold."""
+        """`noise` lists the names that `Choices.quiet` may contain."""
         self.effort = Effort()
         self._run = run
         self._noise = noise
@@ -94,7 +94,7 @@ class Shrinker:
         self._pass = ""
 
     def shrink(self, first: Outcome) -> Outcome:
-        """The smallest that was found, `first` itself at worst."""
+        """Return the smallest failing run found, which may be `first` itself."""
         self._broken = first.broken
         best = first
         passes: tuple[tuple[str, Callable[[Outcome], Outcome]], ...] = (
@@ -122,7 +122,7 @@ class Shrinker:
     # ---- one candidate
 
     def _first(self, best: Outcome, candidates: Iterable[Choices]) -> Outcome:
-        """The first of the candidates that still breaks it, or what there was."""
+        """Return the outcome of the first candidate that still fails, or else `best`."""
         listed = list(candidates)
         for more in self._lucks:
             for candidate in listed:
@@ -133,7 +133,10 @@ class Shrinker:
         return best
 
     def _attempt(self, candidate: Choices) -> Outcome | None:
-        """The run by the candidate, if it breaks the same. Runs are functions: one is enough."""
+        """Run a candidate, and return its outcome if it violates the same invariant.
+
+        Runs are deterministic, so no candidate is tried twice.
+        """
         if candidate in self._tried:
             return None
         if not self._is_time_left():
@@ -154,7 +157,7 @@ class Shrinker:
         items_of: Callable[[Choices], tuple[T, ...]],
         rebuilt: Callable[[Choices, tuple[T, ...]], Choices],
     ) -> Outcome:
-        """Take away halves, quarters and so on, down to single items."""
+        """Try removing all items, then halves, quarters and so on, down to single items."""
         size = max(1, len(items_of(best.record)))
         while size >= 1:
             start = 0
@@ -170,7 +173,7 @@ class Shrinker:
     # ---- the passes
 
     def _end(self, best: Outcome) -> Outcome:
-        """Stop soon after the break; where it breaks after the repair, repair soon."""
+        """End the run soon after the violation. For `no-dead-end`, heal earlier instead."""
         if self._broken == NO_DEAD_END:
             return self._first(best, repaired_sooner(best.record))
         record = best.record
@@ -184,7 +187,7 @@ class Shrinker:
         return self._first(best, [candidate])
 
     def _faults(self, best: Outcome) -> Outcome:
-        """The last few may be enough; else whatever can be spared goes."""
+        """Try keeping only the last few faults, then remove any others that are not needed."""
         strikes = best.record.strikes
         ends = (
             with_strikes(best.record, strikes[len(strikes) - length :])
@@ -202,7 +205,7 @@ class Shrinker:
         )
 
     def _nodes(self, best: Outcome) -> Outcome:
-        """Five nodes to three. Fewer than three are another kind of cluster."""
+        """Reduce five nodes to three. A smaller cluster would behave differently."""
         record = best.record
         if len(record.nodes) < 5:
             return best
@@ -211,7 +214,7 @@ class Shrinker:
         return self._first(best, (without_nodes(record, pair) for pair in pairs[:PAIRS_MAX]))
 
     def _quieter(self, best: Outcome) -> Outcome:
-        """All misfortunes at once, or as many as can be spared."""
+        """Reset as many fault rates and clock skews as possible to their defaults."""
         return self._fewer(
             best,
             lambda choices: tuple(each for each in self._noise if each not in choices.quiet),
@@ -221,11 +224,11 @@ class Shrinker:
         )
 
     def _luckier(self, best: Outcome) -> Outcome:
-        """Single messages and fsyncs, where their rates could not be spared."""
+        """Remove individual message and fsync mishaps whose rates could not be reset."""
         return self._fewer(best, mishaps_of, with_mishaps)
 
     def _sooner(self, best: Outcome) -> Outcome:
-        """Shorten the waits before the faults, each with all that follows it."""
+        """Shorten the wait before each fault, moving everything after it earlier too."""
         place = 0
         while place < len(best.record.strikes):
             strikes = best.record.strikes
@@ -237,7 +240,7 @@ class Shrinker:
         return best
 
     def _plainer(self, best: Outcome) -> Outcome:
-        """Zeros for what a fault drew: the shortest time, the first of all; then round times."""
+        """Set the faults' draws to zero, which selects the shortest delay or the first option."""
         place = 0
         while place < len(best.record.strikes):
             best = self._first(best, plainer(best.record, place))
@@ -249,7 +252,7 @@ class Shrinker:
 
 
 def repaired_sooner(choices: Choices) -> Iterator[Choices]:
-    """The first few faults, and the repair soon after the last of them."""
+    """Yield candidates that keep the first few faults and heal soon after them."""
     strikes = choices.strikes
     for length in (*(each for each in LENGTHS if each < len(strikes)), len(strikes)):
         last_s = max((each.at_s for each in strikes[:length]), default=GAP_S)
@@ -281,7 +284,7 @@ def with_mishaps(choices: Choices, kept: tuple[tuple[str, int], ...]) -> Choices
 
 
 def without_nodes(choices: Choices, gone: Sequence[str]) -> Choices:
-    """And without the faults that strike them and the clients that sit beside them."""
+    """Remove nodes together with their faults and clients."""
     return msgspec.structs.replace(
         choices,
         nodes=tuple(node for node in choices.nodes if node not in gone),
@@ -291,7 +294,7 @@ def without_nodes(choices: Choices, gone: Sequence[str]) -> Choices:
 
 
 def earlier(choices: Choices, place: int, by_s: float) -> Choices:
-    """The strikes from `place` on, and the end, come `by_s` sooner."""
+    """Move the faults from `place` on, and the end of the run, earlier by `by_s`."""
     moved = tuple(
         msgspec.structs.replace(each, at_s=round(each.at_s - by_s, 3))
         for each in choices.strikes[place:]
@@ -305,7 +308,7 @@ def earlier(choices: Choices, place: int, by_s: float) -> Choices:
 
 
 def plainer(choices: Choices, place: int) -> Iterator[Choices]:
-    """The strike at `place` with all draws 0, else with each in turn."""
+    """Yield candidates with all draws of the fault at `place` set to 0, then each in turn."""
     strike = choices.strikes[place]
     drawn = [each for each, value in enumerate(strike.draws) if value]
     wishes = [set(drawn)] if len(drawn) == 1 else [set(drawn), *({each} for each in drawn)]
@@ -329,9 +332,9 @@ def shrink_seed(  # noqa: PLR0913 - one keyword for each input of a run
     assembly: Assembly = genuine,
     on_run: Listener = unheard,
 ) -> tuple[Outcome, Outcome, Effort]:
-    """The failing run of a seed, and the smallest that breaks the same. `Rejected` if none fails.
+    """Return a seed's failing run, the smallest run that fails the same way, and the effort.
 
-    A planted bug comes in by its `assembly`, as in `run_seed`.
+    Raises `Rejected` if the seed does not fail. `assembly` can supply a mutant.
     """
 
     def run(choices: Choices | None) -> Outcome:

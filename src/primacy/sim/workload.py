@@ -25,9 +25,9 @@ CLIENT_HOST = "client"
 
 
 class RouterModel:
-    """The `rw` door on one host: it reads the host's page before anything passes, either way."""
+    """A host's read-write port, which checks the deadline page for each request and response."""
 
-    def __init__(  # noqa: PLR0913  # The parts of a door: each is handed in.
+    def __init__(  # noqa: PLR0913  # One argument per dependency.
         self,
         node: NodeId,
         world: World,
@@ -47,7 +47,7 @@ class RouterModel:
         self._witness = witness
 
     def on_write(self, uid: int, client: Process, answer: Callable[[bool], None]) -> None:
-        """`answer` hears True for an OK that passed; False for a refusal; or nothing at all."""
+        """Forward a write. `answer` gets True on success, False on refusal, or is never called."""
         epoch = self._page.epoch
         if not self._passes(epoch):
             self._network.send(self.node, client, "answers", answer, False)  # noqa: FBT003 - a message
@@ -76,7 +76,7 @@ class RouterModel:
 
 
 class Uids:
-    """Numbers that no two writes share."""
+    """Generates unique identifiers for writes."""
 
     def __init__(self) -> None:
         self.last = 0
@@ -87,9 +87,9 @@ class Uids:
 
 
 class Writer:
-    """Sends writes through one router after another, until one takes them."""
+    """A client that writes through a router, and moves to the next one after a failure."""
 
-    def __init__(  # noqa: PLR0913  # The parts of a client: each is handed in.
+    def __init__(  # noqa: PLR0913  # One argument per dependency.
         self,
         name: str,
         world: World,
@@ -114,7 +114,7 @@ class Writer:
         self._waiting = 0
 
     def start_s(self) -> float:
-        """When it would start, left to itself."""
+        """Draw a random start time."""
         return self._chance.random() * self._every_s
 
     def start(self, at_s: float) -> None:
@@ -151,7 +151,7 @@ class Writer:
 
 
 class DirectWriter:
-    """Attached to one server, and never stops trying: no page and no router in between."""
+    """A client that keeps writing directly to one server, bypassing the router's fencing."""
 
     def __init__(
         self,
@@ -174,7 +174,7 @@ class DirectWriter:
         self._waiting = 0
 
     def start_s(self) -> float:
-        """When it would start, left to itself."""
+        """Draw a random start time."""
         return self._chance.random() * self._every_s
 
     def start(self, at_s: float) -> None:
@@ -198,11 +198,11 @@ class DirectWriter:
 
 
 AGAIN_S = 0.2
-"""An operator whom the store did not answer tries again."""
+"""The delay before an operator retries a failed store write."""
 
 
 async def write_once(store: SimStore, clock: SimClock, name: str, every_s: float) -> None:
-    """Numbered writes to the store, each under a key of its own, each once."""
+    """Keep writing numbered keys to the store, sending each only once."""
     number = 0
     while True:
         number += 1
@@ -217,8 +217,10 @@ async def write_once(store: SimStore, clock: SimClock, name: str, every_s: float
 
 
 async def write_in_order(store: SimStore, clock: SimClock, wishes: "asyncio.Queue[Op]") -> None:
-    """One after the other, each again until it is known to be there: as a person would. What was
-    given up is refused once the next write is there."""
+    """Apply queued writes in order, retrying each until it succeeds, as an operator would.
+
+    The store refuses an abandoned attempt once a later write has been applied.
+    """
     while True:
         op = await wishes.get()
         while True:

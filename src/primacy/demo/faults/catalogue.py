@@ -17,7 +17,7 @@ NEEDS: Mapping[str, Callable[[str], str]] = {
     NETWORK: lambda _engine: why_no_cuts(),
     DISK: lambda engine: why_no_disk(bears_room=database_of(engine).bears_room),
 }
-"""Need -> why this machine cannot meet it for servers of that engine; empty where it can."""
+"""For each requirement, a function of the engine that says why it cannot be met here, if so."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,7 +26,7 @@ class Fault:
     run: Run
     need: str = ""
     is_pairable: bool = True
-    """It can happen together with another one. Those that heal in between happen alone."""
+    """Whether it can run together with another fault. One that waits for recovery cannot."""
 
 
 FAULTS: Mapping[str, Fault] = {
@@ -61,7 +61,7 @@ REGION = Fault(name="region", run=regions.region, need=NETWORK)
 ALL = "all"
 RANDOM = "random"
 PAIR_SHARE = 0.5
-"""Of the rounds that are drawn by chance: how many are two faults at once."""
+"""The fraction of random rounds that have two faults at once."""
 
 Round = tuple[Fault, ...]
 """One fault, or two at the same time."""
@@ -73,7 +73,7 @@ def named(round_: Round) -> str:
 
 @dataclass(frozen=True, slots=True)
 class FaultSchedule:
-    """What a demo does, and what it leaves out with the reason."""
+    """The rounds of a demo, and the reason for each skipped fault."""
 
     rounds: tuple[Round, ...]
     skipped: Mapping[str, str]
@@ -83,8 +83,10 @@ class FaultSchedule:
 
 
 def programme(asked: str, *, engine: str, rounds: int, chance: random.Random) -> FaultSchedule:
-    """`asked`: names with commas, all, or random. `Rejected` for a name that is not known, or one
-    that this machine cannot do."""
+    """Build the schedule for `all`, `random` or a comma-separated list of faults.
+
+    Raises `Rejected` for a listed fault that is unknown or impossible on this machine.
+    """
     if asked in (ALL, RANDOM):
         lacking = {need: why for need, find in NEEDS.items() if (why := find(engine))}
         skipped = {

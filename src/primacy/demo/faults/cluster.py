@@ -10,13 +10,13 @@ BETWEEN_STARTS_MAX_S = 2.0
 
 
 async def blackout(stage: FaultContext, primary: NodeId) -> None:
-    """SIGKILL of everything on all hosts at one instant; they start again in a random order."""
+    """Kill all processes on all hosts at once, then restart the hosts in a random order."""
     del primary
     await _dark(stage, lost=None)
 
 
 async def power(stage: FaultContext, primary: NodeId) -> None:
-    """The same, and the old primary's data disk is gone. Its member of the store keeps its own."""
+    """Like `blackout`, but the primary also loses its data. Its store directory is kept."""
     await _dark(stage, lost=primary)
 
 

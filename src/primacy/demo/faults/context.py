@@ -17,12 +17,12 @@ NEW_PRIMARY_WITHIN_S = 60.0
 HEALED_WITHIN_S = 90.0
 CALM_S = 0.5
 CALM_LAG = 100
-"""Transactions: half a second's worth of the demo's clients, as positions are told."""
+"""The lag, in transactions, that counts as caught up: about half a second of the demo's load."""
 CALM_WITHIN_S = 20.0
 HOST_AWAY_S = 2.0
-"""How long a host stays dead after a new primary has opened."""
+"""How long a host stays down after a new primary has enabled writes."""
 IN_A_PAIR_WITHIN_S = 10.0
-"""Two faults at once may leave no majority: then each repairs what it broke after this long."""
+"""Two faults at once may leave no majority, so each is repaired after this long regardless."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -36,17 +36,17 @@ class FaultContext:
     chance: random.Random
     say: Say
     cut: CuttableNetwork | None = None
-    """The cluster's network, where it can be cut."""
+    """The cluster's network, if it can be partitioned."""
     disk: SmallDisk | None = None
-    """The small disk, where one of the nodes has one."""
+    """The small disk, if one of the nodes has one."""
     promote_laggard: bool = False
     is_paired: bool = False
-    """Another fault happens at the same time."""
+    """Whether another fault runs at the same time."""
     began_wall_s: float = 0.0
-    """From when on the outage is looked for."""
+    """The wall time from which the outage is measured."""
 
     def begin(self) -> None:
-        """Now it strikes: what came before was preparation."""
+        """Start measuring the outage now, excluding the fault's preparation."""
         self.began_wall_s = self.clock.wall_s()
 
     @property
@@ -55,7 +55,7 @@ class FaultContext:
 
     @property
     def network(self) -> CuttableNetwork:
-        """`Rejected` where all nodes live on loopback."""
+        """The network to partition. Raises `Rejected` if the nodes use plain loopback."""
         found = self.cut
         if found is None:
             raise Rejected(
@@ -70,18 +70,20 @@ class FaultContext:
         return self.chance.choice(self.replicas(primary))
 
     def winner_after(self, epoch: int) -> NodeId | None:
-        """Who holds a primary record of a later epoch."""
+        """Return the node that holds a primary record of a later epoch, or None."""
         record = self.scene.view().primary
         return record.node if record is not None and record.epoch > epoch else None
 
     async def healed(self) -> None:
-        """Until every node is healthy again. `Unavailable` where that takes too long."""
+        """Wait until every node is healthy. Raises `Unavailable` on a timeout."""
         what = "all nodes to be healthy"
         await self.scene.wait_until(lambda: not self.scene.ailments(), what, HEALED_WITHIN_S)
 
     async def calm(self) -> None:
-        """A moment, so that one outage does not run into the next; and until the replicas, which
-        may join the sync set while they lag, have caught up."""
+        """Pause between faults to keep their outages apart, and let the replicas catch up.
+
+        A replica can still lag after it has joined the sync set.
+        """
         await self.clock.sleep(CALM_S)
         try:
             await self.scene.wait_until(
@@ -91,8 +93,10 @@ class FaultContext:
             self.say("demo", f"a replica is {self.scene.lag()} transactions behind; continuing")
 
     async def led(self) -> NodeId:
-        """Whose doors are open. On a busy machine a lease may have ended that no fault was aimed
-        at: `Unavailable` only where nobody takes over."""
+        """Wait for a writable primary and return it, or raise `Unavailable` on a timeout.
+
+        On a busy machine a lease can expire without any injected fault.
+        """
         while (primary := self.scene.primary) is None:
             await self.scene.wait_until(
                 lambda: self.scene.primary is not None, "a primary", NEW_PRIMARY_WITHIN_S
@@ -100,13 +104,13 @@ class FaultContext:
         return primary
 
     async def replaced(self, epoch: int) -> None:
-        """Until a primary of a later epoch has opened its doors."""
+        """Wait until a primary of a later epoch has enabled writes."""
         await self.until(
             lambda: self.epoch > epoch and self.scene.primary is not None, "a new primary"
         )
 
     async def until(self, holds: Callable[[], bool], what: str) -> None:
-        """`Unavailable` where it does not come true; in a pair the fault then goes on."""
+        """Wait for a condition. A timeout raises `Unavailable` unless the fault is paired."""
         within_s = IN_A_PAIR_WITHIN_S if self.is_paired else NEW_PRIMARY_WITHIN_S
         try:
             await self.scene.wait_until(holds, what, within_s)
@@ -124,4 +128,4 @@ class FaultContext:
 
 
 Run = Callable[[FaultContext, NodeId], Awaitable[None]]
-"""A fault: it strikes, waits, and repairs what it broke."""
+"""A function that injects a fault, waits for its effect and repairs it."""

@@ -8,7 +8,7 @@ from primacy.model import NodeId
 
 
 async def disk_full(stage: FaultContext, primary: NodeId) -> None:
-    """The primary's data disk fills up; then, after it has healed, the same disk of a replica."""
+    """Fill a node's data disk while it is primary and, after recovery, while it is a replica."""
     disk = stage.disk
     if disk is None:
         raise Rejected("no node of this cluster has a small disk", hint="Run the demo as root.")

@@ -7,17 +7,17 @@ from primacy.local.nodes import LOG_PORTS, STORE_PORTS
 from primacy.model import NodeId
 
 Link = tuple[NodeId, NodeId]
-"""From whom, to whom."""
+"""A directed link, as (sender, receiver)."""
 
 
 async def partition(stage: FaultContext, primary: NodeId) -> None:
-    """The primary's host is cut from all other hosts, both ways."""
+    """Partition the primary's host from all other hosts, in both directions."""
     out, back = _links(stage, primary)
     await _cut(stage, [*out, *back], f"{primary} is cut off from all other hosts")
 
 
 async def one_way(stage: FaultContext, primary: NodeId) -> None:
-    """The primary's host is heard but does not hear; then, after it has healed, the reverse."""
+    """Block the primary's incoming traffic and, after recovery, the next primary's outgoing."""
     _, back = _links(stage, primary)
     await _cut(stage, back, f"{primary} can send but not receive")
     await stage.healed()
@@ -28,7 +28,7 @@ async def one_way(stage: FaultContext, primary: NodeId) -> None:
 
 
 async def store_cut(stage: FaultContext, primary: NodeId) -> None:
-    """The primary reaches its replicas, and not the other members of the store."""
+    """Partition the primary from the other store members, but not from its replicas."""
     out, back = _links(stage, primary)
     nodes = stage.cluster.nodes.values()
     ports = {node.ports[name] for node in nodes for name in STORE_PORTS}
@@ -36,7 +36,7 @@ async def store_cut(stage: FaultContext, primary: NodeId) -> None:
 
 
 async def log_cut(stage: FaultContext, primary: NodeId) -> None:
-    """The primary reaches the store, and its replicas do not reach its server."""
+    """Partition the primary from its replicas, but not from the store."""
     out, back = _links(stage, primary)
     node = stage.cluster.nodes[primary]
     port = next(node.ports[name] for name in LOG_PORTS if name in node.ports)
@@ -44,7 +44,7 @@ async def log_cut(stage: FaultContext, primary: NodeId) -> None:
 
 
 def _links(stage: FaultContext, node: NodeId) -> tuple[list[Link], list[Link]]:
-    """From the node to each other one, and back."""
+    """Return a node's outgoing and incoming links."""
     others = [each for each in stage.scene.nodes if each != node]
     return [(node, each) for each in others], [(each, node) for each in others]
 

@@ -11,11 +11,11 @@ from primacy.model import NodeId
 from primacy.replication.records import SWITCHOVER_KEY, SwitchoverRequest, encoded
 
 AWAY_S = 20.0
-"""A frozen host, and an agent whose service manager is slow."""
+"""How long a host stays frozen, or a killed agent stays down."""
 
 
 async def crash(stage: FaultContext, primary: NodeId) -> None:
-    """SIGKILL of the primary's database server."""
+    """Kill the primary's database server with SIGKILL."""
     epoch = stage.epoch
     stage.say("demo", f"killing {primary}'s database server")
     stage.cluster.signal_part(primary, "database", signal.SIGKILL)
@@ -23,7 +23,7 @@ async def crash(stage: FaultContext, primary: NodeId) -> None:
 
 
 async def host(stage: FaultContext, primary: NodeId) -> None:
-    """SIGKILL, at one instant, of agent, guard, router and database; the host comes back later."""
+    """Kill the primary's agent, guard, router and database at once, and restart them later."""
     epoch = stage.epoch
     try:
         stage.say("demo", f"killing all of {primary}'s processes")
@@ -35,7 +35,7 @@ async def host(stage: FaultContext, primary: NodeId) -> None:
 
 
 async def switchover(stage: FaultContext, primary: NodeId) -> None:
-    """A planned change, asked for as `primacy switchover` does."""
+    """Request a planned change of primary, as `primacy switchover` does."""
     view = stage.scene.view()
     able = sorted(member.node for member in view.durability.members) if view.durability else []
     if not able:
@@ -52,7 +52,7 @@ async def hand_over(stage: FaultContext, primary: NodeId, target: NodeId) -> Non
 
 
 async def freeze(stage: FaultContext, primary: NodeId) -> None:
-    """SIGSTOP of agent, guard, router and database for 20 s, then SIGCONT, the database first."""
+    """Suspend all of the primary's processes for 20 s, then resume them, the database first."""
     pids = stage.cluster.pids(primary)
     try:
         stage.cluster.signal_parts(pids, signal.SIGSTOP)
@@ -65,7 +65,7 @@ async def freeze(stage: FaultContext, primary: NodeId) -> None:
 
 
 async def agent(stage: FaultContext, primary: NodeId) -> None:
-    """SIGKILL of the agent alone, back after 20 s: its guard ends the primary at the deadline."""
+    """Kill only the agent, for 20 s. The guard kills the database at its deadline."""
     epoch = stage.epoch
     try:
         stage.cluster.signal_part(primary, "agent", signal.SIGKILL)
@@ -76,21 +76,21 @@ async def agent(stage: FaultContext, primary: NodeId) -> None:
 
 
 async def guard(stage: FaultContext, primary: NodeId) -> None:
-    """SIGKILL of the guard alone: the kernel kills its database."""
+    """Kill only the guard. The kernel then kills its database."""
     epoch = stage.epoch
     stage.cluster.signal_part(primary, "guard", signal.SIGKILL)
     await stage.replaced(epoch)
 
 
 async def hang(stage: FaultContext, primary: NodeId) -> None:
-    """SIGSTOP of the database alone, for good: its agent has to give it up."""
+    """Suspend only the database and never resume it, so that its agent must step down."""
     epoch = stage.epoch
     stage.cluster.signal_part(primary, "database", signal.SIGSTOP)
     await stage.replaced(epoch)
 
 
 async def no_restart(stage: FaultContext, primary: NodeId) -> None:
-    """A crash, and the server cannot start again."""
+    """Kill the primary's server and prevent it from restarting."""
     epoch = stage.epoch
     held = await asyncio.to_thread(stage.database.keep_down, primary)
     try:

@@ -15,17 +15,17 @@ from primacy.replication.records import FAILOVER_KEY, FailoverRequest, encoded
 
 LAGGARD_BEFORE_S = 2.0
 BLOCKED_S = 1.0
-"""Long enough for the relay log to hold what the tables do not."""
+"""Long enough for unapplied transactions to collect in the relay log."""
 AGENT_DEAD_S = 1.0
 """Shorter than the silence after which a primary stops counting on a replica."""
 ROWS_AHEAD = 50
-"""Beyond the newest that the clients have: about a second's worth."""
+"""How far ahead of the newest row the conflicting rows begin, so that clients reach them soon."""
 ROWS_IN_THE_WAY = 200
 LEADER_WITHIN_S = 10.0
 
 
 async def laggard(stage: FaultContext, primary: NodeId) -> None:
-    """A replica's server stops two seconds before the primary's host dies; it thaws later."""
+    """Suspend a replica's server, kill the primary's host two seconds later, then resume it."""
     epoch = stage.epoch
     slow = stage.any_replica(primary)
     stage.say("demo", f"{slow}'s server is stopped (SIGSTOP)")
@@ -44,7 +44,7 @@ async def laggard(stage: FaultContext, primary: NodeId) -> None:
 
 
 async def _promote_on_purpose(stage: FaultContext, slow: NodeId, primary: NodeId) -> None:
-    """The negative control: the replica that holds everything loses its disk, and is given up."""
+    """The negative control: lose the up-to-date replica's disk, and accept the data loss."""
     other = next(node for node in stage.scene.nodes if node not in (slow, primary))
     data = stage.database.data_directory(other)
     data.rename(data.with_name("data-lost"))
@@ -70,7 +70,7 @@ def _thaw(stage: FaultContext, node: NodeId) -> None:
 
 
 async def store_leader(stage: FaultContext, primary: NodeId) -> None:
-    """SIGKILL of the agent that leads the store, not the primary's: no write waits for it."""
+    """Kill the agent that leads the store, on a replica. Writes should not pause."""
     leader = await _leader_of_the_store(stage)
     if leader == primary:
         await hand_over(stage, primary, stage.any_replica(primary))
@@ -88,7 +88,7 @@ async def store_leader(stage: FaultContext, primary: NodeId) -> None:
 
 
 async def _leader_of_the_store(stage: FaultContext) -> NodeId:
-    """A member that has just come back, and was asked, does not know it yet."""
+    """Wait for the store to name its leader, which a restarted member may not know yet."""
     deadline_s = stage.clock.now_s() + LEADER_WITHIN_S
     while (leader := (await stage.scene.store.status()).leader) is None:
         if stage.clock.now_s() > deadline_s:
@@ -101,8 +101,10 @@ async def _leader_of_the_store(stage: FaultContext) -> NodeId:
 
 
 async def replica_restart(stage: FaultContext, primary: NodeId) -> None:
-    """A replica whose applier is blocked is killed and restarted, then the primary is killed: what
-    only its relay log holds has to be salvaged."""
+    """Kill a replica whose applier is blocked, and kill the primary once it has restarted.
+
+    The transactions that are only in the replica's relay log must be salvaged.
+    """
     epoch = stage.epoch
     replica = stage.any_replica(primary)
     old_pid = stage.cluster.pids(replica).get("database")
@@ -119,7 +121,7 @@ async def replica_restart(stage: FaultContext, primary: NodeId) -> None:
         stage.say("demo", f"{replica}'s server has restarted; killing {primary}'s")
         try:
             stage.cluster.signal_part(primary, "database", signal.SIGKILL)
-        except Unavailable:  # Where the other replica was out of the sync set, commits were stuck.
+        except Unavailable:  # Commits were blocked if the other replica was not in the sync set.
             stage.say("demo", f"{primary} has already stepped down")
         await stage.replaced(epoch)
     finally:
@@ -127,7 +129,7 @@ async def replica_restart(stage: FaultContext, primary: NodeId) -> None:
 
 
 async def mid_promotion(stage: FaultContext, primary: NodeId) -> None:
-    """The primary crashes, and the host of whoever wins dies before it has opened."""
+    """Kill the primary's server, then the elected node's host before it enables writes."""
     epoch = stage.epoch
     pids = {node: stage.cluster.pids(node) for node in stage.replicas(primary)}
     stage.cluster.signal_part(primary, "database", signal.SIGKILL)
@@ -150,8 +152,10 @@ async def mid_promotion(stage: FaultContext, primary: NodeId) -> None:
 
 
 async def replica_agent(stage: FaultContext, primary: NodeId) -> None:
-    """The agent of an acknowledging replica is killed, then the primary's host dies. The store has
-    no majority until that agent is back: it is started first."""
+    """Kill the agent of an acknowledging replica, then the primary's host.
+
+    The store has no majority without that agent, so it is restarted first.
+    """
     epoch = stage.epoch
     replica = stage.any_replica(primary)
     stage.say("demo", f"{replica}'s agent is killed, its server goes on acknowledging")
@@ -169,7 +173,7 @@ async def replica_agent(stage: FaultContext, primary: NodeId) -> None:
 
 
 async def broken_replica(stage: FaultContext, primary: NodeId) -> None:
-    """A replica's applier stops on an error: rows of its own stand where the clients' will come."""
+    """Make a replica's applier fail, by inserting rows that conflict with future writes."""
     replica = stage.any_replica(primary)
     before = stage.scene.view().nodes[replica].incarnation
     lines = await asyncio.to_thread(read_ledger, stage.cluster.root / "ledger")

@@ -25,18 +25,18 @@ class StoreHistory:
         self.checked_count = 0
 
     def applied(self, revision: Revision, changes: tuple[Change, ...]) -> None:
-        """The next revision, from whichever member applied it first."""
+        """Record the next revision, from the first member that applies it."""
         self.revision = revision
         for change in changes:
             self._revisions.setdefault(change.key, []).append(revision)
             self._values.setdefault(change.key, []).append(change.after)
 
     def begin(self) -> Revision:
-        """A client asks something now: the answer must not be older than this."""
+        """Start a request, and return the oldest revision that its response may have."""
         return self._told
 
     def read(self, asked: Revision, key: str, result: RangeResult) -> None:
-        """A linearizable read has been answered."""
+        """Check the response to a linearizable read."""
         self._follows(asked, result.revision)
         for item in result.items:
             held = self._value_at(item.key, result.revision)
@@ -46,7 +46,7 @@ class StoreHistory:
             raise InvariantBroken(NAME, f"read nothing of {key!r} at {result.revision}")
 
     def wrote(self, asked: Revision, revision: Revision) -> None:
-        """A transaction has been answered."""
+        """Check the response to a transaction."""
         self._follows(asked, revision)
 
     def _follows(self, asked: Revision, revision: Revision) -> None:

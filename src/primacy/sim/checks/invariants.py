@@ -48,10 +48,10 @@ ASKED = {
     DURABILITY_KEY: Trigger.SWAP_SENT,
     HANDOVER_KEY: Trigger.OFFER_SENT,
 }
-"""What is asked for by a write of each key."""
+"""The trigger that fires when a write of each key is about to be sent."""
 
 CLOCK_SLACK_S = 1e-6
-"""Rounding of floating-point clocks."""
+"""The tolerance for floating-point rounding in clocks."""
 
 
 C_contra = TypeVar("C_contra", contravariant=True)
@@ -92,10 +92,10 @@ class Invariants:
         self._appended: dict[tuple[LogIndex, Term], float] = {}
         """When each entry of the store's log was first appended, by the leader of its term."""
         self._written_at: dict[tuple[int, int], LogIndex] = {}
-        """By session and its sequence: where in the log a write took effect."""
+        """The log index at which each write took effect, by session and sequence."""
 
     def fail(self, name: str, detail: str) -> None:
-        """Stop the world at the first break."""
+        """Report a violation. The first one stops the run."""
         self.stop(InvariantBroken(name, detail))
 
     def stop(self, broken: InvariantBroken) -> None:
@@ -135,8 +135,8 @@ class Invariants:
             self._appended.setdefault((entry.index, entry.term), self.world.now_s)
 
     def on_expired(self, lease: LeaseRecord) -> None:
-        """A member ends a lease: whoever renewed it last may count on all of its ttl."""
-        # Another leader may have had an entry of a later term in that place, and lost it.
+        """Check that an expired lease lasted for its full TTL after its last renewal."""
+        # Use the applied term: an entry of a later term may have had this index and been lost.
         term = self._history.applied_term(lease.renewal)
         lived_s = self.world.now_s - self._appended[lease.renewal, term]
         if lived_s < lease.ttl_s / (1.0 + CLOCK_SKEW_MAX) - CLOCK_SLACK_S:
@@ -145,7 +145,7 @@ class Invariants:
     def on_changes(  # noqa: C901  # One case for each kind of record.
         self, node: NodeId, batch: WatchBatch
     ) -> None:
-        """A member applied a revision: the same on all, and new to the first."""
+        """Check that all members apply the same revision, and check its records the first time."""
         known = self._batches.get(batch.revision)
         if known is not None:
             if known != batch:
@@ -174,19 +174,19 @@ class Invariants:
                 self.fail("exactly-once", f"{change.key} was written {change.after.version} times")
 
     def on_written(self, write: Write, index: LogIndex) -> None:
-        """A member has carried it out, and it changed something."""
+        """Check that a write that changed the store took effect at only one log index."""
         first = self._written_at.setdefault((write.session, write.sequence), index)
         if first != index:
             what = f"write {write.sequence} of session {write.session}"
             self.fail("exactly-once", f"{what} took effect at {first} and at {index}")
 
     def on_asked(self, node: NodeId, txn: Txn) -> None:
-        """A client of the store is about to send this."""
+        """Fire the triggers for a transaction that a store client is about to send."""
         for op in txn.then:
             if isinstance(op, Put) and op.key in ASKED:
                 self.moments.has_come(ASKED[op.key], node)
 
-    # ---- who is primary
+    # ---- the primary
 
     def _on_primary(self, change: Change) -> None:
         old = self.primary
@@ -211,9 +211,12 @@ class Invariants:
             self.moments.has_come(Trigger.VACANT, old.node)
 
     def _check_fenced(self, old: PrimaryRecord, *, is_replaced: bool) -> None:
-        """No answer can pass under a record that has ended: the page is closed or run out, or, in
-        a hand-over, nothing is left to answer. Whether the database runs does not matter: a router
-        reads the page, and the next database may be up before the deadline."""
+        """Check that no response can reach a client after the primary record has ended.
+
+        The page must be closed or expired, or in a handover no commit may be pending. A stopped
+        database is not enough: the router reads only the page, and another database process may
+        start before the deadline.
+        """
         guard, engine = self.guards[old.node], self.ledger.engines[old.node]
         page = guard.page
         if page.state != "open" or page.epoch != old.epoch:
@@ -229,7 +232,7 @@ class Invariants:
         )
 
     def on_passed(self, node: NodeId, epoch: Epoch) -> None:
-        """A router let an answer through."""
+        """Check that the epoch of a response that a router forwarded has not ended."""
         if epoch in self._ended:
             self.fail("fenced-before-replaced", f"an answer of {node}, epoch {epoch}, passed late")
 
@@ -249,7 +252,7 @@ class Invariants:
         self.moments.has_come(Trigger.RECORDED, record.primary.node)
 
     def _on_heir(self, record: DurabilityRecord) -> None:
-        """A claim names its winner in D, and changes nothing else of it."""
+        """Check that a claim changes the durability record only by adding the elected node."""
         primary, before = self.primary, self.ledger.durability.get(record.epoch)
         is_winner = primary is not None and record.heirs[-1] == Member(
             primary.node, primary.incarnation
@@ -262,7 +265,7 @@ class Invariants:
     # ---- watches
 
     def on_watched(self, node: NodeId, prefix: str, after: int, batch: WatchBatch) -> None:
-        """A watch hands over a batch, and handed over everything up to `after` before."""
+        """Check that a watch skipped no matching change between revision `after` and `batch`."""
         for revision in range(after + 1, batch.revision):
             skipped = self._batches.get(revision)
             changes = () if skipped is None else skipped.changes

@@ -17,7 +17,7 @@ from primacy.sim.engines.engine_log import Files, Record
 from primacy.sim.engines.observers import ObservedServer
 
 Fail = Callable[[str, str], None]
-"""Name of the invariant, and what was seen."""
+"""Reports a violation, given the invariant's name and a description."""
 
 
 class Ledger:
@@ -28,11 +28,11 @@ class Ledger:
         self.ack_on: AckOn = "received"
         self.durability: dict[Epoch, DurabilityRecord] = {}
         self.acknowledged: dict[int, Record] = {}
-        """Writes that must never be missing, by uid."""
+        """The writes that must never be lost, by `uid`."""
         self.commits_count = 0
         self.late_count = 0
         self.lost_count = 0
-        """Acknowledged where a loss was allowed, and not in a later epoch's log."""
+        """The number of acknowledged writes that were lost while the policy allowed it."""
         self._world = world
         self._fail = fail
         self._moments = moments
@@ -46,9 +46,9 @@ class Ledger:
         self._unprotected: dict[int, Record] = {}
         self._is_loss_in_force = False
         self._former: dict[tuple[NodeId, Incarnation], list[Record]] = {}
-        """What earlier lives of data directories held durably."""
+        """The durable logs of earlier incarnations."""
         self._welcomed: dict[NodeId, tuple[Epoch, int]] = {}
-        """Which primary's log each node's was compared with last, and in which life."""
+        """For each node, the source's epoch and its own start count at its last log comparison."""
 
     # ---- the store's records
 
@@ -56,7 +56,7 @@ class Ledger:
         self._primaries.setdefault(epoch, node)
 
     def sealed(self, note: SealNote) -> None:
-        """A seal is published: its note is on the disk, and so is all that it claims to have."""
+        """Check that a published seal, and the position in it, are durable on the node's disk."""
         self._seals[note.node] = note
         files = self.engines[note.node].files
         if files.incarnation != note.incarnation:
@@ -87,8 +87,8 @@ class Ledger:
     def _may_lose(self, record: DurabilityRecord) -> bool:
         return record.is_lossy or (record.is_degraded and self._is_degraded_lossy)
 
-    def _set_loss(self, engine: ObservedServer, is_in_force: bool) -> None:  # noqa: FBT001 - the fact
-        """A loss may happen from now on; or what this primary holds is safe from now on."""
+    def _set_loss(self, engine: ObservedServer, is_in_force: bool) -> None:  # noqa: FBT001 - a value
+        """Record whether writes may be lost. When that ends, forget those the primary lacks."""
         if self._is_loss_in_force and not is_in_force:
             self._forget_lost(frozenset(record.uid for record in engine.files.log))
         self._is_loss_in_force = is_in_force
@@ -102,14 +102,17 @@ class Ledger:
     # ---- disks
 
     def disk_replaced(self, engine: ObservedServer) -> None:
-        """Called before the content of a data directory goes."""
+        """Remember a node's durable log. Call this before its data is replaced."""
         files = engine.files
         if files.incarnation is not None:
             self._former[engine.node, files.incarnation] = files.log[: files.synced]
 
     def may_be_lost(self, node: NodeId) -> bool:
-        """Whether every write that must not be missing is on another disk, too, and the newest
-        record still finds it there: rule 5 knows no more than that."""
+        """Return whether the cluster must survive the loss of this node's disk.
+
+        Every acknowledged write must also be on another disk, and promotion rule 5 must be able to
+        find it from the newest durability record.
+        """
         if not self._is_found_without(node):
             return False
         files = self.engines[node].files
@@ -125,7 +128,7 @@ class Ledger:
         )
 
     def _is_found_without(self, node: NodeId) -> bool:
-        """By its primary's own disk, or its heir's, or by enough of its members'."""
+        """Return whether rule 5(a), (b) or (c) can still promote a node without `node`."""
         if not self.durability:
             return True
         record = self.durability[max(self.durability)]
@@ -143,7 +146,7 @@ class Ledger:
         return record.is_lossy or (record.acks > 0 and standing >= needed)
 
     def is_settled(self, primary: NodeId) -> bool:
-        """Its doors are open under its own record, and every other data node counts."""
+        """Return whether the primary accepts writes under its own record and a full sync set."""
         engine = self.engines[primary]
         record = self.durability.get(engine.epoch)
         if record is None or engine.is_read_only or not engine.process.is_running:
@@ -165,7 +168,7 @@ class Ledger:
     # ---- the log
 
     def on_counted(self, engine: ObservedServer, node: NodeId, incarnation: Incarnation) -> None:
-        """An acknowledgement of `node` counts at a primary: it is in the recorded set."""
+        """Check that a node whose acknowledgement a primary counts is in the recorded sync set."""
         if engine.is_read_only or not engine.epoch:
             return
         record = self.durability.get(engine.epoch)
@@ -187,7 +190,7 @@ class Ledger:
         self._moments.has_come(Trigger.OPENED, engine.node)
 
     def on_append(self, engine: ObservedServer, record: Record) -> None:
-        """A primary writes: into the log of its own epoch, behind everything older."""
+        """Check that a primary never appends after a record of a newer epoch."""
         if record.epoch < engine.files.position(record.sequence - 1).epoch:
             self._fail("one-primary-per-epoch", f"{engine.node} writes {record} behind a newer one")
 
@@ -198,15 +201,17 @@ class Ledger:
         self._moments.has_come(Trigger.LOCKED_OUT if is_out else Trigger.LET_IN, node)
 
     def on_attached(self, node: NodeId) -> None:
-        """It acknowledges, and is counted from now on."""
+        """Fire the trigger for a replica whose acknowledgements begin to count."""
         self._moments.has_come(Trigger.COUNTED, node)
 
     def on_welcomed(self, source: ObservedServer, engine: ObservedServer) -> None:
         self._welcomed[engine.node] = _history_of(source), engine.starts
 
     def on_reported(self, source: ObservedServer, node: NodeId, epoch: Epoch) -> None:
-        """A report is taken from a session that its replica began as a follower of `epoch`. Between
-        two roles a source still hears those whom it served in the first, and counts nobody."""
+        """Check that a replica's report comes from a session of the source's current epoch.
+
+        A source between two roles is exempt: it still receives reports, but counts none.
+        """
         served = _history_of(source)
         if served and epoch != served:
             self._fail(
@@ -215,8 +220,11 @@ class Ledger:
             )
 
     def on_applied(self, engine: ObservedServer) -> None:
-        """A tail goes into the database once its role is known: its primary has compared it in this
-        life of the server, or the node itself has won an epoch above it."""
+        """Check that a node applies its log's tail only once its role is known.
+
+        Either its source has compared the logs since the server started, or the node has won a
+        later epoch.
+        """
         won = max(
             (each for each, node in self._primaries.items() if node == engine.node), default=0
         )
@@ -230,7 +238,7 @@ class Ledger:
             )
 
     def on_cut(self, engine: ObservedServer) -> None:
-        """Records are about to be removed that were durable."""
+        """Check that a truncation is recorded before durable records are removed."""
         if not engine.files.is_cut:
             self._fail("a-cut-is-noted", f"{engine.node} cuts its log and has not noted that")
 
@@ -247,7 +255,7 @@ class Ledger:
         del records
         theirs = source.files.log
         if first > len(theirs) + 1:
-            return  # What it sent was on a disk that has been replaced since.
+            return  # The source's disk was replaced after it sent these records.
         if first > 1 and engine.files.log[first - 2] != theirs[first - 2]:
             self._fail(
                 "replica-is-a-prefix",
@@ -258,7 +266,10 @@ class Ledger:
     def on_acknowledge(
         self, engine: ObservedServer, source: ObservedServer, followed: Epoch
     ) -> None:
-        """A replica acknowledges to `source`, of which it believes that it leads `followed`."""
+        """Check that a replica does not acknowledge an epoch that it has promised to refuse.
+
+        `followed` is the epoch that the replica believes `source` to lead.
+        """
         epoch = source.epoch or followed
         seal = self._seals.get(engine.node)
         refused_below = engine.files.sealed_epoch
@@ -272,8 +283,10 @@ class Ledger:
             )
 
     def on_epoch(self, engine: ObservedServer, epoch: Epoch) -> None:
-        """The epoch row stands: the log before it holds every write of an older epoch that was
-        acknowledged. A row may come late, after a newer epoch's: that branch then ends there."""
+        """Check that a log with a new epoch row has every acknowledged write of older epochs.
+
+        A row may be written late, after that of a newer epoch. Its branch then ends there.
+        """
         if self._primaries.get(epoch) != engine.node:
             self._fail("one-primary-per-epoch", f"{engine.node} begins epoch {epoch}")
         held = frozenset(record.uid for record in engine.files.log)
@@ -306,7 +319,7 @@ class Ledger:
             )
 
     def on_commit(self, engine: ObservedServer, record: Record, holders: list[NodeId]) -> None:
-        """The primary tells a client that its write is committed."""
+        """Check a write that the primary reports as committed against the replicas' disks."""
         self.commits_count += 1
         self._committed.add(record.uid)
         durability = self.durability.get(engine.epoch)
@@ -345,10 +358,10 @@ class Ledger:
                         f"{record} acknowledged late by {engine.node}; epoch {epoch} lacks it",
                     )
 
-    # ---- clients, and the end
+    # ---- clients and the final check
 
     def on_told(self, uid: int) -> None:
-        """A client heard OK."""
+        """Check that a write that a client saw succeed was committed."""
         if uid not in self._committed:
             self._fail(
                 "acks-come-from-the-recorded-set",
@@ -356,11 +369,11 @@ class Ledger:
             )
 
     def check_end(self, primary: ObservedServer) -> None:
-        """Everything is repaired: the last primary's log has all that it must have."""
+        """Check that the last primary has every acknowledged write, once all faults are healed."""
         held = frozenset(record.uid for record in primary.files.log)
         self._check_held(held, Epoch(primary.epoch + 1), f"after the repair {primary.node}")
 
 
 def _history_of(source: ObservedServer) -> Epoch:
-    """Which epoch a server leads, or gets the log of."""
+    """Return the epoch that a server leads or follows."""
     return source.epoch or source.following_epoch

@@ -24,7 +24,7 @@ from typing import Generic, TypeVar
 from primacy.errors import Rejected
 
 STEPS_MAX = 5_000_000
-"""Configurations that one search looks at: about a minute. Past it nobody knows."""
+"""The most configurations that a search visits before it gives up, which takes about a minute."""
 
 State = TypeVar("State", bound=Hashable)
 Request = TypeVar("Request", bound=Hashable)
@@ -33,14 +33,14 @@ Answer = TypeVar("Answer", bound=Hashable)
 
 @dataclass(frozen=True, slots=True)
 class Operation(Generic[Request, Answer]):
-    """What one client asked, and what it was told."""
+    """A client's request and its response."""
 
     client: str
     request: Request
     answer: Answer | None
     called_s: float
     answered_s: float = inf
-    """Infinity: it was never answered, and `answer` means nothing."""
+    """Infinite if there was no response, in which case `answer` is meaningless."""
 
     @property
     def is_open(self) -> bool:
@@ -48,43 +48,43 @@ class Operation(Generic[Request, Answer]):
 
 
 class Model(ABC, Generic[State, Request, Answer]):
-    """A sequential object: what may follow from each state."""
+    """The sequential specification of an object."""
 
     initial: State
 
     @abstractmethod
     def after(self, state: State, request: Request, answer: Answer) -> Sequence[State]:
-        """The states that may follow, given this answer; none where it cannot be given here."""
+        """Return the possible next states, or none if `answer` is impossible in `state`."""
 
     @abstractmethod
     def after_open(self, state: State, request: Request) -> Sequence[State]:
-        """The states that may follow where it takes effect and nobody hears of it."""
+        """Return the possible next states if the request takes effect and its response is lost."""
 
     @abstractmethod
     def is_read(self, request: Request) -> bool:
-        """It never changes anything: an open one can be forgotten."""
+        """Return whether the request is read-only, so that it can be ignored if unanswered."""
 
     @abstractmethod
     def is_silent(self, request: Request, answer: Answer) -> bool:
-        """With this answer it changes nothing, in whatever state it is given."""
+        """Return whether the request, given this answer, changes nothing in any state."""
 
     def is_hopeless(self, state: State, request: Request, answer: Answer) -> bool:
-        """Whatever happens from here on, this answer can never be given. Only to search less."""
+        """Return whether `answer` is impossible in every later state. Used only for pruning."""
         del state, request, answer
         return False
 
 
 Config = tuple[State, int]
-"""A state, and which of the open operations have taken effect (a bit for each)."""
+"""A state, and a bit mask of the open operations that have taken effect."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding(Generic[Request, Answer]):
-    """What `check` found."""
+    """The result of `check`."""
 
     is_linearizable: bool
     order: tuple[Operation[Request, Answer], ...]
-    """One that explains all answers; else the longest that explains the first of them."""
+    """A valid order of all operations, or else the longest valid prefix found."""
     steps_count: int
 
 
@@ -114,7 +114,7 @@ class Search(Generic[State, Request, Answer]):
         self._link()
 
     def _link(self) -> None:
-        """Entry 0 is the head; a call and an answer for each operation; the last is the end."""
+        """Build the linked list: head at entry 0, a call and a response per operation, end."""
         answered = self._answered
         events = sorted(
             (time_s, is_answer, place)
@@ -138,18 +138,21 @@ class Search(Generic[State, Request, Answer]):
     def first(
         self, starts: Iterable[Config[State]]
     ) -> tuple[Operation[Request, Answer], ...] | None:
-        """One order from one of these starts, if there is any."""
+        """Return a valid order from any of the starting configurations, or None."""
         return next((order for _, order in self._orders(starts)), None)
 
     def ends(self, starts: Iterable[Config[State]]) -> set[Config[State]]:
-        """Every configuration in which the history may have left the object."""
+        """Return every configuration in which the history may end."""
         return {config for config, _ in self._orders(starts)}
 
     def _orders(
         self, starts: Iterable[Config[State]]
     ) -> Iterator[tuple[Config[State], tuple[Operation[Request, Answer], ...]]]:
-        """Depth first. The trail holds, for each operation in the order, what it was chosen from
-        and what had been done before it."""
+        """Yield valid orders with their final configurations, searching depth first.
+
+        For each operation in the current order, `trail` holds its remaining alternatives and the
+        masks from before it.
+        """
         seen: dict[tuple[int, State], list[int]] = {}
         count = len(self._answered)
         for state, used in starts:
@@ -183,9 +186,9 @@ class Search(Generic[State, Request, Answer]):
                     self._put_back(place)
 
     def _choices(self, state: State, used: int) -> list[tuple[int, State]] | None:
-        """What can come next, the best last; None where all answered operations are in the order.
+        """Return the possible next steps, best last, or None if all answered operations are placed.
 
-        Open operations have the numbers after the answered ones.
+        Open operations are numbered after the answered ones.
         """
         self.steps_count += 1
         if self.steps_count > self._steps_max:
@@ -222,7 +225,7 @@ class Search(Generic[State, Request, Answer]):
     def _open_choices(
         self, state: State, used: int, blocking: Operation[Request, Answer]
     ) -> list[tuple[int, State]]:
-        """Open operations that were called before the next answer, and may help it."""
+        """Return the open operations that precede the next response and may explain it."""
         model, count = self._model, len(self._answered)
         choices = []
         for number, operation in enumerate(self._opens):
@@ -248,7 +251,7 @@ class Search(Generic[State, Request, Answer]):
             for place, *_ in trail
         )
 
-    # ---- the list
+    # ---- the linked list
 
     def _lift(self, place: int) -> None:
         for entry in (self._call[place], self._return[place]):
@@ -256,14 +259,14 @@ class Search(Generic[State, Request, Answer]):
             self._next[before], self._previous[after] = after, before
 
     def _put_back(self, place: int) -> None:
-        """In the reverse order of lifting: each entry still knows its neighbours."""
+        """Undo `_lift`. Done in reverse order, so that each entry's own links are still valid."""
         for entry in (self._return[place], self._call[place]):
             before, after = self._previous[entry], self._next[entry]
             self._next[before] = self._previous[after] = entry
 
 
 def twins(requests: Sequence[Hashable]) -> list[int | None]:
-    """For each request the last equal one before it."""
+    """Return, for each request, the index of the previous equal request or None."""
     last: dict[Hashable, int] = {}
     found: list[int | None] = []
     for place, request in enumerate(requests):
@@ -273,7 +276,7 @@ def twins(requests: Sequence[Hashable]) -> list[int | None]:
 
 
 def kinds(values: Iterable[Hashable]) -> list[int]:
-    """A number for each value, the same for equal ones."""
+    """Number the values so that equal values get the same number."""
     numbers: dict[Hashable, int] = {}
     return [numbers.setdefault(value, len(numbers)) for value in values]
 
@@ -284,7 +287,7 @@ def check(
     *,
     steps_max: int = STEPS_MAX,
 ) -> Finding[Request, Answer]:
-    """Whether a whole history of one object is linearizable. Raises `Rejected` past `steps_max`."""
+    """Check that one object's history is linearizable. Raises `Rejected` after `steps_max`."""
     listed = sorted(operations, key=lambda each: each.called_s)
     answered = [each for each in listed if not each.is_open]
     opens = [each for each in listed if each.is_open and not model.is_read(each.request)]
@@ -297,9 +300,9 @@ def components(
     operations: Iterable[Operation[Request, Answer]],
     keys_of: Callable[[Request], Iterable[str]],
 ) -> list[list[Operation[Request, Answer]]]:
-    """The histories of the objects that no operation joins, each to be checked by itself.
+    """Split a history into independent parts that can be checked separately.
 
-    A transaction over several keys joins them; what touches no key at all is left out.
+    An operation on several keys puts them in one part. Operations without keys are dropped.
     """
     root: dict[str, str] = {}
 

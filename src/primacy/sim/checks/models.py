@@ -8,7 +8,7 @@ from primacy.sim.checks.linearizability import Model
 
 
 class Read(msgspec.Struct, frozen=True):
-    """Of the register, the counter: its value. Of the queue: its first value, which stays."""
+    """Returns the value of a register or counter, or the head of a queue without removing it."""
 
 
 class Write(msgspec.Struct, frozen=True):
@@ -16,14 +16,14 @@ class Write(msgspec.Struct, frozen=True):
 
 
 class Cas(msgspec.Struct, frozen=True):
-    """Write `value` if the register holds `expected`; answered by whether it did."""
+    """Writes `value` if the register holds `expected`, and returns whether it did."""
 
     expected: Hashable
     value: Hashable
 
 
 class Register(Model[Hashable, "Read | Write | Cas", Hashable]):
-    """One value. A write is answered by None."""
+    """A single value. A write returns None."""
 
     initial: Hashable = None
 
@@ -56,25 +56,25 @@ class Register(Model[Hashable, "Read | Write | Cas", Hashable]):
         return isinstance(request, Read) or (isinstance(request, Cas) and answer is not True)
 
 
-# ---- a lock whose holders carry tokens
+# ---- a lock with fencing tokens
 
 
 class Acquire(msgspec.Struct, frozen=True):
-    """Answered by a token, higher than any before it; by 0 where somebody holds the lock."""
+    """Returns a token higher than all earlier ones, or 0 if the lock is held."""
 
 
 class Release(msgspec.Struct, frozen=True):
-    """Answered by 1 where the lock was held under this token, else by 0."""
+    """Returns 1 if the lock was held with this token, and otherwise 0."""
 
     token: int
 
 
 class Expire(msgspec.Struct, frozen=True):
-    """The holder's lease ends. Clients do not see it: it is always open."""
+    """The holder's lease expires. Clients do not see this, so the operation is always open."""
 
 
 class Use(msgspec.Struct, frozen=True):
-    """A write under a token: 1 where no higher one was ever given out, else 0 (it is fenced)."""
+    """A fenced write. Returns 1, or 0 if a higher token has been issued."""
 
     token: int
 
@@ -85,7 +85,7 @@ LockRequest = Acquire | Release | Expire | Use
 class LockState(msgspec.Struct, frozen=True):
     is_held: bool = False
     token: int = 0
-    """Of the last holder; where nobody heard it, the least that it can be."""
+    """The last holder's token, or a lower bound for it if the response was lost."""
     is_known: bool = True
 
 
@@ -106,7 +106,7 @@ class Lock(Model[LockState, LockRequest, int]):
             case Use(token):
                 if state.is_known:
                     return (state,) if (token >= state.token) == bool(answer) else ()
-                # Nobody heard the last token, so whoever uses one holds an older one.
+                # No client received the last token, so any token in use is older.
                 return (state,) if not answer else ()
             case Expire():
                 return (msgspec.structs.replace(state, is_held=False),)
@@ -146,11 +146,11 @@ class Enqueue(msgspec.Struct, frozen=True):
 
 
 class Dequeue(msgspec.Struct, frozen=True):
-    """Answered by the first value, which goes; by None where there is none."""
+    """Removes and returns the first value. Returns None if the queue is empty."""
 
 
 class Queue(Model[tuple[Hashable, ...], "Enqueue | Dequeue | Read", Hashable]):
-    """First in, first out."""
+    """A first-in, first-out queue."""
 
     initial: tuple[Hashable, ...] = ()
 
@@ -186,13 +186,13 @@ class Queue(Model[tuple[Hashable, ...], "Enqueue | Dequeue | Read", Hashable]):
 
 
 class Add(msgspec.Struct, frozen=True):
-    """Answered by the new value."""
+    """Adds to the counter and returns the new value."""
 
     amount: int
 
 
 class Counter(Model[int, "Add | Read", int]):
-    """A number that is added to."""
+    """An integer counter."""
 
     initial = 0
 

@@ -16,16 +16,16 @@ from primacy.errors import InvariantBroken
 from primacy.model import LogIndex, Term
 
 COMPARED_MAX = 50
-"""Entries between two snapshots."""
+"""Two snapshots are compared only if at most this many entries lie between them."""
 
 
 class SeenKv(Kv):
     """A `Kv` that records the entries applied since its last snapshot."""
 
     on_written: Callable[[Write, LogIndex], None] | None = None
-    """Hears each write that changed something."""
+    """Called for each write that changed the store."""
     on_expired: Callable[[LeaseRecord], None] | None = None
-    """Hears each lease that ended by itself."""
+    """Called for each lease that expired."""
     _since: list[tuple[LogIndex, Term, bytes, Applied]]
     _copy: Kv | None = None
 
@@ -58,7 +58,7 @@ class SeenKv(Kv):
         return batch
 
     def compare(self, meta: SnapshotMeta, pieces: tuple[bytes, ...], *, term: Term | None) -> None:
-        """`pieces` were just taken; `term`: of the entry at that place. `InvariantBroken`."""
+        """Verify a new snapshot, or raise `InvariantBroken`. `term` is that of its last entry."""
         if term is not None and term != meta.term:
             raise _broken(f"{meta}: its last entry is of term {term}")
         copy = Kv.from_pieces(iter(pieces), ttl_min_s=self.ttl_min_s)

@@ -39,7 +39,7 @@ StoreAnswer = RangeResult | TxnResult
 
 
 class Held(msgspec.Struct, frozen=True):
-    """One key as it stands. A negative revision is the least that it can be, and not known."""
+    """The state of one key. A negative revision -n means unknown, but at least n."""
 
     value: bytes
     create: int
@@ -50,9 +50,9 @@ class Held(msgspec.Struct, frozen=True):
 
 class StoreState(msgspec.Struct, frozen=True):
     floor: int = 0
-    """The store has reached this revision at least."""
+    """A lower bound of the store's revision."""
     items: tuple[tuple[str, Held], ...] = ()
-    """In order of key."""
+    """Sorted by key."""
 
     def __str__(self) -> str:
         held = ", ".join(f"{key} = {shown(each)}" for key, each in self.items)
@@ -113,7 +113,7 @@ class StoreModel(Model[StoreState, StoreRequest, StoreAnswer]):
 def check_store(
     operations: Iterable[Operation[StoreRequest, StoreAnswer]], *, steps_max: int = STEPS_MAX
 ) -> list[Finding[StoreRequest, StoreAnswer]]:
-    """One finding for each part of the keyspace that no transaction and no prefix joins."""
+    """Check each independent group of keys. Transactions and prefixes join keys into groups."""
     listed = list(operations)
     known = {key for each in listed for key, is_prefix in _touched(each.request) if not is_prefix}
 
@@ -169,7 +169,7 @@ def _answered(state: StoreState, ops: Sequence[Op], answer: TxnResult) -> Sequen
 
 
 def _unheard(state: StoreState, ops: Sequence[Op]) -> StoreState:
-    """The transaction took effect, at the next revision or a later one."""
+    """Apply a transaction whose response was lost, at an unknown revision above the floor."""
     items = dict(state.items)
     if not _changes(items, ops):
         return state
@@ -188,8 +188,10 @@ def _unheard(state: StoreState, ops: Sequence[Op]) -> StoreState:
 
 
 def _changes(items: dict[str, Held], ops: Sequence[Op]) -> bool:
-    """A put always does; a delete where there is something to delete. In front of the first put
-    nothing is created, so the state before is the one to ask."""
+    """Return whether the operations include a put or delete an existing key.
+
+    The initial state decides this, because no key is created before the first put.
+    """
     return any(
         isinstance(op, Put)
         or (isinstance(op, Delete) and bool(_matching(items, op.key, is_prefix=op.is_prefix)))
@@ -215,7 +217,7 @@ def _state(floor: int, items: dict[str, Held]) -> StoreState:
 
 
 def _holds(items: dict[str, Held], compares: Sequence[Compare]) -> bool | None:
-    """None: it depends on a revision that nobody knows."""
+    """Evaluate the comparisons. Return None if the result depends on an unknown revision."""
     outcomes = [_one_holds(items.get(each.key), each) for each in compares]
     if any(each is False for each in outcomes):
         return False
@@ -272,7 +274,7 @@ def _test(value: int | bytes, test: Test, operand: int | bytes) -> bool:
 
 
 def _read(items: dict[str, Held], op: Range, answer: RangeResult) -> dict[str, Held] | None:
-    """The items, with what the answer tells of them; None where it says something else."""
+    """Return `items` with the revisions that `answer` reveals, or None if it contradicts them."""
     keys = _matching(items, op.key, is_prefix=op.is_prefix)
     shown_keys = [each.key for each in answer.items]
     if answer.is_cut:
@@ -291,7 +293,7 @@ def _read(items: dict[str, Held], op: Range, answer: RangeResult) -> dict[str, H
 
 
 def _told(held: Held, item: KeyValue) -> Held | None:
-    """The key as the item shows it, if it can be the same."""
+    """Return `held` with the revisions from `item`, or None if the two are inconsistent."""
     is_same = (held.value, held.version, held.lease) == (item.value, item.version, item.lease)
     if not is_same or not _fits(held.create, item.create) or not _fits(held.mod, item.mod):
         return None
@@ -305,13 +307,13 @@ def _fits(known: int, shown_revision: int) -> bool:
 
 
 def _is_gone(held: Held | None, item: KeyValue, floor: int) -> bool:
-    """The item can no longer be shown: another write stands there, or it was never written."""
+    """Return whether `item` can never be read again: it was overwritten or never written."""
     if held is not None and _fits(held.mod, item.mod):
         return False
     return item.mod <= floor
 
 
-# ---- for people
+# ---- formatting
 
 
 def shown(held: Held) -> str:

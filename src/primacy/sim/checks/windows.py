@@ -21,28 +21,27 @@ NAME = "linearizable-store"
 
 STARTS_SHOWN = 3
 OPENS_SHOWN = 6
-"""How much is told with a wrong window: states before it, lost writes, and those of the window that
-may have taken effect or not, for all that it helps."""
+"""How many initial states, and how many writes with an unknown outcome, a failure report lists."""
 
 StoreOperation = Operation[StoreRequest, StoreAnswer]
 
 
 @dataclass(slots=True)
 class Group:
-    """The history of some keys."""
+    """The history of one group of keys."""
 
     name: str
     calls_count: int = 0
     under_way: int = 0
     opens: list[StoreOperation] = field(default_factory=list)
-    """Of the whole history: writes whose answers were lost."""
+    """All writes so far whose responses were lost."""
     window: list[StoreOperation] = field(default_factory=list)
     configs: set[Config[StoreState]] = field(default_factory=lambda: {(StoreState(), 0)})
 
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """An operation that is under way."""
+    """An operation in progress."""
 
     group: Group
     client: str
@@ -56,7 +55,7 @@ class Histories:
     def __init__(self, now_s: Callable[[], float], sometimes: Callable[[str], None]) -> None:
         self.checked_count = 0
         self.configs_max = 1
-        """The most ways in which a window may have ended: what the lost answers cost."""
+        """The most end states of any window, which measures the cost of lost responses."""
         self._now_s = now_s
         self._sometimes = sometimes
         self._model = StoreModel()
@@ -67,7 +66,7 @@ class Histories:
         return self._groups.setdefault(name, Group(name))
 
     def call(self, group: str, client: str, request: StoreRequest) -> Call:
-        """A client asks now. Every call is answered, refused or lost, once."""
+        """Record a request. Follow it with exactly one call of `answer`, `refuse` or `lose`."""
         call = Call(self.group(group), client, request, self._now_s())
         call.group.calls_count += 1
         call.group.under_way += 1
@@ -75,7 +74,7 @@ class Histories:
         return call
 
     def answer(self, call: Call, answer: StoreAnswer) -> None:
-        """It was told this. Raises `InvariantBroken` where no order explains it."""
+        """Record a response. Raises `InvariantBroken` if it ends a non-linearizable window."""
         now_s = self._now_s()
         operation: StoreOperation = Operation(
             call.client, call.request, answer, call.called_s, now_s
@@ -85,18 +84,18 @@ class Histories:
         self._end(call)
 
     def refuse(self, call: Call) -> None:
-        """It was told that nothing was applied: it never happened."""
+        """Drop a call that the store reported as not applied."""
         self._end(call)
 
     def lose(self, call: Call) -> None:
-        """Nobody will ever tell it: it stays open."""
+        """Record that a call will never get a response, so that it stays open."""
         if not self._model.is_read(call.request):
             operation: StoreOperation = Operation(call.client, call.request, None, call.called_s)
             call.group.opens.append(operation)
         self._end(call)
 
     def close(self) -> None:
-        """The run is over: what is under way is lost, and every last window is checked."""
+        """Treat calls in progress as lost and check the last windows, at the end of a run."""
         for call in tuple(self._calls):
             self.lose(call)
 
@@ -125,12 +124,14 @@ class Histories:
         ordered = sorted(window, key=lambda each: each.called_s)
         return Search(self._model, ordered, list(opens)).ends(group.configs)
 
-    # ---- a wrong window, for people
+    # ---- failure reports
 
     def _smallest(self, group: Group) -> tuple[list[StoreOperation], list[StoreOperation]]:
-        """The window without reads that are not needed; and apart from it the writes of which it
-        does not matter what they were told, nor whether they took effect. To take either out can
-        only make it easier to explain the rest."""
+        """Minimize a failing window, and return it and the writes whose outcome is irrelevant.
+
+        Dropping a read or making a write open can only make the rest easier to linearize, so what
+        remains is a real violation.
+        """
         window, spared = list(group.window), list[StoreOperation]()
         for operation in tuple(window):
             rest = [each for each in window if each is not operation]
@@ -163,7 +164,7 @@ class Histories:
 
 
 def told(operation: StoreOperation) -> str:
-    """`store-a 12.345-12.350 put k = 'v' -> revision 7`."""
+    """Format an operation with its client, times, request and response."""
     end = "" if operation.is_open else f"{operation.answered_s:.4f}"
     return (
         f"{operation.client:<12} {operation.called_s:9.4f}-{end:<9} {asked(operation.request)}"

@@ -40,13 +40,13 @@ class Strike(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """One fault of a run."""
 
     number: int
-    """Its place in the run that drew it: names its stream of chance."""
+    """The fault's index in the original run, which seeds its random stream."""
     at_s: float
     fault: str
     node: str | None = None
-    """None: the run ended before it struck, so nobody was chosen."""
+    """None if the run ended before the fault was injected."""
     draws: tuple[float, ...] = ()
-    """What it drew once it struck, each from 0 to 1; past their end its own stream goes on."""
+    """The fault's random draws, each in [0, 1). Any further draws come from its own stream."""
 
 
 class Client(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -55,23 +55,23 @@ class Client(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class Mishaps(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Of one kind: the n-th time that it could have happened, it did."""
+    """The occurrences of one kind of mishap, numbered among all opportunities for it."""
 
     kind: str
     numbers: tuple[int, ...]
 
 
 class Choices(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """All of it. The file of `primacy sim shrink` holds one of these as JSON."""
+    """All choices of a run. `primacy sim shrink` saves them as JSON."""
 
     seed: int
     engine: Literal["mariadb", "sqlite"] = "mariadb"
     consensus: Algorithm = "raft"
     duration_s: float
     heal_at_s: float
-    """When everything is repaired. At or past the duration: never."""
+    """When all faults are healed. They never are if this is at least `duration_s`."""
     is_converging: bool = True
-    """Afterwards a client must get a write acknowledged."""
+    """Whether a client must get a write acknowledged after the faults are healed."""
     salt: int = 0
     broken: str | None = None
     """The invariant that these choices broke when they were saved."""
@@ -80,7 +80,7 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     quiet: tuple[str, ...] = ()
     strikes: tuple[Strike, ...] = ()
     mishaps: tuple[Mishaps, ...] | None = None
-    """None: as the rates have it."""
+    """If None, mishaps are drawn at the seed's rates."""
 
     @property
     def mishaps_count(self) -> int:
@@ -95,9 +95,9 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Draws(random.Random):
-    """Chance whose every draw is on record, and may be told beforehand.
+    """A random number generator that records its draws and can replay given ones.
 
-    Only `random` is overridden: all other ways to draw then go through it.
+    Overriding only `random` makes all other methods use it.
     """
 
     def __init__(self, stream: str, told: Sequence[float] = ()) -> None:
@@ -113,9 +113,9 @@ class Draws(random.Random):
 
 
 class Luck:
-    """Decides each mishap: drawn at its rate, or told; on record either way.
+    """Decides whether each mishap occurs, at random or from a replay, and records the result.
 
-    What is told is drawn all the same, so that the stream goes on as it did.
+    A replay still draws a number, so that the random stream stays in step with the original run.
     """
 
     def __init__(self, told: tuple[Mishaps, ...] | None = None) -> None:
@@ -141,14 +141,14 @@ class Luck:
 
 @dataclass(slots=True)
 class Striking:
-    """A strike as the run carries it out: its chance, and its node once there is one."""
+    """A fault in progress, with its random generators and its node once that is chosen."""
 
     number: int
     at_s: float
     fault: str
     node: NodeId | None
     lot: random.Random
-    """Decides when, what and whom. Not on record: its outcome is."""
+    """Chooses the time, the fault and the node. Only these results are recorded, not the draws."""
     chance: Draws
 
     @property
@@ -180,7 +180,7 @@ class Chooser:
     def next_strike(
         self, now_s: float, every_s: float, fault_of: Callable[[random.Random], str]
     ) -> Striking | None:
-        """The strike after the last one; None where the list has ended."""
+        """Return the next fault, or None when a replay has no more."""
         place = len(self._strikes)
         if self.told is None:
             lot = self._lot(place)
@@ -217,7 +217,7 @@ class Chooser:
             )
 
     def start_of(self, name: str, drawn_s: float) -> float | None:
-        """When this client starts; None where it does not."""
+        """Return and record a client's start time, or None if the replay omits the client."""
         if self.told is None:
             start_s: float | None = drawn_s
         else:
@@ -253,12 +253,12 @@ class Chooser:
 
 
 def encoded(choices: Choices) -> bytes:
-    """One object, indented, for people to read and edit."""
+    """Encode the choices as indented JSON that can be edited by hand."""
     return msgspec.json.format(msgspec.json.encode(choices), indent=2) + b"\n"
 
 
 def decoded(data: bytes, source: str) -> Choices:
-    """`source` is the file's name, for the message. Raises `Rejected`."""
+    """Parse a choices file, or raise `Rejected`. `source` names it in error messages."""
     try:
         choices = msgspec.json.decode(data, type=Choices)
     except msgspec.DecodeError as error:

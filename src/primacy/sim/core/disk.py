@@ -18,7 +18,7 @@ FULL_RETRY_S = 0.5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskRates:
-    """What the seed drew for this run."""
+    """The disk's behaviour in one run, drawn from the seed."""
 
     fsync_s: float = 0.001
     stall: float = 0.0
@@ -27,9 +27,9 @@ class DiskRates:
 
 class Write(NamedTuple):
     commit: Callable[[], None]
-    """Makes the write part of what survives."""
+    """Makes the write durable."""
     then: Callable[[], None] | None
-    """Tells the writer."""
+    """Notifies the writer."""
 
 
 class Disk:
@@ -40,9 +40,9 @@ class Disk:
         self.is_full = False
         self.fails_next = False
         self.on_failure: Callable[[str], None] | None = None
-        """The owner must stop: an fsync failed, or there is no space and it does not wait."""
+        """Stops the owner after a failed fsync, or on a full disk unless `waits_for_space`."""
         self.waits_for_space = False
-        """A database server waits; a write-ahead log gives up."""
+        """Whether writes wait on a full disk. A database does; the store's log fails instead."""
         self._world = world
         self._owner = owner
         self._rates = rates
@@ -51,19 +51,19 @@ class Disk:
         self._syncing: list[Write] = []
 
     def write(self, commit: Callable[[], None], then: Callable[[], None] | None = None) -> None:
-        """`commit` and `then` happen after the fsync, in the order of the writes."""
+        """Queue a write. `commit` and `then` are called after the fsync, in write order."""
         self._waiting.append(Write(commit, then))
         if not self._syncing:
             self._sync()
 
     def crash(self) -> None:
-        """The owner was killed: what is not synced is lost, save perhaps its first part."""
+        """Lose the unsynced writes of a killed owner, except for a random prefix."""
         unsynced = self._syncing + self._waiting
         self._syncing, self._waiting = [], []
         self._keep_some(unsynced)
 
     def repair(self) -> None:
-        """Somebody made space, or put another controller in: it works as it should."""
+        """Clear all disk faults."""
         self.slowness = 1.0
         self.is_full = self.fails_next = False
 
@@ -111,8 +111,10 @@ class Disk:
                 write.then()
 
     def _fail(self, why: str) -> None:
-        """The kernel may have dropped the pages that it could not write: nobody is told that they
-        are durable, neither now nor after a second try, and the owner stops."""
+        """Stop the owner without confirming the pending writes.
+
+        The kernel may have dropped their pages, so even a successful retry would prove nothing.
+        """
         failed, self._syncing = self._syncing + self._waiting, []
         self._waiting = []
         self._keep_some(failed)

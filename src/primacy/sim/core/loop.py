@@ -14,28 +14,28 @@ from typing import Any, TypeVar, TypeVarTuple
 from primacy.sim.core.world import Process, World
 
 CLOSE_ATTEMPTS_MAX = 20
-"""How many nested `finally` blocks of an abandoned task may want to wait."""
+"""The limit on nested `finally` blocks that await while an abandoned task is closed."""
 
 RESOLUTION_S = 1e-6
-"""Of timers: whoever waits for less waits for this, or rounding could hold time still."""
+"""The shortest timer delay. Without it, rounding could keep virtual time from advancing."""
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
 class SimTask(asyncio.Task[T]):
-    """A task whose hash is its number: sets of tasks are walked in the same order in every run."""
+    """A task hashed by its number, so that sets of tasks iterate in the same order in every run."""
 
     def __init__(
         self,
-        coro: Coroutine[Any, Any, T],  # Any: what a coroutine yields is asyncio's own affair.
+        coro: Coroutine[Any, Any, T],  # Any: the yielded values are internal to asyncio.
         *,
         number: int,
         loop: "SimLoop",
         name: str,
         context: Context | None,
     ) -> None:
-        # First, since asyncio keeps every new task in a set: one hash for all made that slow.
+        # Set first, because the base class adds the task to a set and so needs its hash.
         self._number = number
         super().__init__(coro, loop=loop, name=name, context=context)
 
@@ -54,10 +54,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._process = process
         self._life = process.life
         self._numbers = 0
-        self.tasks: list[asyncio.Task[Any]] = []  # Any: tasks of every result.
-        """Kept so that a dead life is not collected, and its `finally` blocks never run."""
+        self.tasks: list[asyncio.Task[Any]] = []  # Any: the result types differ.
+        """Keeps a dead process's tasks from being collected, which would run `finally` blocks."""
 
-    # ---- what asyncio asks of a loop
+    # ---- the asyncio interface
 
     def call_soon(
         self,
@@ -95,12 +95,12 @@ class SimLoop(asyncio.AbstractEventLoop):
     def time(self) -> float:
         return self._process.clock.local_s(self._world.now_s)
 
-    def create_future(self) -> asyncio.Future[Any]:  # Any: as the base class has it.
+    def create_future(self) -> asyncio.Future[Any]:  # Any: as in the base class.
         return asyncio.Future(loop=self)
 
     def create_task(  # type: ignore[override]  # Coroutines only.
         self,
-        coro: Coroutine[Any, Any, T],  # Any: what a coroutine yields is asyncio's own affair.
+        coro: Coroutine[Any, Any, T],  # Any: the yielded values are internal to asyncio.
         *,
         name: str | None = None,
         context: Context | None = None,
@@ -127,12 +127,12 @@ class SimLoop(asyncio.AbstractEventLoop):
         return False
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """A cancelled timer stays on the heap and does nothing when it comes."""
+        """A cancelled timer stays on the heap and is ignored when it is due."""
 
-    # ---- the world's side
+    # ---- the simulator's interface
 
     def abandon(self) -> None:
-        """The run is over: let go of what still waits, without a word."""
+        """Close all pending tasks without warnings, at the end of a run."""
         self.run_inside(self._close_all)
         self.tasks.clear()
 
@@ -146,11 +146,11 @@ class SimLoop(asyncio.AbstractEventLoop):
                 try:
                     coroutine.close()
                 except RuntimeError:
-                    continue  # It awaited something on its way out: that is over too.
+                    continue  # It awaited during cleanup, so close it again.
                 break
 
     def run_inside(self, action: Callable[[], None]) -> None:
-        """Call something that needs a running loop, as whoever starts the first task does."""
+        """Call `action` with this as the running loop, for example to create the first task."""
         outer = events._get_running_loop()  # noqa: SLF001 - the documented hook for other loops
         events._set_running_loop(self)  # noqa: SLF001 - the documented hook for other loops
         try:
@@ -170,7 +170,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
 
 class SimClock:
-    """The clock of one process, and a way to wait that ends with its life."""
+    """The clock of one simulated process. A sleep never returns if the process dies."""
 
     def __init__(self, world: World, process: Process) -> None:
         self._world = world
@@ -194,7 +194,7 @@ class SimClock:
 
 
 def resolve(future: "asyncio.Future[None]") -> None:
-    """Let whoever waits go on, if it still waits."""
+    """Complete the future unless it is already done."""
     if not future.done():
         future.set_result(None)
 

@@ -11,22 +11,22 @@ from dataclasses import dataclass, replace
 from primacy.sim.core.world import Process, World
 
 LOCAL_DELAY_S = 0.00005
-"""Between two processes of one host."""
+"""The delay between two processes on the same host."""
 
 RETRANSMIT_S = 0.2
 """How much later a lost packet of a connection arrives."""
 
 STORE_FLOWS = ("raft", "snapshot", "store", "watch")
 LOG_FLOWS = ("log", "acks")
-"""What flows carry: between members and their clients; between databases."""
+"""The flows between databases. `STORE_FLOWS` are those of store members and their clients."""
 
 REPEAT_DELAY_MAX_S = 0.5
-"""How late a repeated message may come."""
+"""The longest extra delay of a duplicated message."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkRates:
-    """What the seed drew for this run."""
+    """The network's behaviour in one run, drawn from the seed."""
 
     delay_s: float = 0.0005
     """The median; the tail is exponential."""
@@ -37,15 +37,15 @@ class NetworkRates:
 
 
 class Network:
-    """Carries messages between hosts. `cuts` holds the directed links that carry nothing."""
+    """Carries messages between hosts. `cuts` holds the directed links that are partitioned."""
 
     def __init__(self, world: World, rates: NetworkRates) -> None:
         self.rates = rates
         self.cuts: set[tuple[str, str]] = set()
         self.flow_cuts: set[tuple[str, str, str]] = set()
-        """Directed links that carry all but one flow."""
+        """The flows that are blocked individually, as (source, target, flow)."""
         self.lags_s: dict[tuple[str, str, str], float] = {}
-        """What directed links add to one flow's delay."""
+        """The extra delay of each (source, target, flow)."""
         self._world = world
         self._chance: random.Random = world.stream("network")
         self._last_arrival_s: dict[tuple[str, str, str], float] = {}
@@ -54,8 +54,11 @@ class Network:
         return self._is_severed(source, target, flow)
 
     def heal(self) -> None:
-        """Spikes go too: where every hundredth message takes longer than an election waits, and one
-        voter is lost for good, two remain that no protocol could keep together."""
+        """Remove all partitions, extra delays and latency spikes.
+
+        If a voter is permanently lost and spikes exceed the election timeout, no protocol could
+        keep a leader among the remaining two.
+        """
         self.rates = replace(self.rates, spike=0.0)
         self.cuts.clear()
         self.flow_cuts.clear()
@@ -74,7 +77,7 @@ class Network:
         action: Callable[..., None],
         *arguments: object,
     ) -> None:
-        """Perhaps, later, `target` performs `action`. A dead target hears nothing."""
+        """Send a message that runs `action` in `target`, unless it is lost or `target` is dead."""
         world, chance, rates = self._world, self._chance, self.rates
         if source == target.host:
             world.after(LOCAL_DELAY_S, target, action, *arguments)
@@ -103,7 +106,7 @@ class Network:
         action: Callable[..., None],
         *arguments: object,
     ) -> None:
-        """As `send`, over a connection that repeats what the network loses: a loss is a delay."""
+        """Like `send`, but over a reliable connection, on which a loss becomes a delay."""
         world, chance, rates = self._world, self._chance, self.rates
         if source == target.host:
             world.after(LOCAL_DELAY_S, target, action, *arguments)
@@ -120,12 +123,12 @@ class Network:
         world.after(wait_s, target, self._arrive, source, target, flow, action, arguments)
 
     def end_lags(self, host: str) -> None:
-        """What the host sends from now on is not late any more."""
+        """Remove the extra delays of the messages that a host sends from now on."""
         for link in [link for link in self.lags_s if link[0] == host]:
             del self.lags_s[link]
 
     def forget_flows(self, host: str, flows: tuple[str, ...] = STORE_FLOWS + LOG_FLOWS) -> None:
-        """The host's connections are gone: new ones do not wait behind what the old still carry."""
+        """Drop a host's connections, so that new messages do not queue behind old ones."""
         gone = [key for key in self._last_arrival_s if host in (key[0], key[1]) and key[2] in flows]
         for key in gone:
             del self._last_arrival_s[key]

@@ -27,5 +27,5 @@ class Trace:
             self._listener(f"{time_s:12.6f}  {who:<10} {name:<18} {detail}")
 
     def sometimes(self, name: str) -> None:
-        """Something worth reaching was reached."""
+        """Count that the run reached a situation of interest."""
         self.counters[name] += 1

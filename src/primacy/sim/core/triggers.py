@@ -34,14 +34,17 @@ class Trigger(Enum):
 
 
 SENT = frozenset({Trigger.CLAIM_SENT, Trigger.SWAP_SENT, Trigger.OFFER_SENT})
-"""What is asked for at these moments is not on its way yet."""
+"""The triggers that fire just before their request is sent."""
 
 Deed = Callable[[NodeId], None]
 
 
 class Triggers:
-    """Who waits for which moment. Each deed happens once, with the node that the moment is about;
-    it is called in the middle of a step, so it must put off what ends that step's process."""
+    """The callbacks that wait for each trigger.
+
+    A callback runs once, with the node concerned. It runs in the middle of a step, so it must defer
+    anything that kills that step's process.
+    """
 
     def __init__(self) -> None:
         self._waiting: dict[Trigger, list[Deed]] = {}

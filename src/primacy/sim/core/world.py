@@ -14,18 +14,20 @@ from primacy.sim.core.choices import Luck
 from primacy.sim.core.trace import Trace
 
 EVENTS_MAX = 1_000_000
-"""A run that needs more is stuck in a loop that takes no time."""
+"""A run with more events is stuck in a loop that takes no virtual time."""
 
 CLOCK_SKEW_MAX = 0.025
-"""Clocks run within 2.5 % of true: as far as leases are promised to hold."""
+"""Clock rates are within 2.5% of true time, the drift that leases are guaranteed to tolerate."""
 
 UPTIME_AT_START_S = 10.0
-"""What a host's monotonic clocks show when its agent starts: they begin anew with each boot."""
+"""The reading of a host's monotonic clocks, which restart at each boot, when its agent starts."""
 
 
 Due: TypeAlias = "tuple[float, int, Process | None, int, Callable[..., None], tuple[object, ...]]"
-"""An event on the heap: when (true seconds), its number, its owner and of which life, what happens,
-with what. Without an owner it happens to the world itself. A plain tuple: there are millions."""
+"""A scheduled event: true time, number, owner, the owner's instance, action and arguments.
+
+An event without an owner always runs. This is a plain tuple because there are millions.
+"""
 
 
 class NodeClock:
@@ -37,11 +39,11 @@ class NodeClock:
         self.offset_s = offset_s
         self.rate = rate
         self.wall_rate = wall_rate
-        """People's clock may run fast, so that what counts in minutes ends within a run."""
+        """The wall clock may run fast, so that timeouts of minutes expire within a run."""
         self.wall_offset_s = 0.0
 
     def restart(self, true_s: float) -> None:
-        """The host has booted: its monotonic clocks begin anew."""
+        """Restart the monotonic clocks after a reboot."""
         self.offset_s = UPTIME_AT_START_S - self.rate * true_s
 
     def local_s(self, true_s: float) -> float:
@@ -52,9 +54,9 @@ class NodeClock:
 
 
 class Process:
-    """Something that runs on a host, and can be stopped or killed apart from the others.
+    """A simulated process, which can be paused or killed independently of the others.
 
-    A timer or message belongs to one life: what a dead life expected never happens.
+    Timers and messages belong to one instance of the process, and are dropped when it dies.
     """
 
     __slots__ = ("backlog", "clock", "host", "is_paused", "is_up", "life", "name", "number")
@@ -78,7 +80,7 @@ class World:
     """The clock, random streams and event queue of one run."""
 
     def __init__(self, seed: int, *, trace: Trace, salt: int = 0, luck: Luck | None = None) -> None:
-        """Another `salt` gives other streams under the same seed."""
+        """A different `salt` gives different random streams for the same seed."""
         self.seed = seed
         self.luck = luck or Luck()
         self._streams_of = f"{seed}+{salt}" if salt else str(seed)
@@ -92,10 +94,10 @@ class World:
         self._processes = 0
         self._streams: dict[str, random.Random] = {}
 
-    # ---- chance
+    # ---- randomness
 
     def stream(self, concern: str) -> random.Random:
-        """One generator per concern, so that a new kind of fault does not shift the others."""
+        """Return a concern's own generator, so that a new kind of fault does not shift others."""
         found = self._streams.get(concern)
         if found is None:
             found = self._streams[concern] = random.Random(f"{self._streams_of}/{concern}")
@@ -114,14 +116,14 @@ class World:
         process.backlog.clear()
 
     def kill(self, process: Process) -> None:
-        """Nothing of this life happens any more."""
+        """Kill the process, which drops all of its pending events."""
         process.life += 1
         process.is_up = False
         process.is_paused = False
         process.backlog.clear()
 
     def pause(self, process: Process) -> None:
-        """SIGSTOP: time goes on, and what should happen waits."""
+        """Pause the process, like SIGSTOP. Its events queue up while time passes."""
         if process.is_up:
             process.is_paused = True
 
@@ -138,7 +140,7 @@ class World:
     def after(
         self, delay_s: float, owner: Process | None, action: Callable[..., None], *arguments: object
     ) -> None:
-        """`action` happens `delay_s` true seconds from now, if its owner still lives this life."""
+        """Run `action` after `delay_s` true seconds, unless its owner dies or restarts first."""
         self._number += 1
         life = 0 if owner is None else owner.life
         due = (self.now_s + delay_s, self._number, owner, life, action, arguments)
@@ -147,14 +149,14 @@ class World:
     def at(
         self, time_s: float, owner: Process | None, action: Callable[..., None], *arguments: object
     ) -> None:
-        """As `after`, at a moment: a told time is met to the last bit."""
+        """Like `after`, but at an absolute time, so that a replay has no rounding error."""
         self._number += 1
         life = 0 if owner is None else owner.life
         due = (max(time_s, self.now_s), self._number, owner, life, action, arguments)
         heapq.heappush(self._heap, due)
 
     def run(self, *, until_s: float) -> None:
-        """Let everything happen that is due by `until_s`, unless something stops the world."""
+        """Run all events that are due by `until_s`, or until the run is stopped."""
         heap, trace = self._heap, self.trace
         while heap and not self.is_stopped and heap[0][0] <= until_s:
             due = heapq.heappop(heap)
@@ -176,7 +178,7 @@ class World:
         if not self.is_stopped:
             self.now_s = max(self.now_s, until_s)
 
-    # ---- what people read
+    # ---- tracing
 
     def note(self, who: str, name: str, detail: str = "") -> None:
         if self.trace.is_on:

@@ -14,7 +14,7 @@ from primacy.model import ORIGIN, Epoch, Incarnation, NodeId, Position
 
 
 class Kind(Enum):
-    """What a record carries."""
+    """The type of a log record."""
 
     EPOCH_ROW = "epoch-row"
     MARKER = "marker"
@@ -27,11 +27,11 @@ class Record(NamedTuple):
     sequence: int
     kind: Kind
     uid: int
-    """Of the write, as its client named it; unique in a run."""
+    """The identifier that the client gave the write, unique within a run."""
 
 
 class Commit:
-    """A write on its way: in the log, perhaps synced, perhaps acknowledged."""
+    """A logged write that is waiting for its fsync or its acknowledgements."""
 
     __slots__ = ("record", "reply", "since_s")
 
@@ -68,16 +68,16 @@ class Files:
         self.synced = 0
         self.applied = 0
         self.committed = 0
-        """Up to here nothing waits for an acknowledgement: a start as a replica cuts the rest."""
+        """The last record that awaits no acknowledgement. `recover` may truncate the rest."""
         self.sealed_epoch = Epoch(0)
         self.led_epoch = Epoch(0)
         """The last epoch that was begun here, until this node follows again."""
         self.led_from = 0
-        """Where its row stands."""
+        """The sequence of the row of `led_epoch`."""
         self.published = ORIGIN
-        """How far this node has said that it goes: its next seal says no less."""
+        """The last published position, below which the node may not seal."""
         self.broken_at: int | None = None
-        """This record cannot be applied to this data: rows that it changes are not as they were."""
+        """The sequence of a record that cannot be applied, because its rows do not match."""
         self.is_cut = False
         self.has_old_data = False
         self.excluded: set[NodeId] = set()
@@ -91,13 +91,13 @@ class Files:
         return self.log[-1].epoch if self.log else Epoch(0)
 
     def position(self, sequence: int) -> Position:
-        """Of the record at `sequence`; ORIGIN of the empty log."""
+        """Return the position of the record at `sequence`, or `ORIGIN` for 0."""
         if not sequence:
             return ORIGIN
         return Position(self.log[sequence - 1].epoch, sequence)
 
     def holds(self, position: Position) -> bool:
-        """Whether the log has a record that compares equal: a receiver there has a prefix."""
+        """Return whether the log contains `position`, so that a log ending there is a prefix."""
         if position.sequence == 0:
             return True
         if position.sequence > len(self.log):
@@ -106,7 +106,7 @@ class Files:
 
     @property
     def is_applier_broken(self) -> bool:
-        """It stands before a record that it cannot apply."""
+        """Whether the applier has reached a record that it cannot apply."""
         return (
             self.broken_at is not None
             and self.applied >= self.broken_at - 1
@@ -115,7 +115,7 @@ class Files:
 
     @property
     def is_row_in_the_way(self) -> bool:
-        """Half of those errors (1062, 1032) look as if the logs had parted; others do not."""
+        """Whether the applier's error looks like divergence (1062, 1032), as half of them do."""
         return self.broken_at is not None and self.broken_at % 2 == 0
 
     def has_applied(self, sequence: int) -> bool:
@@ -130,12 +130,15 @@ class Files:
         self.committed = min(self.committed, self.synced)
 
     def forget_commits(self, count: int) -> None:
-        """So many were not in the tables yet when the server died."""
+        """Model a crash in which the last `count` commits had not reached the tables."""
         self.committed = max(0, self.committed - count)
 
     def recover(self, *, as_primary: bool) -> int:
-        """What a start makes of the tail. Only a server that led and shall not go on takes back
-        what its tables have not; all others commit it anew. Returns how many records went."""
+        """Run crash recovery and return the number of truncated records.
+
+        A former primary that starts as a replica truncates what is not in its tables. Any other
+        server commits it.
+        """
         if as_primary or not self.led_epoch:
             self.committed = len(self.log)
             return 0
@@ -148,7 +151,7 @@ class Files:
         return gone
 
     def diverged(self, branches: Sequence[Branch]) -> Diverged:
-        """What a history whose epochs begin at `branches` has not of this log."""
+        """Return the part of this log that is not in the history given by `branches`."""
         rows = {(each.epoch, each.sequence) for each in self.log if each.kind is Kind.EPOCH_ROW}
         held = [each for each in branches if (each.epoch, each.first_sequence) in rows]
         branch = parting(branches, held, len(self.log))
@@ -164,14 +167,14 @@ class Files:
         )
 
     def still_published(self) -> Position:
-        """A cut may take away what this node led itself, and nothing from before."""
+        """Return the published position, which only truncating the node's own epoch can lower."""
         end = self.position(self.synced)
         is_own = self.is_cut and self.led_from > 0 and self.published.epoch == self.led_epoch
         is_void = is_own and end.sequence >= self.led_from - 1
         return min(end, self.published) if is_void else self.published
 
     def cut_from(self, first: int) -> None:
-        """Take back everything from there on. Whoever does that has noted `is_cut` before."""
+        """Remove the records from `first` on. The caller must have set `is_cut`."""
         del self.log[first - 1 :]
         self.synced = min(self.synced, first - 1)
         self.applied = min(self.applied, first - 1)
@@ -179,12 +182,15 @@ class Files:
         self.published = min(self.published, self.position(self.synced))
 
     def backed_up(self) -> int:
-        """How far a backup that is taken now goes."""
+        """Return the last sequence that a backup taken now would contain."""
         return min(self.synced, self.committed, self.applied)
 
     def copy_from(self, donor: "Files", incarnation: Incarnation) -> None:
-        """A clone: what the donor had committed and applied, under a new incarnation. Own refusals
-        stay. A backup rolls back what waits for its acknowledgement, and takes no relay log."""
+        """Clone the donor's committed and applied records, under a new incarnation.
+
+        The sealed epoch is unchanged. Like a real backup, the copy omits commits that wait for an
+        acknowledgement, and the relay log.
+        """
         self.log = donor.log[: donor.backed_up()]
         self.synced = self.applied = self.committed = len(self.log)
         self.incarnation = incarnation

@@ -16,14 +16,14 @@ from primacy.sim.engines.guard_model import SimGuard
 from primacy.sim.engines.server_model import ModelServer
 
 CALL_WITHIN_S = 2.0
-"""A server that does not answer within this is `Unavailable`."""
+"""A call raises `Unavailable` if the server does not answer within this time."""
 
 NOTE_S = 0.002
-"""A small file, written and synced."""
+"""The time to write and sync the node's state file."""
 
 START_S = 0.3
 CLONE_MIN_S, CLONE_MAX_S = 0.05, 1.5
-"""Little data are copied before the primary has changed its sync set."""
+"""A short clone finishes before the primary has changed its sync set."""
 SALVAGE_S = 0.05
 POLL_S = 0.01
 
@@ -38,13 +38,13 @@ class ModelEngine(ModelServer):
         alternative="",
     )
     follow_s = 0.0
-    """How long it takes to turn to a source."""
+    """The time that `follow` takes."""
 
-    # ---- what the agent sees
+    # ---- observation
 
     @property
     def guardian(self) -> SimGuard | None:
-        """Also of a server that has just exited, while its page is not closed."""
+        """The guard, even of a server that has just exited, as long as its page is not closed."""
         guard = self.guard
         if guard is None or (not self.process.is_up and guard.page.state == "closed"):
             return None
@@ -58,7 +58,7 @@ class ModelEngine(ModelServer):
         return self.process.is_up
 
     def _see_off_guard(self) -> None:
-        """The page of a guard that is dead is closed by the agent: nobody else can."""
+        """Close the page of a dead guard, which only the agent can do."""
         guard = self.guard
         if guard is not None and not guard.process.is_up and guard.page.state != "closed":
             guard.page.close()
@@ -66,7 +66,7 @@ class ModelEngine(ModelServer):
     async def observe(self) -> Observation:
         return self.observation()
 
-    # ---- life of the server
+    # ---- server lifecycle
 
     async def initialise(self) -> None:
         await self._pass(START_S)
@@ -121,7 +121,7 @@ class ModelEngine(ModelServer):
         await self.kill()
 
     async def kill(self) -> None:
-        """The signal is there at once, for a paused server too: none of them runs on meanwhile."""
+        """Kill the server immediately, even if it is paused, and only then wait."""
         self.crash()
         self._see_off_guard()
         await self._pass(POLL_S)
@@ -158,7 +158,7 @@ class ModelEngine(ModelServer):
         return self.observation()
 
     def _publish(self) -> None:
-        """Never less than before."""
+        """Publish the durable position. Raises `Unavailable` if it would move backwards."""
         files = self.files
         end, published = files.position(files.synced), files.still_published()
         if end < published:
@@ -167,11 +167,11 @@ class ModelEngine(ModelServer):
         files.published = end
 
     async def _prepare_seal(self) -> None:
-        """A replica's server says how far it goes; that of an old primary stays down."""
+        """Start a replica so that it reports its position. A former primary stays down."""
         if not self.process.is_up and not self.files.led_epoch:
             await self.start(as_primary=True)
         if self.process.is_up and self.needs_salvage and not self.files.is_applier_broken:
-            await self.salvage()  # Else the relay log says all the same how far it goes.
+            await self.salvage()  # With a broken applier, the relay log still gives the position.
 
     async def follow(
         self,
@@ -208,7 +208,7 @@ class ModelEngine(ModelServer):
         self.receiver.start(source, epoch, acknowledge=acknowledge)
 
     def _forget_lead(self, primary: ModelServer) -> None:
-        """What the primary's history has not, nobody will miss here."""
+        """Forget the led epoch, and limit the published position to the primary's history."""
         files, published, theirs = self.files, self.files.still_published(), primary.files
         later = next((each.sequence for each in theirs.log if each.epoch > published.epoch), 0)
         if later:
@@ -217,7 +217,7 @@ class ModelEngine(ModelServer):
         files.led_epoch, files.led_from, files.published = Epoch(0), 0, published
 
     async def _before_following(self) -> None:
-        """The own received tail is applied first."""
+        """Apply everything received before changing the upstream."""
         await self.drain()
 
     async def drain(self) -> None:
@@ -265,7 +265,7 @@ class ModelEngine(ModelServer):
         self.epoch = epoch
         record = self._append(Kind.EPOCH_ROW, -epoch, None)
         await self._synced()
-        self._require_running()  # A frozen agent hears the answer long after.
+        self._require_running()  # A paused agent may get the reply much later.
         files.is_cut = False
         files.led_from = record.sequence
         self.witnesses.on_epoch(self, epoch)
@@ -334,7 +334,7 @@ class ModelEngine(ModelServer):
         self.witnesses.on_locked(node, is_out=False)
 
     async def cut_strangers(self, accounts: Collection[str]) -> frozenset[str]:
-        self._require_running()  # Only nodes attach here: there is nobody to cut.
+        self._require_running()  # Only nodes connect to the model.
         return frozenset(accounts)
 
     async def demote(self) -> None:
@@ -355,13 +355,13 @@ class ModelEngine(ModelServer):
         if not self.is_read_only:
             self._append(Kind.BEAT, 0, None)
 
-    # ---- small parts
+    # ---- helpers
 
     async def _pass(self, local_s: float) -> None:
         await self._clock.sleep(local_s)
 
     async def _note(self, epoch: Epoch) -> None:
-        """Durable beside the data, whether the server runs or not."""
+        """Durably raise the sealed epoch, whether or not the server is running."""
         if epoch > self.files.sealed_epoch:
             await self._pass(NOTE_S * self.disk.slowness)
             if self.disk.is_full:
@@ -369,7 +369,7 @@ class ModelEngine(ModelServer):
             self.files.sealed_epoch = max(self.files.sealed_epoch, epoch)
 
     async def _synced(self) -> None:
-        """Everything that stands in the log now is durable when this returns."""
+        """Wait until everything now in the log is durable."""
         answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._calls = [call for call in self._calls if not call.done()]
         self._calls.append(answer)

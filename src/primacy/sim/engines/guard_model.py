@@ -26,7 +26,7 @@ class Guarded(Protocol):
 
 
 class Page:
-    """The 64 bytes."""
+    """A model of the deadline page."""
 
     def __init__(self) -> None:
         self.clear()
@@ -38,7 +38,7 @@ class Page:
         self.deadline_s = 0.0
         """On CLOCK_BOOTTIME of the host."""
         self.is_deadline_kept = False
-        """Closed, and the guard kills at the deadline all the same."""
+        """Whether the guard still kills at the deadline although the page is closed."""
 
     def close(self) -> None:
         self.closed_epoch = max(self.closed_epoch, self.epoch)
@@ -49,7 +49,7 @@ class Page:
         return PageView(epoch=self.epoch, state=self.state, closed_epoch=self.closed_epoch)
 
     def passes(self, epoch: Epoch, now_s: float) -> bool:
-        """What a router asks before it lets an answer through."""
+        """Return whether a router may forward a response of `epoch`."""
         return self.state == "open" and self.epoch == epoch and now_s < self.deadline_s
 
 
@@ -107,23 +107,23 @@ class SimGuard:
     # ---- the host's side
 
     def start(self) -> None:
-        """The guard of a server that has just been started."""
+        """Start the guard of a newly started server."""
         if not self.process.is_up:
             self._world.start(self.process)
         self.page.close()
         self.greet()
 
     def greet(self) -> None:
-        """An agent says hello: from now on this one hears of the end."""
+        """Attach a new agent, which is then the one notified of the exit."""
         self.exited = asyncio.Event()
 
     def crash(self) -> None:
-        """SIGKILL of the guard: the kernel kills its child."""
+        """Kill the guard. As with the parent-death signal, the database dies too."""
         self._world.kill(self.process)
         self.engine.crash()
 
     def server_exited(self) -> None:
-        """The child is gone: close the page, and go."""
+        """Close the page and exit, because the database has exited."""
         if self.process.is_running:
             self.page.close()
         self._world.kill(self.process)
@@ -153,7 +153,7 @@ class SimGuard:
         self.engine.crash()
 
     async def _reach(self) -> None:
-        """A message to the guard and its answer; a stopped guard does not answer."""
+        """Model a round trip to the guard. Raises `Unavailable` if it is paused or dead."""
         waited_s = 0.0
         await self._clock.sleep(LOCAL_S)
         while self.process.is_up and self.process.is_paused and waited_s < ANSWER_WITHIN_S:

@@ -18,17 +18,17 @@ from primacy.sim.engines.engine_log import Record
 from primacy.sim.engines.observers import LogObservers, ObservedServer
 
 BATCH_MAX = 64
-"""Records of one message."""
+"""The most records in one message."""
 
 CONNECT_EVERY_S = 0.1
 KEEPALIVE_S = 0.3
 APPLIER_ERROR = "1030: the applier stopped"
 SILENCE_MAX_S = 1.0
-"""A source that says nothing for this long is connected to anew."""
+"""A receiver reconnects if its source is silent for this long."""
 
 
 class Stream:
-    """What a sender knows of one receiver."""
+    """A sender's state for one receiver."""
 
     __slots__ = ("acked", "connection", "incarnation", "is_acknowledging", "node", "sent")
 
@@ -70,7 +70,7 @@ class Sender:
         self._engine = engine
         self._streams: dict[NodeId, Stream] = {}
         self._logins: dict[NodeId, int] = {}
-        """The newest connection of each node that was let in."""
+        """The newest accepted connection of each node."""
         self._is_keeping_alive = False
 
     def forget(self) -> None:
@@ -96,7 +96,7 @@ class Sender:
         ]
 
     def acknowledged_by(self, count: int) -> int:
-        """The highest sequence that so many receivers have acknowledged."""
+        """Return the highest sequence that `count` receivers have acknowledged."""
         acked = sorted((each.acked for each in self._streams.values()), reverse=True)
         return acked[count - 1] if len(acked) >= count else 0
 
@@ -104,8 +104,10 @@ class Sender:
         return [each.node for each in self._streams.values() if each.acked >= sequence]
 
     def login(self, node: NodeId, connection: int) -> None:
-        """Whoever is locked out is not answered. The answer goes to the connection that asked: one
-        that its receiver has given up meanwhile comes to nothing, however late it is let in."""
+        """Accept a login, or ignore it if the node is excluded.
+
+        The reply names the connection, so it has no effect if the receiver has since abandoned it.
+        """
         engine = self._engine
         if node in engine.files.excluded:
             return
@@ -120,10 +122,9 @@ class Sender:
         position: Position,
         durable: int,
         incarnation: Incarnation,
-        is_acknowledging: bool,  # noqa: FBT001  # Arguments of a message, passed by place.
+        is_acknowledging: bool,  # noqa: FBT001  # Message arguments are positional.
     ) -> None:
-        """A receiver that was let in: its log ends at `position`; `durable` records of it are
-        synced."""
+        """Start streaming to a receiver whose log ends at `position`, synced up to `durable`."""
         engine = self._engine
         receiver = engine.fleet[node]
         if self._logins.get(node) != connection:
@@ -170,7 +171,7 @@ class Sender:
             self._ship(stream)
 
     def _shipped_end(self) -> int:
-        """Nothing is sent before it is durable here."""
+        """Return the last record that may be sent. Only durable records are."""
         return self._engine.files.synced
 
     def _ship(self, stream: Stream) -> None:
@@ -246,7 +247,7 @@ class Receiver:
         self._connect()
 
     def stop(self) -> None:
-        """Nothing more is received or acknowledged from now on."""
+        """Stop receiving and acknowledging, and notify the source."""
         if self._connection and self.upstream is not None:
             source = self._engine.fleet[self.upstream]
             self._engine.network.stream(
@@ -300,7 +301,7 @@ class Receiver:
             return
         self._heard_at_s = self._engine.world.now_s
         if sent > len(self._engine.files.log):
-            self._connect()  # Something before this was lost with a cut.
+            self._connect()  # Earlier records were lost in a partition.
 
     def on_records(
         self, connection: int, source: ReplicatingServer, first: int, records: tuple[Record, ...]
@@ -319,7 +320,7 @@ class Receiver:
         engine.disk.write(lambda: files.mark_synced(end), lambda: self.durable(connection, end))
 
     def durable(self, connection: int, end: int) -> None:
-        """Everything up to `end` is synced: apply it, and say so to a source that counts it."""
+        """Apply the records that are now synced up to `end`, and acknowledge them if enabled."""
         engine = self._engine
         engine.schedule_apply()
         if connection == self._connection:
@@ -361,7 +362,7 @@ class Receiver:
         engine.world.after(CONNECT_EVERY_S, engine.process, self._watch, self._connection)
 
     def _watch(self, connection: int) -> None:
-        """Connect anew when the source has not answered, or has been silent for too long."""
+        """Reconnect if the source has not answered or has been silent for too long."""
         if connection != self._connection or self.error is not None:
             return
         silent_s = self._engine.world.now_s - self._heard_at_s

@@ -25,8 +25,10 @@ from primacy.sim.engines.observers import LogObservers
 from primacy.sim.engines.replication import Receiver, Sender
 
 COMMITS_FORGOTTEN = (0, 0, 1, 3)
-"""A server that was killed may find its last commits in its log only: its tables were not synced.
-A start as a primary commits them anew, a start as a replica takes them for unacknowledged."""
+"""The possible numbers of commits that a crash leaves in the log but not in the tables.
+
+Starting as a primary commits them again; starting as a replica treats them as unacknowledged.
+"""
 
 
 class ModelServer:
@@ -36,7 +38,7 @@ class ModelServer:
     sender_type: type[Sender] = Sender
     receiver_type: type[Receiver] = Receiver
 
-    def __init__(  # noqa: PLR0913  # The parts of a server: each is handed in.
+    def __init__(  # noqa: PLR0913  # One argument per dependency.
         self,
         node: NodeId,
         world: World,
@@ -61,9 +63,9 @@ class ModelServer:
         self.acks = 0
         self.ack_on: AckOn = "received"
         self.epoch = Epoch(0)
-        """Of which this server is primary in this life; 0 while it is not."""
+        """The epoch of which this server instance is primary, or 0."""
         self.cannot_start: str | None = None
-        """The server's last words, where it ends while it starts."""
+        """If set, the error with which the server exits during startup."""
         self.commits: deque[Commit] = deque()
         self.slowness = 1.0
         self.receiver = self.receiver_type(self)
@@ -83,10 +85,10 @@ class ModelServer:
         disk.waits_for_space = True
         disk.on_failure = self._disk_failed
 
-    # ---- what the outside does to it
+    # ---- faults and client requests
 
     def crash(self) -> None:
-        """SIGKILL, or the host's power: memory is gone, and what was not synced with it."""
+        """Model SIGKILL or a power failure, which loses memory and unsynced writes."""
         if not self.process.is_up:
             return
         self.world.note(self.node, "engine-exit", f"at {self.files.position(self.files.synced)}")
@@ -112,32 +114,35 @@ class ModelServer:
             self.guard.server_exited()
 
     def _disk_failed(self, why: str) -> None:
-        """A server that cannot sync its log must not go on: it aborts."""
+        """Abort, as a server must if it cannot sync its log."""
         self.world.note(self.node, "engine-aborts", why)
         self.crash()
 
     def wipe(self) -> None:
-        """Its directory is gone, notes included; a blank one stands in its place."""
+        """Replace the data directory, including the node's state, with an empty one."""
         self.crash()
         self.witnesses.disk_replaced(self)
         self.files = self.files_type()
         self.cannot_start = None
 
     def give_back(self, files: Files) -> None:
-        """The disk that was taken out stands here again."""
+        """Put back a disk that was removed earlier."""
         self.crash()
         self.witnesses.disk_replaced(self)
         self.files = files
 
     def write(self, uid: int, reply: Callable[[Record | None], None]) -> bool:
-        """A client's statement arrived. False: refused. `reply` comes with the record when it is
-        committed, with None when the connection broke and nobody knows."""
+        """Start a client's write, or return False if it is refused.
+
+        `reply` gets the record once it is committed, or None if the connection broke and the
+        outcome is unknown.
+        """
         if self.is_read_only or not self.process.is_up:
             return False
         self._append(Kind.WRITE, uid, reply)
         return True
 
-    # ---- what can be seen
+    # ---- observation
 
     def observation(self) -> Observation:
         files, process = self.files, self.process
@@ -170,7 +175,7 @@ class ModelServer:
         return ServerState.HUNG if process.is_paused or self._hangs() else ServerState.RUNNING
 
     def _hangs(self) -> bool:
-        """A primary waits for space, and whoever asks it something waits with it."""
+        """A primary hangs while it waits for disk space."""
         return self.disk.is_full and not self.is_read_only
 
     def can_be_copied(self) -> bool:
@@ -231,7 +236,7 @@ class ModelServer:
                     commit.reply(record)
 
     def received(self, records: tuple[Record, ...]) -> None:
-        """The receiver took these: they stand in the log, not yet synced."""
+        """Append received records to the log, without syncing them."""
         self.files.log.extend(records)
         self.files.committed = len(self.files.log)
 
@@ -254,10 +259,10 @@ class ModelServer:
         self.schedule_apply()
 
     def _has_applied(self) -> None:
-        """The applier came further."""
+        """Hook called after the applier has advanced."""
 
     def _applicable(self) -> int:
-        """How far the applier can come."""
+        """Return the last sequence that the applier can reach."""
         files = self.files
         return files.synced if files.broken_at is None else min(files.synced, files.broken_at - 1)
 

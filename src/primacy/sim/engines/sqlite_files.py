@@ -16,27 +16,26 @@ from primacy.sim.engines.engine_log import Files, Record
 
 
 class SqliteFiles(Files):
-    """A data directory."""
+    """The data directory of a modelled SQLite server."""
 
     __slots__ = ("applied_max", "first", "is_torn", "unfit")
 
     def __init__(self) -> None:
         super().__init__()
         self.first = 0
-        """The log begins behind this record: a copy has what was before as data only."""
+        """The log begins after this record. A clone has earlier records only as data."""
         self.applied_max = 0
-        """How far the database has ever been, by this history."""
+        """The highest sequence ever applied in the current history."""
         self.is_torn = False
         self.unfit: str | None = None
-        """Why the database cannot take what comes next of the log: noted, so that no restart
-        forgets it. Only a copy or a rewind ends that."""
+        """Why the next record cannot be applied. It persists until a clone or a rewind."""
 
     @property
     def last(self) -> Record | None:
         return self.log[-1] if self.log else None
 
     def stands(self, record: Record | None) -> bool:
-        """Whether this log has it: a chain of hashes says that all before it is the same, too."""
+        """Return whether the log has `record`, and so, by the hash chain, all records before it."""
         if record is None:
             return True
         return record.sequence <= len(self.log) and self.log[record.sequence - 1] == record
@@ -45,23 +44,23 @@ class SqliteFiles(Files):
         return sequence <= self.applied_max
 
     def commit_to(self, sequence: int) -> None:
-        """COMMIT, with the position row."""
+        """Commit the database and its position row up to `sequence`."""
         if self.broken_at is not None and sequence >= self.broken_at:
-            self.broken_at = None  # Written by this node itself: the row is as it says.
+            self.broken_at = None  # This node wrote the record itself, so the rows match.
         self.applied = sequence
         self.applied_max = max(self.applied_max, sequence)
 
     def lose_unsynced(self) -> None:
-        """Whom the door turns away stands in the server's memory."""
+        """Also forget the excluded nodes, which this server keeps only in memory."""
         super().lose_unsynced()
         self.excluded.clear()
 
     def forget_commits(self, count: int) -> None:
-        """A crash takes back the last COMMITs: they were not synced, their records are."""
+        """Model a crash that undoes the last commits. Only their log records were synced."""
         self.applied = max(self.first, self.applied - count)
 
     def recover(self, *, as_primary: bool) -> int:
-        """Nothing is taken back or applied by a start."""
+        """Do nothing, because starting neither truncates nor applies records."""
         del as_primary
         return 0
 

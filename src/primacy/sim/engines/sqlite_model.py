@@ -27,7 +27,7 @@ from primacy.sim.engines.sqlite_pipeline import Job, Pipeline, Reply
 from primacy.sim.engines.sqlite_pull import PullReceiver, PullSource
 
 NO_INVERSE = 0.3
-"""Share of tails that cannot be taken back row by row."""
+"""The fraction of diverged tails that cannot be undone row by row."""
 
 REPLAY_S = 0.001
 REPLAYED_AT_ONCE = 50
@@ -48,13 +48,13 @@ class SqliteModel(ModelEngine):
     receiver_type = PullReceiver
     pipeline_type = Pipeline
     pipeline: Pipeline | None = None
-    """Of the reign, from its first record to its end."""
+    """The write pipeline, while this server is primary."""
     is_in_doubt = False
-    """A group stands in the log, and this server cannot say whether it holds."""
+    """Whether the outcome of a group that is in the log is unknown."""
     is_begun = False
-    """The epoch's row is durable here."""
+    """Whether the epoch row is durable on this node."""
     found: Diverged | None = None
-    """What `save_diverged` found last."""
+    """The last result of `save_diverged`."""
 
     @property
     def data(self) -> SqliteFiles:
@@ -79,7 +79,7 @@ class SqliteModel(ModelEngine):
         super().crash()
 
     def write(self, uid: int, reply: Reply) -> bool:
-        """Not taken without the page's permission, nor while the disk is full."""
+        """Queue a write. It is refused if the deadline page forbids it or the disk is full."""
         is_open = not self.is_read_only and self.process.is_up and self.pipeline is not None
         if not is_open or self.disk.is_full or not self.is_permitted():
             return False
@@ -87,7 +87,7 @@ class SqliteModel(ModelEngine):
         return True
 
     def is_permitted(self) -> bool:
-        """By the deadline page, as the server reads it."""
+        """Return whether the deadline page allows commits, by the server's clock."""
         local_s = self.process.clock.local_s(self.world.now_s)
         return self.guard is None or self.guard.page.passes(self.epoch, local_s)
 
@@ -106,7 +106,7 @@ class SqliteModel(ModelEngine):
                 commit.reply(record)
 
     def end_reign(self, why: str) -> None:
-        """Nobody is served or answered any more. Another epoch may begin here, never this one."""
+        """End the primary role and stop serving. Only a later epoch can begin afterwards."""
         self.world.note(self.node, "reign-ended", why)
         self.is_read_only = True
         pipeline, self.pipeline = self.pipeline, None
@@ -117,7 +117,7 @@ class SqliteModel(ModelEngine):
         self.epoch = Epoch(0)
 
     def observation(self) -> Observation:
-        """Of a server that is down or does not answer, what the notes say."""
+        """For a stopped or hung server, report only the persisted state."""
         seen, files = super().observation(), self.data
         if seen.state is ServerState.ABSENT:
             return seen
@@ -139,7 +139,7 @@ class SqliteModel(ModelEngine):
         )
 
     def _hangs(self) -> bool:
-        """It answers whatever its writer waits for, and is of no use once that is in doubt."""
+        """The server answers even while its writer waits. It counts as hung only when in doubt."""
         return self.is_in_doubt
 
     def _reign(self) -> Pipeline:
@@ -147,7 +147,7 @@ class SqliteModel(ModelEngine):
             raise Conflict(f"{self.node} does not reign", hint="Win an epoch.")
         return self.pipeline
 
-    # ---- what is applied
+    # ---- applying records
 
     def schedule_apply(self) -> None:
         if self.pull.may_apply and self.data.is_applier_broken:
@@ -157,7 +157,7 @@ class SqliteModel(ModelEngine):
         super().schedule_apply()
 
     def give_up(self) -> None:
-        """What comes next cannot be applied here: this node acknowledges nothing more."""
+        """Record that the next record cannot be applied. The node stops acknowledging."""
         self.world.trace.sometimes("applier gave up")
         self.data.unfit = "a row is not as the record says"
 
@@ -173,7 +173,7 @@ class SqliteModel(ModelEngine):
         self.data.commit_to(sequence)
         self.witnesses.on_applied(self)
 
-    # ---- life of the server
+    # ---- server lifecycle
 
     async def start(self, *, as_primary: bool) -> None:
         if not as_primary and not self.process.is_up:
@@ -183,9 +183,9 @@ class SqliteModel(ModelEngine):
         self.needs_salvage = False
 
     async def _cut_what_was_saved(self) -> None:
-        """A tail of which nothing is applied is cut; else it is taken back, or copied over."""
+        """Truncate a saved tail if none of it is applied. Otherwise a rewind or clone follows."""
         found, files = self.found, self.data
-        self.found = None  # It was of the log as it stands now.
+        self.found = None  # It is valid only for the log in its current state.
         if found is None or not found.count:
             return
         await self._note_cut()
@@ -197,7 +197,7 @@ class SqliteModel(ModelEngine):
         files.cut_from(found.parts_at)
 
     async def _note_cut(self) -> None:
-        """Durably, before anything is taken away: the right of rule 5(a) goes with it."""
+        """Durably give up promotion under rule 5(a), before anything is truncated."""
         await self._pass(NOTE_S * self.disk.slowness)
         if self.disk.is_full:
             raise Unavailable("the note cannot be written", hint="Make space.")
@@ -212,7 +212,7 @@ class SqliteModel(ModelEngine):
         return found
 
     async def rewind(self, found: Diverged, primary: NodeId, epoch: Epoch) -> None:
-        """The rows of the tail are reversed and its records cut; then the tables are compared."""
+        """Undo and truncate the tail. Verifying the tables then needs a reachable primary."""
         self._require_running()
         await self._note(epoch)
         self.receiver.stop()
@@ -245,7 +245,7 @@ class SqliteModel(ModelEngine):
     # ---- as a replica
 
     async def _prepare_seal(self) -> None:
-        """What a server that leads has in flight must not move on. One that is down stays down."""
+        """Kill a primary, so that no commit in flight completes. A stopped server stays down."""
         if self.process.is_up and (self.pipeline is not None or self.is_in_doubt):
             await self.kill()
         self.receiver.stop()
@@ -267,15 +267,15 @@ class SqliteModel(ModelEngine):
         if self.pipeline is not None or self.data.is_torn or self.pull.trouble:
             raise Conflict(f"{self.node} reigns, or is of no use", hint="Demote or clone it.")
         if self.door.serving != epoch:
-            self.door.withdraw()  # Until this log is known to be a part of that history.
+            self.door.withdraw()  # Until this log is known to be a prefix of the new history.
         await super().follow(primary, epoch, acknowledge=acknowledge, upstream=upstream)
         self.files.excluded.clear()
 
     async def _before_following(self) -> None:
-        """Of the own tail nothing is applied before the new source has compared it."""
+        """Apply nothing: the new source must compare the logs first."""
 
     async def drain(self) -> None:
-        """The node is to lead: its own log is the history."""
+        """Apply the whole log, which becomes the cluster's history when this node is promoted."""
         self._require_running()
         self.receiver.stop()
         files = self.data
@@ -307,7 +307,7 @@ class SqliteModel(ModelEngine):
         elif self.epoch != epoch:
             raise Conflict(f"{self.node} reigns in epoch {self.epoch}", hint="Kill it first.")
         await self._synced()
-        self._require_running()  # A frozen agent hears the answer long after.
+        self._require_running()  # A paused agent may get the reply much later.
         self.files.is_cut = False
         if not self.is_begun:
             self.is_begun = True
@@ -333,7 +333,7 @@ class SqliteModel(ModelEngine):
     async def open_doors(self) -> None:
         self._reign()
         await super().open_doors()
-        if self.pipeline is None:  # It ended meanwhile.
+        if self.pipeline is None:  # The primary role ended meanwhile.
             self.is_read_only = True
         pipeline = self._reign()
         pipeline.is_open = True

@@ -18,7 +18,7 @@ Reply = Callable[[Record | None], None]
 
 
 class Job(NamedTuple):
-    """What waits for the writer: not begun."""
+    """A write that is queued for the writer."""
 
     kind: Kind
     uid: int
@@ -46,7 +46,7 @@ class Pipeline:
         self.is_open = False
         self._engine = engine
         self._waits = False
-        """Whether the group under way needs acknowledgements and the page."""
+        """Whether the current group needs acknowledgements and the deadline page's permission."""
 
     def put(self, job: Job) -> None:
         self.inbox.append(job)
@@ -57,13 +57,13 @@ class Pipeline:
         return under_way or any(each.kind is kind for each in self.inbox)
 
     def go_on(self) -> None:
-        """The next group, where none is under way and the doors are open."""
+        """Start the next group if none is in progress and writes are enabled."""
         if self.inbox and not self._engine.commits and self.is_open:
             jobs, self.inbox = list(self.inbox), deque()
             self._begin(jobs, waits=True)
 
     def append(self, kind: Kind, uid: int) -> Record:
-        """A record of the reign's own, for which nobody is answered."""
+        """Append an epoch row or marker, which has no client and awaits no acknowledgement."""
         self._begin([Job(kind, uid)], waits=False)
         return self._engine.commits[-1].record
 
@@ -80,7 +80,7 @@ class Pipeline:
         engine.disk.write(lambda: files.mark_synced(end), self.release)
 
     def release(self) -> None:
-        """Commit the group and answer it, once all that it needs is there."""
+        """Commit the group and reply, if it is durable, acknowledged and still permitted."""
         engine = self._engine
         if not engine.commits or not self._is_held(engine.commits[-1].record.sequence):
             return
@@ -104,7 +104,7 @@ class Pipeline:
         return not is_asked or engine.sender.acknowledged_by(engine.acks) >= sequence
 
     def break_off(self) -> None:
-        """Nobody is answered any more. What stands in the log stays there."""
+        """Fail all pending writes with an unknown outcome. Their records stay in the log."""
         replies = [commit.reply for commit in self._engine.commits]
         replies += [job.reply for job in self.inbox]
         self._engine.commits.clear()
@@ -114,7 +114,7 @@ class Pipeline:
                 reply(None)
 
     def turn_away(self) -> None:
-        """What was not begun: its clients hear so."""
+        """Fail the queued writes that have not started."""
         jobs, self.inbox = self.inbox, deque()
         for job in jobs:
             if job.reply is not None:

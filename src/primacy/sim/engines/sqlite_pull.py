@@ -17,14 +17,14 @@ from primacy.sim.engines.replication import Receiver, ReplicatingServer, Sender,
 from primacy.sim.engines.sqlite_files import SqliteFiles
 
 SILENCE_S = 2.0
-"""A receiver that says nothing for so long is not attached any more."""
+"""A source disconnects a receiver that is silent for this long."""
 
 AGAIN_S = 0.03
-"""After a session that its source has ended."""
+"""The delay before reconnecting after the source has ended a session."""
 
 
 class Greeting(NamedTuple):
-    """A receiver shows itself: its end is durable."""
+    """A receiver's handshake message. `end` is its last record, which is durable."""
 
     epoch: Epoch
     incarnation: Incarnation
@@ -38,7 +38,7 @@ class Report(NamedTuple):
 
 
 class Session(Stream):
-    """What the source knows of one receiver."""
+    """A source's state for one receiver."""
 
     __slots__ = ("epoch", "heard_at_s")
 
@@ -57,16 +57,16 @@ class PullSource(Sender):
         super().__init__(engine)
         self.serving = Epoch(0)
         self._held: dict[NodeId, int] = {}
-        """What each has reported last, its session over or not: it holds that all the same."""
+        """The last sequence that each node acknowledged, which stays valid after its session."""
         self._acks: Acks[None] = Acks(Epoch(0))
-        """The real count: what is released rests on it, and is compared with `_held` and disks."""
+        """The real counter that releases commits, which are checked against `_held` and disks."""
 
     @property
     def _sessions(self) -> Mapping[NodeId, Session]:
         return cast("dict[NodeId, Session]", self._streams)
 
     def forget(self) -> None:
-        """The process has ended, and with it everything."""
+        """Drop all state, because the process has exited."""
         super().forget()
         self.serving = Epoch(0)
         self._held.clear()
@@ -79,14 +79,14 @@ class PullSource(Sender):
             self._acks = Acks(epoch)
 
     def withdraw(self) -> None:
-        """When this returns nobody is attached, and nothing that anybody says counts."""
+        """Stop serving: disconnect all receivers and discard their acknowledgements."""
         self.serving = Epoch(0)
         for node in list(self._logins):
             self.detach(node)
         self._held.clear()
 
     def detach(self, node: NodeId) -> None:
-        """Nothing that it has ever said counts any more."""
+        """Disconnect a node and discard its acknowledgements."""
         self._held.pop(node, None)
         self._acks.forget(node)
         self._part(node)
@@ -103,10 +103,10 @@ class PullSource(Sender):
     def _receiver(self, node: NodeId) -> "PullReceiver":
         return cast("PullReceiver", self._engine.fleet[node].receiver)
 
-    # ---- who may have the log
+    # ---- the handshake
 
     def login(self, node: NodeId, connection: int) -> None:
-        """Anybody is challenged; who may not have the log hears that after its proof."""
+        """Challenge any node. One that may not have the log is refused after its proof."""
         self._logins[node] = connection
         self._tell(self._engine.fleet[node], self._receiver(node).on_let_in, connection)
 
@@ -137,14 +137,14 @@ class PullSource(Sender):
         return is_same and node not in self._engine.files.excluded
 
     def compares(self, end: Record | None) -> bool:
-        """Whether a log that ends so is a beginning of this one."""
+        """Return whether a log that ends with `end` is a prefix of this one."""
         return cast(SqliteFiles, self._engine.files).stands(end)
 
     def _shipped_end(self) -> int:
-        """While the own disk syncs, so that the slower of the two decides and not their sum."""
+        """Also send unsynced records, so that the local and remote fsyncs overlap."""
         return len(self._engine.files.log)
 
-    # ---- what is said of it
+    # ---- acknowledgements
 
     def report(self, node: NodeId, connection: int, report: Report) -> None:
         engine, session = self._engine, self._sessions.get(node)
@@ -169,7 +169,7 @@ class PullSource(Sender):
         engine.release()
 
     def acknowledged_by(self, count: int) -> int:
-        self._acks.persisted(len(self._engine.files.log))  # The pipeline asks its own disk.
+        self._acks.persisted(len(self._engine.files.log))  # The pipeline checks the local disk.
         return self._acks.held(Requirement(acks=count, ack_on=self._engine.ack_on))
 
     def holders(self, sequence: int) -> list[NodeId]:
@@ -183,8 +183,11 @@ class PullSource(Sender):
 
 
 class PullReceiver(Receiver):
-    """The replica's side. `confirmed` is the epoch of whose history this log is a beginning, as an
-    upstream has found since this node rested last: before that nothing is applied."""
+    """The replica's side of the pull protocol.
+
+    `confirmed` is the epoch in which an upstream has verified that this log is a prefix of its own.
+    It is reset when replication stops, and nothing is applied until it is set again.
+    """
 
     def __init__(self, engine: ReplicatingServer) -> None:
         super().__init__(engine)
@@ -192,8 +195,7 @@ class PullReceiver(Receiver):
         self._is_parted = False
 
     def observed(self) -> Replication:
-        """What it was told to acknowledge counts, not what it does at the moment: one that waits
-        for space goes on by itself."""
+        """A replica that waits for disk space counts as acknowledging, as it resumes by itself."""
         is_well = self.error is None and self.trouble is None and not self._engine.disk.is_full
         return Replication(
             upstream=self.upstream,
@@ -206,7 +208,7 @@ class PullReceiver(Receiver):
 
     @property
     def trouble(self) -> str | None:
-        """Why nothing more is applied."""
+        """Why the applier has given up, or None."""
         return cast(SqliteFiles, self._engine.files).unfit
 
     @property
@@ -215,7 +217,7 @@ class PullReceiver(Receiver):
         return is_confirmed and not self.trouble and not self._engine.disk.is_full
 
     def start(self, upstream: NodeId, epoch: Epoch, *, acknowledge: bool) -> None:
-        """Of the same epoch and upstream, only what a report means is changed."""
+        """Start replicating. For the same epoch and upstream, only `acknowledge` changes."""
         is_same = self.upstream == upstream and self._epoch == epoch and self._connection
         if not is_same or self.error is not None:
             super().start(upstream, epoch, acknowledge=acknowledge)
@@ -236,7 +238,7 @@ class PullReceiver(Receiver):
             return
         files = cast(SqliteFiles, engine.files)
         if files.synced < len(files.log):
-            return  # Its end is not durable yet: the next attempt shows it.
+            return  # The end of the log is not durable yet. A later attempt sends it.
         incarnation = files.incarnation or Incarnation("")
         greeting = Greeting(self._epoch, incarnation, files.last)
         self._say("prove", greeting)
@@ -251,13 +253,13 @@ class PullReceiver(Receiver):
         self.report()
 
     def on_ended(self, connection: int) -> None:
-        """The source ends or refuses the session; that may pass."""
+        """Schedule a retry after the source ended or refused the session."""
         if connection == self._connection and self.error is None:
             self.is_connected = False
             self._engine.world.after(AGAIN_S, self._engine.process, self._again, connection)
 
     def on_parted(self, connection: int, source_end: Record | None) -> None:
-        """Where the source's log is a beginning of this one it may still get the rest."""
+        """Report divergence, unless the source may only be behind this node."""
         if connection != self._connection:
             return
         files = cast(SqliteFiles, self._engine.files)
@@ -285,7 +287,7 @@ class PullReceiver(Receiver):
         self.report()
 
     def report(self) -> None:
-        """So much is durable here, and so much applied."""
+        """Send the durable and applied positions to the source."""
         engine = self._engine
         if not self.is_connected or self.upstream is None:
             return

@@ -18,13 +18,13 @@ from primacy.sim.node import Node
 Action = Callable[..., None]
 
 SETTLED_TRIES = 64
-"""Eight ttl."""
+"""Enough attempts for eight lease TTLs."""
 
 
 class FaultContext:
     """The cluster as faults see it. `chance` is the random stream of the running fault."""
 
-    def __init__(  # noqa: PLR0913  # What can break: each part is handed in.
+    def __init__(  # noqa: PLR0913  # One argument per dependency.
         self,
         world: World,
         network: Network,
@@ -46,21 +46,21 @@ class FaultContext:
         self.data = [name for name in self.names if nodes[name].has_data]
         self.ttl_s = ttl_s
         self.patience_s = patience_s
-        """How long a client of the store looks for an answer."""
+        """The request timeout of a store client."""
         self.offer_s = offer_s
-        """How long a primary waits for whoever is to take over from it."""
+        """How long a primary waits for the target of a handover."""
         self.primary = primary
         self.ask_switchover = ask_switchover
         self.write = write
-        """Into the store, in order, each until it is there."""
+        """Queues a store write. The writes run in order, and each is retried until it succeeds."""
         self.ledger = ledger
         self.chance: random.Random = world.stream("faults")
         self.spoiled: set[NodeId] = set()
-        """Voters that lost their disk, or will: never more than may be missing for good."""
+        """The voters that have lost or will lose their store disk, always a minority."""
         self._moments = moments
         self._is_calm = False
 
-    # ---- when
+    # ---- scheduling
 
     def within(self, lot: random.Random, action: Action, *arguments: object) -> None:
         outer, self.chance = self.chance, lot
@@ -73,14 +73,14 @@ class FaultContext:
         self.world.after(delay_s, None, self.within, self.chance, action, *arguments)
 
     def later(self, low_s: float, high_s: float, action: Action, *arguments: object) -> None:
-        """A repair after a while: often soon, sometimes late."""
+        """Schedule `action` after a random delay that is biased towards `low_s`."""
         share = self.chance.random() ** 2
         self.after(low_s + (high_s - low_s) * share, action, *arguments)
 
     def at_next(
         self, moment: Trigger, action: Callable[[NodeId], None], *, within_s: float
     ) -> None:
-        """`action` follows the moment by less than `within_s`; at 0 nothing comes in between."""
+        """Run `action` within `within_s` of the next trigger. With 0, no time passes between."""
         lot = self.chance
 
         def has_come(node: NodeId) -> None:
@@ -91,8 +91,10 @@ class FaultContext:
         self._moments.at_next(moment, has_come)
 
     def at_once(self, moment: Trigger, action: Callable[[NodeId], None]) -> None:
-        """Within the very step that makes the moment, so that it concerns what this step sends.
-        `action` must end nobody's life."""
+        """Run `action` inside the step that fires the trigger, to affect what that step sends.
+
+        `action` must not kill a process.
+        """
         lot = self.chance
 
         def has_come(node: NodeId) -> None:
@@ -102,8 +104,10 @@ class FaultContext:
         self._moments.at_next(moment, has_come)
 
     def when_settled(self, action: Callable[[NodeId], None]) -> Callable[[NodeId], None]:
-        """`action` for the primary, once its doors are open and every replica counts: what strikes
-        a cluster that is down already shows little. Given up after a while."""
+        """Wrap `action` to run on the primary once it accepts writes with a full sync set.
+
+        A fault in a cluster that is already down tests little. Gives up after `SETTLED_TRIES`.
+        """
 
         def strike(name: NodeId, tries_left: int = SETTLED_TRIES) -> None:
             if self._is_calm:
@@ -118,14 +122,14 @@ class FaultContext:
         return strike
 
     def calm_down(self) -> None:
-        """What waits for its moment, or for a settled cluster, strikes no more."""
+        """Cancel the faults that are waiting for a trigger or for a settled cluster."""
         self._is_calm = True
         self._moments.clear()
 
-    # ---- who
+    # ---- choosing nodes
 
     def leader(self) -> NodeId | None:
-        """Whoever leads the store, by its own word."""
+        """Return the first node that believes itself to be the store's leader, or None."""
         for name in self.names:
             member = self.nodes[name].member.member
             if member is not None and member.is_ready_leader:
@@ -142,7 +146,7 @@ class FaultContext:
     def other_than(self, name: NodeId) -> NodeId:
         return self.chance.choice([each for each in self.names if each != name])
 
-    # ---- deeds that many faults are made of
+    # ---- basic failures
 
     def crash_host(self, name: NodeId, longest_s: float | None = None, low_s: float = 0.02) -> None:
         node = self.nodes[name]
@@ -195,7 +199,7 @@ class FaultContext:
         self.later(low_s, longest_s or 3 * self.ttl_s, resume)
 
     def resume(self, name: NodeId, processes: list[Process]) -> None:
-        """In any order: which process runs first after a thaw is nobody's choice."""
+        """Resume processes in a random order, as a real scheduler might."""
         order = list(processes)
         self.chance.shuffle(order)
         for each in order:
@@ -214,7 +218,7 @@ class FaultContext:
         low_s: float = 0.05,
         high_s: float | None = None,
     ) -> None:
-        """Only what these flows carry: a firewall rule, a broken port, another interface."""
+        """Temporarily block only these flows, as a firewall rule or a failed interface would."""
         cut = [(source, target, flow) for source, target in links for flow in flows]
         self.network.flow_cuts.update(cut)
         undo = self.network.flow_cuts.difference_update

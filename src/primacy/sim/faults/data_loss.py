@@ -17,28 +17,29 @@ from primacy.sim.faults.disks import DiskFaults
 from primacy.sim.faults.partitions import AHEAD_S, Partitions
 
 STARTED_AFTER_S = 0.6
-"""A server that has ended runs again by then."""
+"""A crashed server has restarted within this time."""
 
 STANDS_STILL = 8_000.0
-"""An applier that is so much slower takes some seconds for its first step."""
+"""A slowdown factor with which the applier's first step takes several seconds."""
 
 RETURNS_AFTER_S = 2.0
-"""A vacant lead goes to the recorded primary after a second, if nobody else has taken it."""
+"""Enough time for the recorded primary to return, which it does after a second of vacancy."""
 
 BEHIND_S = 0.4
-"""A slow applier is a few writes behind by then."""
+"""A slow applier is a few writes behind after this time."""
 
 FRESH_S = (0.03, 0.25)
-"""An agent looks at its database five times a second."""
+"""Delays of up to about one polling interval: an agent checks its database five times a second."""
 
 ANSWERS_LATE_S = (0.32, 0.38)
-"""So late that a lease counted from the answer lasts too long, and a client waits for it still."""
+"""Response delays within the client's timeout that make a lease timed from the response too long.
+"""
 
 ASKED_WITHIN_S = 0.02
-"""A request and its way, twice, but for the lag of the answer between them."""
+"""The time for two store requests, not counting the added response delay between them."""
 
 READS_LATE = (50.0, 400.0)
-"""How much slower a disk is: a write takes some tenths of a second."""
+"""Disk slowdown factors with which a write takes a few tenths of a second."""
 
 
 class DataLossFaults:
@@ -68,7 +69,7 @@ class DataLossFaults:
         }
 
     def _sealed_and_gone(self, name: NodeId) -> None:
-        """The primary's data are lost, and those of whoever holds most once it has said so."""
+        """Lose the primary's data, then that of the most advanced replica once it has sealed."""
         scene = self._scene
         holder = scene.a_replica()
         if holder is None or any(scene.nodes[each].engine.files.is_absent for each in scene.data):
@@ -86,15 +87,16 @@ class DataLossFaults:
             self._scene.at_next(Trigger.SEALED, again, within_s=0.0)
 
     def _lose(self, name: NodeId) -> None:
-        """Never the last that is left: without acknowledgements nobody promised another copy."""
+        """Wipe a node's data unless it is the last copy, which can happen with `acks = 0`."""
         scene = self._scene
         left = [each for each in scene.data if not scene.nodes[each].engine.files.is_absent]
         if len(left) > 1:
             self._damage.wipe_data(name)
 
     def _late_taker(self, name: NodeId) -> None:
-        """Whoever is offered the lead stands still until the offer is about to be withdrawn, by a
-        primary that does not hear from the store any more."""
+        """Pause a handover's target until the offer times out, and partition the primary from the
+        store just before it can withdraw the offer.
+        """
         scene, target = self._scene, self._scene.a_replica()
         if target is not None:
             scene.at_next(Trigger.OFFERED, partial(self._take_late, name), within_s=0.0)
@@ -108,8 +110,11 @@ class DataLossFaults:
         scene.after(offer_s - 0.1, partial(scene.cut_flows, links, STORE_FLOWS, low_s=scene.ttl_s))
 
     def _slow_record(self, name: NodeId) -> None:
-        """No replica receives, until the primary may go on without; and it stands still whenever
-        its record has changed, so that its database runs on by the one before."""
+        """Disconnect all replicas until the primary may degrade.
+
+        Its agent is paused after each change of the durability record, so that its database keeps
+        running under the previous one.
+        """
         scene = self._scene
         scene.at_next(Trigger.RECORDED, partial(self._stand_still, 3), within_s=0.0)
         scene.cut_flows(scene.both_ways(name), LOG_FLOWS, low_s=3.5, high_s=4.0)
@@ -122,9 +127,11 @@ class DataLossFaults:
         scene.pause(name, [scene.nodes[name].agent_process], 0.5, low_s=0.3)
 
     def _brief_lead(self, name: NodeId) -> None:
-        """Whoever leads next dies when the row of its epoch is written, and the old primary leads
-        again. The other comes back as a replica, whose start may take back more than that row. It
-        receives nothing until the old primary is gone for long, and is asked how far it goes."""
+        """Crash the next primary just after its epoch row, so that the old primary returns.
+
+        The crashed node restarts as a replica, which may truncate more than that row. It receives
+        nothing before the old primary fails again, and must then seal.
+        """
         self._scene.at_next(Trigger.ROW, partial(self._end_lead, name), within_s=0.0)
         self._scene.crash_engine(name)
 
@@ -137,13 +144,13 @@ class DataLossFaults:
         scene.after(again_s + 2.5, scene.crash_host, old, 6 * scene.ttl_s)
 
     def _guard_asleep(self, name: NodeId) -> None:
-        """Nobody is there to end the primary at its deadline, and its database runs on."""
+        """Pause the primary's agent and guard, so that its database runs past the deadline."""
         node = self._scene.nodes[name]
         asleep = [node.agent_process, node.guard_process]
         self._scene.pause(name, asleep, 3 * self._scene.ttl_s, low_s=1.5 * self._scene.ttl_s)
 
     def _full_primary(self, name: NodeId) -> None:
-        """It gives the lead up, and stands still as soon as that is seen."""
+        """Fill the primary's disk, and pause its agent as soon as it has stepped down."""
         scene, disk = self._scene, self._scene.nodes[name].engine.disk
         disk.is_full = True
         scene.after(scene.ttl_s, disk.make_space)
@@ -153,9 +160,12 @@ class DataLossFaults:
         )
 
     def _parted_once(self, name: NodeId) -> None:
-        """The primary writes what nobody receives, and dies: that tail goes when its server starts.
-        Then it alone receives what the next primary writes, and applies nothing of it; its server
-        starts once more, and the next primary is gone for long."""
+        """Restart a node whose log once diverged while only it has the newest writes.
+
+        The primary crashes with unreplicated writes, which its restart truncates. It then becomes
+        the only replica to receive the next primary's writes, and applies none. Its server restarts
+        once more, and the next primary's host crashes.
+        """
         scene = self._scene
         self._cuts.receive_nothing(scene.replicas(), of=name)
         scene.nodes[name].engine.slowness = STANDS_STILL
@@ -174,9 +184,11 @@ class DataLossFaults:
         scene.after(AHEAD_S + STARTED_AFTER_S, scene.crash_host, primary, 6 * scene.ttl_s)
 
     def _fresh_holder(self, name: NodeId) -> None:
-        """One replica alone has the writes of the last moments when the primary's server ends, and
-        it may have applied less than the others. The lead is free at once: sooner than anybody
-        looks again at how far that replica is."""
+        """Crash the primary's server while only one replica has the latest writes.
+
+        That replica may have applied less than the others. The primary record is released at once,
+        before the replica's position is polled again.
+        """
         scene, holder = self._scene, self._scene.a_replica()
         if holder is None:
             return
@@ -190,8 +202,10 @@ class DataLossFaults:
         scene.after(scene.chance.uniform(*FRESH_S), scene.crash_engine, name)
 
     def _late_reader(self, name: NodeId) -> None:
-        """A replica leaves the sync set for a moment, and hears of it late: its member of the store
-        is slow to write down what the others agree on. It acts by the record before."""
+        """Briefly drop a replica from the sync set while its store member has a slow disk.
+
+        It learns of the change late, and meanwhile acts on the previous durability record.
+        """
         scene = self._scene
         replicas = [each for each in scene.replicas() if each != scene.leader()]
         if not replicas:
@@ -210,8 +224,7 @@ class DataLossFaults:
         scene.cut_flows(links, LOG_FLOWS, low_s=1.5, high_s=2.2)
 
     def _stale_offer(self, name: NodeId) -> None:
-        """The lead is offered to a replica that gets the log a little late, and the offer is on its
-        way for so long that the primary has given it up and goes on."""
+        """Delay a handover offer to a lagging replica until the primary has abandoned it."""
         scene, target = self._scene, self._scene.a_replica()
         if target is None:
             return
@@ -222,13 +235,14 @@ class DataLossFaults:
         scene.ask_switchover(target)
 
     def _late_proof(self, name: NodeId) -> None:
-        """The primary's agent is back. What the store answers it comes late, and once it has asked
-        whether its lease still lives it is not heard any more."""
+        """Restart the primary's agent with slow store responses, and drop its requests once it has
+        asked whether its lease is still valid.
+        """
         self._scene.at_once(Trigger.RECORDED, self._answer_late)
         self._scene.crash_agent(name, 0.3 * self._scene.ttl_s)
 
     def _answer_late(self, name: NodeId) -> None:
-        """It settles which record stands, and asks for its lease when that is answered."""
+        """Delay responses from the agent's rewrite of the record on. Its lease check is next."""
         scene = self._scene
         lag_s = scene.chance.uniform(*ANSWERS_LATE_S)
         others = [each for each in scene.names if each != name]
@@ -240,7 +254,7 @@ class DataLossFaults:
         scene.after(lag_s + ASKED_WITHIN_S, silence)
 
     def _short_of_space(self, name: NodeId) -> None:
-        """A replica cannot write for about as long as it takes to leave the sync set."""
+        """Fill a replica's disk for about as long as it takes to leave the sync set."""
         del name
         replica = self._scene.a_replica()
         if replica is not None:

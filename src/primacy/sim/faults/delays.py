@@ -17,19 +17,22 @@ from primacy.sim.store.store_client import ATTEMPT_S
 
 STALLED_SHARES = (0.6, 1.3)
 STALLED_TTLS_MAX = 0.7
-"""How long a connection stalls: about as long as a client of the store is patient, so that it often
-does not know what came of its request; and less than a lease lives without an answer."""
+"""A connection stalls for about the store client's timeout, so that a request's outcome is often
+unknown, but for less time than a lease lasts without renewal.
+"""
 
 LATER_S = (0.05, 0.6)
 MUCH_LATER_TTLS = (0.3, 1.5)
-"""How much later than the new connection's first requests those of the old one arrive: mostly while
-it matters what comes first, sometimes when somebody else may lead."""
+"""How long after reconnection the old connection's requests arrive.
+
+Usually they race with the new ones; sometimes they are so late that the primary may have changed.
+"""
 
 AFTERWARDS_S = (0.005, 0.08)
-"""How soon after it was given up a request may arrive: before it is asked for once more."""
+"""How soon after its timeout an abandoned request arrives, which is before it is retried."""
 
 Cut = list[tuple[str, str, str]]
-"""Source, target and flow."""
+"""Blocked flows, as (source, target, flow)."""
 
 
 class DelayedRequests:
@@ -46,7 +49,7 @@ class DelayedRequests:
         }
 
     def late_requests(self, name: NodeId) -> None:
-        """Whatever it asks of the store for a while arrives after what it asks next."""
+        """Stall a node's store requests, so that they arrive after its later ones."""
         scene = self._scene
         scene.world.trace.sometimes("requests on their way for long")
         stalled_s = scene.patience_s * scene.chance.uniform(*STALLED_SHARES)
@@ -58,7 +61,7 @@ class DelayedRequests:
         scene.after(stalled_s, self._connect_anew, name)
 
     def outlive(self, name: NodeId) -> None:
-        """What it asks for now arrives as soon as it has given that up, and has gone on."""
+        """Delay a node's current request until just after the node has given up on it."""
         scene = self._scene
         given_up_s = ATTEMPT_S * math.ceil(scene.patience_s / ATTEMPT_S)
         self._delay_requests(name, given_up_s + scene.chance.uniform(*AFTERWARDS_S))
@@ -73,8 +76,9 @@ class DelayedRequests:
         self._scene.network.forget_flows(name, ("store",))
 
     def _forget_or_die(self, name: NodeId) -> None:
-        """Perhaps its agent dies with what it knew, and is back before what it sent has arrived;
-        perhaps its database dies, so that it gives up what it asked for."""
+        """Randomly restart the agent before its request arrives, or crash its database so that it
+        no longer wants the request, or do nothing.
+        """
         draw = self._scene.chance.random()
         if draw < 0.4:
             self._scene.after(0.02 * self._scene.chance.random(), self._restart, name)
@@ -85,20 +89,22 @@ class DelayedRequests:
         self._scene.crash_agent(name, 0.3 * self._scene.ttl_s)
         self._scene.network.end_lags(name)
 
-    # ---- at the moments at which something is asked for
+    # ---- faults timed to a request
 
     def _swap_in_flight(self, name: NodeId) -> None:
-        """A change of the sync set is asked for, and has no reason any more when it arrives."""
+        """Delay a change of the sync set until the reason for it is gone."""
         scene = self._scene
         if scene.leader() != name:
             self._lose_replicas(name)
             return
-        self._restart(name)  # What it asks of its own host is not on its way for long.
+        self._restart(name)  # Move the store's leader, as local requests cannot be delayed.
         scene.after(scene.ttl_s / 2, scene.when_settled(self._lose_replicas), name)
 
     def _lose_replicas(self, name: NodeId) -> None:
-        """One, or all, are out of reach until the primary asks to record that. Then they are back,
-        the others stop, and the primary may have lost its memory."""
+        """Disconnect one or all replicas until the primary sends the new durability record.
+
+        They then return, the other replicas stop, and the primary's agent may restart.
+        """
         scene = self._scene
         replicas = scene.replicas()
         leaving = replicas if scene.chance.random() < 0.3 else [scene.chance.choice(replicas)]
@@ -123,12 +129,14 @@ class DelayedRequests:
     def _swap_places(
         self, cut: Cut, leaving: list[NodeId], staying: list[NodeId], name: NodeId
     ) -> None:
-        """Who was to leave is back, and those who were to stay are down: there is no reason for the
-        swap any more, and it is on its way. Once it has arrived they change again."""
+        """While the swap is delayed, reconnect the leaving replicas and stop the staying ones.
+
+        Once it has been recorded, the leaving replicas fail again.
+        """
         scene = self._scene
         lag_s = scene.patience_s + scene.chance.uniform(*LATER_S)
         lag_s = min(lag_s, STALLED_TTLS_MAX * scene.ttl_s)
-        self._delay_requests(name, lag_s)  # In order: what the primary asks next comes behind it.
+        self._delay_requests(name, lag_s)  # The primary's later requests queue behind it.
         scene.after(lag_s, scene.network.end_lags, name)
         scene.after(0.0, scene.network.flow_cuts.difference_update, cut)
         for each in staying:
@@ -136,7 +144,7 @@ class DelayedRequests:
         scene.at_next(Trigger.RECORDED, partial(self._lose_who_came_back, leaving), within_s=0.1)
 
     def _lose_who_came_back(self, leaving: list[NodeId], name: NodeId) -> None:
-        """And with them what they alone have acknowledged since."""
+        """Stop the primary and the returned replicas, which alone have the latest writes."""
         for each in leaving:
             self._outages.no_restart(each, low_s=5.0 * self._scene.ttl_s)
         self._scene.crash_host(name, 6.0 * self._scene.ttl_s)
@@ -150,12 +158,12 @@ class DelayedRequests:
             self._outages.no_restart(name, low_s=ttl_s)
 
     def _claim_in_flight(self, name: NodeId) -> None:
-        """The primary's host dies, and whoever claims next is not heard for a while."""
+        """Crash the primary's host and delay the next claim."""
         self._scene.at_once(Trigger.CLAIM_SENT, self._stall)
         self._scene.crash_host(name)
 
     def _offer_in_flight(self, name: NodeId) -> None:
-        """The lead is to be handed over, and the offer, or the claim that takes it, comes late."""
+        """Request a switchover, and delay either the offer or the claim that accepts it."""
         del name
         moment = self._scene.chance.choice([Trigger.OFFER_SENT, Trigger.CLAIM_SENT])
         self._scene.at_once(moment, self._stall)

@@ -21,11 +21,11 @@ class DiskFaults:
     """The disk faults, by name."""
 
     def __init__(self, scene: FaultContext, *, are_disks_returned: bool = True) -> None:
-        """`are_disks_returned`: at the end, also where every write is elsewhere."""
+        """With `are_disks_returned`, `heal` also returns disks whose writes exist elsewhere."""
         self._scene = scene
         self._are_disks_returned = are_disks_returned
         self._taken: dict[NodeId, Files] = {}
-        """Data disks that are away, with what they hold."""
+        """The contents of the data disks that were removed."""
         self.kinds: Mapping[str, Callable[[NodeId], None]] = {
             "slow-disk": self.slow_disk,
             "slow-store-disk": self._slow_store_disk,
@@ -42,7 +42,7 @@ class DiskFaults:
         }
 
     def heal(self) -> None:
-        """Every disk works. One on which an acknowledged write may be alone is given back."""
+        """Repair all disks, and return any that may hold the only copy of a write."""
         for name in self._scene.names:
             node = self._scene.nodes[name]
             node.engine.disk.repair()
@@ -68,8 +68,7 @@ class DiskFaults:
         self._slow(self._scene.nodes[name].member.disk)
 
     def slow_data_disk(self, name: NodeId) -> None:
-        """So slow that what it receives is durable a good while later, for longer than a failover
-        takes."""
+        """Make fsyncs on the data disk very slow, for longer than a failover takes."""
         self._slow(self._scene.nodes[name].engine.disk, VERY_SLOW, 2.5 * self._scene.ttl_s)
 
     def _slow_store_disk(self, name: NodeId) -> None:
@@ -81,7 +80,7 @@ class DiskFaults:
         self._scene.later(0.5, 4 * self._scene.ttl_s, setattr, engine, "slowness", 1.0)
 
     def _broken_applier(self, name: NodeId) -> None:
-        """A row on this replica is not as it should be: the next change of it cannot be applied."""
+        """Model a mismatched row on a replica, so that the next record cannot be applied."""
         if name == self._scene.primary():
             name = self._scene.a_replica() or name
         files = self._scene.nodes[name].engine.files
@@ -92,7 +91,7 @@ class DiskFaults:
         self._scene.nodes[name].engine.disk.fails_next = True
 
     def _store_fsync_fails(self, name: NodeId) -> None:
-        """And perhaps the host dies soon after: what was not written is then seen to be missing."""
+        """Fail the store's next fsync, and maybe crash the host to expose the lost write."""
         self._scene.nodes[name].member.disk.fails_next = True
         if self._scene.chance.random() < 0.5:
             self._scene.later(0.2, self._scene.ttl_s, self._scene.crash_host, name)
@@ -107,10 +106,10 @@ class DiskFaults:
     def _store_disk_full(self, name: NodeId) -> None:
         self._fill(self._scene.nodes[name].member.disk)
 
-    # ---- gone: data
+    # ---- loss of data disks
 
     def wipe_data(self, name: NodeId) -> None:
-        """The data directory is gone, notes included. Its node starts with a blank one."""
+        """Empty a node's data directory and state, if the guarantees cover that loss."""
         engine = self._scene.nodes[name].engine
         if engine.files.is_absent or not self._scene.ledger.may_be_lost(name):
             return
@@ -119,17 +118,17 @@ class DiskFaults:
         engine.wipe()
 
     def _power(self, name: NodeId) -> None:
-        """Everything is dark at once, and the old primary's disk does not come back."""
+        """Crash all hosts at once, and lose the primary's data disk."""
         primary = self._scene.primary() or name
         for each in self._scene.names:
             self._scene.crash_host(each)
         if self._scene.nodes[primary].has_data:
             self.wipe_data(primary)
 
-    # ---- gone or damaged: the store's
+    # ---- loss and corruption of store disks
 
     def may_spoil(self, name: NodeId) -> bool:
-        """A majority keeps its disks, and every voter was admitted once."""
+        """Return whether every voter has been admitted and a majority would keep its disks."""
         spoiled = self._scene.spoiled | {name}
         is_known = all(each in self._hard_incarnations(each) for each in self._scene.names)
         return is_known and 2 * len(spoiled) < len(self._scene.names)
@@ -138,7 +137,7 @@ class DiskFaults:
         return self._scene.nodes[name].member.files.hard.incarnations
 
     def wipe_store(self, name: NodeId) -> None:
-        """The host of a voter dies, and comes back with a blank disk: it must be refused."""
+        """Restart a voter with an empty store disk. The other members must refuse it."""
         if not self.may_spoil(name):
             return
         self._scene.spoiled.add(name)
@@ -148,7 +147,7 @@ class DiskFaults:
         self._scene.later(0.02, self._scene.ttl_s, self._scene.revive, name)
 
     def _rot_store(self, name: NodeId) -> None:
-        """A bit flips on a voter's disk. Its next start sees it; later somebody replaces it."""
+        """Corrupt a voter's disk and restart the voter. The disk is replaced later."""
         if not self.may_spoil(name) and name not in self._scene.spoiled:
             return
         self._scene.spoiled.add(name)
@@ -160,7 +159,7 @@ class DiskFaults:
         self._scene.later(2.0, 6 * self._scene.ttl_s, self._replace_store_disk, name)
 
     def _replace_store_disk(self, name: NodeId) -> None:
-        """A person has read the hint: the directory is removed, and the member starts anew."""
+        """Do as the error's hint says: remove the corrupt directory and restart the member."""
         node = self._scene.nodes[name]
         if node.member.is_refused:
             node.member.wipe()

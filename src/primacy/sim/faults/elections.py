@@ -11,7 +11,7 @@ from primacy.sim.faults.delays import Cut
 from primacy.sim.faults.disks import DiskFaults
 
 PEER_FLOWS = ("raft", "snapshot")
-"""What members of the store say to each other."""
+"""The flows between store members."""
 
 
 class ElectionFaults:
@@ -28,9 +28,11 @@ class ElectionFaults:
         }
 
     def _contested_election(self, name: NodeId) -> None:
-        """The store's leader dies; one member is slow to write its vote down; and the first that
-        grants one crashes at that moment, and is back before the election is over, perhaps with a
-        blank disk."""
+        """Crash the store's leader while one member has a slow disk.
+
+        The first member to grant a vote then crashes too, and restarts before the election ends,
+        possibly with an empty disk.
+        """
         leader, slow = self._scene.leader() or name, self._scene.chance.choice(self._scene.names)
         disk = self._scene.nodes[slow].member.disk
         disk.slowness = 50.0
@@ -52,8 +54,7 @@ class ElectionFaults:
         self._scene.after(0.005 + 0.02 * self._scene.chance.random(), self._scene.revive, name)
 
     def _stale_candidate(self, name: NodeId) -> None:
-        """A member misses what the others agree on. It is back at the moment at which the leader
-        dies, and may be the first to campaign."""
+        """Partition a member until the leader crashes, so it may campaign with a stale log."""
         scene = self._scene
         leader = scene.leader() or name
         stale = scene.other_than(leader)
@@ -65,9 +66,11 @@ class ElectionFaults:
         scene.after(after_s, scene.crash_agent, leader, 2 * scene.ttl_s, 0.5 * scene.ttl_s)
 
     def _boastful_leader(self, name: NodeId) -> None:
-        """The leader is cut off from its peers, and not from its clients: its log grows by what
-        nobody else has. Its successor dies once it has committed a little, and then the first one
-        is back, with the longest log and an old one."""
+        """Make a former leader return with a log that is the longest but outdated.
+
+        The leader is partitioned from its peers but not its clients, so it appends unreplicated
+        entries. It reconnects when its successor crashes after a few commits.
+        """
         scene = self._scene
         leader = scene.leader() or name
         links = scene.both_ways(leader)
@@ -85,8 +88,7 @@ class ElectionFaults:
         scene.after(after_s, scene.network.flow_cuts.difference_update, cut)
 
     def _late_peers(self, name: NodeId) -> None:
-        """What a member has said to its peers, or they to it, arrives behind what comes next:
-        votes, appends and acknowledgements of a term that may be over."""
+        """Reorder a member's votes, appends and acknowledgements, possibly past their term."""
         scene = self._scene
         if scene.chance.random() < 0.5:
             name = scene.leader() or name

@@ -79,7 +79,7 @@ FAULTS: dict[str, float] = {
     "ambush": 14,
     "switchover": 3,
 }
-"""By name, in the order in which the seed draws their weights: how often each is worth a try."""
+"""The base weight of each fault. The order matters, because the seed draws factors in it."""
 
 STORE_FAULTS: dict[str, float] = {
     "boastful-leader": 3,
@@ -91,7 +91,7 @@ STORE_FAULTS: dict[str, float] = {
     "isolate-minority": 1,
     "deaf": 1,
 }
-"""What the seeds draw from that are about the store alone."""
+"""The faults and weights for seeds that test only the store."""
 
 
 class FaultInjector:
@@ -157,7 +157,7 @@ class FaultInjector:
         return lot.choices(self._names, self._weights)[0]
 
     def heal(self) -> None:
-        """No more faults; every host is up, every link carries, nothing is slow or away."""
+        """Stop injecting faults, and repair all hosts, links and disks."""
         scene = self._scene
         self._is_over = True
         scene.world.note("world", "heal")

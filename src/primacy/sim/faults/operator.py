@@ -20,7 +20,7 @@ from primacy.replication.records import (
 from primacy.sim.faults.context import FaultContext
 
 STANDS_TTLS = 8.0
-"""As long as somebody waits for what was asked of a node."""
+"""How long a request to a node remains in the store, in lease TTLs."""
 
 
 class OperatorRequests:
@@ -30,7 +30,7 @@ class OperatorRequests:
         self._scene = scene
         self._count = 0
         self._keys: set[str] = set()
-        """What stands in the store, or may."""
+        """The keys of the requests that may be in the store."""
         self._wishes: list[Callable[[NodeId], None]] = [
             self._copy,
             self._restart_database,
@@ -45,7 +45,7 @@ class OperatorRequests:
             self._withdraw(key)
 
     def _wish(self, name: NodeId) -> None:
-        """And perhaps the primary's host dies while it is carried out."""
+        """Make a random request, and maybe crash the primary's host while it is carried out."""
         scene = self._scene
         self._count += 1
         scene.chance.choice(self._wishes)(scene.chance.choice(scene.data))
@@ -82,8 +82,7 @@ class OperatorRequests:
         self._ask(PAUSE_KEY, encoded(Pause()), for_s=2 * self._scene.ttl_s)
 
     def _other_policy(self, name: NodeId) -> None:
-        """Of the seed's own it differs in what is asked for, not in what may be lost after a
-        degradation."""
+        """Set a random durability policy, which never allows a loss after degradation."""
         del name
         chance = self._scene.chance
         policy = DurabilityPolicy(

@@ -41,23 +41,23 @@ class Outages:
         self._scene.crash_host(other)
 
     def _crash_leader(self, name: NodeId) -> None:
-        """The agent that leads the store, wherever the primary is."""
+        """Crash the agent that leads the store, whether or not its node is primary."""
         self._scene.crash_agent(self._scene.leader() or name)
 
     def _restart_agents(self, name: NodeId) -> None:
-        """A hasty upgrade: all at once. The databases run on, and the store starts anew."""
+        """Restart all agents at once, as in a careless upgrade. The databases keep running."""
         del name
         for each in self._scene.names:
             self._scene.crash_agent(each, self._scene.ttl_s / 2)
 
     def _blackout(self, name: NodeId) -> None:
-        """The whole room loses its power; the hosts come back in any order."""
+        """Crash all hosts. They restart in a random order."""
         del name
         for each in self._scene.names:
             self._scene.crash_host(each)
 
     def no_restart(self, name: NodeId, low_s: float = 1.0) -> None:
-        """The database crashes, and ends whenever it is started, until somebody repairs it."""
+        """Crash the database and make it fail at startup until it is repaired."""
         engine = self._scene.nodes[name].engine
         engine.cannot_start = "its system tablespace cannot be opened"
         engine.crash()
@@ -68,7 +68,7 @@ class Outages:
         self._scene.pause(name, self._scene.nodes[name].processes)
 
     def _freeze(self, name: NodeId) -> None:
-        """For long: whoever thaws finds another world."""
+        """Pause a host, possibly for long enough that the cluster moves on without it."""
         self._scene.pause(name, self._scene.nodes[name].processes, FREEZE_TTLS * self._scene.ttl_s)
 
     def _pause_agent(self, name: NodeId) -> None:
@@ -84,6 +84,6 @@ class Outages:
         self._scene.pause(name, [self._scene.nodes[name].router_process])
 
     def _wall_clock_jump(self, name: NodeId) -> None:
-        """Somebody sets the date, or a time server is wrong. Only people read that clock."""
+        """Step the wall clock, as an operator or a faulty time server might."""
         clock = self._scene.nodes[name].agent_process.clock
         clock.wall_offset_s += self._scene.chance.choice([-7200.0, -60.0, 60.0, 7200.0])

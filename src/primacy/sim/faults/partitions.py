@@ -11,8 +11,10 @@ FLAP_S = 1.5
 
 
 AHEAD_S = 0.8
-"""How long one replica receives alone. The others notice that they do not after a second, and leave
-the sync set after some more."""
+"""How long one replica is the only one to receive.
+
+The others notice the silence after a second, and leave the sync set later still.
+"""
 
 
 class Partitions:
@@ -38,7 +40,7 @@ class Partitions:
         self._scene.cut(self._scene.both_ways(name))
 
     def _isolate_minority(self, name: NodeId) -> None:
-        """The primary's host, and that of the store's leader where both are still a minority."""
+        """Isolate the primary, together with the store's leader if they are still a minority."""
         leader, names = self._scene.leader() or name, self._scene.names
         together = {name, leader} if 2 * len({name, leader}) < len(names) else {name}
         links: list[tuple[str, str]] = [
@@ -57,30 +59,32 @@ class Partitions:
         self._scene.cut([(name, self._scene.other_than(name))])
 
     def deaf(self, name: NodeId) -> None:
-        """It is heard, and does not hear."""
+        """Drop a host's incoming messages."""
         self._scene.cut([(each, name) for each in self._scene.names if each != name])
 
     def mute(self, name: NodeId) -> None:
-        """It hears, and is not heard."""
+        """Drop a host's outgoing messages."""
         self._scene.cut([(name, each) for each in self._scene.names if each != name])
 
     def store_cut(self, name: NodeId) -> None:
-        """It reaches its replicas, and not the store."""
+        """Block a host's store traffic but not its replication."""
         self._scene.cut_flows(self._scene.both_ways(name), STORE_FLOWS)
 
     def log_cut(self, name: NodeId) -> None:
-        """It reaches the store, and not its source or its replicas."""
+        """Block a host's replication but not its store traffic."""
         self._scene.cut_flows(self._scene.both_ways(name), LOG_FLOWS)
 
     def receive_nothing(self, others: list[NodeId], *, of: NodeId) -> None:
-        """And they have not noticed it yet when `AHEAD_S` is over."""
+        """Block replication from `of` to `others`, which do not notice within `AHEAD_S`."""
         links: list[tuple[str, str]] = [(of, each) for each in others]
         links += [(each, of) for each in others]
         self._scene.cut_flows(links, LOG_FLOWS, low_s=2 * AHEAD_S, high_s=3 * AHEAD_S)
 
     def _late_answers(self, name: NodeId) -> None:
-        """What the store answers comes late, and then nothing is asked any more: whoever counts
-        from the answer counts too long."""
+        """Delay the store's responses to a node, then drop its requests.
+
+        A node that timed its lease from the response would keep it for too long.
+        """
         scene = self._scene
         lag_s = scene.chance.uniform(0.1, 0.38)
         for other in scene.names:
@@ -99,7 +103,7 @@ class Partitions:
         self._scene.cut_flows(links, STORE_FLOWS, low_s=2 * ttl_s, high_s=4 * ttl_s)
 
     def _members_flap(self, name: NodeId) -> None:
-        """One replica after another loses its source for a moment: the sync set keeps changing."""
+        """Briefly disconnect one replica after another, so that the sync set keeps changing."""
         del name
         primary, chance = self._scene.primary(), self._scene.chance
         delay_s = 0.0
@@ -115,10 +119,10 @@ class Partitions:
         self._scene.cut_flows(links, LOG_FLOWS, low_s=FLAP_S / 3, high_s=FLAP_S)
 
     def _silent_replicas(self, name: NodeId) -> None:
-        """No replica is reached for so long that a policy may degrade."""
+        """Disconnect all replicas for long enough that the primary may degrade."""
         del name
         primary, scene = self._scene.primary(), self._scene
         if primary is not None:
             scene.cut_flows(scene.both_ways(primary), LOG_FLOWS, low_s=5.0, high_s=12.0)
-            if scene.chance.random() < 0.5:  # What it wrote meanwhile is nowhere else.
+            if scene.chance.random() < 0.5:  # Crash it while it has unreplicated writes.
                 scene.later(3.0, 6.0, scene.crash_host, primary, 6 * scene.ttl_s)

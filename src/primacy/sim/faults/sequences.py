@@ -13,7 +13,7 @@ from primacy.sim.faults.outages import Outages
 from primacy.sim.faults.partitions import AHEAD_S, Partitions
 
 AT_ONCE_S = 0.06
-"""Within a step or two of the protocol."""
+"""The duration of one or two protocol steps."""
 
 FREEZE_TTLS = 4.0
 
@@ -71,7 +71,7 @@ class FaultSequences:
         }
 
     def _laggard(self, name: NodeId) -> None:
-        """A replica's server stops, and most of a ttl later the primary's host dies."""
+        """Pause a replica's server, and crash the primary's host most of a lease TTL later."""
         primary = self._scene.primary()
         replicas = [each for each in self._scene.data if each not in (primary, name)]
         if primary is None or not replicas:
@@ -81,14 +81,12 @@ class FaultSequences:
         self._scene.after(0.7 * self._scene.ttl_s, self._scene.crash_host, primary)
 
     def _mid_promotion(self, name: NodeId) -> None:
-        """The primary's host dies, and its successor after its record is created, before it
-        opens."""
+        """Crash the primary's host, then its successor's between claim and enabling writes."""
         self._scene.at_next(Trigger.CLAIMED, self._scene.crash_host, within_s=0.4)
         self._scene.crash_host(self._scene.primary() or name)
 
     def _replica_restart(self, name: NodeId) -> None:
-        """A replica with a tail that it has not applied is killed and starts again: that tail
-        stands in its relay log alone. Then the primary's host dies."""
+        """Crash a replica that has an unapplied relay log, then the primary's host."""
         replica = self._scene.a_replica()
         if replica is None:
             return
@@ -99,8 +97,7 @@ class FaultSequences:
         self._scene.after(after_s, self._scene.crash_host, self._scene.primary() or name)
 
     def _replica_agent(self, name: NodeId) -> None:
-        """The agent of an acknowledging replica is killed; its database acknowledges on. Then the
-        primary's host dies."""
+        """Kill a replica's agent while its database acknowledges, then the primary's host."""
         replica = self._scene.a_replica()
         if replica is not None:
             self._scene.crash_agent(replica, 3 * self._scene.ttl_s)
@@ -109,8 +106,7 @@ class FaultSequences:
             )
 
     def _only_holder(self, name: NodeId) -> None:
-        """One replica alone has the newest writes; something happens to it, and the primary's host
-        dies at the same time. What was acknowledged last is nowhere else."""
+        """Fail the primary's host together with the only replica that has the newest writes."""
         del name
         scene = self._scene
         primary, holder = scene.primary(), scene.a_replica()
@@ -137,13 +133,15 @@ class FaultSequences:
         self._scene.crash_host(name, 6 * self._scene.ttl_s)
 
     def _crash_with_unapplied(self, name: NodeId) -> None:
-        """What it has not applied stands in its relay log alone."""
+        """Crash the server while some writes are only in its relay log."""
         self._scene.crash_engine(name)
 
     def _slow_heir(self, name: NodeId) -> None:
-        """Whoever is to hold everything next is slow to write it down. Another replica has it, and
-        leads next, or leaves. Whoever then records that the slow one is enough dies, and what the
-        slow one had not written goes with its server."""
+        """Make the next sync set depend on replicas with slow disks.
+
+        The one fast replica either fails or is promoted. When the new durability record is stored,
+        the primary and the slow replicas crash, which loses whatever they had not synced.
+        """
         scene, quick = self._scene, self._scene.a_replica()
         heirs = [each for each in scene.replicas() if each != quick]
         if quick is None or not heirs:
@@ -168,16 +166,17 @@ class FaultSequences:
             self._scene.crash_engine(each)
 
     def _late_adoption(self, name: NodeId) -> None:
-        """The primary's agent is away for most of its lease. Once it is back something else
-        happens to it."""
+        """Stop the primary's agent for most of its lease, and disrupt it again on its return."""
         scene, ttl_s = self._scene, self._scene.ttl_s
         deed = scene.chance.choice([self._cuts.store_cut, self._cuts.mute, self._pause_agent])
         scene.at_next(Trigger.RECORDED, deed, within_s=AT_ONCE_S)
         scene.crash_agent(name, 0.9 * ttl_s, 0.4 * ttl_s)
 
     def _lonely_primary(self, name: NodeId) -> None:
-        """No replica is there, so commits wait; the primary's agent stops or dies past its lease;
-        and nobody else can act, so that the next primary is the same node."""
+        """Let the primary's lease expire while commits wait, and have the same node re-elected.
+
+        Its agent is paused or killed, and the replicas can neither acknowledge nor take over.
+        """
         scene, ttl_s = self._scene, self._scene.ttl_s
         if scene.chance.random() < 0.5:
             for each in scene.replicas():
@@ -192,8 +191,10 @@ class FaultSequences:
         scene.pause(name, [agent], 2.0 * ttl_s, low_s=1.2 * ttl_s)
 
     def _thaw(self, name: NodeId) -> None:
-        """The primary's host is frozen, long enough to be replaced, while a replica's agent is
-        away: its database waits for the old primary. Then it thaws."""
+        """Pause the primary's host, possibly past a failover, while a replica's agent is down.
+
+        That replica's database still follows the old primary when it resumes.
+        """
         primary, replica = self._scene.primary() or name, self._scene.a_replica()
         if replica is not None:
             self._scene.crash_agent(replica, FREEZE_TTLS * self._scene.ttl_s)
@@ -201,8 +202,10 @@ class FaultSequences:
         self._scene.pause(primary, self._scene.nodes[primary].processes, longest_s)
 
     def _swap_in_the_dark(self, name: NodeId) -> None:
-        """A record is swapped while its primary is cut off from the store, so that it does not
-        know; and whoever had to leave is well again, and knows as little."""
+        """Swap the durability record while the primary gets no responses from the store.
+
+        The removed replica reconnects meanwhile, and does not know of the swap either.
+        """
         primary, replica = self._scene.primary(), self._scene.a_replica()
         if primary is None or replica is None:
             return
@@ -215,7 +218,7 @@ class FaultSequences:
         self._scene.cut_flows(links, LOG_FLOWS, low_s=1.0, high_s=2.0)
 
     def _go_dark(self, name: NodeId) -> None:
-        """What it asks for is heard; what it is answered is not."""
+        """Drop the store traffic to a node but not from it, and restore all replication."""
         links: list[tuple[str, str]] = [(each, name) for each in self._scene.names if each != name]
         self._scene.cut_flows(links, ("store", "raft", "watch"), high_s=2 * self._scene.ttl_s)
         self._scene.network.flow_cuts.difference_update(
@@ -223,8 +226,10 @@ class FaultSequences:
         )
 
     def _ambush(self, name: NodeId) -> None:
-        """Any deed at any moment; perhaps another a little later, to the same one or somebody
-        else; perhaps what is asked for at that moment is on its way for long."""
+        """Inject a random fault at a random trigger.
+
+        Sometimes a second fault follows, on any node, or the triggering request is delayed.
+        """
         del name
         scene = self._scene
         moment = scene.chance.choice(list(Trigger))
@@ -241,7 +246,7 @@ class FaultSequences:
         deed(scene.chance.choice([name, *(each for each in others if each is not None)]))
 
     def _restart_agent(self, name: NodeId) -> None:
-        """It dies with what it knew, and is back at once."""
+        """Crash the agent and restart it quickly."""
         self._scene.crash_agent(name, 0.3 * self._scene.ttl_s)
 
     def _pause_guard(self, name: NodeId) -> None:
@@ -260,7 +265,7 @@ class FaultSequences:
         self._scene.crash_agent(self._scene.leader() or name)
 
     def _switchover(self, name: NodeId) -> None:
-        """To whoever is fit, or to a replica that is perhaps a little behind."""
+        """Request a switchover to any eligible node, or to a chosen replica that may lag."""
         del name
         scene = self._scene
         primary, target = scene.primary(), scene.a_replica()

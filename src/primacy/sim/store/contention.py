@@ -32,25 +32,27 @@ from primacy.sim.core.world import NodeClock, Process, World
 from primacy.sim.store.store_client import SimStore
 
 EVERY_S = 1.5
-"""Between two ticks."""
+"""The interval between ticks."""
 
 BURST = 2
-"""Operations of each client at a tick, one after the other."""
+"""The number of consecutive operations of each client per tick."""
 
 SPREAD_S = 0.01
-"""Within which the clients act at a tick: a few network delays."""
+"""The clients start within this time of a tick, which is a few network delays."""
 
 PATIENCE_S = 6.0
-"""Longer than the store client's own: whoever is cancelled does not know what came of it."""
+"""Longer than the store client's own timeout, because a cancelled call has an unknown outcome."""
 
 OPENS_MAX = 3
 CALLS_MAX = 400
-"""After so many lost answers, or calls, the keys of a group are left for fresh ones: each lost
-answer may double the ways in which a window can have ended."""
+"""A group's keys are replaced after this many lost responses or calls.
+
+Each lost response can double the number of states in which a window may end.
+"""
 
 
 class Contender:
-    """One client: what it last saw of each key, and what it does next."""
+    """One client, which makes random requests based on the values that it last read."""
 
     def __init__(
         self, name: str, contest: "Contest", chance: random.Random, store: SimStore, clock: SimClock
@@ -93,14 +95,14 @@ class Contender:
         return await self._store.txn(request)
 
     def _remember(self, request: StoreRequest, answer: StoreAnswer) -> None:
-        """What reads show; what the own writes made is learnt by the next read."""
+        """Remember the results of reads. The client sees its own writes only by reading."""
         asked = [request] if isinstance(request, Range) else request.otherwise
         shown = [answer] if isinstance(answer, RangeResult) else answer.results
         for op, result in zip(asked, shown, strict=False):
             if isinstance(op, Range) and isinstance(result, RangeResult):
                 self._seen |= {op.key: None} | {each.key: each for each in result.items}
 
-    # ---- wishes
+    # ---- random requests
 
     def _wish(self, group: str, *, is_pair: bool) -> StoreRequest:
         keys = [f"{group}/x", f"{group}/y"] if is_pair else [f"{group}/x"]
@@ -125,7 +127,7 @@ class Contender:
         return Put(key, f"{self.name}/{self._number}".encode())
 
     def _swap(self, key: str) -> Txn:
-        """Write if nothing has changed since it was seen; else look."""
+        """Write the key if it is unchanged since the last read, and otherwise read it."""
         return Txn((self._as_seen(key),), (self._put(key),), (Range(key),))
 
     def _as_seen(self, key: str) -> Compare:
@@ -141,7 +143,7 @@ class Contender:
         )
 
     def _move(self, keys: list[str]) -> Txn:
-        """From one key to the other, and look at both on the way."""
+        """Delete one key and write the other if the first is unchanged, and read both."""
         source, target = keys
         return Txn(
             (self._as_seen(source),),
@@ -151,7 +153,7 @@ class Contender:
 
 
 class Contest:
-    """All of them, and which keys they fight for at the moment."""
+    """The contending clients and the keys that they currently use."""
 
     def __init__(
         self,
@@ -162,7 +164,7 @@ class Contest:
         new_store: Callable[[NodeId, Process], SimStore],
         on_end: Callable[[asyncio.Task[None]], None],
     ) -> None:
-        """`on_end` hears of a client that ends: none does by itself."""
+        """`on_end` is called if a client's task ends, which only an error causes."""
         self.histories = histories
         self.names = [f"store-{host}" for host in hosts]
         self._world = world
@@ -173,7 +175,7 @@ class Contest:
         self._round = 0
 
     def start(self, start_of: Callable[[str, float], float | None]) -> None:
-        """Those that `start_of` lets start."""
+        """Start the clients for which `start_of` returns a time."""
         for host, name in zip(self._hosts, self.names, strict=True):
             chance = self._world.stream(f"load/{name}")
             start_s = start_of(name, chance.random() * EVERY_S)
@@ -195,7 +197,7 @@ class Contest:
             loop.abandon()
 
     def group(self, chance: random.Random, kind: str) -> str:
-        """Of the present round; once in a while of the one before, whose lost writes may come."""
+        """Return the current key group or, at times, the last one, where lost writes may land."""
         group = self.histories.group(f"contest/{self._round}/{kind}")
         if len(group.opens) >= OPENS_MAX or group.calls_count >= CALLS_MAX:
             self._round += 1

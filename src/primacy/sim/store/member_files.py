@@ -12,7 +12,7 @@ from primacy.errors import Corrupt, InvariantBroken
 from primacy.model import LogIndex
 
 ROT = b"\xff"
-"""Added to what a rotten entry carries: its checksum does not fit any more."""
+"""Appended to an entry's data to model corruption that fails its checksum."""
 
 
 class MemberFiles:
@@ -25,7 +25,7 @@ class MemberFiles:
         self.snapshot = SnapshotMeta()
         self.pieces: tuple[bytes, ...] = ()
         self.older: tuple[SnapshotMeta, tuple[bytes, ...]] = (SnapshotMeta(), ())
-        """Two are kept."""
+        """The previous snapshot, which is kept as a fallback."""
         self.rotten: set[LogIndex] = set()
         """Entries whose checksum is wrong."""
         self.is_snapshot_rotten = False
@@ -46,7 +46,7 @@ class MemberFiles:
             self.entries.extend(write.entries)
 
     def take_snapshot(self, meta: SnapshotMeta, pieces: tuple[bytes, ...]) -> None:
-        """A peer's, written beside the own one and renamed; the log is not touched yet."""
+        """Store a peer's snapshot if it is newer, without changing the log yet."""
         if meta.index > self.snapshot.index:
             self._keep(meta, pieces)
 
@@ -66,7 +66,7 @@ class MemberFiles:
     # ---- damage and recovery
 
     def rot(self, chance: random.Random) -> str:
-        """A bit flips, in the log or in the newest snapshot. Returns where, if anywhere."""
+        """Corrupt a log entry or the newest snapshot, and describe which, if any."""
         if self.entries and (not self.pieces or chance.random() < 0.7):
             place = chance.randrange(len(self.entries))
             entry = self.entries[place]
@@ -79,7 +79,7 @@ class MemberFiles:
         return ""
 
     def restore(self) -> tuple[Restored, tuple[bytes, ...]]:
-        """What a start finds, with the pieces of its snapshot. `Corrupt` names the place."""
+        """Return the recovered state and its snapshot's pieces, or raise `Corrupt`."""
         self.check()
         if self.is_snapshot_rotten:
             (self.snapshot, self.pieces), self.is_snapshot_rotten = self.older, False
@@ -87,7 +87,7 @@ class MemberFiles:
         return restored, self.pieces
 
     def check(self) -> None:
-        """`Corrupt` where a start must be refused."""
+        """Raise `Corrupt` if the damage must prevent the member from starting."""
         hint = "Nothing was changed. Remove the directory and let this member join anew."
         if self.rotten:
             raise Corrupt(f"entry {min(self.rotten)} of the log is damaged", hint=hint)

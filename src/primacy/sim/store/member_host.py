@@ -60,11 +60,11 @@ SNAPSHOT_SEND_S = 0.05
 SNAPSHOT_GIVE_UP_S = 0.5
 
 Watcher = Callable[[WatchBatch | None], None]
-"""Hears each revision that is applied here; None where the state was replaced."""
+"""Called with each applied revision, or with None when a snapshot replaces the state."""
 
 
 class SeenRaft(Raft):
-    """The same machine, with somebody who looks at what it does."""
+    """Raft with the invariants checked after every step."""
 
     witness: Invariants | None = None
 
@@ -97,7 +97,7 @@ def _is_vote(message: Message | paxos.Message) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreParts:
-    """How members are put together; a planted bug replaces one of these."""
+    """The settings and classes that members are built from. A mutant replaces one of them."""
 
     timing: Timing
     limits: Limits
@@ -111,7 +111,7 @@ class StoreParts:
 class MemberHost:
     """Carries out the effects of one store member, across its restarts."""
 
-    def __init__(  # noqa: PLR0913  # The parts of a host: each is handed in.
+    def __init__(  # noqa: PLR0913  # One argument per dependency.
         self,
         node: NodeId,
         voters: Iterable[NodeId],
@@ -142,10 +142,10 @@ class MemberHost:
         self._replies: dict[int, Callable[[Answer], None]] = {}
         self._received: dict[SnapshotMeta, tuple[bytes, ...]] = {}
 
-    # ---- lives
+    # ---- lifecycle
 
     def boot(self) -> None:
-        """The process has just been started: read the disk, and go on. `Corrupt`: refused."""
+        """Recover the member from its disk at startup. Raises `Corrupt` if that is damaged."""
         parts = self._parts
         restored, pieces = self.files.restore()
         kv = SeenKv.from_pieces(iter(pieces)) if pieces else SeenKv()
@@ -167,7 +167,7 @@ class MemberHost:
 
     @property
     def can_be_watched(self) -> bool:
-        """It runs, takes part and knows a leader: what it does not say has not happened."""
+        """Whether the member is running, admitted and knows a leader, so watches stay current."""
         member = self.member
         return member is not None and member.raft.is_admitted and member.raft.leader is not None
 
@@ -177,7 +177,7 @@ class MemberHost:
 
     @property
     def is_refused(self) -> bool:
-        """Whether the next start will find damage that it must not pass over."""
+        """Whether corruption will make the next start fail."""
         try:
             self.files.check()
         except Corrupt:
@@ -185,7 +185,7 @@ class MemberHost:
         return False
 
     def wipe(self) -> None:
-        """While the process is down: its disk is gone, and a blank one stands in its place."""
+        """Replace the disk with an empty one. The process must be down."""
         self.lives += 1
         self.files = self._parts.files(f"{self.node}-disk-{self.lives}")
         self._witness.on_disk_replaced(self.node)
@@ -200,7 +200,7 @@ class MemberHost:
     # ---- requests
 
     def request(self, body: RequestBody, answer: Callable[[Answer], None]) -> None:
-        """A client's request has arrived here. `answer` is called at most once."""
+        """Handle a client's request. `answer` is called at most once."""
         if self.member is None:
             return
         self._request_id += 1
@@ -271,7 +271,7 @@ class MemberHost:
     def _save_snapshot(self, member: StoreMember) -> None:
         meta, frozen = member.freeze()
         pieces = tuple(frozen)
-        if isinstance(member.kv, SeenKv):  # One that a peer has sent is another.
+        if isinstance(member.kv, SeenKv):  # A state installed from a peer's snapshot is not.
             term = member.raft.log.term_at(meta.index) if isinstance(member.raft, Raft) else None
             self._compare(member.kv, meta, pieces, term=term)
         self._world.trace.sometimes("store snapshot saved")
@@ -309,7 +309,7 @@ class MemberHost:
     def on_snapshot(
         self, sender: "MemberHost", term: int, meta: SnapshotMeta, pieces: tuple[bytes, ...]
     ) -> None:
-        """A peer's snapshot has arrived and is written beside the own one."""
+        """Store a snapshot received from a peer, confirm it and notify the member."""
         self._received[meta] = pieces
         self.files.take_snapshot(meta, pieces)
         self._network.send(
@@ -333,7 +333,7 @@ class MemberHost:
         return self.process.clock.local_s(self._world.now_s)
 
     def _rearm(self) -> None:
-        """One timer is enough: a later wish waits for the earlier one to fire."""
+        """Set the member's single timer, unless it is already set to fire earlier."""
         member = self.member
         if member is None or member.wake_at_s >= self._wake_due_s:
             return
@@ -347,7 +347,7 @@ class MemberHost:
 
     def _wake(self, due_s: float) -> None:
         if due_s != self._wake_due_s:
-            return  # An earlier wish came in between.
+            return  # An earlier timer has replaced this one.
         self._wake_due_s = float("inf")
         if self.member is not None and self.member.wake_at_s <= self._now_s() + 1e-9:
             self.step(Tick())

@@ -51,7 +51,7 @@ ATTEMPT_S = 0.4
 """How long one attempt waits for its answer before the next member is asked."""
 
 WATCH_LOOK_S = 1.0
-"""How often a silent watch looks whether its member is still there."""
+"""How often an idle watch checks that its member is still available."""
 
 PAUSE_S = 0.03
 
@@ -61,7 +61,7 @@ NOTHING_APPENDED = {Refusal.NOT_LEADER, Refusal.UNAVAILABLE}
 class SimStore:
     """One store client with its own session."""
 
-    def __init__(  # noqa: PLR0913  # The parts of a client: each is handed in.
+    def __init__(  # noqa: PLR0913  # One argument per dependency.
         self,
         node: NodeId,
         world: World,
@@ -91,7 +91,7 @@ class SimStore:
         self._sequence = 0
         self._open: set[int] = set()
 
-    # ---- the contract
+    # ---- the `Store` interface
 
     async def range(
         self, key: str, *, is_prefix: bool = False, is_serializable: bool = False
@@ -148,7 +148,7 @@ class SimStore:
     async def watch(
         self, key: str, *, is_prefix: bool = False, from_revision: Revision
     ) -> AsyncIterator[AsyncIterator[WatchBatch]]:
-        """At the own member where it takes part, else at another, as long as that one lives."""
+        """Watch the local member if it is available, or else another, until that member fails."""
         host = self._watched_member()
         queue: asyncio.Queue[WatchBatch | None] = asyncio.Queue()
         if host.member is None:
@@ -205,8 +205,11 @@ class SimStore:
     async def _next(
         self, host: MemberHost, queue: "asyncio.Queue[WatchBatch | None]", life: int
     ) -> WatchBatch | None:
-        """A member that has gone, or knows no leader, or is cut off, is watched no longer; nor is
-        its next life, which knows nothing of this watch."""
+        """Wait for the next batch.
+
+        Raises `Unavailable` if the member is down, partitioned or without a leader, or has
+        restarted and so lost the watch.
+        """
         while True:
             if not queue.empty():
                 return queue.get_nowait()
@@ -270,7 +273,7 @@ class SimStore:
         return self._session
 
     async def _persist(self, body: RequestBody, *, is_write: bool) -> Answer | None:
-        """Ask until somebody answers for good. None: time ran out, and nobody knows."""
+        """Retry until there is a final answer. Return None for a write of unknown outcome."""
         began_s = self._clock.now_s()
         is_sent = False
         while self._clock.now_s() - began_s < self._patience_s:
@@ -296,7 +299,7 @@ class SimStore:
         return Failure(Refusal.UNAVAILABLE, "no leader answered in time", "Retry shortly.")
 
     def _turn(self, answer: Answer | None) -> None:
-        """Ask somebody else next: whom the answer names, or the next in turn."""
+        """Switch to the leader that the answer names, or else to the next member."""
         if isinstance(answer, Failure) and answer.leader is not None:
             self._target = answer.leader
             return
@@ -304,7 +307,7 @@ class SimStore:
         self._target = self._order[(place + 1) % len(self._order)]
 
     async def _attempt(self, body: RequestBody) -> Answer | None:
-        """One request to one member; None where no answer came in time."""
+        """Send one request to the current member. Return None on a timeout."""
         done: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
         host = self._members[self._target]
 
@@ -315,7 +318,7 @@ class SimStore:
         is_refused = False
 
         def ask() -> None:
-            # A late copy of what was refused: a connection would have brought it once.
+            # Do not execute a duplicate of a refused request: a real connection delivers it once.
             if not (is_refused and host.is_leading):
                 host.request(body, reply)
 
