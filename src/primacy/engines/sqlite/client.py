@@ -36,7 +36,7 @@ _LOOK_AGAIN = "Observe, then decide."
 
 
 class _Line(asyncio.Protocol):
-    """One connection: numbered requests out, replies in."""
+    """One control connection, which matches replies to requests by number."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
@@ -65,7 +65,7 @@ class _Line(asyncio.Protocol):
             self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # A cast: a stream protocol is given a Transport, and uvloop's has not that base class.
+        # The cast is needed because uvloop's transport is not a subclass of `asyncio.Transport`.
         self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
@@ -90,7 +90,7 @@ class _Line(asyncio.Protocol):
 
 
 class ControlClient:
-    """Used from one event loop. It connects when it is asked something, and again after a loss."""
+    """Connects and reconnects on demand. Use it from one event loop."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -99,7 +99,7 @@ class ControlClient:
         self._shared: dict[type[Request], asyncio.Future[Reply]] = {}
 
     async def observe(self, *, within_s: float) -> Shown:
-        """`Unavailable` where it does not answer in time."""
+        """Return the server's status. Raises `Unavailable` on a timeout."""
         try:
             reply = await self._answer(Observe(), within_s)
         except OutcomeUnknown as error:
@@ -109,7 +109,7 @@ class ControlClient:
         return reply
 
     async def do(self, request: Request, *, within_s: float) -> int:
-        """The index with which it was done. What the server refuses is raised as its error."""
+        """Run a request and return `Done.index`, or raise the server's error."""
         reply = await self._answer(request, within_s)
         if not isinstance(reply, Done):
             raise _unexpected(reply)
@@ -128,7 +128,7 @@ class ControlClient:
         return reply
 
     def forget(self) -> None:
-        """The server has gone, or is about to: what waits hears so."""
+        """Disconnect from a server that is stopping or has stopped. Pending requests fail."""
         line, self._line = self._line, None
         self._shared.clear()
         if line is not None:
@@ -148,7 +148,7 @@ class ControlClient:
             ) from error
         finally:
             if future is not None and not is_shared:
-                future.cancel()  # Nobody waits any more; one that is done stays as it is.
+                future.cancel()  # Has no effect if the reply has arrived.
         reply = future.result()
         if isinstance(reply, Failed):
             raise raised(reply)
@@ -193,6 +193,6 @@ def _unexpected(reply: Reply) -> Rejected:
 
 
 def _heard(future: "asyncio.Future[Reply]") -> None:
-    """An answer that nobody waits for any more is no error."""
+    """Retrieve the exception, so that asyncio does not log it for an abandoned request."""
     if not future.cancelled():
         future.exception()

@@ -28,11 +28,11 @@ EXPORTER = NodeId("_export")
 """The name under which `primacy export` asks for a copy. No node can have it."""
 
 STATUS_S = 1.0
-"""Between two words to a receiver that waits for its copy."""
+"""The interval between progress messages while a copy is being made."""
 
 
 class Donor(Maker, Protocol):
-    """The server of this node."""
+    """The operations that cloning needs from the local server."""
 
     async def is_primary(self) -> bool: ...
 
@@ -51,11 +51,11 @@ class CloneServer:
         self._events = events
         self._copies = Copies(settings.layout.copies, donor, clock=clock, events=events)
         self._serving: dict[str, asyncio.Task[None]] = {}
-        """By receiver: the newest connection of each is the one that counts."""
+        """The transfer to each receiver. A new connection replaces the previous one."""
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[None]:
-        """The door is open inside. `Rejected` where its port is taken."""
+        """Listen on the clone port within the block. Raises `Rejected` if the port is in use."""
         node = self._settings.node
         address = self._settings.clone_doors[node]
         async with clone_listener(
@@ -80,7 +80,7 @@ class CloneServer:
             await wire.send(writer, await self._donor.table_sums(request.compare))
             return
         older = self._serving.pop(request.node, None)
-        if older is not None:  # Its connection was cut, whether this end has noticed or not.
+        if older is not None:  # Its connection is dead, even if this end has not noticed.
             older.cancel()
             await asyncio.wait([older])
         task = asyncio.get_running_loop().create_task(self._give_copy(request, reader, writer))
@@ -120,7 +120,7 @@ class CloneServer:
             self._tell("clone-given", receiver=request.node)
 
     async def _made(self, held: Held, writer: asyncio.StreamWriter) -> Copied:
-        """Tells the receiver how far it is meanwhile. Whose making has failed is forgotten."""
+        """Wait for the copy while reporting progress. A failed copy is discarded."""
         total_bytes = await asyncio.to_thread(self._size_bytes)
         while not held.making.done():
             await asyncio.wait([held.making], timeout=STATUS_S)
@@ -161,7 +161,7 @@ class CloneServer:
         await wire.send(writer, Trailer(is_ok=not words, words=words, digest=digest))
 
     async def _bytes_per_s(self) -> int:
-        """A primary has clients to serve; a replica that gives a clone has been taken out first."""
+        """Throttle only on a primary. A donor replica has already left the sync set."""
         limit = self._settings.clone_from_primary_mb_s
         return limit << 20 if limit and await self._donor.is_primary() else 0
 

@@ -41,25 +41,25 @@ from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event, Sink, Value, ignore
 
 RESUME_S = 60.0
-"""So long a cut connection is tried again without one more byte. Donors keep a copy longer."""
+"""How long to retry a transfer that makes no progress. Donors keep a copy for longer."""
 
 RETRY_S = 0.5
 
 SYNC_BYTES = 16 << 20
-"""Synced at a time: what is written at once would hold up everybody else's syncs."""
+"""The bytes between syncs. One large sync would delay all others on the disk."""
 
 RESERVE_BYTES = 256 << 20
-"""Left free beside what is fetched."""
+"""The disk space that must remain free after the download."""
 
 NOTE_NAME = "fetching.json"
 
 
 class Declined(Unavailable):
-    """The donor has said no: to ask again at once is of no use."""
+    """The donor refused or its copy failed, so an immediate retry would not help."""
 
 
 class Note(msgspec.Struct, frozen=True, kw_only=True):
-    """What stands half in `incoming`."""
+    """Identifies the partial download in `incoming`."""
 
     donor: NodeId
     ticket: str
@@ -74,8 +74,10 @@ async def fetch(
     clock: Clock,
     events: Sink,
 ) -> Point:
-    """Returns the place at which the copy stands. `Rejected` for what is no donor, `Unavailable`
-    where it cannot be had now."""
+    """Download a copy and return its log position.
+
+    Raises `Rejected` for an invalid donor, and `Unavailable` if no copy can be obtained now.
+    """
     if donor == settings.node or donor not in settings.clone_doors:
         raise Rejected(
             f"{donor} cannot be a donor for {settings.node}", hint="Name another data node."
@@ -106,7 +108,7 @@ async def fetch(
 
 
 async def ask_sums(settings: SqliteSettings, donor: NodeId, tables: Sequence[str]) -> Sums:
-    """Of another node's tables, at one point of its history."""
+    """Fetch the checksums of another node's tables, all taken at one log position."""
     request = _request(settings, compare=tuple(tables))
     async with asking(settings.clone_doors[donor], ends_of(settings), request) as (reader, _, _):
         within_s = settings.timing.clone_silence_s + 1.0
@@ -116,7 +118,7 @@ async def ask_sums(settings: SqliteSettings, donor: NodeId, tables: Sequence[str
 async def receive_copy(
     settings: SqliteSettings, donor: NodeId, download: "Download", progress: ProgressSink
 ) -> None:
-    """Over one connection, to the end of the copy."""
+    """Receive the rest of the copy over one connection."""
     silence_s = settings.timing.clone_silence_s
     request = _request(settings, ticket=download.ticket, offset=download.done_bytes)
     door = settings.clone_doors[donor]
@@ -156,7 +158,7 @@ def _request(
 
 
 class Download:
-    """The file that arrives. The methods block, one at a time."""
+    """The file being downloaded. Its methods block and must be called one at a time."""
 
     def __init__(self, path: Path, donor: NodeId) -> None:
         self.ticket = ""
@@ -168,10 +170,10 @@ class Download:
         self._hasher = blake2b(digest_size=DIGEST_BYTES)
         self._synced_bytes = 0
         self._fd = -1
-        """Of the file, from `begin` to `close`."""
+        """Open between `begin` and `close`."""
 
     def begin(self, directory: Directory | None) -> None:
-        """From what an earlier call has of this donor's copy, or from nothing."""
+        """Open the file, resuming any earlier download from the same donor."""
         note = _note_in(self._path.parent)
         is_known = note is not None and note.donor == self._donor
         if not is_known and directory is not None:
@@ -188,8 +190,10 @@ class Download:
         self._synced_bytes = self.done_bytes
 
     def expect(self, status: Status) -> None:
-        """Pieces of this copy follow, or will. Of another one nothing is here yet. `DiskFull`
-        where it would not fit."""
+        """Prepare for the copy in `status`, discarding any other.
+
+        Raises `DiskFull` if it would not fit.
+        """
         if status.ticket != self.ticket:
             self.ticket = status.ticket
             note = msgspec.json.encode(Note(donor=self._donor, ticket=status.ticket))
@@ -225,7 +229,7 @@ class Download:
             raise
 
     def check(self, trailer: Trailer) -> None:
-        """All of it has come, as it was sent. `Unavailable` where not: nothing is kept then."""
+        """Verify the size and checksum, or raise `Unavailable`. A damaged copy is discarded."""
         offer = self.offer
         if offer is None or self.done_bytes != offer.size_bytes:
             raise Unavailable(f"only {self.done_bytes} bytes arrived", hint="Try again.")
@@ -239,8 +243,10 @@ class Download:
         self.is_whole = True
 
     def finished(self, directory: Directory, settings: SqliteSettings) -> Point:
-        """The rest of the data directory. `Corrupt` for a copy that is not what it was said to be:
-        nothing is kept of it."""
+        """Complete the data directory by creating its log.
+
+        If the copy is not at the offered position, discard it and raise `Corrupt`.
+        """
         offer = self.offer
         if offer is None or not self.is_whole:
             raise Unavailable("the copy is incomplete", hint="Try again.")
@@ -265,7 +271,7 @@ class Download:
         self._hasher = blake2b(digest_size=DIGEST_BYTES)
 
     def _forget(self) -> None:
-        """What stands there is not to be gone on with."""
+        """Prevent the download from being resumed."""
         self.ticket = ""
         (self._path.parent / NOTE_NAME).unlink(missing_ok=True)
 

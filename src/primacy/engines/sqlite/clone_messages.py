@@ -9,54 +9,54 @@ from primacy.engines import clone_wire
 from primacy.replication.log.record import Point
 
 OFFER_BYTES_MAX = 8 << 20
-"""An offer names every epoch that the history ever had."""
+"""Large, because an offer lists every epoch in the cluster's history."""
 
 SUMS_BYTES_MAX = 1 << 20
 
 DIGEST_BYTES = 32
-"""Of BLAKE2b over the whole file."""
+"""The size of the file's BLAKE2b digest."""
 
 
 class Request(clone_wire.Hello, frozen=True, kw_only=True):
-    """Of a node that wants a copy of the database, or the rest of one."""
+    """Requests a copy of the database, or the remainder of one."""
 
     ticket: str = ""
-    """Of the copy that it has begun to fetch; empty: none."""
+    """Identifies the copy to resume. Empty for a new one."""
     offset: int = 0
-    """So many bytes of it are here already."""
+    """The number of bytes that the receiver already has."""
     compare: tuple[str, ...] = ()
-    """No copy: the checksums of these tables at one point."""
+    """If set, requests checksums of these tables at one position instead of a copy."""
 
 
 class Offer(msgspec.Struct, frozen=True, kw_only=True):
-    """A copy that stands on the donor's disk."""
+    """Describes a finished copy on the donor's disk."""
 
     point: Point
-    """Its position row says the same: the receiver's log begins there."""
+    """The position recorded in the copy, at which the receiver's log will begin."""
     gtids: str
-    """Everything up to there."""
+    """The GTIDs up to `point`."""
     size_bytes: int
     offset: int
-    """Of the first piece. 0 where the ticket was not known any more."""
+    """The offset at which the transfer starts. It is 0 if the ticket has expired."""
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
-    """How far the donor is with making the copy."""
+    """The donor's progress in making the copy."""
 
     ticket: str = ""
     done_bytes: int = 0
     total_bytes: int = 0
     offer: Offer | None = None
     words: str = ""
-    """Why there will be none. Nothing follows."""
+    """An error message. If it is set, nothing follows."""
 
 
 class Trailer(clone_wire.Trailer, frozen=True, kw_only=True):
     digest: str = ""
-    """Of the file from its first byte to its last, in hexadecimal."""
+    """The digest of the whole file, in hexadecimal."""
 
 
 class Received(msgspec.Struct, frozen=True, kw_only=True):
-    """It is whole, on the receiver's disk."""
+    """Confirms that the complete copy is on the receiver's disk."""
 
     ticket: str

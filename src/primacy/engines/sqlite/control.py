@@ -22,18 +22,18 @@ REQUEST_BYTES_MAX = 64 << 10
 REPLY_BYTES_MAX = 1 << 20
 
 
-# ---- words --------------------------------------------------------------------------------------
+# States
 
 
 class RoleNow(Enum):
-    """What a server is to the cluster."""
+    """The server's current role."""
 
     RESTING = "resting"
-    """It answers reads from what is applied, and receives nothing. So it starts."""
+    """The initial role. The server serves reads of applied data and does not replicate."""
     FOLLOWING = "following"
-    """It has been told whom to follow; `Shown.upstream` says how that goes."""
+    """The server is a replica. Its status describes the connection to its upstream."""
     REIGNING = "reigning"
-    """It is the primary of an epoch, its doors open or not."""
+    """The server is the primary of an epoch, with writes enabled or not."""
 
 
 class Doors(Enum):
@@ -42,100 +42,111 @@ class Doors(Enum):
     CLOSED = "closed"
     OPEN = "open"
     CLOSING = "closing"
-    """Refused already, and a commit is still in flight."""
+    """New writes are refused, but a commit is still in flight."""
 
 
 class Writes(Enum):
-    """What has become of a reign's writer."""
+    """The state of the primary's writer."""
 
     NONE = "none"
-    """There is no reign."""
+    """The server is not a primary."""
     TAKING = "taking"
     IN_DOUBT = "in doubt"
-    """Transactions are in the log, and whether they stand is not for this server to say. The reign
-    is over: kill the server."""
+    """The server cannot determine the outcome of logged transactions, and must be killed."""
     BROKEN = "broken"
-    """The disk failed, or a write met a damaged page of the file: the process ends by itself."""
+    """The disk failed or a write found a damaged page. The process exits by itself."""
 
 
 class Receiving(Enum):
-    """How the receiver fares, as docs/protocols/pull.md has it."""
+    """The receiver's state. See `docs/protocols/pull.md`."""
 
     STOPPED = "stopped"
-    """It receives nothing: it was not asked to, or could not apply (`Shown.trouble`)."""
+    """Replication was not requested, or applying failed (see `trouble` in the status)."""
     CONNECTING = "connecting"
     STREAMING = "streaming"
     REJECTED = "rejected"
-    """Turned away; it tries again. `refusal` names why."""
+    """The session was refused and will be retried. `refusal` gives the reason."""
     DIVERGED = "diverged"
-    """This log holds what the upstream's history does not. It rests."""
+    """This log has records that the upstream lacks. The receiver does not retry."""
     PURGED = "purged"
-    """The upstream no longer has what follows this log. It rests."""
+    """The upstream no longer has the next records. The receiver does not retry."""
 
 
-# ---- requests -----------------------------------------------------------------------------------
+# Requests. The reply is `Done` unless the docstring names another.
 
 
 class Observe(msgspec.Struct, frozen=True, tag="observe"):
-    """-> `Shown`. At once, whatever else is under way."""
+    """Return the status (`Shown`) immediately, even during another request."""
 
 
 class Follow(msgspec.Struct, frozen=True, kw_only=True, tag="follow"):
-    """-> `Done`. Receive from `upstream` and apply, from now on. Answered before it is connected.
+    """Start replicating from `upstream`, without waiting for the connection.
 
-    Following already: the upstream changes, or only what `acknowledge` says; after a divergence it
-    is tried again. `Conflict` while it reigns, while something else is under way, below an epoch
-    that was followed or reigned before, and for a copy of no use (`Shown.must_clone`)."""
+    On a replica, this changes the upstream or `acknowledge`, or retries after a divergence. Fails
+    with `Conflict` on a primary, during another role change, for an epoch older than one already
+    followed or led, and if the database must be cloned.
+    """
 
     upstream: NodeId
     upstream_door: str
-    """HOST:PORT of its door for replicas."""
+    """The upstream's replication address, as HOST:PORT."""
     epoch: Epoch
-    """The primary's: the upstream must serve exactly this one. Durably noted before."""
+    """The primary's epoch, which the upstream must serve. The agent must persist it first."""
     incarnation: Incarnation
-    """Of this node."""
+    """This node's incarnation."""
     acknowledge: bool
     leader_door: str = ""
-    """HOST:PORT of the primary's door for clients, which are told where to write."""
+    """The primary's SQL address as HOST:PORT, to which writing clients are redirected."""
     apply_until: int = 0
-    """Apply nothing behind this index; 0: all. For a comparison at one place."""
+    """Stop applying at this index, so that tables can be compared there. 0 means no limit."""
 
 
 class Acknowledge(msgspec.Struct, frozen=True, kw_only=True, tag="acknowledge"):
-    """-> `Done`. Whether what is received counts at the upstream. Said to it before the answer, and
-    kept for its next connection. `Conflict` unless it follows."""
+    """Set whether this replica's reports count as acknowledgements.
+
+    The change is sent upstream before the reply, and persists across reconnections. Fails with
+    `Conflict` unless the server is a replica.
+    """
 
     wanted: bool
 
 
 class Rest(msgspec.Struct, frozen=True, tag="rest"):
-    """-> `Done` with the index of the log's durable end, which moves no more. Receive and apply
-    nothing; give up a `Drain` or the replay of a `Reign` (it is answered with a `Conflict`).
-    Resting already: the same answer. `Conflict` once it reigns."""
+    """Stop receiving and applying, and return the log's final durable index.
+
+    A `Drain` or a promotion that is still replaying the log fails with `Conflict`. This request is
+    idempotent, and fails with `Conflict` on a primary.
+    """
 
 
 class Drain(msgspec.Struct, frozen=True, kw_only=True, tag="drain"):
-    """-> `Done` with the applied index. Apply all that the log holds: it is the history. `Conflict`
-    unless it rests; `Unavailable` after `within_s`: what was applied stays so."""
+    """Apply the whole log, which is now authoritative, and return the applied index.
+
+    Fails with `Conflict` unless the server is idle, and with `Unavailable` after `within_s`,
+    keeping the progress made.
+    """
 
     within_s: float = 86_400.0
 
 
 class Reign(msgspec.Struct, frozen=True, kw_only=True, tag="reign"):
-    """-> `Done` with the index of the epoch's own record, once it is durable here. Doors closed.
+    """Apply the whole log and become the primary of `epoch`, with writes disabled.
 
-    First all that the log holds is applied. Exclusions of earlier reigns end, the count of
-    acknowledgements is to be set anew (`SetAcks`), and replicas may attach before the answer. The
-    same epoch again: the same answer. `Conflict` unless it rests, and below an epoch that is in the
-    log or was followed before."""
+    Returns the index of the epoch record once it is durable locally. Replicas may attach before
+    then. Earlier exclusions end, and `SetAcks` must be sent again. Repeating the request returns
+    the same index. Fails with `Conflict` unless the server is idle, and for an epoch older than one
+    in the log or one already followed.
+    """
 
     epoch: Epoch
 
 
 class SetAcks(msgspec.Struct, frozen=True, kw_only=True, tag="set-acks"):
-    """-> `Done`. From now on a commit waits for `acks` of those that are attached, acknowledge, and
-    are not excluded. `Conflict` without a reign, and where fewer are asked for while commits wait,
-    unless `may_release`."""
+    """Make commits wait for `acks` acknowledging replicas that are not excluded.
+
+    Fails with `Conflict` if the server is not a primary, or if it lowers the requirement while
+    commits wait and `may_release` is false.
+    """
 
     acks: int
     ack_on: AckOn = "received"
@@ -143,87 +154,107 @@ class SetAcks(msgspec.Struct, frozen=True, kw_only=True, tag="set-acks"):
 
 
 class OpenDoors(msgspec.Struct, frozen=True, tag="open-doors"):
-    """-> `Done`. Take writes, for the first time in this epoch or again. `Conflict` without a
-    reign, before its record is durable, before `SetAcks`, and once it has ended."""
+    """Enable or re-enable writes.
+
+    Fails with `Conflict` unless the server is the primary of an epoch that has not ended, the epoch
+    record is durable, and `SetAcks` has been sent.
+    """
 
 
 class CloseDoors(msgspec.Struct, frozen=True, kw_only=True, tag="close-doors"):
-    """-> `Done` with the log's end: no commit is in flight, and none begins before `OpenDoors`.
-    Transactions that clients hold open are undone. `Unavailable` where a commit still waits after
-    `within_s`: the doors are as before. Asked again meanwhile, it joins the first call."""
+    """Disable writes, wait for commits in flight, and return the log's last index.
+
+    Open transactions are rolled back. If a commit still waits after `within_s`, this fails with
+    `Unavailable` and restores the previous state. A concurrent request joins the first.
+    """
 
     within_s: float
 
 
 class Demote(msgspec.Struct, frozen=True, kw_only=True, tag="demote"):
-    """-> `Done`. Give the reign up; it rests then. Clients are cut off. `Conflict` unless the doors
-    are closed, the log ends at `index`, and no commit waits: kill the server instead. Resting
-    already: `Done`, if the log ends there."""
+    """Step down, disconnect clients and become idle.
+
+    Fails with `Conflict` unless writes are disabled, the log ends at `index` and no commit waits;
+    the agent must then kill the server. An idle server succeeds if its log ends at `index`.
+    """
 
     index: int
-    """What `CloseDoors` answered."""
+    """The index returned when writes were disabled."""
 
 
 class Marker(msgspec.Struct, frozen=True, tag="marker"):
-    """-> `Done` with the index of a marker's record. It is not waited for. Where a commit or a
-    client's transaction is in the way: the log's end, which is as good."""
+    """Write a marker and return its index, without waiting for acknowledgements.
+
+    If a commit or a client's transaction blocks it, return the log's last index, which serves
+    equally well.
+    """
 
 
 class Beat(msgspec.Struct, frozen=True, tag="beat"):
-    """-> `Done` with the index of a heartbeat's record, which is its number, once it is
-    acknowledged as any commit. `Conflict` while the doors are closed."""
+    """Write a heartbeat and return its index, which is also its number, once acknowledged.
+
+    Fails with `Conflict` while writes are disabled.
+    """
 
 
 class Exclude(msgspec.Struct, frozen=True, kw_only=True, tag="exclude"):
-    """-> `Done`. `node` is not attached, cannot attach, and nothing that it ever reported counts.
-    Until `Admit` or the next reign."""
+    """Disconnect and refuse `node`, and discard its reports, until `Admit` or the next epoch."""
 
     node: NodeId
 
 
 class Admit(msgspec.Struct, frozen=True, kw_only=True, tag="admit"):
-    """-> `Done`. Undo `Exclude`. What counts is what it reports from now on."""
+    """Undo `Exclude`. Only the node's later reports count."""
 
     node: NodeId
 
 
 class Cut(msgspec.Struct, frozen=True, kw_only=True, tag="cut"):
-    """-> `Done` with the log's end. Remove the log's tail behind `after`, durably. `Conflict`
-    unless it rests, and where some of the tail is applied: `Rewind` takes that back first."""
+    """Durably truncate the log after `after`, and return its last index.
+
+    Fails with `Conflict` if the server is not idle, or if any of those records are applied and so
+    need `Rewind`.
+    """
 
     after: int
 
 
 class Rewind(msgspec.Struct, frozen=True, kw_only=True, tag="rewind"):
-    """-> `Done` with the log's end. Take back what is applied behind `to`, row by row, in one
-    commit, and then `Cut` the log there. `Conflict` unless it rests, and with the reason where it
-    has no inverse or the file is not as the log has it: nothing was changed then."""
+    """Undo the transactions after `to` in one commit, truncate the log, and return its end.
+
+    Fails with `Conflict`, changing nothing, if the server is not idle, a transaction has no
+    inverse, or the database does not match the log.
+    """
 
     to: int
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True, tag="snapshot"):
-    """-> `Copied`, which may take minutes. A copy of the database file at `path`, which is
-    replaced. The log behind it is held under `name` until `Release`, over restarts too. `Conflict`
-    while it rests: nobody knows whose history that is."""
+    """Copy the database to `path`, replacing any file there, and reply with `Copied`.
+
+    This may take minutes. The log after the copy is retained under `name` until `Release`, even
+    across restarts. Fails with `Conflict` on an idle server, whose log may have diverged.
+    """
 
     name: str
     """The last part of `path`."""
     path: str
     bytes_per_s: int = 0
-    """At most so fast; 0: as fast as the disk."""
+    """The rate limit, or 0 for none."""
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True, tag="release"):
-    """-> `Done`. The log is no longer held for the copy of that name, whether it was or not; a copy
-    that is still being made is given up."""
+    """Release the named copy's log hold, if any, and cancel the copy if it is unfinished."""
 
     name: str
 
 
 class TableSums(msgspec.Struct, frozen=True, kw_only=True, tag="table-sums"):
-    """-> `Sums` of these tables in one snapshot. `at` not 0: `Conflict` unless exactly so much is
-    applied (see `Follow.apply_until`)."""
+    """Return the `Sums` of these tables in one snapshot.
+
+    If `at` is not 0, fail with `Conflict` unless it is the applied index (see
+    `Follow.apply_until`).
+    """
 
     tables: tuple[str, ...]
     at: int = 0
@@ -252,47 +283,48 @@ Request: TypeAlias = (
 )
 
 
-# ---- replies ------------------------------------------------------------------------------------
+# Replies
 
 
 class Upstream(msgspec.Struct, frozen=True, kw_only=True):
-    """This server as a receiver."""
+    """The status of this server's replication from its upstream."""
 
     state: Receiving
     node: NodeId | None
     """None while STOPPED."""
     epoch: Epoch
-    """That it follows."""
+    """The epoch being followed."""
     acknowledges: bool
-    """What is received counts there, or will by itself: as soon as it is attached, or once what it
-    waits for has passed (`Shown.trouble`)."""
+    """Whether this replica acknowledges, or will do so automatically once it has connected or a
+    temporary error has cleared.
+    """
     reason: str = ""
-    """Why the state is what it is, in words."""
+    """An explanation of the state."""
     refusal: str = ""
     """While REJECTED: the name of a `pull.messages.Refusal`."""
     end: Point = ORIGIN_POINT
-    """Where the upstream's log ended when it last said so."""
+    """The end of the upstream's log, as last reported."""
     lag_transactions: int = 0
     lag_bytes: int = 0
     lag_s: float = 0.0
-    """By the upstream's clock."""
+    """Measured by the upstream's clock."""
     path: tuple[Hop, ...] = ()
-    """From the primary to this node."""
+    """The hops from the primary to this node."""
     parted_after: Point | None = None
-    """While DIVERGED: the last point of both logs; None where it is not known."""
+    """While DIVERGED: the last common point, if it is known."""
     purged_to: Point | None = None
-    """While PURGED: behind which its log begins."""
+    """While PURGED: the point after which the upstream's log begins."""
 
 
 class Attached(msgspec.Struct, frozen=True, kw_only=True):
-    """One receiver at this server's door."""
+    """A replica that is connected to this server."""
 
     node: NodeId
     incarnation: Incarnation
     peer: str
     received: Point
     applied: Point | None
-    """None: it has not said yet."""
+    """None before the first report."""
     acknowledges: bool
     lag_transactions: int = 0
     lag_bytes: int = 0
@@ -300,77 +332,80 @@ class Attached(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Shown(msgspec.Struct, frozen=True, kw_only=True, tag="shown"):
-    """All that the server knows of itself, at one moment of its event loop."""
+    """The server's status, taken in one turn of its event loop."""
 
     cluster: str
     node: NodeId
     version: int = CONTROL_VERSION
     role: RoleNow
     under_way: str = ""
-    """What changes the role at this moment: `reign`, `drain`, `rest`, ... Empty: nothing."""
+    """The name of the role change in progress, such as `drain`, or ""."""
     epoch: Epoch = Epoch(0)
-    """Of the reign; 0 where there is none."""
+    """The epoch of which this server is the primary, or 0."""
     row: int = 0
-    """The index of that epoch's own record; 0 before it is durable."""
+    """The index of that epoch's first record, or 0 until it is durable."""
     first: Point
-    """Behind it the log begins."""
+    """The point after which the log begins."""
     end: Point
     durable: Point
-    """All up to here is on disk: received."""
+    """The last synced record, which is the node's received position."""
     applied: Point
     position_text: str
-    """The durable end as a GTID set, for people."""
+    """The durable end as a GTID set, for display."""
     doors: Doors = Doors.CLOSED
     writes: Writes = Writes.NONE
     writes_reason: str = ""
-    """Why they ended: while IN_DOUBT or BROKEN."""
+    """While IN_DOUBT or BROKEN: why writes have stopped."""
     acks: int = 0
-    """That a commit waits for; 0 as well before `SetAcks`."""
+    """The acknowledgements that a commit needs. It is also 0 before `SetAcks`."""
     ack_on: AckOn = "received"
     attached: tuple[Attached, ...] = ()
-    """Who gets this log now."""
+    """The replicas that are streaming this log."""
     excluded: tuple[NodeId, ...] = ()
     waiting_commits: int = 0
-    """For acknowledgements, in a reign."""
+    """The number of commits that are waiting for acknowledgements."""
     waits_at: int = 0
-    """The index of the one that waits longest; 0: none."""
+    """The index of the oldest waiting commit, or 0."""
     upstream: Upstream | None = None
-    """While it follows."""
+    """Set only on a replica."""
     trouble: str = ""
-    """Why nothing more is applied, or received into the log. Empty: all is well."""
+    """Why applying or receiving has stopped, or ""."""
     must_clone: bool = False
-    """The trouble is that this copy does not fit the log: it is of no use any more. Shown in every
-    role, also after a `Drain` or `Reign` that failed by it, until a `Cut` or `Rewind`."""
+    """The database does not match the log and is unusable.
+
+    This is reported in every role, including after a failed drain or promotion, until the log is
+    truncated or rewound.
+    """
     log_failure: str = ""
-    """A write or sync failed: nobody knows what the disk holds until the log is opened again."""
+    """A write or sync error. The log's contents are uncertain until it is reopened."""
     log_damage: str = ""
-    """A record could not be read for a replica: in which file, and where. Others may be served."""
+    """The location of a record that could not be read for a replica. Others may still be served."""
     heartbeat: int = 0
-    """The number of the newest heartbeat applied since the start; 0: none yet."""
+    """The number of the newest heartbeat applied since the server started, or 0."""
     heartbeat_age_s: float = 0.0
-    """Since then."""
+    """The time since that heartbeat was applied."""
     disk_stuck_s: float = 0.0
-    """How long the log's disk has not finished what it was last asked for; 0: it does nothing."""
+    """How long an operation on the log's disk has been pending, or 0."""
 
 
 class Done(msgspec.Struct, frozen=True, tag="done"):
-    """It holds now. `index` where the request says what it means."""
+    """The request succeeded. Its docstring defines `index`, if that is used."""
 
     index: int = 0
 
 
 class Copied(msgspec.Struct, frozen=True, kw_only=True, tag="copied"):
-    """A copy stands and is durable."""
+    """The copy is complete and durable."""
 
     point: Point
-    """That its position row has: a log for it begins there (`Log.begin`)."""
+    """The position recorded in the copy, at which its log must begin (`Log.begin`)."""
     gtids: str
-    """Everything up to there, as text of a `GtidSet`."""
+    """The GTIDs up to `point`, as the text of a `GtidSet`."""
     size_bytes: int
 
 
 class Sum(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one table: equal tables have equal ones."""
+    """A table's row count and checksum."""
 
     table: str
     rows: int
@@ -378,15 +413,15 @@ class Sum(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Sums(msgspec.Struct, frozen=True, kw_only=True, tag="sums"):
-    """In the order in which they were asked for. A table that is not there has -1 rows."""
+    """Checksums in the requested order. A missing table has -1 rows."""
 
     point: Point
-    """What is applied in the snapshot."""
+    """The applied position of the snapshot."""
     sums: tuple[Sum, ...]
 
 
 class ErrorBranch(Enum):
-    """Of `primacy.errors`: what the caller may do about it."""
+    """The error's class in `primacy.errors`, which determines whether a retry is safe."""
 
     UNAVAILABLE = "unavailable"
     OUTCOME_UNKNOWN = "outcome-unknown"
@@ -395,7 +430,7 @@ class ErrorBranch(Enum):
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):
-    """It does not hold; `raised` makes the error of the tree again."""
+    """The request failed. `raised` converts this to an exception."""
 
     branch: ErrorBranch
     what: str
@@ -405,7 +440,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
 Reply: TypeAlias = Shown | Done | Copied | Sums | Failed
 
 
-# ---- bytes --------------------------------------------------------------------------------------
+# Encoding
 
 _SAME_RELEASE = "Run the same release on both ends: restart the older one."
 
@@ -439,8 +474,10 @@ def reply_frame(number: int, reply: Reply) -> bytes:
 
 
 def request_in(payload: bytes) -> tuple[int, Request | Failed]:
-    """`Failed` is the reply to what this release does not understand. `Corrupt` for what has not
-    even a number: the connection is of no use."""
+    """Decode a request, or return the `Failed` reply to one that this release cannot read.
+
+    Raises `Corrupt` if even its number is unreadable, which makes the connection unusable.
+    """
     numbered = _decoded(payload, _numbered)
     try:
         return numbered.number, _decoded(bytes(numbered.message), _requests)
@@ -449,7 +486,7 @@ def request_in(payload: bytes) -> tuple[int, Request | Failed]:
 
 
 def reply_in(payload: bytes) -> tuple[int, Reply]:
-    """`Corrupt` for what no server says."""
+    """Decode a reply and its number, or raise `Corrupt`."""
     numbered = _decoded(payload, _numbered)
     reply = _decoded(bytes(numbered.message), _replies)
     if isinstance(reply, Shown) and reply.version != CONTROL_VERSION:
@@ -459,20 +496,20 @@ def reply_in(payload: bytes) -> tuple[int, Reply]:
 
 
 def failed(error: PrimacyError) -> Failed:
-    """The error as a reply: of its branch what the caller may do is kept, not its own class."""
+    """Convert an error to a reply, which keeps its `ErrorBranch` but not its exact class."""
     branch = next(branch for branch, kind in _KINDS.items() if isinstance(error, kind))
     return Failed(branch, error.what, error.hint)
 
 
 def raised(reply: Failed) -> PrimacyError:
-    """The error of the tree again, to be raised."""
+    """Convert a `Failed` reply to an exception."""
     return _KINDS[reply.branch](reply.what, hint=reply.hint)
 
 
 def _decoded(payload: bytes, decoder: "msgspec.msgpack.Decoder[M]") -> M:
     try:
         return decoder.decode(payload)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:  # A `ValidationError` is the first.
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:  # Includes `ValidationError`.
         raise Corrupt(
             f"a message of the control protocol cannot be read: {error}", hint=_SAME_RELEASE
         ) from error

@@ -20,10 +20,10 @@ from primacy.runtime.files import sync_directory
 from primacy.telemetry import Event, Sink
 
 KEEP_S = 120.0
-"""A copy that nobody has asked for so long is given up."""
+"""A copy is deleted after this long without use."""
 
 HOLD_S = 300.0
-"""After it was fetched: until then its receiver should have attached, with a hold of its own."""
+"""How long the log is retained after a download, so that the receiver can take its own hold."""
 
 SWEEP_S = 5.0
 
@@ -31,7 +31,7 @@ MARK = ".held"
 
 
 class Maker(Protocol):
-    """The donor's server, as far as copies go."""
+    """The operations that `Copies` needs from the donor's server."""
 
     async def snapshot(self, name: str, path: Path, bytes_per_s: int) -> Copied: ...
 
@@ -40,7 +40,7 @@ class Maker(Protocol):
 
 @dataclass(slots=True)
 class Held:
-    """One copy."""
+    """A copy and the state of its transfer."""
 
     ticket: str
     receiver: str
@@ -52,7 +52,7 @@ class Held:
     hasher: blake2b = field(default_factory=lambda: blake2b(digest_size=DIGEST_BYTES))
 
     def piece(self, fd: int, offset: int, size_bytes: int) -> bytes:
-        """Blocks. Pieces go out in order; after a cut some of them again."""
+        """Read a piece (blocking), and hash its new bytes. A resumed transfer may repeat some."""
         data = os.pread(fd, size_bytes, offset)
         new = offset + len(data) - self.hashed_bytes
         if new > 0:
@@ -62,7 +62,7 @@ class Held:
 
 
 class Copies:
-    """Of one donor: one at a time, since it costs its disk much. Owned by the event loop."""
+    """A donor's copies, made one at a time to limit disk load. Use it from the event loop."""
 
     def __init__(self, folder: Path, maker: Maker, *, clock: Clock, events: Sink) -> None:
         self._folder = folder
@@ -72,15 +72,17 @@ class Copies:
         self._held: dict[str, Held] = {}
 
     def known(self, ticket: str, receiver: str) -> Held | None:
-        """One that can be fetched, or fetched on."""
+        """Return the copy with this ticket, if `receiver` can still download it."""
         held = self._held.get(ticket)
         if held is None or held.receiver != receiver or held.is_fetched:
             return None
         return held
 
     async def begin(self, receiver: str, *, bytes_per_s: int) -> Held:
-        """One that is being made from now on. What this receiver has asked for before is given up;
-        `Conflict` while another one is served."""
+        """Start making a copy, replacing any that this receiver has not finished downloading.
+
+        Raises `Conflict` while another receiver is being served.
+        """
         while held := next((each for each in self._held.values() if not each.is_fetched), None):
             if held.receiver != receiver:
                 raise Conflict(
@@ -98,36 +100,36 @@ class Copies:
         return held
 
     async def _make(self, ticket: str, path: Path, bytes_per_s: int) -> Copied:
-        """Known before its mark stands: no sweep takes that for an earlier agent's."""
+        """The ticket must be registered first, or a sweep would take its marker for a leftover."""
         await asyncio.to_thread(_mark, self._folder, ticket)
         return await self._maker.snapshot(ticket, path, bytes_per_s)
 
     def touch(self, held: Held) -> None:
-        """It is still wanted."""
+        """Postpone the copy's expiry."""
         held.used_at_s = self._clock.now_s()
 
     async def fetched(self, held: Held) -> None:
-        """Its receiver has all of it."""
+        """Delete a downloaded copy, but keep its log hold for `HOLD_S`."""
         held.is_fetched = True
         self.touch(held)
         await asyncio.to_thread(held.path.unlink, missing_ok=True)
 
     async def give_up(self, held: Held) -> None:
-        """Nobody wants it."""
+        """Cancel and delete a copy, and release its log hold."""
         self._held.pop(held.ticket, None)
         held.making.cancel()
         await asyncio.wait([held.making])
         if not held.making.cancelled():
-            held.making.exception()  # Whoever waited for the copy has been told.
+            held.making.exception()  # Already reported to any waiting receiver.
         await self._remove(held.ticket)
 
     async def keep_sweeping(self) -> None:
-        """Until it is cancelled: then what is being made is left to the next agent's sweep."""
+        """Sweep until cancelled. The next agent removes any unfinished copies."""
         try:
             while True:
                 try:
                     await self.sweep()
-                except OSError as error:  # A hold of the log must not outlive a disk's bad moment.
+                except OSError as error:  # A temporary disk error must not leak a log hold.
                     self._events(Event("clone-sweep-failed", {"why": str(error)}))
                 await self._clock.sleep(SWEEP_S)
         finally:
@@ -135,7 +137,7 @@ class Copies:
                 held.making.cancel()
 
     async def sweep(self) -> None:
-        """What is too old, and what an earlier agent has left."""
+        """Remove expired copies and those left by an earlier agent."""
         now_s = self._clock.now_s()
         for held in list(self._held.values()):
             limit_s = HOLD_S if held.is_fetched else KEEP_S
@@ -147,12 +149,12 @@ class Copies:
                 await self._remove(mark)
 
     async def _remove(self, ticket: str) -> None:
-        """Its file, the hold, and then the mark."""
+        """Remove the copy, then its log hold, and finally its marker file."""
         await asyncio.to_thread((self._folder / ticket).unlink, missing_ok=True)
         try:
             await self._maker.release(ticket)
         except PrimacyError:
-            return  # The mark stays: the next sweep tries again.
+            return  # The marker remains, so the next sweep retries.
         await asyncio.to_thread((self._folder / f"{ticket}{MARK}").unlink, missing_ok=True)
 
 

@@ -29,7 +29,7 @@ LOG_NAME = "log"
 
 
 class Directory(DataDirectory[Mark]):
-    """The files of one node. The methods block: they belong into a thread."""
+    """A node's data directory. Its methods block, so call them in a thread."""
 
     def __init__(self, layout: Layout, *, cluster: str, node: NodeId, database: str) -> None:
         super().__init__(layout, cluster=cluster, node=node, engine=ENGINE, marks=Mark)
@@ -54,7 +54,7 @@ class Directory(DataDirectory[Mark]):
             discard_seed(seed)
 
     def adopt_incoming(self) -> None:
-        """`incoming` becomes `data` with a new incarnation; what was there goes aside."""
+        """Install `incoming` as `data` with a new incarnation, and move the old data aside."""
         mark = Mark(
             engine=self.engine,
             cluster=self.cluster,

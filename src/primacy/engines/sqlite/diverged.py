@@ -24,7 +24,7 @@ READ_BYTES = 4 << 20
 
 
 async def save_diverged(settings: SqliteSettings, branches: Sequence[Branch]) -> Diverged:
-    """`branches`: where the epochs of the cluster begin, as far as they are known."""
+    """Save the diverged transactions. `branches` are the known starts of the cluster's epochs."""
     return await to_its_end(_save_diverged, settings, branches)
 
 
@@ -45,7 +45,10 @@ def _save_diverged(settings: SqliteSettings, branches: Sequence[Branch]) -> Dive
 def _save(
     settings: SqliteSettings, branch: Branch, log: LogReader, damage: Corrupt | None
 ) -> Diverged:
-    """What was purged of it is not there to be saved; no cut and no rewind goes back so far."""
+    """Save the records from `branch` on, except purged ones.
+
+    Truncation and rewind cannot reach those either.
+    """
     after, last = max(branch.first_sequence - 1, log.first.index), log.end.index
     with suppress(Corrupt):  # Reported below.
         if (first := next(transactions(log, after=after, until=last), None)) is not None:

@@ -52,8 +52,7 @@ from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event, Sink, Value
 
 ATTACHES_WITHIN_S = 0.5
-"""An upstream that can be reached has answered by then; for another one the receiver goes on
-trying, and nobody waits."""
+"""How long `follow` waits for the upstream. The receiver then keeps trying in the background."""
 POLL_S = 0.01
 
 
@@ -95,9 +94,9 @@ class SqliteEngine:
         self._door = CloneServer(settings, self._server, clock=clock, events=events)
         self._watching = LivenessTracker(clock, health_s=settings.timing.health_s)
         self._found: Diverged | None = None
-        """What `save_diverged` found in the data of the server that is down."""
+        """The result of `save_diverged`, kept until the server starts."""
         self._closed_at: int | None = None
-        """The log's end at the last `close_doors`; None while the doors may be open."""
+        """The log's last index when writes were disabled, or None if they may be enabled."""
 
     @property
     def guardian(self) -> Guardian | None:
@@ -109,7 +108,7 @@ class SqliteEngine:
         await self._bind_notes()
         return is_found
 
-    # -- what there is
+    # Status
 
     async def observe(self) -> Observation:
         seen = await look(
@@ -120,18 +119,18 @@ class SqliteEngine:
             watching=self._watching,
             is_starting=lambda: self._life.is_starting,
         )
-        # Below its reserve the server refuses writes: another node is to lead then.
+        # The server refuses writes below its reserve, so another node should then take over.
         full_bytes = max(FULL_BYTES, self._settings.limits.reserve_bytes)
         return replace(seen, is_disk_full=self._directory.is_full(full_bytes=full_bytes))
 
     async def _look(self) -> Observation:
         shown = await self._server.shown()
-        with suppress(OSError):  # A full disk: the next look notes it, and shows it until then.
+        with suppress(OSError):  # On a full disk it is still reported, and saved later.
             self._promises.note(unfit=unfit(shown, self._promises.notes))
         why = stuck(shown, health_s=self._timing.health_s)
         return self._silent(ServerState.HUNG, why) if why else self._observation(shown)
 
-    # -- life of the server
+    # Server lifecycle
 
     async def initialise(self) -> None:
         state, _ = self._directory.state()
@@ -150,20 +149,20 @@ class SqliteEngine:
             if found is not None and found.parts_at and not as_primary:
                 await self._cut(found)
         await self._life.start()
-        self._found = None  # Only now: a start that fails is tried again, and cuts again.
+        self._found = None  # Cleared last, so that a retried start truncates again.
         self._watching.heard()
         if not was_alive:
             self._tell("database-started")
 
     async def _cut(self, found: Diverged) -> None:
-        """What is applied stays: a rewind takes it back, or a copy replaces it. What is cut is not
-        in the primary's history, so nobody misses it here."""
+        """Truncate the diverged records, unless some are applied and need a rewind or a clone."""
         self._promises.cut()
         is_cut = await cut_unapplied(self._settings, found)
         if is_cut:
             end = (await log_end(self._settings)).position
             published = min(end, self._promises.notes.published)
-            self._promises.note(published=published, unfit="")  # If it was about what is cut.
+            # Any error may have concerned the truncated records.
+            self._promises.note(published=published, unfit="")
         self._tell("parted-tail-cut" if is_cut else "parted-tail-applied", parts_at=found.parts_at)
 
     async def stop(self) -> None:
@@ -177,10 +176,10 @@ class SqliteEngine:
     async def forget_old_data(self) -> None:
         await to_its_end(self._directory.forget_old)
 
-    # -- as a replica
+    # Replica operations
 
     async def salvage(self) -> None:
-        """Nothing is received that the log has not: there is nothing to salvage."""
+        """Does nothing, because everything received is already in the log."""
 
     async def seal(self, epoch: Epoch) -> Observation:
         self._promises.seal(epoch)
@@ -214,7 +213,7 @@ class SqliteEngine:
         self._tell("following", upstream=source, epoch=epoch, acknowledges=acknowledge)
 
     async def _attaches(self, source: NodeId) -> None:
-        """Wait a moment for the first word of the upstream. `Conflict` where the logs part."""
+        """Wait briefly for the upstream to respond. Raises `Conflict` if the logs diverge."""
         deadline_s = self._clock.now_s() + ATTACHES_WITHIN_S
         while True:
             upstream = (await self._server.shown()).upstream
@@ -229,10 +228,10 @@ class SqliteEngine:
             await self._clock.sleep(POLL_S)
 
     async def drain(self) -> None:
-        """The caller holds the primary record: what this log has is the history."""
+        """Apply the whole log, which is authoritative since the caller holds the primary record."""
         role = (await self._server.shown()).role
         if role is RoleNow.REIGNING:
-            return  # It began with that.
+            return  # Promotion has already applied it.
         if role is RoleNow.FOLLOWING:
             await self._server.rest()
         within_s = self._timing.drain_s
@@ -275,11 +274,11 @@ class SqliteEngine:
 
     @asynccontextmanager
     async def serve(self) -> AsyncIterator[None]:
-        """The clone door of this node is open inside."""
+        """Serve clones within the block."""
         async with self._door.open():
             yield
 
-    # -- as a primary
+    # Primary operations
 
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
         self._promises.check_may_lead(epoch, primary, self._settings.node)
@@ -304,14 +303,16 @@ class SqliteEngine:
         return sequence
 
     async def _reign(self, epoch: Epoch) -> int:
-        """It first applies what the log still holds: after a `drain` that is nothing."""
+        """Promote the server, which first applies any records that were not drained."""
         with self._noting_what_does_not_fit():
             return await self._server.do(control.Reign(epoch=epoch), within_s=self._timing.drain_s)
 
     @contextmanager
     def _noting_what_does_not_fit(self) -> Iterator[None]:
-        """Around what applies the log: `Rejected` says that it does not fit these data. Others
-        must lead then, and the server itself remembers it for as long as it follows only."""
+        """Persist a `Rejected` from applying the log, which means that the data is unusable.
+
+        Another node must then be elected, and the server's own record of the error is not durable.
+        """
         try:
             yield
         except Rejected as error:
@@ -328,13 +329,13 @@ class SqliteEngine:
         await self._server.do(control.SetAcks(acks=acks, ack_on=ack_on, may_release=may_release))
 
     async def set_ack_on(self, ack_on: AckOn) -> None:
-        """The durability record says who holds a write, and both do: commits may be released."""
+        """This may release commits, since either setting satisfies the durability record."""
         acks = (await self._server.shown()).acks
         await self._server.do(control.SetAcks(acks=acks, ack_on=ack_on, may_release=True))
 
     async def open_doors(self) -> None:
         shown = await self._server.shown()
-        if shown.acks == 0:  # Set to 0, or not set yet by an agent that died: the same to a commit.
+        if shown.acks == 0:  # It may be unset if the previous agent died, so set it explicitly.
             await self.set_acks(0)
         self._closed_at = None
         await self._server.do(control.OpenDoors())
@@ -356,7 +357,7 @@ class SqliteEngine:
         await self._server.do(control.Admit(node=node))
 
     async def cut_strangers(self, accounts: Collection[str]) -> frozenset[str]:
-        """Whoever attaches has proven the cluster's secret and is a node: there are no others."""
+        """Disconnects nothing, because only nodes with the cluster secret can attach."""
         self._tell("no-strangers", asked_for=" ".join(sorted(accounts)))
         return frozenset()
 
@@ -368,17 +369,20 @@ class SqliteEngine:
     async def beat(self) -> None:
         await self._client.do(control.Beat(), within_s=self._timing.health_s)
 
-    # -- inside
+    # Helpers
 
     async def _end_drain(self) -> None:
-        """One that nobody waits for any more is in the way of a follow."""
+        """Cancel an abandoned drain, which would block `Follow`."""
         shown = await self._server.shown()
         if shown.under_way and shown.role is RoleNow.RESTING:
             await self._server.rest()
 
     async def _as_far_as_it_goes(self) -> Observation:
-        """Receives nothing from now on. A server that leads is ended: what it has in flight must
-        not move on, and what it holds is on its disk."""
+        """Stop receiving and report the final position.
+
+        A primary is killed, so that commits in flight cannot proceed, and its position is read from
+        disk.
+        """
         if self._life.is_starting:
             raise Unavailable("the server is starting", hint="Try again.")
         if self._process.is_alive() and not await self._watching.answers(self._server.shown):
@@ -394,7 +398,7 @@ class SqliteEngine:
         return self._observation(await self._server.shown())
 
     async def _read_from_files(self) -> Observation:
-        """A server that is down stays down: its log says how far it goes."""
+        """Read a stopped server's position from its files, without starting it."""
         self._life.check_startable()
         found = await on_disk(self._settings)
         end, notes = found.end, self._promises.notes
@@ -404,7 +408,7 @@ class SqliteEngine:
                 f" {notes.led_from}",
                 hint="A part of it is missing. Clone this node.",
             )
-        if found.unfit:  # Its log counts all the same, and it leads nothing.
+        if found.unfit:  # Its seal still counts, but it cannot be promoted.
             self._promises.note(unfit=found.unfit)
         return replace(
             self._silent(ServerState.STOPPED, "no server process; read from its files"),
@@ -420,8 +424,10 @@ class SqliteEngine:
         return None if mark is None else mark.incarnation
 
     async def _bind_notes(self) -> None:
-        """Data that nobody has bound yet stand where their log ends: empty ones, or a copy whose
-        agent died before it said so, which is not to be taken for blank."""
+        """Record a new incarnation together with the end of its log.
+
+        A clone must not be mistaken for an empty database if the agent died before recording it.
+        """
         incarnation = self._incarnation()
         if incarnation is None or incarnation == self._promises.notes.incarnation:
             return
@@ -429,7 +435,7 @@ class SqliteEngine:
         if not self._process.is_alive():
             try:
                 stands_at = (await log_end(self._settings)).position
-            except Rejected as error:  # Of no use, and nobody counts on it yet: as good as blank.
+            except Rejected as error:  # Nothing depends on this data yet, so treat it as empty.
                 self._tell("log-unreadable", why=error.what)
         self._promises.bind(incarnation, stands_at=stands_at)
 

@@ -22,29 +22,31 @@ from primacy.telemetry import ignore
 
 
 async def log_end(settings: SqliteSettings) -> Point:
-    """How far the log goes."""
+    """The durable end of the log."""
     return await to_its_end(_log_end, settings)
 
 
 class OnDisk(NamedTuple):
-    """Log and database of a server that is down."""
+    """The positions in a stopped server's files."""
 
     end: Point
-    """How far the log goes."""
+    """The durable end of the log."""
     applied: Point
-    """How much of it is in the database."""
+    """The last record applied to the database."""
     unfit: str = ""
-    """Why the database is of no use; empty: it can go on from there."""
+    """Why the database is unusable, or ""."""
 
 
 async def on_disk(settings: SqliteSettings) -> OnDisk:
-    """What a server that started now would find."""
+    """Read the positions that a server would find if it started now."""
     return await to_its_end(_on_disk, settings)
 
 
 async def cut_unapplied(settings: SqliteSettings, found: Diverged) -> bool:
-    """Cut the log where `found` says that the histories part. False where that cannot be done
-    without touching the database: nothing was changed then. `is_cut` was noted before."""
+    """Truncate the log where it diverges. The caller must have persisted `is_cut` first.
+
+    Returns False, changing nothing, if diverged records are applied or the common point is purged.
+    """
     return await to_its_end(_cut_unapplied, settings, found.parts_at - 1)
 
 
@@ -88,7 +90,7 @@ def _cut_unapplied(settings: SqliteSettings, after: int) -> bool:
         return False
     with _open(settings) as log:
         if log.end.index > after and log.point(after) is None:
-            return False  # What both have is purged here: only a copy helps.
+            return False  # The last common record was purged, so the node needs a clone.
         log.cut(after)
     return True
 

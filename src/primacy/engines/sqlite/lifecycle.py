@@ -31,14 +31,14 @@ from primacy.runtime.threads import to_its_end
 
 WORDS_BYTES_MAX = 4096
 OUTPUT_BYTES_MAX = 16 << 20
-"""Of what servers have written; at the next start it goes aside, and what was aside goes."""
+"""Above this size, the server's output file is rotated at the next start. One old file is kept."""
 PROGRAM = "primacy.engines.sqlite.server"
 SOURCES = str(Path(primacy.__file__).resolve().parent.parent)
-"""Where this primacy is: the server is of the same release."""
+"""The location of this package, so that the server runs the same release."""
 
 
 class Lifecycle:
-    """Starts and ends the server of one node."""
+    """Starts and stops a node's server."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class Lifecycle:
         self._client = client
         self._clock = clock
         self.is_starting = False
-        """Between the launch and the first answer: silent, and not hung."""
+        """True between the launch and the first reply, when silence does not mean that it hangs."""
 
     def check_startable(self) -> None:
         state, why = self._directory.state()

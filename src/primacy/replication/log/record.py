@@ -316,10 +316,10 @@ def run_of(header: Header, payload: bytes) -> range:
 
 
 def epoch_start(payload: bytes) -> EpochStart:
-    """`Corrupt` for what is no payload of an EPOCH record."""
+    """Decode the payload of an EPOCH record, or raise `Corrupt`."""
     try:
         return _STARTS.decode(payload)
-    except msgspec.DecodeError as error:  # A `ValidationError` is one.
+    except msgspec.DecodeError as error:  # Includes `ValidationError`.
         raise Corrupt(
             f"an EPOCH record of {len(payload)} bytes does not name its node: {error}",
             hint="The log was written by another program. Clone this node.",
@@ -330,13 +330,13 @@ _STARTS = msgspec.msgpack.Decoder(EpochStart)
 
 
 def epoch_entry(node: NodeId, *, schema_hash: int, commit_time_us: int) -> Entry:
-    """The first record of a reign."""
+    """Create the entry that begins an epoch."""
     payload = msgspec.msgpack.encode(EpochStart(node))
     return Entry(Kind.EPOCH, payload, schema_hash, commit_time_us)
 
 
 def check_entries(entries: Sequence[Entry], *, after: Point, epoch: Epoch) -> None:
-    """What the log's own user must keep: a broken one is a bug here, not a fault of a peer."""
+    """Check the rules for appending. A violation is a bug in the caller."""
     if epoch < 1:
         raise InvariantBroken("epoch-starts-its-log", "epoch 0 has no primary")
     kinds = [entry.kind for entry in entries]

@@ -38,7 +38,7 @@ from primacy.telemetry import Event, Sink, Value
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """Where a file stops making sense, and how far it is known to have been durable."""
+    """The first invalid offset in a file, and how far the file is known to have been synced."""
 
     offset: int
     what: str
@@ -46,12 +46,12 @@ class Damage:
 
     @property
     def is_torn_tail(self) -> bool:
-        """Nothing says that this was ever durable: a crash before a sync leaves such an end."""
+        """Whether a crash can explain the damage, because no sync mark covers it."""
         return self.durable_offset <= self.offset
 
 
 class Scanned:
-    """A file taken from its head to its end, or to where it is damaged: by `read` or `records`."""
+    """Scans a file up to its end or its first damage. Run it with `read` or `records`."""
 
     def __init__(self, path: Path, head: Head, data: bytes) -> None:
         self.path = path
@@ -68,8 +68,11 @@ class Scanned:
         self._is_over = False
 
     def read(self) -> None:
-        """All of it. `Corrupt` where a record that carries its checksum does not belong; `Rejected`
-        for a newer version's."""
+        """Scan the whole file.
+
+        Raises `Corrupt` if a record has a valid checksum but does not continue the log, and
+        `Rejected` for a newer format version.
+        """
         while not self._is_over:
             offset, first = self.end_offset, self.end.index + 1
             self.end_offset, self.end = plain_run(
@@ -80,14 +83,14 @@ class Scanned:
             self._step()
 
     def records(self) -> Iterator[tuple[int, Header]]:
-        """The same, with each record's offset and header on the way."""
+        """Like `read`, but yield each record's offset and header."""
         while not self._is_over:
             found = self._step()
             if found is not None:
                 yield found
 
     def _step(self) -> tuple[int, Header] | None:
-        """Past what stands at `end_offset`: a record, which is returned, or a mark; or it ends."""
+        """Advance past one record, which is returned, or one sync mark; or end the scan."""
         data, offset, header = self._data, self.end_offset, None
         length = length_at(data, offset)
         if length == MARK_BYTES:
@@ -109,7 +112,7 @@ class Scanned:
         return None if header is None else (offset, header)
 
     def raise_damage(self, *, is_last: bool) -> None:
-        """`Corrupt` for what no crash leaves."""
+        """Raise `Corrupt` for any damage except a torn tail in the last file."""
         damage = self.damage
         if damage is not None and not (is_last and damage.is_torn_tail):
             raise corrupt(
@@ -138,7 +141,7 @@ class Scanned:
 
 
 def recover_last(path: Path, head: Head, events: Sink) -> tuple[int, Scanned]:
-    """Open the last file to go on behind what it holds, all of which is durable from then on."""
+    """Open the last file for appending. Truncates a torn tail and makes the rest durable."""
     data = path.read_bytes()
     scanned = Scanned(path, head, data)
     scanned.read()
@@ -157,12 +160,14 @@ def recover_last(path: Path, head: Head, events: Sink) -> tuple[int, Scanned]:
 
 
 def _made_durable(scanned: Scanned, data: bytes) -> int:
-    """What was read behind the last mark may stand in the page cache only: its writer died before
-    its sync, or that sync failed. After a failure the kernel takes the pages for written, and
-    another sync of them says yes: so all of it is written again, to another file.
+    """Make the scanned records durable, and return a descriptor for the file.
 
-    A disk without space for that gets the same pages once more. It is the one case in which a sync
-    that had failed may still be believed; but a node that cannot start cannot purge its log either.
+    Records after the last sync mark may exist only in the page cache. If their sync failed, the
+    kernel treats the pages as clean and a second sync falsely succeeds, so the data is written to a
+    new file.
+
+    On a full disk the pages are rewritten in place. This may hide an earlier sync failure, but a
+    node that cannot start could never purge its log.
     """
     path, end_offset = scanned.path, scanned.end_offset
     if end_offset - scanned.durable_offset > MARK_BYTES:  # More than the mark itself.

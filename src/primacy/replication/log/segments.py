@@ -28,7 +28,7 @@ MAGIC = b"PRMYLOG1"
 VERSION = 1
 
 HEAD_BYTES_MAX = 8 << 20
-"""The fixed part and the GTID list."""
+"""The size limit of a file header, including its GTID list."""
 
 _PREFIX = struct.Struct("<8sI")
 _HEAD = struct.Struct("<8sIIQQQQQI")
@@ -38,14 +38,14 @@ MARK_BYTES = _MARK.size
 
 
 class Head(NamedTuple):
-    """What a file says of itself: everything that the log held before it, and where it begins."""
+    """A segment file's header, which summarizes the log before that file."""
 
     number: int
     before: Point
     gtids: GtidSet
     salt: int
     first_offset: int
-    """Of the first record, behind the head."""
+    """The offset of the first record after the header."""
 
 
 def file_path(directory: Path, number: int) -> Path:
@@ -53,13 +53,13 @@ def file_path(directory: Path, number: int) -> Path:
 
 
 def file_numbers(directory: Path) -> list[int]:
-    """In order. Other files are not ours, and are left alone."""
+    """The sorted numbers of the segment files. Other files are ignored."""
     found = (path.stem.removeprefix("log-") for path in directory.glob("log-*.bin"))
     return sorted(int(name) for name in found if len(name) == 12 and name.isdigit())
 
 
 def create_file(directory: Path, number: int, *, before: Point, gtids: GtidSet) -> Head:
-    """Blocks. What a crash leaves is a `.new` beside, or the whole file."""
+    """Create a segment file. A crash leaves either a `.new` file or the complete one."""
     salt = secrets.randbits(64)
     listed = encode_local(Kind.GTID_LIST, str(gtids).encode(), at=before)
     prefix_crc = zlib.crc32(_PREFIX.pack(MAGIC, VERSION))
@@ -76,7 +76,7 @@ def create_file(directory: Path, number: int, *, before: Point, gtids: GtidSet) 
 
 
 def read_head(path: Path, number: int) -> Head:
-    """`Corrupt` for a damaged one; `Rejected` for a newer version."""
+    """Read a file's header. Raises `Corrupt` if damaged, or `Rejected` for a newer version."""
     with path.open("rb") as file:
         fixed = file.read(_HEAD_BYTES)
         stored, epoch, index, chain, salt, length = _fixed_part(path, fixed)
@@ -111,12 +111,14 @@ def _fixed_part(path: Path, fixed: bytes) -> tuple[int, int, int, int, int, int]
     return number, epoch, index, chain, salt, length
 
 
-# ---- marks ----------------------------------------------------------------------------------
+# Sync marks
 
 
 def encode_mark(salt: int, durable_offset: int) -> bytes:
-    """Says, inside a file: what stands before `durable_offset` was durable when this was written.
-    It is no record, belongs to this file, and is never sent."""
+    """Encode a mark stating that the file was already synced up to `durable_offset`.
+
+    Marks are local to the file and are never replicated.
+    """
     rest = struct.pack("<QQ", salt, durable_offset)
     return struct.pack("<II", MARK_BYTES, zlib.crc32(rest, MARK_BYTES)) + rest
 
@@ -124,8 +126,10 @@ def encode_mark(salt: int, durable_offset: int) -> bytes:
 def mark_at(
     data: bytes | memoryview, offset: int, salt: int, *, file_offset: int = 0
 ) -> int | None:
-    """The durable offset that the mark at `offset` names; None where no sound mark stands.
-    `file_offset` is where `data` begins in its file."""
+    """Return the durable offset in the mark at `offset`, or None if there is no valid mark.
+
+    `file_offset` is where `data` begins in its file.
+    """
     if offset < 0 or len(data) - offset < MARK_BYTES:
         return None
     length, checksum, stored_salt, durable_offset = _MARK.unpack_from(data, offset)
@@ -138,7 +142,7 @@ def mark_at(
 
 
 def mark_at_end(path: Path, head: Head, size_bytes: int) -> int | None:
-    """What the mark that ends a file of `size_bytes` says, if one does."""
+    """Return the durable offset in the file's final mark, or None if it does not end with one."""
     begin = max(size_bytes - MARK_BYTES, 0)
     with path.open("rb") as file:
         file.seek(begin)
@@ -147,8 +151,10 @@ def mark_at_end(path: Path, head: Head, size_bytes: int) -> int | None:
 
 
 def durable_by_marks(data: bytes, offset: int, salt: int) -> int:
-    """The furthest that any sound mark from `offset` on says was durable; 0 without one. Finds
-    marks wherever they stand, since behind damage nothing tells where a record begins."""
+    """Return the highest durable offset in any valid mark from `offset` on, or 0.
+
+    Marks are found by their salt, since record boundaries are unknown after damage.
+    """
     wanted = salt.to_bytes(8, "little")
     furthest = 0
     while (found := data.find(wanted, offset)) >= 0:
@@ -165,7 +171,7 @@ def corrupt(path: Path, offset: int, what: str) -> Corrupt:
 
 
 def write_at(fd: int, data: bytes, offset: int) -> None:
-    """All of it."""
+    """Write all of `data`, continuing after short writes."""
     view = memoryview(data)
     while view:
         count = os.pwrite(fd, view, offset)

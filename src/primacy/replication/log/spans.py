@@ -11,7 +11,7 @@ from primacy.replication.gtid import Gtid, GtidSet, node_and_epoch, source_of
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """From its first record to the one before the next span's."""
+    """The records of one epoch, from `first` until the next span begins."""
 
     epoch: Epoch
     node: NodeId
@@ -23,7 +23,7 @@ class Span:
 
 
 def spans_of(gtids: GtidSet, *, last: int) -> list[Span]:
-    """The spans of a set that is everything up to `last`. `Rejected` for any other set."""
+    """Convert a GTID set to spans. Raises `Rejected` unless it covers exactly 1 to `last`."""
     spans: list[Span] = []
     expected = 1
     for source, intervals in gtids.parts:
@@ -41,7 +41,7 @@ def spans_of(gtids: GtidSet, *, last: int) -> list[Span]:
 
 
 def gtids_of(spans: Sequence[Span], *, last: int) -> GtidSet:
-    """Everything up to `last`."""
+    """The GTIDs of the records up to index `last`."""
     found: dict[str, list[tuple[int, int]]] = {}
     end = last
     for span in reversed(spans):
@@ -52,7 +52,7 @@ def gtids_of(spans: Sequence[Span], *, last: int) -> GtidSet:
 
 
 def span_at(spans: Sequence[Span], index: int) -> Span:
-    """The one that holds `index`."""
+    """The span that contains `index`."""
     return spans[bisect_right(spans, index, key=_first) - 1]
 
 

@@ -12,12 +12,15 @@ from primacy.replication.log.segments import Head, encode_mark, file_path, write
 from primacy.runtime.files import DiskFull, is_full
 
 AHEAD_BYTES = 256 << 10
-"""Of zeros, written at a time behind the end: a sync that does not change the file's size needs no
-commit of the file system's journal, and takes about two thirds of the time."""
+"""The file is extended with zeros in steps of this size.
+
+A sync that does not change the file's size needs no journal commit, which saves about a third of
+its time.
+"""
 
 
 class Tail:
-    """Takes over `fd`, of a file that ends at `end_offset`."""
+    """The active segment file, which ends at `end_offset`. Takes ownership of `fd`."""
 
     def __init__(self, fd: int, head: Head, *, end_offset: int, marked_offset: int) -> None:
         self.head = head
@@ -29,14 +32,14 @@ class Tail:
 
     @classmethod
     def of_new(cls, directory: Path, head: Head) -> "Tail":
-        """The file was just created, and is durable."""
+        """Open a file that was just created and synced."""
         fd = os.open(file_path(directory, head.number), os.O_RDWR | os.O_CLOEXEC)
         offset = head.first_offset
         return cls(fd, head, end_offset=offset, marked_offset=offset)
 
     @classmethod
     def of_old(cls, path: Path, head: Head, *, cut_offset: int) -> "Tail":
-        """A file that was whole, and now ends at `cut_offset`."""
+        """Open an existing file and durably truncate it at `cut_offset`."""
         fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             os.ftruncate(fd, cut_offset)
@@ -47,7 +50,7 @@ class Tail:
         return cls(fd, head, end_offset=cut_offset, marked_offset=head.first_offset)
 
     def write(self, data: bytes) -> int:
-        """Returns where the first record of `data` begins."""
+        """Append records and return the offset of the first."""
         mark = b""
         if self.durable_offset > self._marked_offset:
             marked_offset = self.durable_offset
@@ -61,14 +64,16 @@ class Tail:
         return begin
 
     def sync(self) -> None:
-        """What is written before the call is durable after it."""
+        """Make all earlier writes durable."""
         end_offset = self.end_offset
         os.fdatasync(self._fd)
         self.durable_offset = max(self.durable_offset, end_offset)
 
     def finish(self) -> None:
-        """Sync, and end with a mark: from now on any damage before it is told from a torn tail.
-        `DiskFull`: it is synced, and has no mark."""
+        """Sync the file and end it with a mark, so that damage cannot pass for a torn tail.
+
+        After `DiskFull` the file is synced but has no final mark.
+        """
         if self.end_offset > self.durable_offset:
             self.sync()
         if self.durable_offset > self._marked_offset:
@@ -91,7 +96,7 @@ class Tail:
             if not is_full(error):
                 raise
             os.ftruncate(self._fd, self.end_offset)
-            os.fsync(self._fd)  # Else a loss of power may bring back records that were refused.
+            os.fsync(self._fd)  # Otherwise a power failure could restore the refused records.
             self._size_bytes = self.end_offset
             raise DiskFull(
                 f"no space for {len(data)} bytes in {file_path(Path(), self.head.number)}",

@@ -19,8 +19,11 @@ from primacy.replication.log.spans import Span
 
 
 def judged(data: bytes, *, after: Point, spans: Sequence[Span]) -> tuple[Point, list[Span]]:
-    """Where `data` ends, and the epochs that begin in it. `Corrupt` unless it is whole records with
-    right checksums; `Conflict` unless they continue the history at `after`."""
+    """Validate records, and return their end and the epochs that begin in them.
+
+    Raises `Corrupt` for an incomplete record or a wrong checksum, and `Conflict` if they do not
+    continue the log at `after`.
+    """
     end, starts, offset = after, list[Span](), 0
     source = source_id(spans[-1].node) if spans else b""
     while True:

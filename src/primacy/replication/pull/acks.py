@@ -17,19 +17,18 @@ T = TypeVar("T")
 
 
 AckOn = Literal["received", "applied"]
-"""What a member has done with a record when its acknowledgement counts: it is durable in the
-member's log, or in its database, too."""
+"""Whether a replica acknowledges a record once it is durable in its log, or once it is applied."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Requirement:
-    """What is asked of a commit, beside the primary's own disk."""
+    """The acknowledgements that a commit needs in addition to the primary's own sync."""
 
     acks: int
     ack_on: AckOn = "received"
 
     def is_less_than(self, other: "Requirement") -> bool:
-        """Something that `other` keeps waiting, this one might release."""
+        """Whether this requirement could release a commit that `other` keeps waiting."""
         is_sooner = self.ack_on == "received" and other.ack_on == "applied"
         return self.acks < other.acks or (is_sooner and self.acks > 0)
 
@@ -42,13 +41,13 @@ class _Report:
 
 
 class Acks(Generic[T]):
-    """One reign of one primary. T is whatever waits for a commit."""
+    """The acknowledgement state of one epoch. `T` is the type of a commit's waiter."""
 
     def __init__(self, epoch: Epoch, *, held: int = 0) -> None:
-        """`held`: the end of the own log that is durable already."""
+        """`held` is the index up to which the primary's log is already durable."""
         self.epoch = epoch
         self.requirement: Requirement | None = None
-        """None: nobody has said yet what a commit waits for, so none is acknowledged."""
+        """No commit is acknowledged until this is set."""
         self._durable = held
         self._is_open = False
         self._is_closed = False
@@ -56,7 +55,7 @@ class Acks(Generic[T]):
         self._reports: dict[NodeId, _Report] = {}
         self._waiting: deque[tuple[int, T]] = deque()
 
-    # ---- what happens ------------------------------------------------------------------------
+    # State changes
 
     def persisted(self, index: int) -> None:
         """The primary's own log is durable up to `index`."""
@@ -64,22 +63,27 @@ class Acks(Generic[T]):
         self._count()
 
     def report(self, member: Member, epoch: Epoch, *, received: int, applied: int) -> None:
-        """A member holds this much, as it says to the primary of `epoch`. The latest word counts:
-        one life of a node replaces another, and whoever lost something holds it no longer. Words
-        to another reign are ignored."""
+        """Record a replica's progress, unless it was reported in another epoch.
+
+        It replaces the node's previous report even if it is lower, since the node may have lost
+        data or have a new incarnation.
+        """
         if epoch != self.epoch:
             return
         self._reports[member.node] = _Report(member.incarnation, received, min(applied, received))
         self._count()
 
     def forget(self, node: NodeId) -> None:
-        """Nothing that it has said counts any more: it is excluded, or acknowledges no longer."""
+        """Discard the report of a node that is excluded or has stopped acknowledging."""
         if self._reports.pop(node, None) is not None:
             self._count()
 
     def require(self, to: Requirement, *, may_release: bool = False) -> None:
-        """From now on a commit waits for this. `Conflict` where commits wait that less would
-        release, unless the durability record allows that."""
+        """Set the requirement.
+
+        Lowering it while commits wait raises `Conflict`, unless `may_release` confirms that the
+        durability record allows it.
+        """
         known = self.requirement
         if known is not None and self._waiting and to.is_less_than(known) and not may_release:
             raise Conflict(
@@ -91,7 +95,11 @@ class Acks(Generic[T]):
         self._count()
 
     def open(self) -> None:
-        """The epoch row is held under the own requirement, and the own record stands (rule 3)."""
+        """Start releasing commits.
+
+        The epoch row must satisfy the requirement, and the epoch's durability record must be stored
+        (rule 3).
+        """
         if self._is_closed:
             raise Conflict(
                 f"epoch {self.epoch} is closed: it cannot open again",
@@ -106,16 +114,16 @@ class Acks(Generic[T]):
         self._count()
 
     def close(self) -> list[T]:
-        """For good. Returns, in order, those whose outcome nobody knows here any more."""
+        """Close permanently. Returns the remaining waiters in order; their outcome is unknown."""
         self._is_closed, self._is_open = True, False
         left = [waiter for _, waiter in self._waiting]
         self._waiting.clear()
         return left
 
-    # ---- waiting -----------------------------------------------------------------------------
+    # Waiting commits
 
     def wait(self, index: int, waiter: T) -> None:
-        """Release `waiter` once `index` is acknowledged. In the order of the log."""
+        """Release `waiter` once `index` is acknowledged. Calls must be in log order."""
         if self._is_closed:
             raise Conflict(
                 f"epoch {self.epoch} is closed: nothing is acknowledged any more",
@@ -128,7 +136,7 @@ class Acks(Generic[T]):
         self._waiting.append((index, waiter))
 
     def released(self) -> list[T]:
-        """Whoever need not wait any longer, each once, in order."""
+        """Remove and return the waiters whose commits are acknowledged, in order."""
         done: list[T] = []
         if not self._is_open:
             return done
@@ -137,11 +145,11 @@ class Acks(Generic[T]):
             done.append(waiting.popleft()[1])
         return done
 
-    # ---- what is known -----------------------------------------------------------------------
+    # Queries
 
     @property
     def acknowledged(self) -> int:
-        """Every commit up to here may be answered now; 0 before the doors open."""
+        """The index up to which commits may be acknowledged to clients. It is 0 before `open`."""
         return self._acknowledged
 
     @property
@@ -154,11 +162,11 @@ class Acks(Generic[T]):
 
     @property
     def waits_at(self) -> int:
-        """The index of the one that waits longest; 0 where nobody waits."""
+        """The index of the oldest waiting commit, or 0."""
         return self._waiting[0][0] if self._waiting else 0
 
     def held(self, requirement: Requirement) -> int:
-        """Up to where the primary and `acks` of those that count hold the log."""
+        """The highest index that the primary and enough replicas have under `requirement`."""
         if requirement.acks == 0:
             return self._durable
         if requirement.acks > len(self._reports):

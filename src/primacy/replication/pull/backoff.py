@@ -9,26 +9,26 @@ from primacy.replication.pull.messages import PASSING, Refusal
 from primacy.replication.pull.receiver import Ending, TurnedAway
 
 ABOUT_TO_SERVE = frozenset({Refusal.OLD_EPOCH, Refusal.NOT_SERVING})
-"""The upstream lives, and has been claimed for an epoch that it has not begun yet."""
+"""Refusals from an upstream that has been elected but has not begun its epoch yet."""
 
 PROMPT_TRIES = 100
-"""Two seconds of the shortest pause; each try costs both ends a few messages."""
+"""Two seconds of retries at the shortest pause. Each costs only a few messages."""
 
 
 class Backoff:
-    """Of one receiver that follows one upstream."""
+    """The retry state of one receiver for one upstream."""
 
     def __init__(self, limits: PullLimits) -> None:
         self._limits = limits
         self.streamed()
 
     def streamed(self) -> None:
-        """A session came to the point at which records come: it begins anew."""
+        """Reset the backoff after a session that reached streaming."""
         self._next_s = self._limits.backoff_min_s
         self._prompt_left = PROMPT_TRIES
 
     def after(self, ending: Ending) -> float:
-        """In seconds, before chance spreads it."""
+        """The pause in seconds before the next attempt, without jitter."""
         refusal = ending.refusal if isinstance(ending, TurnedAway) else None
         if refusal is not None and refusal not in PASSING:
             return self._limits.refused_s

@@ -6,8 +6,6 @@ from primacy.replication.pull.source import SourceSession
 
 
 class Client:
-    """From the connection to its end."""
-
     __slots__ = ("is_held", "lacking_bytes", "link", "session", "told_bytes", "wakes_at_s")
 
     def __init__(self, link: Link, session: SourceSession) -> None:
@@ -15,11 +13,11 @@ class Client:
         self.session = session
         self.wakes_at_s = float("inf")
         self.is_held = False
-        """It has been served: the log is kept for it."""
+        """The session reached streaming, so the log is retained for this receiver."""
         self.lacking_bytes = 0
-        """Of the log, behind its point, when it came."""
+        """The bytes of the log that the receiver lacked when it connected."""
         self.told_bytes = 0
-        """What the log's growth had come to at that moment."""
+        """The value of `Growth.total_bytes` at that time."""
 
     def lag(self, growth: Growth, now_s: float) -> Lag:
         """How far its receiver's log is behind this one."""

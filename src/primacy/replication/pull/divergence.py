@@ -10,14 +10,14 @@ from primacy.replication.pull.messages import POINTS_MAX
 
 
 class Search:
-    """Between `low` and `high`, both included; both logs have all of them."""
+    """Searches the inclusive range `low` to `high`, which both logs must contain."""
 
     def __init__(self, low: int, high: int) -> None:
         self.common: Point | None = None
         self._low = low - 1
-        """Known to be equal, or below the range, of which nothing can be known."""
+        """The highest index known to match. Initially it is just below the range."""
         self._high = high + 1
-        """Known to differ, or above the range."""
+        """The lowest index known to differ. Initially it is just above the range."""
 
     def ask(self) -> tuple[int, ...]:
         """The indexes to compare next; empty when the answer is known."""
@@ -32,7 +32,7 @@ class Search:
         return tuple(dict.fromkeys(steps))
 
     def learn(self, own: Mapping[int, Point | None], other: Mapping[int, Point | None]) -> bool:
-        """False: one of the logs no longer has what was asked for; begin again."""
+        """Narrow the range. Returns False if a log has lost a point and the search must restart."""
         for index in sorted(own):
             point = own[index]
             if point is None or other.get(index) is None:

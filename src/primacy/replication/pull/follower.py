@@ -45,7 +45,7 @@ from primacy.telemetry import Event, Sink
 
 
 class ReceiverState(Enum):
-    """What an operator sees."""
+    """The receiver's state, as shown to operators."""
 
     STOPPED = "it has no upstream"
     CONNECTING = "it tries to reach its upstream"
@@ -57,7 +57,7 @@ class ReceiverState(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReceiverStatus:
-    """One look at a receiver."""
+    """A snapshot of a receiver's status."""
 
     state: ReceiverState = ReceiverState.STOPPED
     reason: str = ""
@@ -65,21 +65,20 @@ class ReceiverStatus:
     epoch: Epoch = Epoch(0)
     upstream: NodeId | None = None
     received: Point = ORIGIN_POINT
-    """Durable."""
+    """The durable end of the local log."""
     applied: Point = ORIGIN_POINT
     acknowledges: bool = False
     source_end: Point = ORIGIN_POINT
     lag: Lag = LEVEL
-    """Behind the upstream, by the upstream's clock."""
+    """The lag behind the upstream, measured by the upstream's clock."""
     as_of_s: float = -math.inf
-    """On the monotonic clock: `source_end` was the end of the primary's log then, or later. Minus
-    infinity: nobody knows."""
+    """A monotonic time at which `source_end` covered the primary's whole log; -inf if unknown."""
     path: tuple[Hop, ...] = ()
-    """From the primary to this node, with the lag of each hop; empty before the first welcome."""
+    """The hops from the primary to this node. Empty before the first `Welcome`."""
     parted: HasParted | None = None
-    """Where the two logs part; only while DIVERGED."""
+    """Where the logs diverge. Set only while DIVERGED."""
     purged: Point | None = None
-    """Where the upstream's log begins; only while PURGED."""
+    """Where the upstream's log begins. Set only while PURGED."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,9 +88,11 @@ class _Target:
 
 
 class Receiver:
-    """`async with`, then `follow` and `stop` as often as one likes. All from one event loop.
+    """Follows one upstream at a time. Use it with `async with`, from one event loop.
 
-    Leaving the block stops it. A failure of the disk leaves it too, as an ExceptionGroup."""
+    `follow` and `stop` may be called repeatedly, and leaving the block stops it. A disk failure
+    ends the block with an `ExceptionGroup`.
+    """
 
     def __init__(  # noqa: PLR0913 - all that a receiver is made of, once
         self,
@@ -106,8 +107,11 @@ class Receiver:
         limits: PullLimits | None = None,
         network: Network = PLAIN,
     ) -> None:
-        """`on_durable`: an applier may take what is up to there. `on_reign`: this log is a prefix
-        of the history of that epoch, and came by that path: a door may serve it."""
+        """`on_durable` receives the point up to which records may be applied.
+
+        The other callback confirms that this log is a prefix of an epoch's history, so that a pull
+        server may serve it.
+        """
         self._log = log
         self._network = network
         self._clock = clock
@@ -123,7 +127,7 @@ class Receiver:
         self._acknowledges = False
         self._applied = ORIGIN_POINT
         self._level_as_of_s = -math.inf
-        """What the primary's log had then, this one has."""
+        """The latest time as of which this log is known to contain all of the primary's log."""
         self._target: _Target | None = None
         self._pull: UpstreamConnection | None = None
         self._task: asyncio.Task[None] | None = None
@@ -148,11 +152,14 @@ class Receiver:
             finally:
                 self._writer.close()
 
-    # ---- the owner's side --------------------------------------------------------------------
+    # Public interface
 
     async def follow(self, following: Following, address: Address, *, acknowledge: bool) -> None:
-        """Pull from `address` until `stop`. The same again changes only `acknowledge`; another one
-        stops the one before. `Conflict` below the epoch that was followed before."""
+        """Pull from `address` until `stop`, replacing any earlier upstream.
+
+        Repeating the call changes only `acknowledge`. Raises `Conflict` for an epoch older than the
+        last one followed.
+        """
         target = _Target(following, address)
         known = self._target
         if known is not None and following.epoch < known.following.epoch:
@@ -176,7 +183,7 @@ class Receiver:
         self._task = self._tasks.create_task(self._keep_following(target), name="pull")
 
     async def stop(self) -> Point:
-        """Returns how far the log durably goes, when nothing of it can change any more."""
+        """Stop receiving, wait for pending writes, and return the log's final durable end."""
         task, self._task = self._task, None
         if self._pull is not None:
             self._pull.silence()
@@ -189,14 +196,14 @@ class Receiver:
         return self._log.durable
 
     def acknowledge(self, *, wanted: bool) -> None:
-        """Whether what is received counts as an acknowledgement at the upstream, from now on."""
+        """Set whether later reports count as acknowledgements at the upstream."""
         if wanted != self._acknowledges:
             self._acknowledges = wanted
             if self._pull is not None:
                 self._pull.step(Switched(wanted))
 
     def applied(self, point: Point) -> None:
-        """The database has everything up to `point`, durably."""
+        """Report that the database has durably applied everything up to `point`."""
         self._applied = point
         if self._pull is not None:
             self._pull.step(Applied(point))
@@ -213,7 +220,7 @@ class Receiver:
             acknowledges=self._acknowledges and known.state is not ReceiverState.STOPPED,
         )
 
-    # ---- following ---------------------------------------------------------------------------
+    # Reconnection
 
     async def _keep_following(self, target: _Target) -> None:
         pauses = Backoff(self._limits)
@@ -226,7 +233,7 @@ class Receiver:
             await self._clock.sleep(pauses.after(ending) * (0.5 + self._chance.random()))
 
     def _goes_on(self, ending: Ending) -> bool:
-        """Shows how the session ended. False: trying again cannot help."""
+        """Update the status after a session has ended, and return whether to retry."""
         name = self._status.upstream
         match ending:
             case Lost(reason):
@@ -254,7 +261,7 @@ class Receiver:
         return not isinstance(ending, HasParted | WasPurged)
 
     async def _follow_once(self, target: _Target) -> Ending:
-        """One connection, from the first attempt to its end."""
+        """Connect once and run the session until it ends."""
         log = self._log
         await self._writer.idle()
         await self._sync()
@@ -284,14 +291,16 @@ class Receiver:
             self._pull = None
 
     async def _sync(self) -> None:
-        """What a broken batch has left behind its beginning is made durable, like all else. It is
-        told in any case: whoever waited for the disk may have gone with the connection."""
+        """Sync any records left by an interrupted batch, and report the durable point.
+
+        It is always reported, because the connection may have ended before it did so.
+        """
         if self._log.durable != self._log.end:
             await self._writer.run(self._log.sync)
         self._on_durable(self._log.durable)
 
     def _on_news(self, news: Welcome | Beat, asked_at_s: float) -> None:
-        """The source has welcomed this node, or says where it ends now."""
+        """Update the lag, freshness and path from a `Welcome` or `Beat`."""
         own = self._target
         if own is None:
             return
@@ -320,7 +329,7 @@ class Receiver:
         self._on_reign(SourceEpoch(own.following.epoch, self._status.path, self._level_as_of_s))
 
     def _show(self, state: ReceiverState, reason: str) -> None:
-        """Told once for each change."""
+        """Set the state, and emit an event if it or its reason has changed."""
         known = self._status
         if (known.state, known.reason) != (state, reason):
             fields: dict[str, telemetry.Value] = {

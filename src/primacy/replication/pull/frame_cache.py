@@ -8,16 +8,16 @@ from primacy.replication.pull.messages import records_frame
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Whole records, appended at once."""
+    """The framed records of one append."""
 
     end: int
-    """The index of the last one."""
+    """The index of the last record."""
     size_bytes: int
     frame: bytes
 
 
 class FrameCache:
-    """Pieces by the index before each."""
+    """Holds pieces, keyed by the index that precedes their first record."""
 
     def __init__(self, size_bytes_max: int) -> None:
         self._size_bytes_max = size_bytes_max

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 
 SAMPLES_MAX = 4096
 SAMPLE_EVERY_S = 0.02
-"""Together: the last eighty seconds at least. Older lag is a lower bound, and large anyway."""
+"""The samples cover at least 80 seconds. A greater lag is reported as a lower bound."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lag:
-    """All three are 0 for whoever is level."""
+    """A replica's lag. All fields are 0 when it has caught up."""
 
     transactions: int = 0
     size_bytes: int = 0
@@ -31,17 +31,17 @@ class _Sample:
 
 
 class Growth:
-    """Remembers when the log grew to where."""
+    """Samples the times at which the log reached each index."""
 
     def __init__(self, end: int, now_s: float) -> None:
         self.end = end
         self.total_bytes = 0
-        """By how much the log has grown since then."""
+        """The bytes appended since this object was created."""
         self._began_s = now_s
         self._samples: deque[_Sample] = deque(maxlen=SAMPLES_MAX)
 
     def grew(self, end: int, size_bytes: int, now_s: float) -> None:
-        """`size_bytes` more make the log end at `end`."""
+        """Record an append of `size_bytes` that ends at index `end`."""
         if end <= self.end:
             return
         self.total_bytes += size_bytes
@@ -53,7 +53,7 @@ class Growth:
         self.end = end
 
     def lag(self, index: int, unsent_bytes: int, now_s: float) -> Lag:
-        """Of somebody who has everything up to `index`; the caller knows the bytes."""
+        """The lag of a replica at `index`. The caller supplies the byte count."""
         if index >= self.end:
             return LEVEL
         at_s = self._began_s

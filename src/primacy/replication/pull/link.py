@@ -14,18 +14,18 @@ from primacy.wire import FrameDecoder
 
 
 class LinkOwner(Protocol):
-    """Called in the event loop. It must return soon and must not raise."""
+    """A link's callbacks. They run on the event loop and must not block or raise."""
 
     def opened(self, link: "Link") -> None: ...
 
     def came(self, link: "Link", payload: bytes) -> None: ...
 
     def woke(self, link: "Link") -> None:
-        """The time that `wake_at` named has come."""
+        """The timer set by `wake_in` has expired."""
         ...
 
     def closed(self, link: "Link", reason: str) -> None:
-        """Once, by the other end or by the network; not after `end` or `abort`."""
+        """The connection was lost. Called once, and never after `end` or `abort`."""
         ...
 
 
@@ -40,10 +40,10 @@ class Link(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._is_over = False
 
-    # ---- asyncio's side ----------------------------------------------------------------------
+    # asyncio callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one only in kind.
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass.
         set_options(self._transport)
         self._owner.opened(self)
 
@@ -64,23 +64,23 @@ class Link(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._broke("the other end closed the connection" if error is None else str(error))
 
-    # ---- the owner's side --------------------------------------------------------------------
+    # Public interface
 
     @property
     def peer(self) -> str:
-        """Host and port of the other end, for people."""
+        """The peer's host and port, for display."""
         return peer_address(self._transport) if self._transport else "unknown"
 
     def allow(self, size_max: int) -> None:
         self._decoder.allow(size_max)
 
     def send(self, frame: bytes) -> None:
-        """Never waits. The owner bounds what it sends."""
+        """Buffer a frame without blocking. The caller must limit how much it sends."""
         if self._transport is not None and not self._is_over:
             self._transport.write(frame)
 
     def pause(self) -> None:
-        """Read nothing for a while: the other end soon cannot send any more."""
+        """Stop reading until `resume`, to apply backpressure to the peer."""
         if self._transport is not None and not self._is_over:
             self._transport.pause_reading()
 
@@ -89,14 +89,14 @@ class Link(asyncio.Protocol):
             self._transport.resume_reading()
 
     def wake_in(self, delay_s: float) -> None:
-        """Replaces what was asked for before."""
+        """Set the timer, replacing any earlier one."""
         self._stop_timer()
         if not self._is_over:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(max(0.0, delay_s), self._owner.woke, self)
 
     def end(self) -> None:
-        """What was sent still goes out; nothing comes in."""
+        """Stop receiving, and close once buffered data has been sent."""
         if self._finish() and self._transport is not None:
             self._transport.close()
 

@@ -23,20 +23,20 @@ VERSIONS = Versions("pull", PROTOCOL, PROTOCOL)
 MESSAGE, RECORDS = b"\x00", b"\x01"
 
 MESSAGE_BYTES_MAX = 64 * 1024
-"""Of everything that is no record. A receiver never sends more, and is cut if it does."""
+"""The size limit of a message other than records. A receiver that exceeds it is disconnected."""
 
 STRANGER_BYTES_MAX = 4096
-"""Of a message before both ends have shown that they know the secret."""
+"""The size limit of a message before both ends have authenticated."""
 
 PATH_MAX = 32
-"""Hops from the primary. A longer path is a mistake of a plan."""
+"""The limit on hops from the primary. A longer path indicates a planning error."""
 
 POINTS_MAX = 64
-"""Asked for in one message: at 64 each, five questions find a place among 2^30 records."""
+"""The limit on points per request. Five requests are enough to search 2^30 records."""
 
 
 class Refusal(Enum):
-    """Why a source serves a receiver nothing."""
+    """Why a session was refused."""
 
     CLUSTER = "it belongs to another cluster"
     SECRET = "it does not know the cluster's secret"
@@ -54,25 +54,25 @@ class Refusal(Enum):
 PASSING = frozenset(
     {Refusal.OLD_EPOCH, Refusal.NEW_EPOCH, Refusal.NOT_SERVING, Refusal.EXCLUDED, Refusal.FULL}
 )
-"""Refusals that end by themselves as a cluster moves on: worth asking again soon."""
+"""Temporary refusals, after which the receiver retries soon."""
 
 
 class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="hello"):
-    """Who asks, in which of its lives, whom it believes to follow, and how far its log goes."""
+    """The receiver's first message, with its identity, epoch and log position."""
 
     protocol: int
     newest: int = 1
     """The receiver speaks the versions from `protocol` to this one."""
     log_version: int
-    """The newest version of records that it can read."""
+    """The newest record version that the receiver can read."""
     cluster: str
     node: NodeId
     incarnation: Incarnation
     nonce: str
     epoch: Epoch
-    """The one that it follows: the source must be of exactly this one."""
+    """The epoch that the receiver follows. The source must be in the same one."""
     point: Point
-    """Its last durable record."""
+    """The receiver's last durable record."""
 
     @property
     def member(self) -> Member:
@@ -80,7 +80,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="
 
 
 class Challenge(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="challenge"):
-    """The source's own nonce, and its proof: what it says from here on can be believed."""
+    """The source's nonce, and its proof that it knows the cluster secret."""
 
     node: NodeId
     nonce: str
@@ -93,20 +93,20 @@ class Proof(msgspec.Struct, frozen=True, kw_only=True, tag="proof"):
 
 
 class Welcome(msgspec.Struct, frozen=True, kw_only=True, tag="welcome"):
-    """The receiver's log is a prefix of this one: records follow."""
+    """Confirms that the receiver's log is a prefix of the source's. Records follow."""
 
     epoch: Epoch
     point: Point
-    """The one of the Hello, as it stands in the source's log."""
+    """The point from `Hello`, which the source found in its log."""
     end: Point
     path: tuple[Hop, ...]
-    """From the primary to the source, the source included."""
+    """The hops from the primary up to and including the source."""
     age_s: float = 0.0
-    """At most so old is `end` as the end of the primary's log; infinite: nobody knows."""
+    """An upper bound on the time since `end` covered the primary's log. Infinite if unknown."""
 
 
 class Parted(msgspec.Struct, frozen=True, kw_only=True, tag="parted"):
-    """The receiver's point does not stand in this log. Its range, to look for a common one."""
+    """The source lacks the receiver's point, and gives its range to search for a common one."""
 
     first: Point
     end: Point
@@ -117,59 +117,59 @@ class AskPoints(msgspec.Struct, frozen=True, kw_only=True, tag="ask-points"):
 
 
 class Points(msgspec.Struct, frozen=True, kw_only=True, tag="points"):
-    """In the order in which they were asked for; None where the log does not have it."""
+    """The requested points in order, with None for any that the log lacks."""
 
     points: tuple[Point | None, ...]
 
 
 class Gone(msgspec.Struct, frozen=True, kw_only=True, tag="gone"):
-    """What would continue the receiver's log was purged here, or is damaged."""
+    """The records that the receiver needs next are purged or damaged on the source."""
 
     first: Point
-    """The log begins behind this one."""
+    """The source's log begins after this point."""
     damage: str = ""
-    """What cannot be read, and where. Then nothing up to `first` can be had here."""
+    """What is damaged, and where. If set, the source cannot supply the records up to `first`."""
 
 
 class Refused(msgspec.Struct, frozen=True, kw_only=True, tag="refused"):
-    """The session ends. Before the source's proof this is only a hint for people."""
+    """Ends the session. Before the source has authenticated, the reason is only a hint."""
 
     refusal: Refusal
     reason: str
 
 
 class Beat(msgspec.Struct, frozen=True, kw_only=True, tag="beat"):
-    """The source is there; how far its log goes, and how far this receiver is behind it."""
+    """The source's heartbeat, with the end of its log and the receiver's lag."""
 
     end: Point
     size_bytes: int
     delay_s: float
     path: tuple[Hop, ...]
     age_s: float = 0.0
-    """As in the Welcome."""
+    """See `Welcome.age_s`."""
     asked_at_s: float | None = None
-    """`at_s` of the last Report: `end` was read after that was said."""
+    """Echoes `at_s` from the last `Report`. `end` was read after that time."""
     awaits_applied: bool = True
-    """Commits wait until this receiver has applied them: it is to say so at once. Else the next
-    report is soon enough."""
+    """Commits wait for records to be applied, so the receiver must report that immediately."""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True, tag="report"):
-    """How far the receiver got; cumulative, so that a later one replaces all before it."""
+    """The receiver's progress. Reports are cumulative, so each replaces the previous one."""
 
     received: Point
-    """Durable in its log."""
+    """The last record that is durable in the receiver's log."""
     applied: Point
-    """Durable in its database."""
+    """The last record that is durable in the receiver's database."""
     size_bytes: int
-    """Of the records of this session that are durable."""
+    """The size of the records made durable in this session."""
     at_s: float | None = None
-    """On the receiver's monotonic clock: comes back with the next Beat."""
+    """The receiver's monotonic time, which the next `Beat` echoes."""
     acknowledges: bool
-    """Whether this counts as an acknowledgement. Where not, it only makes room."""
+    """Whether this counts as an acknowledgement. If not, it only opens the send window."""
     needed_behind: int | None = None
-    """Somebody with a copy of this receiver's data, or its own receivers, will need what follows
-    this index, and may turn to the source for it. None: nobody."""
+    """The receiver's own clones or replicas, if any, need the records after this index and may
+    request them from the source.
+    """
 
 
 FromReceiver = Hello | Proof | AskPoints | Report
@@ -187,12 +187,12 @@ def message_frame(message: FromReceiver | FromSource) -> bytes:
 
 
 def records_frame(records: bytes) -> bytes:
-    """The caller bounds `records`: it reads a batch, or one record that is longer."""
+    """Frame records. The caller limits them to one batch or one larger record."""
     return encode_frame(RECORDS, records, size_max=len(records) + 1)
 
 
 def last_point(records: bytes) -> Point:
-    """Of whole records, as a log gave them."""
+    """The point of the last of some complete records read from a log."""
     place = following = 0
     while following < len(records):
         place, following = following, following + length_at(records, following)
@@ -200,12 +200,12 @@ def last_point(records: bytes) -> Point:
 
 
 def from_receiver(payload: bytes) -> FromReceiver:
-    """`Corrupt` for all that no receiver says; records among it."""
+    """Decode a receiver's message. Raises `Corrupt` for anything else, including records."""
     return _decoded(payload, _FROM_RECEIVER)
 
 
 def from_source(payload: bytes) -> FromSource:
-    """`Corrupt` for all that no source says. Records are taken out before."""
+    """Decode a source's message, or raise `Corrupt`. The caller handles records separately."""
     return _decoded(payload, _FROM_SOURCE)
 
 
@@ -224,10 +224,10 @@ def _decoded(payload: bytes, decoder: msgspec.msgpack.Decoder[M]) -> M:
 
 
 def source_proof(secret: bytes, hello: Hello, node: NodeId, nonce: str) -> str:
-    """Made by the source for this Hello and no other."""
+    """The source's proof of the secret, valid only for this `Hello`."""
     return proof_of(secret, "pull-source", _ENCODER.encode([hello, node, nonce]))
 
 
 def receiver_proof(secret: bytes, hello: Hello, challenge: Challenge) -> str:
-    """Made by the receiver for this Challenge and no other."""
+    """The receiver's proof of the secret, valid only for this `Challenge`."""
     return proof_of(secret, "pull-receiver", _ENCODER.encode([hello, challenge]))

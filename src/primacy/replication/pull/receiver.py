@@ -39,8 +39,6 @@ from primacy.replication.topology import Hop, is_cycle
 
 
 class SessionState(Enum):
-    """Where a session stands."""
-
     GREETING = "the source is to show who it is"
     PROVING = "the source is to judge this log"
     COMPARING = "where do the two logs part?"
@@ -50,7 +48,7 @@ class SessionState(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Following:
-    """Who asks whom, and under which epoch."""
+    """The receiver's identity, and the upstream and epoch that it follows."""
 
     cluster: str
     secret: bytes
@@ -61,19 +59,19 @@ class Following:
     log_version: int
 
 
-# ---- how a session ends ---------------------------------------------------------------------
+# Session outcomes
 
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """The connection, or its sense. Try again."""
+    """The connection failed or the protocol was violated. The receiver retries."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class TurnedAway:
-    """The source, or this node, refuses. Try again, slowly: it may change."""
+    """The source or this node refused the session. The receiver retries after a pause."""
 
     refusal: Refusal
     reason: str
@@ -81,26 +79,26 @@ class TurnedAway:
 
 @dataclass(frozen=True, slots=True)
 class IsBehind:
-    """The source's log is a prefix of this one. It may still get the rest: try again."""
+    """The source's log is a prefix of this one. The receiver retries, since it may catch up."""
 
     source_end: Point
 
 
 @dataclass(frozen=True, slots=True)
 class HasParted:
-    """This log holds what the source's history does not. Trying again cannot help."""
+    """The logs have diverged. Retrying cannot help."""
 
     common: Point | None
-    """The last point of both; None where neither log reaches back so far, or it cannot be found."""
+    """The last common point, or None if it has been purged or cannot be found."""
     own_end: Point
     source_end: Point
     damage: str = ""
-    """What of the own log cannot be read, so that it was not found."""
+    """The damage to the local log that prevented the search, if any."""
 
 
 @dataclass(frozen=True, slots=True)
 class WasPurged:
-    """The source no longer has what follows this log, or cannot read it."""
+    """The source has purged the next records, or cannot read them."""
 
     first: Point
     damage: str = ""
@@ -108,24 +106,24 @@ class WasPurged:
 
 Ending = Lost | TurnedAway | IsBehind | HasParted | WasPurged
 
-# ---- events ---------------------------------------------------------------------------------
+# Events
 
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """A message of the source's."""
+    """A message arrived from the source."""
 
     message: FromSource
 
 
 @dataclass(frozen=True, slots=True)
 class Came:
-    """Records came; the host has put them where they wait for the disk."""
+    """Records arrived. The caller queues them for writing unless this ends the session."""
 
 
 @dataclass(frozen=True, slots=True)
 class Arriving:
-    """A part of something came: all of a long record may take longer than `silence_s`."""
+    """Part of a frame arrived. A large record may take longer than `silence_s` in total."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,43 +136,43 @@ class Stored:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """The database has everything up to `point`, durably."""
+    """The database has durably applied everything up to `point`."""
 
     point: Point
 
 
 @dataclass(frozen=True, slots=True)
 class Switched:
-    """Reports count as acknowledgements from now on, or do not."""
+    """Sets whether later reports count as acknowledgements."""
 
     acknowledges: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """Others need of the own log what follows this index; None: nobody does."""
+    """Other nodes need the local log after this index, or none do if it is None."""
 
     needed_behind: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class Compared:
-    """Own points, as `LookUp` asked for them, and where the own log begins."""
+    """The result of `LookUp`: the start of the local log and the requested points."""
 
     first: Point
     points: tuple[Point | None, ...]
     damage: str = ""
-    """Why they cannot be read. That does not heal."""
+    """The permanent error that prevented reading them, if any."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ticked:
-    """Time has passed; early, late or twice does no harm."""
+    """A timer fired. Early, late and repeated ticks are harmless."""
 
 
 ReceiverEvent = Heard | Came | Arriving | Stored | Applied | Switched | Held | Compared | Ticked
 
-# ---- effects --------------------------------------------------------------------------------
+# Effects
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,25 +182,26 @@ class Tell:
 
 @dataclass(frozen=True, slots=True)
 class LookUp:
-    """Read these points of the own log, then `Compared`."""
+    """Read these points from the local log and reply with `Compared`."""
 
     indexes: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Trusted:
-    """The source knows the secret: its frames may be large from now on. It sends none before it
-    has this side's proof, so none can have come already."""
+    """The source has authenticated, so allow large frames.
+
+    None can have arrived yet, because the source first waits for the receiver's proof.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Noticed:
-    """This log is a prefix of the source's, and records come; or where the source ends now, and how
-    far this node is behind it."""
+    """Passes on a `Welcome` or `Beat`, so that the caller can update its status."""
 
     news: Welcome | Beat
     asked_at_s: float
-    """Where the source ends was looked up after that: how long the answer took makes it older."""
+    """A local time before the source read its log end, so that staleness includes transit time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +226,7 @@ class ReceiverSession:
         limits: PullLimits,
         now_s: float,
     ) -> None:
-        """`point` is the durable end of the own log."""
+        """`point` is the durable end of the local log."""
         self.state = SessionState.GREETING
         self.hello = Hello(
             protocol=VERSIONS.oldest,
@@ -247,7 +246,7 @@ class ReceiverSession:
         self._size_bytes = 0
         self._acknowledges = acknowledges
         self._is_awaited = True
-        """The source waits for what is applied here, as far as is known."""
+        """Whether the source may be waiting for this node to apply records."""
         self._needed_behind: int | None = None
         self._parted: Parted | None = None
         self._search: Search | None = None
@@ -298,10 +297,10 @@ class ReceiverSession:
                 assert_never(self.state)
 
     def stop(self) -> None:
-        """From now on nothing is said, whatever happens."""
+        """End the session. Later events produce no effects."""
         self.state = SessionState.ENDED
 
-    # ---- who is there ------------------------------------------------------------------------
+    # Handshake
 
     def _on_message(self, now_s: float, message: FromSource) -> Sequence[ReceiverEffect]:
         match (self.state, message):
@@ -357,12 +356,12 @@ class ReceiverSession:
         way = " > ".join(each.node for each in path)
         return TurnedAway(Refusal.CYCLE, f"{self._following.upstream} gets its log by way of {way}")
 
-    # ---- where do the logs part? -------------------------------------------------------------
+    # Finding where the logs diverge
 
     def _on_parted(self, parted: Parted) -> Sequence[ReceiverEffect]:
         self._parted = parted
         self.state = SessionState.COMPARING
-        return [LookUp(())]  # First: where does the own log begin?
+        return [LookUp(())]  # First find out where the local log begins.
 
     def _on_compared(self, compared: Compared) -> Sequence[ReceiverEffect]:
         parted = self._parted
@@ -373,7 +372,7 @@ class ReceiverSession:
         if self._search is None:
             low = max(compared.first.index, parted.first.index)
             high = min(self.hello.point.index, parted.end.index)
-            if low > high:  # What this log keeps begins behind the source's end.
+            if low > high:  # The retained part of this log begins after the source's end.
                 return self._end(IsBehind(parted.end))
             self._search = Search(low, high)
             return self._ask(self._search)
@@ -401,7 +400,7 @@ class ReceiverSession:
             return self._lost("the source's log moved while it was compared")
         return self._end(HasParted(search.common, self.hello.point, parted.end))
 
-    # ---- streaming ---------------------------------------------------------------------------
+    # Streaming
 
     def _on_bytes(self, now_s: float, event: Came | Arriving) -> Sequence[ReceiverEffect]:
         if self.state is SessionState.STREAMING:

@@ -24,7 +24,7 @@ from primacy.telemetry import Event, Sink
 
 
 class HeldLog(Protocol):
-    """Blocking: either may write a file."""
+    """The log's retention holds. `hold` and `release` may block on disk I/O."""
 
     @property
     def holds(self) -> dict[str, int]: ...
@@ -36,7 +36,7 @@ _PREFIX = "receiver "
 
 
 class Retention:
-    """Works in the threads that it is given."""
+    """Manages the receivers' holds, using `threads` for disk I/O."""
 
     def __init__(
         self, log: HeldLog, threads: Executor, *, kept_s: float, now_s: float, events: Sink
@@ -46,17 +46,17 @@ class Retention:
         self._kept_s = kept_s
         self._events = events
         self._left: deque[tuple[float, NodeId]] = deque()
-        """Until when, for whom; the soonest first."""
+        """The expiry time and name of each disconnected receiver, soonest first."""
         for name in log.holds:
             if name.startswith(_PREFIX):
                 self.left(NodeId(name.removeprefix(_PREFIX)), now_s)
 
     async def keep(self, node: NodeId, index: int) -> None:
-        """From now on: everything behind `index`."""
+        """Retain the records after `index` for `node`."""
         await self._run(partial(self._log.hold, _name(node), index))
 
     def behind(self, node: NodeId) -> int | None:
-        """What is kept for it, if anything is."""
+        """The index after which records are retained for `node`, if it has a hold."""
         return self._log.holds.get(_name(node))
 
     async def release(self, node: NodeId) -> None:
@@ -64,7 +64,10 @@ class Retention:
             self._events(Event("pull-hold-released", {"node": node, "after_s": self._kept_s}))
 
     async def release_overdue(self, here: Callable[[], AbstractSet[NodeId]], clock: Clock) -> None:
-        """Until it is cancelled. Whoever leaves while it sleeps is due later than it wakes."""
+        """Release expired holds until cancelled.
+
+        A receiver that leaves during a sleep expires after that sleep, so no wake-up is needed.
+        """
         while True:
             now_s = clock.now_s()
             due_s = self._left[0][0] if self._left else now_s + self._kept_s
@@ -73,11 +76,11 @@ class Retention:
                 await self.release(node)
 
     def left(self, node: NodeId, now_s: float) -> None:
-        """It is gone, perhaps not for long."""
+        """Start the retention period of a receiver that has disconnected."""
         self._left.append((now_s + self._kept_s, node))
 
     def overdue(self, here: AbstractSet[NodeId], now_s: float) -> list[NodeId]:
-        """Those who left too long ago, are not here, and have not been here since."""
+        """Remove and return the receivers whose retention period ended without a reconnection."""
         found: list[NodeId] = []
         while self._left and self._left[0][0] <= now_s:
             node = self._left.popleft()[1]
@@ -90,7 +93,7 @@ class Retention:
         try:
             await asyncio.get_running_loop().run_in_executor(self._threads, work)
         except Purged:
-            return False  # The log had to go on without it: its session finds that out.
+            return False  # The receiver's session will discover the purge.
         except (PrimacyError, OSError) as error:
             self._events(Event("pull-hold-failed", {"why": str(error)[:300]}))
             return False
@@ -98,9 +101,11 @@ class Retention:
 
 
 def needed_behind(hello: Hello, report: Report | None, first: Point, held: int | None) -> int:
-    """The index behind which a receiver needs the log that begins at `first`: by itself, or for a
-    node that was cloned from it and will follow the primary. `held`: what is kept for it now."""
-    if report is None:  # It comes back, and has not said yet whether the others are still there.
+    """The index after which a receiver, or a node cloned from it, needs the log.
+
+    `first` is the start of the log, and `held` is the receiver's current hold.
+    """
+    if report is None:  # It has not yet reported whether other nodes still depend on it.
         return hello.point.index if held is None else min(hello.point.index, held)
     received = report.received.index
     if report.needed_behind is None:
@@ -109,11 +114,14 @@ def needed_behind(hello: Hello, report: Report | None, first: Point, held: int |
 
 
 def let_go_of_receivers(log: HeldLog) -> None:
-    """Before a purge without which the disk would be full. Those that are attached hold again what
-    it leaves. Copies keep theirs: their receivers would ask for another copy at once."""
+    """Release the receivers' holds before a purge that must free disk space.
+
+    Connected receivers then hold what remains. Clones keep their holds, since they would otherwise
+    request another copy immediately.
+    """
     for name in log.holds:
         if name.startswith(_PREFIX):
-            with suppress(DiskFull):  # It is released, and a restart finds it again.
+            with suppress(DiskFull):  # It is released in memory, until the next restart.
                 log.release(name)
 
 

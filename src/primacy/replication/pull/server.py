@@ -62,14 +62,14 @@ from primacy.replication.pull.views import ReceiverView, ServerCounts, view_of
 from primacy.telemetry import Event, Sink
 
 READERS = 4
-"""Threads that read the log for receivers that are not level with it."""
+"""The number of threads that read the log for lagging receivers."""
 
 PIECES_MAX = 64
-"""Of what was appended last, handed to one connection at a time. Who lacks more is not level."""
+"""The most cached frames sent to one connection in a row. A thread reads any further records."""
 
 
 class ServedLog(HeldLog, Protocol):
-    """What a door needs of a log; `replication.log.Log` is one. Blocking; any thread may call."""
+    """The part of `Log` that a pull server uses. Its methods block and are thread-safe."""
 
     @property
     def first(self) -> Point: ...
@@ -83,12 +83,14 @@ class ServedLog(HeldLog, Protocol):
 
 
 OnReport = Callable[[Member, Epoch, Report], None]
-"""Called in the event loop with each report, and at no other time: not for an excluded node, not
-after its reign. One that does not acknowledge takes back what the node said before."""
+"""Called on the event loop for each report, except from an excluded node or an ended epoch.
+
+A report that does not acknowledge withdraws the node's earlier ones.
+"""
 
 
 class PullServer:
-    """`async with` listens. Everything else in the same event loop."""
+    """Listens for receivers inside `async with`. Use it from one event loop."""
 
     def __init__(  # noqa: PLR0913 - all that a door is made of, once
         self,
@@ -105,7 +107,7 @@ class PullServer:
         self._network = network
         self.counts = ServerCounts()
         self.awaits_applied = False
-        """Whoever owns the door counts what receivers have applied, and waits for it."""
+        """Set by the owner when commits wait for receivers to apply them."""
         self._identity = identity
         self._log = log
         self._listen = listen
@@ -119,7 +121,7 @@ class PullServer:
         self._recent = FrameCache(self._limits.recent_bytes)
         self._growth = Growth(log.end.index, clock.now_s())
         self._cut_count = log.cut_count
-        """Of the log when its sessions began."""
+        """The log's truncation count when the current sessions began."""
         self._server: asyncio.Server | None = None
         self._tasks = asyncio.TaskGroup()
         self._readers = ThreadPoolExecutor(READERS, "pull-read")
@@ -128,7 +130,7 @@ class PullServer:
         self._releasing: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> "PullServer":
-        """Listens. `Rejected` where the address is taken."""
+        """Start listening. Raises `Rejected` if the address is in use."""
         self._server = await self._network.listen(
             self._listen, lambda: Link(self), name="pull", events=self._events
         )
@@ -154,10 +156,10 @@ class PullServer:
         finally:
             self._readers.shutdown(wait=False)
 
-    # ---- the owner's side --------------------------------------------------------------------
+    # Public interface
 
     def serve(self, reign: SourceEpoch) -> None:
-        """Serve the history of this epoch. Of the same epoch, only the path changes."""
+        """Serve an epoch. If it is already served, update only its path and freshness."""
         known = self._reign
         if known is not None and known.epoch == reign.epoch:
             self._reign = reign
@@ -173,19 +175,19 @@ class PullServer:
         self._tell("pull-serving", epoch=reign.epoch, hops=len(reign.path) - 1)
 
     def withdraw(self) -> None:
-        """Serve nobody. When this returns no receiver is attached and no report is passed on."""
+        """Stop serving. On return, no receiver is attached and no further report is passed on."""
         self._reign = None
         self._end_all(f"{self._identity.node} no longer serves this epoch")
         self._recent.clear()
 
     def _begin_anew(self) -> None:
-        """What was known of the log's growth is of another history."""
+        """Discard lag samples and cached frames, which may belong to another history."""
         self._cut_count = self._log.cut_count
         self._growth = Growth(self._log.end.index, self._clock.now_s())
         self._recent.clear()
 
     def _is_uncut(self) -> bool:
-        """Else no session may go on with what it knows of the log."""
+        """If the log was truncated, end all sessions and return False."""
         if self._cut_count == self._log.cut_count:
             return True
         self._begin_anew()
@@ -193,11 +195,10 @@ class PullServer:
         return False
 
     def offer(self, data: bytes, *, after: int, end: Point) -> None:
-        """The log has grown by these whole records, durable or not: whoever is level gets them at
-        once and without a read."""
+        """Send newly appended records, durable or not, directly to caught-up receivers."""
         self._is_uncut()
         if end.index > self._log.end.index:
-            return  # Of a tail that was cut meanwhile.
+            return  # These records have been truncated since.
         self._growth.grew(end.index, len(data), self._clock.now_s())
         if len(data) <= self._limits.batch_bytes:
             self._recent.add(data, after=after, end=end.index)
@@ -205,7 +206,7 @@ class PullServer:
             self._step(client, Grew(end.index))
 
     def exclude(self, node: NodeId) -> None:
-        """From now on `node` is not attached, cannot attach, and acknowledges nothing."""
+        """Disconnect `node` and refuse its connections, so that it cannot acknowledge."""
         self._excluded.add(node)
         for client in list(self._clients.values()):
             hello = client.session.hello
@@ -217,7 +218,7 @@ class PullServer:
         self._excluded.discard(node)
 
     def admit_all(self) -> None:
-        """Another reign begins, or none: who is excluded in one is to be said anew."""
+        """Clear all exclusions, which apply only to the epoch in which they were made."""
         self._excluded.clear()
 
     @property
@@ -226,12 +227,12 @@ class PullServer:
 
     @property
     def is_awaited(self) -> bool:
-        """Somebody is connected. Any thread may ask."""
+        """Whether any receiver is connected. Thread-safe."""
         return bool(self._clients)
 
     @property
     def receivers(self) -> list[ReceiverView]:
-        """Who is attached now, by name."""
+        """The streaming receivers, sorted by name."""
         views = [
             view_of(
                 client.session,
@@ -244,7 +245,7 @@ class PullServer:
         ]
         return sorted(views, key=lambda each: each.node)
 
-    # ---- connections -------------------------------------------------------------------------
+    # Connections
 
     def opened(self, link: Link) -> None:
         if len(self._clients) >= self._limits.receivers_max:
@@ -287,7 +288,7 @@ class PullServer:
             self._end(client, reason, None)
 
     def _step(self, client: Client, event: SourceEvent) -> None:
-        """And what follows from it at once: the pieces that it lacks, one after another."""
+        """Pass an event to the session, and send any cached frames that it then requests."""
         if not self._is_uncut():
             return
         following: SourceEvent | None = event
@@ -299,7 +300,7 @@ class PullServer:
         self._schedule(client)
 
     def _schedule(self, client: Client) -> None:
-        """One timer, moved only where it would fire too late."""
+        """Reset the connection's timer only if it would fire too late."""
         wake_at_s = client.session.wake_at_s
         if wake_at_s < client.wakes_at_s and client.link in self._clients:
             client.wakes_at_s = wake_at_s
@@ -308,7 +309,7 @@ class PullServer:
     def _perform(
         self, client: Client, effects: Sequence[SourceEffect], *, is_level: bool = False
     ) -> Fetched | None:
-        """Returns what is to be told to the session, where it has been fetched already."""
+        """Perform effects. Returns the session's next event if a fetch hit the cache."""
         fetched: Fetched | None = None
         for effect in effects:
             match effect:
@@ -328,10 +329,10 @@ class PullServer:
                     assert_never(effect)
         return fetched
 
-    # ---- what the sessions ask for -----------------------------------------------------------
+    # Session effects
 
     async def _look(self, client: Client, indexes: tuple[int, ...]) -> None:
-        """The points of the log; and once, how much of it the receiver lacks."""
+        """Look up points in a thread, and measure how many bytes the receiver lacks."""
         hello = client.session.hello
         known, client.told_bytes = self._growth.end, self._growth.total_bytes
         log, own = self._log, hello.point.index if hello is not None else 0
@@ -356,7 +357,7 @@ class PullServer:
             self._began(client)
 
     def _began(self, client: Client) -> None:
-        """One session for a node: an earlier one is dead, and does not know it yet."""
+        """Register a streaming session, and close any stale one from the same node."""
         member = client.session.member
         if member is None:
             return
@@ -436,7 +437,7 @@ class PullServer:
         if member is not None and reign is not None:
             self._on_report(member, reign.epoch, report)
 
-    # ---- the end of a session ----------------------------------------------------------------
+    # Ending sessions
 
     def _end_all(self, reason: str) -> None:
         for client in list(self._clients.values()):
@@ -446,7 +447,7 @@ class PullServer:
         self._perform(client, client.session.end(reason, refusal))
 
     def _forget(self, client: Client, close: Close) -> None:
-        """Whatever still arrives from it finds nobody."""
+        """Remove and disconnect a client. Any further messages from it are ignored."""
         if self._clients.pop(client.link, None) is None:
             return
         hello = client.session.hello
@@ -467,10 +468,10 @@ class PullServer:
         self.counts.refused += 1
         self._tell("pull-refused", who=who, why=reason[:300])
 
-    # ---- what is kept for whom, and how far behind it is -------------------------------------
+    # Retention
 
     def _hold(self, client: Client) -> None:
-        """The log behind what it has is needed: by itself, and when it comes back."""
+        """Retain the records that the receiver needs, now or after it reconnects."""
         hello, report = client.session.hello, client.session.last_report
         if hello is not None:
             client.is_held = True

@@ -41,8 +41,6 @@ from primacy.replication.topology import Hop
 
 
 class SourceState(Enum):
-    """Where a session stands."""
-
     GREETING = "the peer has not identified itself"
     PROVING = "it has said who it is, and is to prove it"
     LOOKING = "its point is looked up in the log"
@@ -53,44 +51,46 @@ class SourceState(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """Who this node is, to everybody."""
+    """The identity that this node presents to receivers."""
 
     cluster: str
     node: NodeId
     secret: bytes
     log_version: int
-    """Of the records that this log may hold."""
+    """The newest record version that this log may contain."""
 
 
 @dataclass(frozen=True, slots=True)
 class SourceEpoch:
-    """What is served: the history of one epoch, and the way on which it came here."""
+    """The epoch being served, and the path by which its records reach this node."""
 
     epoch: Epoch
     path: tuple[Hop, ...]
-    """From the primary to this node, this node included."""
+    """The hops from the primary up to and including this node."""
     as_of_s: float = math.inf
-    """On this host's monotonic clock: what the primary's log had then, this one has. Infinite on
-    the primary itself; minus infinity where nobody knows."""
+    """The local monotonic time as of which this log contains all of the primary's.
+
+    It is inf on the primary itself, and -inf if unknown.
+    """
 
     def age_s(self, now_s: float) -> float:
-        """At most so old is what is served; infinite where nobody knows."""
+        """An upper bound on the staleness of this log. Infinite if unknown."""
         return max(0.0, now_s - self.as_of_s)
 
 
-# ---- events ---------------------------------------------------------------------------------
+# Events
 
 
 @dataclass(frozen=True, slots=True)
 class Said:
-    """A message of the receiver's."""
+    """A message arrived from the receiver."""
 
     message: FromReceiver
 
 
 @dataclass(frozen=True, slots=True)
 class Looked:
-    """The log's range at this moment, and the points that were asked for."""
+    """The log's current range, and the points that were requested."""
 
     first: Point
     end: Point
@@ -106,7 +106,7 @@ class Grew:
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """What `Fetch` asked for has been handed to the connection."""
+    """The records that `Fetch` requested have been written to the connection."""
 
     end: int
     size_bytes: int
@@ -114,7 +114,7 @@ class Fetched:
 
 @dataclass(frozen=True, slots=True)
 class FetchedNothing:
-    """What `Fetch` or `Look` asked for was purged before it was read, or was damaged."""
+    """A requested record or point was purged before it could be read, or is damaged."""
 
     first: Point
     damage: str = ""
@@ -122,12 +122,12 @@ class FetchedNothing:
 
 @dataclass(frozen=True, slots=True)
 class Ticked:
-    """Time has passed; early, late or twice does no harm."""
+    """A timer fired. Early, late and repeated ticks are harmless."""
 
 
 SourceEvent = Said | Looked | Grew | Fetched | FetchedNothing | Ticked
 
-# ---- effects --------------------------------------------------------------------------------
+# Effects
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,14 +137,14 @@ class Say:
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """Read these points of the log, then `Looked`."""
+    """Read these points from the log and pass them back to the session."""
 
     indexes: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """Send whole records behind `after`, about `bytes_max` of them, then `Fetched`."""
+    """Send about `bytes_max` of complete records after `after`, and reply with `Fetched`."""
 
     after: int
     bytes_max: int
@@ -157,25 +157,25 @@ class SendBeat:
 
 @dataclass(frozen=True, slots=True)
 class Counted:
-    """The receiver holds this much."""
+    """Pass on a validated report of the receiver's progress."""
 
     report: Report
 
 
 @dataclass(frozen=True, slots=True)
 class Close:
-    """The session is over, for this reason."""
+    """Close the connection."""
 
     reason: str
     is_told: bool = False
-    """The receiver is told why: what was said last still goes out."""
+    """The last message gives the receiver the reason, so send it before closing."""
 
 
 SourceEffect = Say | Look | Fetch | SendBeat | Counted | Close
 
 
 class SourceSession:
-    """One connection of a receiver."""
+    """One connection from a receiver."""
 
     def __init__(
         self,
@@ -187,7 +187,7 @@ class SourceSession:
         limits: PullLimits,
         now_s: float,
     ) -> None:
-        """`excluded` is the door's own set, as it is at each moment."""
+        """`excluded` is shared with the server, so later changes to it take effect."""
         self.state = SourceState.GREETING
         self.hello: Hello | None = None
         self.last_report: Report | None = None
@@ -231,7 +231,7 @@ class SourceSession:
 
     @property
     def member(self) -> Member | None:
-        """Who it has proven to be."""
+        """The receiver's identity, once it has authenticated."""
         return self.hello.member if self.hello is not None and self._is_proven else None
 
     @property
@@ -240,7 +240,7 @@ class SourceSession:
 
     @property
     def unreported_bytes(self) -> int:
-        """Sent, and not yet known to be durable there."""
+        """The bytes sent that the receiver has not yet reported as durable."""
         return self.sent_bytes - (self.last_report.size_bytes if self.last_report else 0)
 
     @property
@@ -258,14 +258,14 @@ class SourceSession:
                 assert_never(self.state)
 
     def end(self, reason: str, refusal: Refusal | None = None) -> Sequence[SourceEffect]:
-        """The host's own decision: the reign is over, the node is excluded, the door closes."""
+        """End the session for an outside reason, such as a new epoch, exclusion or shutdown."""
         if self.state is SourceState.CLOSED:
             return ()
         if refusal is None:
             return [self._close(reason)]
         return [Say(Refused(refusal=refusal, reason=reason)), self._close(reason, is_told=True)]
 
-    # ---- who is there ------------------------------------------------------------------------
+    # Handshake
 
     def _on_message(self, message: FromReceiver) -> Sequence[SourceEffect]:
         match (self.state, message):
@@ -332,7 +332,7 @@ class SourceSession:
             return Refusal.CYCLE, f"{own.node} gets its log by way of {way}"
         return None
 
-    # ---- may it have the log -----------------------------------------------------------------
+    # Comparing logs
 
     def _on_looked(self, now_s: float, looked: Looked) -> Sequence[SourceEffect]:
         if self.state is SourceState.COMPARING:
@@ -358,7 +358,7 @@ class SourceSession:
         )
         return [Say(welcome), *self._fetch()]
 
-    # ---- streaming ---------------------------------------------------------------------------
+    # Streaming
 
     def _fetch(self) -> Sequence[SourceEffect]:
         room = self._limits.window_bytes - self.unreported_bytes

@@ -52,21 +52,23 @@ T = TypeVar("T")
 
 
 class Growth(Protocol):
-    """Whoever hears of what is received, in the event loop and in order: a cascade's own door."""
+    """Takes received records in order on the event loop. In a cascade, this is the pull server."""
 
     @property
     def is_awaited(self) -> bool:
-        """Somebody waits for records: they are passed on while this disk syncs. Else they are once
-        it has, which costs the loop no turn of its own. Any thread asks."""
+        """Whether to offer records during the local sync. Must be thread-safe.
+
+        Otherwise they are offered after the sync, which saves waking the event loop.
+        """
         ...
 
     def offer(self, data: bytes, *, after: int, end: Point) -> None:
-        """Records, the index before them, and the new end."""
+        """Accept the records that follow index `after` and reach `end`."""
         ...
 
 
 class ReceivedLog(Protocol):
-    """What a receiver needs of a log; `replication.log.log.Log` is one. Blocking."""
+    """The part of `Log` that a receiver uses. Its methods block."""
 
     @property
     def first(self) -> Point: ...
@@ -104,7 +106,7 @@ class LogWriter:
 
 
 class UpstreamConnection:
-    """From the connection to its end; a new one for each attempt."""
+    """One connection to an upstream. Each attempt uses a new instance."""
 
     def __init__(  # noqa: PLR0913 - all that a connection touches, once
         self,
@@ -132,17 +134,17 @@ class UpstreamConnection:
         self._tasks: asyncio.TaskGroup | None = None
         self._wakes_at_s = float("inf")
         self._known_bytes = 0
-        """That had come when the link last woke."""
+        """The link's received byte count when its timer last fired."""
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
-        """For the disk; what it is writing included."""
+        """The bytes that are queued for the disk or being written."""
         self._stored_bytes = 0
         self._grown: deque[tuple[bytes, int, Point]] = deque()
-        """Appended, and not offered yet."""
+        """Records that were appended but not yet offered to downstream replicas."""
         self._is_storing = False
 
     async def run(self, address: Address, network: Network) -> Ending:
-        """Connect, and go on until the session ends. Raises what the own disk raises."""
+        """Connect and run the session until it ends. Local disk errors are raised."""
         try:
             async with asyncio.timeout(self._limits.connect_s):
                 await network.connect(address, Link(self))
@@ -157,7 +159,7 @@ class UpstreamConnection:
         return ending
 
     def silence(self) -> None:
-        """Nothing is said or written on behalf of this connection any more."""
+        """Abort the connection. Nothing more is sent, and no new write starts."""
         self._session.stop()
         self._waiting.clear()
         if self._link is not None:
@@ -171,7 +173,7 @@ class UpstreamConnection:
             self._wakes_at_s = wake_at_s
             self._link.wake_in(wake_at_s - self._clock.now_s())
 
-    # ---- the connection ----------------------------------------------------------------------
+    # Link callbacks
 
     def opened(self, link: Link) -> None:
         self._link = link
@@ -179,7 +181,7 @@ class UpstreamConnection:
             link.abort()
             return
         link.send(message_frame(self._session.hello))
-        self._look_who_needs_it()  # The first report already says for whom the log is kept.
+        self._look_who_needs_it()  # The first report must already include the local holds.
         self.step(Ticked())
 
     def came(self, _link: Link, payload: bytes) -> None:
@@ -212,7 +214,7 @@ class UpstreamConnection:
     def _perform(self, effects: Sequence[ReceiverEffect]) -> None:
         link = self._link
         if link is None:
-            return  # Nothing is connected, so nothing was promised.
+            return  # Not connected yet.
         for effect in effects:
             match effect:
                 case Tell():
@@ -238,7 +240,7 @@ class UpstreamConnection:
             raise InvariantBroken("tasks-have-an-owner", "a session was stepped while not running")
         return self._tasks
 
-    # ---- the own log -------------------------------------------------------------------------
+    # The local log
 
     async def _compare(self, indexes: tuple[int, ...]) -> None:
         log = self._log
@@ -257,7 +259,7 @@ class UpstreamConnection:
         self._waiting_bytes += len(records)
         if not self._is_storing:
             self._is_storing = True
-            self._loop.call_soon(self._store)  # With whatever else has come with it.
+            self._loop.call_soon(self._store)  # Batches the frames that arrived together.
         if self._waiting_bytes > self._limits.waiting_bytes and self._link is not None:
             self._link.pause()
 
@@ -294,7 +296,7 @@ class UpstreamConnection:
         self._store()
 
     def _write(self, batch: Sequence[bytes]) -> Point:
-        """In the writer's thread. Those below get the records while this disk syncs."""
+        """Append and sync in the writer thread, forwarding the records during the sync."""
         log, growth = self._log, self._growth
         for records in batch:
             after = log.end.index

@@ -11,14 +11,14 @@ from primacy.replication.pull.source import SourceSession
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReceiverView:
-    """One attached receiver, for people and for the brain."""
+    """The status of one attached receiver, for operators and the planner."""
 
     node: NodeId
     incarnation: Incarnation
     peer: str
     received: Point
     applied: Point | None
-    """None: it has not said yet."""
+    """None before the first report."""
     acknowledges: bool
     sent: int
     """The index of the last record that was handed to its connection."""
@@ -26,7 +26,6 @@ class ReceiverView:
 
 
 def view_of(session: SourceSession, hello: Hello, peer: str, lag: Lag) -> ReceiverView:
-    """Of a session whose receiver has said `hello`."""
     report = session.last_report
     return ReceiverView(
         node=hello.node,
@@ -42,12 +41,12 @@ def view_of(session: SourceSession, hello: Hello, peer: str, lag: Lag) -> Receiv
 
 @dataclass
 class ServerCounts:
-    """What an operator can see of a door; all since the start."""
+    """A pull server's counters since it started."""
 
     sent_bytes: int = 0
     reads: int = 0
-    """Of the log, for receivers that were not level with it."""
+    """The number of log reads for lagging receivers."""
     refused: int = 0
     ended: int = 0
     damage: str = ""
-    """What of the log could not be read for a receiver, where it was damaged. It does not heal."""
+    """Permanent damage found while reading the log for a receiver, if any."""
