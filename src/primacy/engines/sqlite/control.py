@@ -72,7 +72,7 @@ class Receiving(Enum):
     """The upstream no longer has the next records. The receiver does not retry."""
 
 
-# Requests. The reply is `Done` unless the docstring names another.
+# Requests. The reply is `Done` unless another is named. An unmet precondition gives `Conflict`.
 
 
 class Observe(msgspec.Struct, frozen=True, tag="observe"):
@@ -102,28 +102,22 @@ class Follow(msgspec.Struct, frozen=True, kw_only=True, tag="follow"):
 
 
 class Acknowledge(msgspec.Struct, frozen=True, kw_only=True, tag="acknowledge"):
-    """Set whether this replica's reports count as acknowledgements.
-
-    The change is sent upstream before the reply, and persists across reconnections. Fails with
-    `Conflict` unless the server is a replica.
-    """
+    """Set whether a replica's reports count from now on. It notifies its upstream first."""
 
     wanted: bool
 
 
 class Rest(msgspec.Struct, frozen=True, tag="rest"):
-    """Stop receiving and applying, and return the log's final durable index.
+    """Stop receiving and applying, and return the log's final durable index. Idempotent.
 
-    A `Drain` or a promotion that is still replaying the log fails with `Conflict`. This request is
-    idempotent, and fails with `Conflict` on a primary.
+    Not for a primary. A `Drain` or promotion that is still replaying the log gets `Conflict`.
     """
 
 
 class Drain(msgspec.Struct, frozen=True, kw_only=True, tag="drain"):
-    """Apply the whole log, which is now authoritative, and return the applied index.
+    """Apply an idle server's whole log, which is now authoritative, and return the applied index.
 
-    Fails with `Conflict` unless the server is idle, and with `Unavailable` after `within_s`,
-    keeping the progress made.
+    Fails with `Unavailable` after `within_s`, keeping the progress made.
     """
 
     within_s: float = 86_400.0
@@ -142,10 +136,9 @@ class Reign(msgspec.Struct, frozen=True, kw_only=True, tag="reign"):
 
 
 class SetAcks(msgspec.Struct, frozen=True, kw_only=True, tag="set-acks"):
-    """Make commits wait for `acks` acknowledging replicas that are not excluded.
+    """Make a primary's commits wait for `acks` acknowledging replicas that are not excluded.
 
-    Fails with `Conflict` if the server is not a primary, or if it lowers the requirement while
-    commits wait and `may_release` is false.
+    Lowering the requirement while commits wait requires `may_release`.
     """
 
     acks: int
@@ -154,11 +147,7 @@ class SetAcks(msgspec.Struct, frozen=True, kw_only=True, tag="set-acks"):
 
 
 class OpenDoors(msgspec.Struct, frozen=True, tag="open-doors"):
-    """Enable or re-enable writes.
-
-    Fails with `Conflict` unless the server is the primary of an epoch that has not ended, the epoch
-    record is durable, and `SetAcks` has been sent.
-    """
+    """Enable or re-enable writes. Requires an active epoch, its durable record and `SetAcks`."""
 
 
 class CloseDoors(msgspec.Struct, frozen=True, kw_only=True, tag="close-doors"):
@@ -185,16 +174,12 @@ class Demote(msgspec.Struct, frozen=True, kw_only=True, tag="demote"):
 class Marker(msgspec.Struct, frozen=True, tag="marker"):
     """Write a marker and return its index, without waiting for acknowledgements.
 
-    If a commit or a client's transaction blocks it, return the log's last index, which serves
-    equally well.
+    If a commit or an open transaction blocks it, the log's last index serves instead.
     """
 
 
 class Beat(msgspec.Struct, frozen=True, tag="beat"):
-    """Write a heartbeat and return its index, which is also its number, once acknowledged.
-
-    Fails with `Conflict` while writes are disabled.
-    """
+    """Write a heartbeat and return its index once acknowledged. Writes must be enabled."""
 
 
 class Exclude(msgspec.Struct, frozen=True, kw_only=True, tag="exclude"):
@@ -210,11 +195,7 @@ class Admit(msgspec.Struct, frozen=True, kw_only=True, tag="admit"):
 
 
 class Cut(msgspec.Struct, frozen=True, kw_only=True, tag="cut"):
-    """Durably truncate the log after `after`, and return its last index.
-
-    Fails with `Conflict` if the server is not idle, or if any of those records are applied and so
-    need `Rewind`.
-    """
+    """Durably truncate an idle server's log and return its end. No applied record may be lost."""
 
     after: int
 

@@ -67,7 +67,7 @@ class Lifecycle:
             )
 
     async def start(self) -> None:
-        """STOPPED -> RUNNING. Where a server runs, it answers when this returns."""
+        """Start the server unless it is running, and wait until it responds."""
         self.is_starting = True
         try:
             if not self._process.is_alive():
@@ -96,7 +96,7 @@ class Lifecycle:
         )
 
     async def stop(self) -> None:
-        """SIGTERM; SIGKILL for one whose commits wait, or that hangs."""
+        """Stop the server with SIGTERM, or with SIGKILL if it hangs or has waiting commits."""
         if not self._process.is_alive():
             return
         try:
@@ -116,7 +116,7 @@ class Lifecycle:
         self._client.forget()
 
     def _prepare(self) -> None:
-        """Folders, the secret and the specification, as this version of primacy wants them."""
+        """Create the directories, secret file and `Spec` file that this release's server needs."""
         settings, layout = self._settings, self._settings.layout
         for folder in (layout.run, layout.guard, layout.secrets):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -144,7 +144,7 @@ class Lifecycle:
         return self._settings.layout.guard / OUTPUT_NAME
 
     def last_words(self) -> str:
-        """The last line that a server wrote."""
+        """The last non-empty line of the server's output."""
         try:
             with self._output.open("rb") as file:
                 file.seek(max(0, self._output.stat().st_size - WORDS_BYTES_MAX))
@@ -155,13 +155,13 @@ class Lifecycle:
 
 
 def keep_short(path: Path, *, bytes_max: int = OUTPUT_BYTES_MAX) -> None:
-    """Move a file that has grown beyond that aside, over the one that was there."""
+    """Rotate a file that exceeds `bytes_max`, replacing the previously rotated one."""
     if path.exists() and path.stat().st_size > bytes_max:
         path.replace(path.with_name(f"{path.name}.1"))
 
 
 def spec_of(settings: SqliteSettings) -> Spec:
-    """What the server of this node is started with."""
+    """Build the startup settings of this node's server."""
     layout, node = settings.layout, settings.node
     own, pull = settings.doors[node], settings.pull_doors[node]
     return Spec(

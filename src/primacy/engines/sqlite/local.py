@@ -12,11 +12,11 @@ from primacy.model import Epoch, Incarnation, NodeId
 from primacy.replication.log.record import Point
 
 COPY_S = 24 * 3600.0
-"""A copy, a rewind or a comparison takes as long as the database is large; who waits can cancel."""
+"""The timeout for copies, rewinds and checksums, whose duration depends on the database's size."""
 
 
 class LocalServer:
-    """Requests with the times that each may take."""
+    """Sends control requests, each with a suitable timeout."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class LocalServer:
         return await self._client.observe(within_s=self._timing.health_s)
 
     async def do(self, request: control.Request, *, within_s: float = 0.0) -> int:
-        """`within_s`: what the request itself may take, beside a slow disk."""
+        """Run a request, allowing it `within_s` in addition to the usual command timeout."""
         return await self._client.do(request, within_s=within_s + self._timing.command_s)
 
     async def follow(
@@ -45,8 +45,7 @@ class LocalServer:
         upstream: NodeId | None = None,
         apply_until: int = 0,
     ) -> None:
-        """The log comes from `upstream`; None: from the primary. `Rejected` for a node that has no
-        database."""
+        """Replicate from `upstream`, or by default from `primary`, which must be a data node."""
         self._settings.check_peer(primary)
         incarnation = self._incarnation()
         if incarnation is None:
@@ -64,7 +63,7 @@ class LocalServer:
         )
 
     async def rest(self) -> int:
-        """Receives and applies nothing more. Returns where the log ends."""
+        """Stop receiving and applying, and return the log's last index."""
         return await self.do(control.Rest())
 
     async def applied(self) -> Point:

@@ -12,12 +12,12 @@ from primacy.engines.sqlite.control import Doors, Receiving, RoleNow, Shown, Ups
 from primacy.model import ORIGIN, Incarnation, Position
 
 DIRECT_HOPS = 2
-"""The primary and this node; whoever is between them makes it a cascade."""
+"""A direct path has only the primary and this node. A longer one is a cascade."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Known:
-    """What the engine knows and the server does not say."""
+    """The inputs to an observation that come from the agent instead of the server."""
 
     notes: NodeState
     incarnation: Incarnation | None
@@ -26,7 +26,7 @@ class Known:
 
 
 def stuck(shown: Shown, *, health_s: float) -> str:
-    """Why a server that answers is of no more use than one that does not; empty where it is."""
+    """Why a responding server must be treated as hung, or ""."""
     if shown.writes in (Writes.IN_DOUBT, Writes.BROKEN):
         return f"its writes have ended: {shown.writes_reason or shown.writes.value}"
     if shown.log_failure:
@@ -37,8 +37,11 @@ def stuck(shown: Shown, *, health_s: float) -> str:
 
 
 def unfit(shown: Shown, notes: NodeState) -> str:
-    """What is to be noted of these data from now on: until whoever follows or leads has applied all
-    that its log holds. A server that rests has only not tried."""
+    """The reason to persist for why the data is unusable, or "".
+
+    It is cleared only once a replica or primary has applied its whole log; an idle server has not
+    tried.
+    """
     if shown.must_clone:
         return shown.trouble
     is_well = shown.role is not RoleNow.RESTING and shown.applied.index >= shown.durable.index
@@ -46,12 +49,12 @@ def unfit(shown: Shown, notes: NodeState) -> str:
 
 
 def applied_as_far_as_known(notes: NodeState, received: Position, applied: Position) -> Position:
-    """Of data that are of no use nobody knows what they hold, whatever their position row says."""
+    """Never report unusable data as fully applied, whatever its position row says."""
     return ORIGIN if notes.unfit and applied >= received else applied
 
 
 def observation(shown: Shown, known: Known) -> Observation:
-    """Of a server that answers and is not stuck."""
+    """Build the observation of a server that responds and is not stuck."""
     return Observation(
         state=ServerState.RUNNING,
         incarnation=known.incarnation,
@@ -94,7 +97,7 @@ def _replication(shown: Shown, notes: NodeState) -> Replication:
 
 
 def _may_be_attached(upstream: Upstream) -> bool:
-    """Now, or by itself at any moment: a receiver that rests does not come back unasked."""
+    """Whether the receiver is connected, or may reconnect without a further request."""
     match upstream.state:
         case Receiving.CONNECTING | Receiving.STREAMING | Receiving.REJECTED:
             return True
@@ -103,7 +106,7 @@ def _may_be_attached(upstream: Upstream) -> bool:
 
 
 def _error(shown: Shown, notes: NodeState) -> str | None:
-    """Only what a copy, a cut or a rewind heals: the brain acts on it."""
+    """An error that the planner must repair with a clone, truncation or rewind, if any."""
     if shown.must_clone:
         return shown.trouble
     if notes.unfit:

@@ -23,7 +23,7 @@ from primacy.replication.log.inspection import opened
 from primacy.replication.log.record import decode
 
 COMPARE_S = 120.0
-"""To follow to the place of the comparison."""
+"""The time limit for replicating up to the position at which tables are compared."""
 
 POLL_S = 0.05
 
@@ -33,7 +33,7 @@ LOST = (Receiving.DIVERGED, Receiving.PURGED)
 
 
 class RewindActions(Protocol):
-    """The server of this node."""
+    """The operations that a rewind needs from the local server."""
 
     async def rest(self) -> int: ...
 
@@ -50,16 +50,16 @@ class RewindActions(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rewind:
-    """What is about to be taken back."""
+    """The plan for a rewind."""
 
     stands_at: Position
-    """The last place of both histories."""
+    """The last position that both logs share."""
     tables: tuple[str, ...]
-    """That the comparison reads."""
+    """The tables to compare afterwards."""
 
 
 class Rewinder:
-    """Of one node whose server runs, leads nothing, and has a tail that is saved."""
+    """Rewinds a running server that is not a primary, once its diverged tail has been saved."""
 
     def __init__(self, settings: SqliteSettings, hands: RewindActions, clock: Clock) -> None:
         self._settings = settings
@@ -67,21 +67,25 @@ class Rewinder:
         self._clock = clock
 
     async def prepare(self, found: Diverged) -> Rewind:
-        """Nothing is changed, but that nothing is received any more. `Conflict` where it must not
-        be done, with the reason."""
+        """Stop replication and plan the rewind. Raises `Conflict` if it is not possible."""
         await self._hands.rest()
         rewind = await asyncio.to_thread(self._read, found)
-        await self._hands.table_sums(rewind.tables)  # Too large to be compared: before it begins.
+        await self._hands.table_sums(rewind.tables)  # Fail early if they are too large to compare.
         return rewind
 
     async def reverse(self, rewind: Rewind) -> None:
-        """In the database and in the log. `Conflict`, `Rejected` where a row is not as the log left
-        it: nothing was changed then."""
+        """Undo the transactions in the database and the log.
+
+        If a row does not match the log, raise `Conflict` or `Rejected` and change nothing.
+        """
         await self._hands.rewind(rewind.stands_at.sequence)
 
     async def compare(self, rewind: Rewind, primary: NodeId, epoch: Epoch) -> None:
-        """Leaves the node following, without acknowledging. `Conflict` where anything differs."""
-        if not rewind.tables:  # Only records of primacy's own were taken back.
+        """Compare the affected tables with the primary's, and raise `Conflict` if they differ.
+
+        The node is left replicating without acknowledging.
+        """
+        if not rewind.tables:  # Only internal records were undone.
             await self._hands.follow(primary, epoch)
             return
         theirs = await ask_sums(self._settings, primary, rewind.tables)
@@ -126,7 +130,7 @@ class Rewinder:
             await self._clock.sleep(POLL_S)
 
     def _read(self, found: Diverged) -> Rewind:
-        """The server rests: nobody writes to its log."""
+        """Read the diverged tail. The server must be idle, so that its log does not change."""
         log = opened(self._settings.layout.data / LOG_NAME)
         after = found.parts_at - 1
         point = log.point(after)

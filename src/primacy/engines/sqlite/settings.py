@@ -23,7 +23,7 @@ from primacy.net.network import PLAIN, Network
 SHARED_MEMORY = Path("/dev/shm")
 
 SOCKET_PATH_BYTES_MAX = 107
-"""The kernel's limit for the path of a unix socket that is bound."""
+"""The kernel's limit on the path of a Unix socket."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,20 +31,20 @@ class Timing:
     """How long the engine waits for its server."""
 
     health_s: float = 1.0
-    """A server that has not answered `observe` by then is hung."""
+    """A server that does not answer `observe` within this time counts as hung."""
     command_s: float = 10.0
-    """One request of a command; a disk that is slow but alive must fit."""
+    """The limit for one control request. It must allow for a slow but working disk."""
     drain_s: float = 30.0
-    """To apply what was received; afterwards the call is made again."""
+    """The limit for one attempt to apply the received log. The caller then retries."""
     close_doors_s: float = 4.0
     start_s: float = 600.0
-    """To open log and database after a crash."""
+    """The limit for opening the log and the database, including crash recovery."""
     stop_s: float = 20.0
-    """A clean stop that takes longer becomes a kill."""
+    """The server is killed if a clean stop takes longer."""
     peer_s: float = 2.0
-    """A question to another node, for the first answer."""
+    """The limit for another node's first response."""
     clone_silence_s: float = 30.0
-    """A clone that sends nothing for that long has failed."""
+    """A clone fails if no data arrives for this long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,12 +58,12 @@ class SqliteLayout(Layout):
 
     @property
     def secret(self) -> Path:
-        """What both ends of the pull protocol prove."""
+        """The file with the secret that authenticates the pull protocol."""
         return self.secrets / "cluster.secret"
 
     @property
     def pid_file(self) -> Path:
-        """Of the server's process, for people and their tools."""
+        """The file with the server's process ID, for operators and their tools."""
         return self.run / "db.pid"
 
     @property
@@ -73,8 +73,10 @@ class SqliteLayout(Layout):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SqliteSettings:
-    """One node's database. The mappings of doors name all data nodes, this one included: its own
-    entry is where its server, or its agent, listens."""
+    """The settings of one node's database.
+
+    The address mappings list all data nodes, and this node listens on its own entries.
+    """
 
     cluster: str
     node: NodeId
@@ -83,28 +85,28 @@ class SqliteSettings:
     pull_doors: Mapping[NodeId, Address]
     """Where each server serves its log."""
     clone_doors: Mapping[NodeId, Address]
-    """Where each agent gives copies."""
+    """Where each agent serves clones."""
     state_dir: Path
     cluster_secret: bytes = field(repr=False)
     database: str = "db"
-    """The name that clients connect to, and of the file."""
+    """The name that clients connect to, which also names the database file."""
     logging: Logging = Logging.ROW
     functions: tuple[str, ...] = ()
     extensions: tuple[str, ...] = ()
     limits: Limits = field(default_factory=Limits)
     users_path: Path | None = None
-    """Who may connect; None: everybody who reaches the door."""
+    """The users file. If None, no password is required."""
     network: Network = PLAIN
     account: Account | None = None
     """The Unix account of the server. None: the agent's."""
     seed: Path | None = None
     """The data from which the first primary starts; None for an empty database."""
     launcher: Path | None = None
-    """The socket of the host's launcher, which then starts the guards; None: the agent does."""
+    """The socket of the launcher that starts the guard. If None, the agent starts it."""
     page_path: Path | None = None
-    """The deadline page, on tmpfs; None: a name of its own in shared memory."""
+    """The deadline page, on tmpfs. If None, a unique name in shared memory is used."""
     clone_from_primary_mb_s: int = 200
-    """Of its database a primary reads at most that much for a clone; 0: as fast as it can."""
+    """The rate limit for a clone from a primary, or 0 for none."""
     timing: Timing = field(default_factory=Timing)
 
     def __post_init__(self) -> None:
@@ -127,7 +129,7 @@ class SqliteSettings:
 
     @property
     def page(self) -> Path:
-        """Where guard, agent, server and router find the deadline page of this node."""
+        """The path of the deadline page that the guard, agent, server and router share."""
         if self.page_path is not None:
             return self.page_path
         tag = hashlib.sha256(str(self.state_dir.absolute()).encode()).hexdigest()[:8]
@@ -139,7 +141,7 @@ class SqliteSettings:
         return None if tls is None else ServerTlsFiles(tls, self.state_dir, owner)
 
     def check_peer(self, node: NodeId) -> None:
-        """`Rejected` for a node that has no database."""
+        """Raise `Rejected` unless `node` is a data node."""
         if node not in self.pull_doors:
             raise Rejected(
                 f"{node} is not a data node of {self.cluster}",

@@ -33,9 +33,9 @@ HEAD = """\
 
 @contextmanager
 def beginning(folder: Path, log: LogReader, *, after: int) -> Iterator["TailExport"]:
-    """What `log` has behind one of its places goes to `folder`. A failure leaves no half there."""
+    """Start exporting the records after `after` to `folder`. A failure leaves no partial files."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    folder.chmod(0o700)  # Rows of the application: for nobody but the agent's user.
+    folder.chmod(0o700)  # Only the agent's user may read the application's rows.
     records, sql_path = folder / f"{RECORDS_NAME}.new", folder / f"{SQL_NAME}.new"
     shutil.rmtree(records, ignore_errors=True)
     point = log.point(after) or log.first
@@ -54,14 +54,14 @@ def beginning(folder: Path, log: LogReader, *, after: int) -> Iterator["TailExpo
 
 
 class TailExport:
-    """Under way."""
+    """An export in progress."""
 
     def __init__(
         self, folder: Path, source: LogReader, *, after: int, kept: Log, sql: TextIO
     ) -> None:
         self.path = folder / SQL_NAME
         self.after = after
-        """Up to here everything has been taken."""
+        """The index of the last exported record."""
         self.tally = TailSummary()
         self._folder = folder
         self._source = source
@@ -69,8 +69,7 @@ class TailExport:
         self._sql = sql
 
     def take(self, data: bytes) -> None:
-        """Records that follow. `Corrupt`, `Conflict` for one that is damaged: those before it are
-        kept."""
+        """Export the next records, up to any damaged one, which raises `Corrupt` or `Conflict`."""
         size_bytes = 0
         try:
             for header, payload in decode(data):
@@ -81,7 +80,7 @@ class TailExport:
             self._kept.append_received(data[:size_bytes])
 
     def end(self, words: str) -> None:
-        """`words`: why it ends before the log does, where it does."""
+        """Sync and install the files. The argument is the reason if the export ended early."""
         if words:
             self._sql.write(f"\n-- It could not be read any further: {_one_line(words)}\n")
         self._sql.flush()
@@ -102,7 +101,7 @@ class TailExport:
             lines.append(f"-- {header.kind.name}: primacy's own")
         try:
             lines += sql_of_record(header, payload)
-        except Corrupt as error:  # Its checksum is right: a newer release wrote it.
+        except Corrupt as error:  # The checksum is valid, so a newer release wrote it.
             lines.append(f"-- {_one_line(error.what)}")
         self._sql.writelines(f"{line}\n" for line in lines)
 

@@ -10,29 +10,29 @@ from primacy.replication.log.record import PART_PREFIX, Header, Kind, run_of
 
 TRANSACTIONS_MAX = 10_000
 ROWS_MAX = 100_000
-"""Beyond them a copy is as quick, and surer."""
+"""Above these limits, a clone is as fast as a rewind and safer."""
 
 TABLES_MAX = 50
-"""Read whole, there and here, to be compared afterwards."""
+"""Each affected table is read in full on both nodes to verify the rewind."""
 
 OWN_TABLES = "_primacy_"
 
 
 @dataclass(slots=True)
 class TailSummary:
-    """Of the records that `add` has been given, in order."""
+    """Totals for the records passed to `add`, in log order."""
 
     count: int = 0
     own_count: int = 0
-    """Of them, such as changed nothing of an application: epochs, heartbeats, kept answers."""
+    """How many were internal, such as epoch records, heartbeats and idempotency results."""
     row_count: int = 0
     touched: set[str] = field(default_factory=set)
-    """Tables whose rows were changed, primacy's own among them."""
+    """The tables whose rows were changed, including internal ones."""
     _obstacle: str = ""
     _part_tables: set[str] = field(default_factory=set)
 
     def add(self, header: Header, payload: bytes) -> bool:
-        """Whether it was primacy's own."""
+        """Count a record, and return whether it is internal."""
         if header.kind is Kind.PART:
             self._add_part(header, payload)
             return False
@@ -73,7 +73,7 @@ class TailSummary:
 
     @property
     def obstacle(self) -> str:
-        """Why they cannot be taken back row by row; empty where they can."""
+        """Why the records cannot be undone, or "" if they can."""
         if self._obstacle:
             return self._obstacle
         if self.count > TRANSACTIONS_MAX:
@@ -86,7 +86,7 @@ class TailSummary:
 
     @property
     def application_tables(self) -> tuple[str, ...]:
-        """Quoted."""
+        """The quoted names of the affected application tables."""
         return tuple(sorted(quoted(each) for each in self.touched if not _is_own(each)))
 
     def _judge(self, header: Header, steps: list[Step]) -> None:

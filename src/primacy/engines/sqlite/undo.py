@@ -15,15 +15,17 @@ from primacy.replication.log.log import Log
 from primacy.replication.log.record import Header, Point, decode
 
 REWOUND_BYTES_MAX = 64 << 20
-"""Of the log that is taken back: it is in memory as a whole. Beyond, a copy is as quick."""
+"""The limit on the records to undo, which are all held in memory. Above it a clone is as fast."""
 
 READ_BYTES = 4 << 20
 
 
 def rewind(log: Log, settings: StorageSettings, *, database_path: Path, to: int) -> Point:
-    """Returns where both are then. `Conflict` where that place is not in the log any more, or too
-    much lies behind it; `NotInvertible`, `ApplyFailed` as `Applier.rewind`: then nothing of what
-    was applied has changed."""
+    """Rewind the database and the log to index `to`, and return the log's new end.
+
+    Raises `Conflict` if that record was purged or too much follows it, and the errors of
+    `Applier.rewind`. The database is then unchanged.
+    """
     with closing(Applier(database_path, settings)) as applier:
         reached = applier.position.index
         log.cut(max(reached, to))

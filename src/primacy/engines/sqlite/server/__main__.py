@@ -22,8 +22,9 @@ EXIT_FAILED = 1
 EXIT_REJECTED = 2
 
 SWITCH_INTERVAL_S = 0.0005
-"""The event loop and the writer's thread take turns: a group is not made of what came late because
-the other had the interpreter for Python's usual 5 ms."""
+"""With Python's default of 5 ms, the event loop and the writer thread would wait for the GIL long
+enough to affect which requests join a group commit.
+"""
 
 
 def main(arguments: list[str]) -> int:
@@ -43,7 +44,7 @@ def main(arguments: list[str]) -> int:
 
 
 async def serve(spec: Spec) -> str:
-    """Until it is asked to stop (empty), or cannot go on: why."""
+    """Run the server. Returns "" after a stop signal, and otherwise the reason for its failure."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -59,7 +60,7 @@ async def serve(spec: Spec) -> str:
 
 
 def _to_stderr(event: Event) -> None:
-    """Where that is a file of a full disk, the event is lost, and its cause is not worse for it."""
+    """Log an event. A write error, as on a full disk, loses only the event."""
     with suppress(OSError):
         sys.stderr.write(f"{event}\n")
         sys.stderr.flush()

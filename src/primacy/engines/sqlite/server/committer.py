@@ -40,9 +40,9 @@ QUICK_BYTES_MAX = 256 << 10
 class State(Enum):
     TAKING = "taking"
     CLOSED = "closed"
-    """Its doors were closed: a demotion, or the end of the process."""
+    """The primary was demoted, or the process is stopping."""
     IN_DOUBT = "in doubt"
-    """Transactions are in the log, and whether they stand is not for this node to say."""
+    """Transactions were logged, but this node cannot determine their outcome."""
     BROKEN = "broken"
 
 
@@ -55,20 +55,20 @@ class Outside:
     """The pipeline's callbacks, all called on the event loop."""
 
     appended: Callable[[bytes, int, Point], None] | None
-    """The log has grown by these records, behind that index, up to this point; not durable yet."""
+    """Receives appended records, the index before them and the new end, before the sync."""
     persisted: Callable[[Point], None] | None
-    """A record that nobody is answered for is durable here: the epoch's own, a marker."""
+    """Called when a record that needs no acknowledgement (epoch or marker) is durable locally."""
     acknowledged: Callable[[Point], Awaitable[None]] | None
     """Waits until the policy holds for everything up to the point. What it raises means: it will
     not be acknowledged here. None: no acknowledgement is asked for."""
     permits: Callable[[int], bool]
-    """The deadline page: may an answer under this epoch pass now?"""
+    """Whether the deadline page currently allows a response in this epoch."""
     applied: Callable[[Point], None]
-    """Committed: readers see everything up to the point."""
+    """Called after COMMIT, when readers can see everything up to the point."""
     opened: Callable[[int], None]
-    """In the event loop: the epoch's own record is durable, at this index."""
+    """Called with the index of the epoch record once it is durable."""
     ended: Callable[[State, str], None]
-    """In the event loop: it takes no more, and why."""
+    """Called with the final state and the reason when the pipeline stops accepting writes."""
 
 
 class Committer:
@@ -95,7 +95,7 @@ class Committer:
         self.running_since_s = 0.0
         self.committed_groups = 0
         self.token_prefix = token_prefix(node, epoch)
-        """Of every transaction of this reign: its index follows."""
+        """Followed by its index, this forms the token of each transaction in the epoch."""
         self.worker = Worker("writer")
         self._lacks_space = False
         self._log = log
@@ -104,9 +104,9 @@ class Committer:
         self._watched = threading.Lock()
 
     def interrupt(self, job: Job) -> None:
-        """It runs too long, or its client has cancelled it."""
+        """Withdraw a cancelled or timed-out job, and interrupt it if it is running."""
         job.is_withdrawn = True
-        with self._watched:  # So that it never hits what runs next.
+        with self._watched:  # The lock keeps the interrupt from reaching the next job.
             if self.running is job:
                 self.writer.interrupt()
 
@@ -212,7 +212,7 @@ class Committer:
         return self._log.end.index
 
     def has_space(self, jobs: Sequence[Job]) -> bool:
-        """False: the disk is about full, and the jobs were told so."""
+        """If the disk is nearly full, fail `jobs` and return False."""
         left_bytes = free_bytes(self._log.directory)
         if left_bytes >= self.limits.reserve_bytes:
             self._lacks_space = False
@@ -222,7 +222,7 @@ class Committer:
             f"free and keeps {self.limits.reserve_bytes >> 20} in reserve",
             hint=WRITES_RESUME,
         )
-        if not self._lacks_space:  # Once: what is written of it is on that disk, too.
+        if not self._lacks_space:  # Report it only once, since events use the same disk.
             self._lacks_space = True
             self.events(Event("sql-disk-full", {"free_bytes": left_bytes}))
         for job in jobs:
@@ -230,7 +230,7 @@ class Committer:
         return False
 
     def runs(self, job: Job | None) -> None:
-        """For whoever watches how long it takes. None: nothing that may be interrupted."""
+        """Record the running job for the timeout check, or None if nothing may be interrupted."""
         with self._watched:
             self.running_since_s = self.clock.now_s()
             self.running = job

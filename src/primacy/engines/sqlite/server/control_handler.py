@@ -54,13 +54,13 @@ class ControlHandler:
     def __init__(
         self, spec: Spec, roles: Roles, showing: StatusReporter, *, secret: bytes | None
     ) -> None:
-        """`secret` None: there is no door for replicas, and nobody is followed."""
+        """Without `secret`, the server cannot replicate."""
         self._spec = spec
         self._roles = roles
         self._showing = showing
         self._secret = secret
         self._copies: dict[str, threading.Event] = {}
-        """Those that are being made; set: it is not wanted any more."""
+        """The copies in progress. Setting an event cancels its copy."""
 
     async def answer(self, request: Request) -> Reply:
         try:
@@ -93,7 +93,7 @@ class ControlHandler:
             case _:
                 return await self._lead(request)
 
-    # ---- the log ---------------------------------------------------------------------------
+    # Log and replica requests
 
     async def _move(self, request: ask.Rest | ask.Drain | ask.Cut | ask.Rewind) -> Done:
         roles = self._roles
@@ -133,7 +133,7 @@ class ControlHandler:
         )
         return Done()
 
-    # ---- a reign ---------------------------------------------------------------------------
+    # Primary requests
 
     async def _lead(self, request: _OfReign) -> Done:
         roles = self._roles
@@ -155,7 +155,7 @@ class ControlHandler:
         return Done()
 
     def _count(self, request: ask.SetAcks | ask.Exclude | ask.Admit) -> None:
-        """Who counts, and how many of them."""
+        """Change which acknowledgements count, or how many are required."""
         reigning = self._roles.lead()
         match request:
             case ask.SetAcks(acks=acks, ack_on=ack_on):
@@ -170,7 +170,7 @@ class ControlHandler:
             case _:
                 assert_never(request)
 
-    # ---- copies and comparisons ------------------------------------------------------------
+    # Copies and checksums
 
     async def _snapshot(self, request: ask.Snapshot) -> Copied:
         into = Path(request.path)
@@ -213,7 +213,7 @@ class ControlHandler:
         return Done()
 
     def give_up_copies(self) -> None:
-        """The server stops."""
+        """Cancel all copies in progress, at shutdown."""
         for stop in self._copies.values():
             stop.set()
 
@@ -233,7 +233,7 @@ class ControlHandler:
 
 
 def address_in(text: str) -> Address:
-    """Of HOST:PORT, where HOST may stand in brackets."""
+    """Parse HOST:PORT, where HOST may be in brackets."""
     host, _, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not host or not port.isdecimal() or not 0 < int(port) < 65536:

@@ -26,11 +26,11 @@ from primacy.telemetry import Event, Sink
 from primacy.wire import FrameDecoder
 
 REQUESTS_MAX = 64
-"""Under way at a time, over all connections. An agent has a handful."""
+"""The limit on concurrent requests across all connections. An agent needs only a few."""
 
 
 class _Line(asyncio.Protocol):
-    """One connection of an agent."""
+    """One connection from an agent."""
 
     def __init__(self, door: "ControlListener") -> None:
         self._door = door
@@ -38,7 +38,7 @@ class _Line(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one only in kind.
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass.
         self._door.lines.add(self)
 
     def connection_lost(self, _error: Exception | None) -> None:
@@ -98,7 +98,7 @@ class ControlListener:
     def _on_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
-        if error is not None:  # A bug: the process ends, and says so.
+        if error is not None:  # This is a bug, so report it and stop the process.
             self._on_broken(f"a request of the agent: {type(error).__name__}: {error}")
 
     async def __aenter__(self) -> "ControlListener":

@@ -61,8 +61,11 @@ def is_vacuum(job: Job) -> bool:
 def run_alone(
     writer: Writer, run: Run, kept: IdempotencyTable
 ) -> tuple[StoredAnswer, Change | None]:
-    """A transaction of its own: what its last statement answered, the rows affected summed over its
-    executions; and what it wrote. What it raises has undone it."""
+    """Run a request as its own transaction, which any error undoes.
+
+    Returns the last statement's result, with row counts summed over its executions, and the changes
+    to log.
+    """
     simple = _only(run)
     if simple is not None and not run.key:
         result = writer.run(*simple)
@@ -80,7 +83,7 @@ def run_alone(
 
 
 def run_inside(writer: Writer, run: Run) -> StoredAnswer:
-    """All statements in the open transaction."""
+    """Run all of a request's statements in the open transaction."""
     last: Result | None = None
     affected = 0
     for statement in run.statements:
@@ -94,9 +97,9 @@ def run_inside(writer: Writer, run: Run) -> StoredAnswer:
 
 
 def run_undoably(writer: Writer, run: Run) -> StoredAnswer:
-    """Inside an interactive transaction: a failure undoes this request only."""
+    """Run a request in an interactive transaction. A failure undoes only this request."""
     if _only(run) is not None or not run.statements:
-        return run_inside(writer, run)  # The storage undoes one statement by itself.
+        return run_inside(writer, run)  # The writer undoes a single statement by itself.
     with writer.request():
         return run_inside(writer, run)
 
@@ -109,7 +112,7 @@ def done_of(
     token: str,
     is_in_transaction: bool = False,
 ) -> Done:
-    """All rows in one answer: the session makes pages of them."""
+    """Build a response with all rows. The session splits them into pages."""
     return Done(
         number,
         answer.columns,
@@ -132,7 +135,7 @@ def job_failure(job: Job, error: BaseException, writer: Writer, limit_s: float) 
 
 
 def pages_of(rows: list[Row]) -> list[list[Row]]:
-    """At least one; each but the last about full."""
+    """Split rows into pages. There is always at least one, which may be empty."""
     pages: list[list[Row]] = [[]]
     size = 0
     for row in rows:
@@ -146,7 +149,7 @@ def pages_of(rows: list[Row]) -> list[list[Row]]:
 
 
 def _only(run: Run) -> tuple[str, Parameters] | None:
-    """Of a request that is one execution of one statement."""
+    """The SQL and parameters, if the request is a single execution of one statement."""
     if len(run.statements) == 1 and len(run.statements[0].rows) == 1:
         return run.statements[0].sql, run.statements[0].rows[0]
     return None

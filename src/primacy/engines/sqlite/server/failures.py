@@ -17,11 +17,12 @@ _TRANSIENT = {
     apsw.SQLITE_NOMEM: "Try again with a smaller request.",
     apsw.SQLITE_ABORT: "Try again.",
 }
-"""Nothing was applied, and the same may succeed later."""
+"""Hints for the errors after which nothing was applied and a retry may succeed."""
 
 ERRORS = (apsw.Error, PrimacyError, KeyError, TypeError, ValueError, OverflowError)
-"""What running a client's statement may raise: SQLite's errors, refusals of the storage, and what
-apsw says of parameters that do not fit (a name that is missing, text that is not UTF-8)."""
+"""The exceptions that a client's statement can raise. apsw raises the built-in ones for invalid
+parameters, such as a missing name or text that is not UTF-8.
+"""
 
 
 def failure_of(error: BaseException, number: int, *, is_in_transaction: bool = False) -> Failure:
@@ -82,7 +83,7 @@ def _of_sqlite(error: apsw.Error, number: int, *, is_in_transaction: bool) -> Fa
 
 
 def _name_of(code: int) -> str:
-    """Empty: SQLite has none."""
+    """The name of a SQLite result code, or "" if it has none."""
     extended, plain = apsw.mapping_extended_result_codes, apsw.mapping_result_codes
     return str(extended.get(code) or plain.get(code, "")) if code else ""
 

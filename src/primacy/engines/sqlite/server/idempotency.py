@@ -16,16 +16,18 @@ from primacy.sqlwire.protocol import Row, Run
 from primacy.sqlwire.tokens import created_ms_of, first_key_at, next_key
 
 ANSWER_BYTES_MAX = 64 << 10
-"""Of one kept answer. Whoever asks with a key should ask for little."""
+"""The size limit of one stored result."""
 
 AHEAD_MAX_MS = 300_000
-"""How far a client's clock may be ahead. A key from further ahead would be kept for too long."""
+"""How far a key's time may be in the future. A later key would be retained for too long."""
 
 FORGET_EVERY_S = 60.0
 FORGET_ROWS_MAX = 4_000
 FORGET_BYTES_MAX = 4 << 20
-"""At a time: one transaction, whose record has every answer that goes. Of more than that the rest
-is due at once: several times what one group of commits can bring."""
+"""The limits of one expiry transaction, which logs every deleted result.
+
+They are several times what a group commit can add, and any remainder is due immediately.
+"""
 
 _CREATE = (
     "CREATE TABLE IF NOT EXISTS _primacy_requests("
@@ -46,7 +48,7 @@ _FORGET = "DELETE FROM _primacy_requests WHERE key > '' AND key < ?"
 
 
 class StoredAnswer(msgspec.Struct, frozen=True, array_like=True):
-    """What is answered again. Fields are added with defaults only."""
+    """The result returned for a repeated request. New fields must have defaults."""
 
     columns: list[str] | None
     rows: list[Row]
@@ -78,11 +80,11 @@ class IdempotencyTable:
             writer.execute_own(_CREATE, ())
 
     def is_prepared(self) -> None:
-        """The transaction of `prepare` is committed."""
+        """Record that the transaction of `prepare` has committed."""
         self._is_there = True
 
     def answer_to(self, writer: Writer, run: Run) -> StoredAnswer | None:
-        """The answer of an earlier attempt. None: this is the first; execute it, then `keep`."""
+        """Return an earlier attempt's result. After None, run the request and call `keep`."""
         found = writer.execute_own(_FIND, (run.key,)).rows
         if found:
             return _same(run, found[0])
@@ -116,8 +118,11 @@ class IdempotencyTable:
         return self._clock.now_s() >= self._forget_at_s
 
     def forget(self, writer: Writer) -> None:
-        """What is too old. The horizon moves to the newest of that and no further: a clock that was
-        ahead for a while has answers forgotten early, and leaves no key behind that looks old."""
+        """Delete expired results.
+
+        The horizon advances only past the newest deleted key. A clock that jumps ahead therefore
+        expires results early, but does not make new keys look expired.
+        """
         too_old = first_key_at(max(0, self._now_ms() - int(self._keep_s * 1000)))
         old = writer.execute_own(_OLD, (too_old, FORGET_ROWS_MAX)).rows
         count = _fitting(old)
@@ -134,7 +139,7 @@ class IdempotencyTable:
 
 
 def _fitting(old: list[Row]) -> int:
-    """How many of them, each a key and the length of its answer, go into one transaction."""
+    """How many of these (key, result length) rows can be deleted in one transaction."""
     size_bytes = 0
     for count, (_, length) in enumerate(old):
         size_bytes += int(length or 0)

@@ -168,7 +168,7 @@ class InteractiveTransaction:
 
 
 def expired(number: int) -> Failure:
-    """To the first request after a transaction was undone without its client."""
+    """The response to a client's first request after its transaction timed out."""
     return Failure(
         number,
         Branch.CONFLICT,

@@ -26,12 +26,12 @@ class Job(msgspec.Struct, eq=False):
 
     request: Run | End
     deadline_s: float
-    """In the queue after this, it is not begun any more."""
+    """The job is not started after this time."""
     answer: Callable[[Answer], None]
     owner: object
-    """Whose it is: the session."""
+    """The session that submitted the job."""
     is_withdrawn: bool = False
-    """Nobody wants it any more. Set by the event loop, read before it is begun."""
+    """The job was cancelled. Set by the event loop and checked before the job starts."""
     state: ConnectionState = ConnectionState()
     data_version: Callable[[], int] = int
     has_written: bool = False
@@ -48,12 +48,13 @@ class Job(msgspec.Struct, eq=False):
 
 @dataclass(slots=True, eq=False)
 class Own:
-    """Of primacy itself. Answered exactly once, in the event loop: with the log's end behind it, or
-    with what went wrong."""
+    """An internal request, answered once on the event loop with the log's end or an error."""
 
     kind: Kind | None
-    """The record to write: a marker, or a heartbeat, which is acknowledged as a client's commit is.
-    None: nothing; when it is answered, all that was begun before has come to its end."""
+    """The record to write: a marker, or a heartbeat, which waits for acknowledgements.
+
+    None writes nothing, and is answered once all work begun earlier has finished.
+    """
     answer: Callable[[int | PrimacyError], None]
 
 
@@ -75,7 +76,7 @@ class Inbox:
         self.is_closed = False
         self.own: deque[Own] = deque()
         self.held: deque[Job | Left] = deque()
-        """For the transaction that holds the writer."""
+        """The queue of the transaction that holds the writer."""
         self._waiting: deque[Job] = deque()
         self._waiting_max = waiting_max
         self._news: asyncio.Future[None] | None = None

@@ -55,24 +55,26 @@ VERSIONS = Versions("SQL", 1, PROTOCOL_VERSION)
 USERS_CHECK_S = 0.5
 
 WRITE_BUFFER_MAX = 1 << 20
-"""Of one connection that does not read: then none of its requests is looked at."""
+"""While a connection has more unsent data than this, its requests are not processed."""
 
 CLIENT_SILENT_MS = 30_000
-"""An application may be busy for seconds while a large answer is on its way. What is held for one
-that has gone has time limits of its own."""
+"""This is long because an application may be busy during a large response.
+
+A lost client's transactions and cursors have their own timeouts.
+"""
 
 _REQUESTS = (Run, End, Fetch)
 
 
 class Connection(asyncio.Protocol):
-    """One client."""
+    """One client's connection."""
 
     def __init__(self, door: "SqlListener") -> None:
         self._door = door
         self._transport: asyncio.Transport | None = None
         self._decoder = FrameDecoder(size_max=REQUEST_BYTES_MAX)
         self._head: bytes | None = b""
-        """What may still be a PROXY header; None: it is behind us."""
+        """Buffered bytes that may be a PROXY header, or None once past that stage."""
         self._greeting: Greeting | None = None
         self._login: Login | None = None
         self._challenge: Challenge | None = None
@@ -86,10 +88,10 @@ class Connection(asyncio.Protocol):
         self._twin: Connection | None = None
         """The session's other connection: one comes through a router, and one directly."""
 
-    # ---- asyncio ---------------------------------------------------------------------------
+    # asyncio callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = cast(asyncio.Transport, transport)  # uvloop's is one only in kind.
+        transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass.
         self._transport = transport
         set_options(transport, silent_peer_ms=CLIENT_SILENT_MS)
         transport.set_write_buffer_limits(high=WRITE_BUFFER_MAX)
@@ -146,7 +148,7 @@ class Connection(asyncio.Protocol):
             self._door.note("sql-client-refused", self.client, error.what)
             self._refuse(Branch.REJECTED, error.what, error.hint)
 
-    # ---- for the session -------------------------------------------------------------------
+    # Called by the session
 
     def send(self, frame: bytes) -> None:
         if self._transport is not None:
@@ -157,15 +159,13 @@ class Connection(asyncio.Protocol):
             self._transport.close()
 
     def cut(self, why: str) -> None:
-        """Nothing more reaches the client. What waits to be sent is dropped."""
+        """Abort the connection and discard unsent data."""
         if self._transport is not None:
             self._door.note("sql-client-cut", self.client, why)
             self._transport.abort()
 
-    # ---- inside ----------------------------------------------------------------------------
-
     def end(self, branch: Branch, what: str, hint: str) -> None:
-        """Of a server that stops or is demoted."""
+        """Close the session's connections with an error, at shutdown or demotion."""
         self._refuse(branch, what, hint)
         if self._twin is not None and self._ticket:
             self._twin.end(branch, what, hint)
@@ -256,7 +256,7 @@ class Connection(asyncio.Protocol):
     def _on_proof(self, proof: Proof) -> None:
         login, challenge, greeting = self._login, self._challenge, self._greeting
         if login is None or challenge is None or greeting is None:
-            return  # Unreachable: the challenge is made from both.
+            return  # Unreachable: a challenge follows the greeting and the login.
         verifier = self._door.verifier_of(login.user)
         signature = None
         if verifier is not None:
@@ -306,7 +306,7 @@ class Connection(asyncio.Protocol):
         )
 
     def _refuse(self, branch: Branch, what: str, hint: str) -> None:
-        """In words, and then it is over."""
+        """Send an error and close the connection."""
         if self._transport is not None:
             self._say(Failure(0, branch, what, hint, leader=self._door.leader))
             self._transport.close()
@@ -327,7 +327,7 @@ class SqlListener:
         nonce: Callable[[int], bytes],
         events: Sink,
     ) -> None:
-        """`users` None: everybody who reaches the port may connect."""
+        """If `users` is None, clients need not log in unless TLS is required."""
         self.around = around
         self.login_s = spec.limits.login_s
         self.refused_count = 0
@@ -349,7 +349,7 @@ class SqlListener:
         return self.around.state.leader
 
     def admit(self, connection: Connection) -> str:
-        """Why not; empty: it may stay."""
+        """Register a connection and return "", or return the reason for refusing it."""
         if len(self._connections) >= self._spec.limits.connections_max:
             self.refused_count += 1
             return f"{len(self._connections)} clients are connected, which is the limit"
@@ -389,7 +389,7 @@ class SqlListener:
             )
 
     def verifier_of(self, user: str) -> Verifier | None:
-        """None: no login is needed. Of an unknown user one that nothing fits."""
+        """The user's verifier. An unknown user gets a decoy, or None if no login is needed."""
         self._reload_users()
         if user in self.users:
             return self.users[user].verifier

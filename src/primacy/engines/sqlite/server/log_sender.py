@@ -22,7 +22,7 @@ class LogSender:
         self._door = door
 
     def appended(self, data: bytes, after: int, end: Point) -> None:
-        """Before the sync, which runs while the network does."""
+        """Send records before they are synced, so that the network and the disk overlap."""
         self._door.offer(data, after=after, end=end)
 
     def acknowledged(self, point: Point) -> Waiter:
@@ -40,12 +40,12 @@ class LogSender:
         return waiter
 
     def persisted(self, point: Point) -> None:
-        """Durable here, and nobody waits for it: the epoch's own record, a marker."""
+        """Record the sync of an epoch record or marker, which needs no acknowledgement."""
         self._acks.persisted(point.index)
         _finish(self._acks.released())
 
     def report(self, member: Member, epoch: Epoch, report: Report) -> None:
-        """A member holds so much; or says that what it holds does not count."""
+        """Count a replica's report, or discard its earlier one if it no longer acknowledges."""
         if report.acknowledges:
             received, applied = report.received.index, report.applied.index
             self._acks.report(member, epoch, received=received, applied=applied)
@@ -54,7 +54,7 @@ class LogSender:
         _finish(self._acks.released())
 
     def exclude(self, node: NodeId) -> None:
-        """When this returns it is not attached and nothing of it counts."""
+        """Disconnect a node and discard its acknowledgements."""
         self._door.exclude(node)
         self._acks.forget(node)
 
@@ -67,29 +67,29 @@ class LogSender:
         _finish(self._acks.released())
 
     def open(self) -> None:
-        """The own durability record stands."""
+        """Start releasing commits, once this epoch's durability record is stored."""
         self._acks.open()
         _finish(self._acks.released())
 
     def close(self, why: str) -> None:
-        """For good."""
+        """Stop permanently, and fail all waiting commits."""
         left = self._acks.close()
         for waiter in left:
             if not waiter.done():
                 waiter.set_exception(_ended(why))
 
     def held(self, requirement: Requirement) -> int:
-        """Up to where the log is held as `requirement` asks, whether or not it is asked for."""
+        """The highest index that satisfies `requirement`, which need not be the current one."""
         return self._acks.held(requirement)
 
     @property
     def waiting_count(self) -> int:
-        """Of commits that are not acknowledged yet."""
+        """The number of commits that are waiting for acknowledgements."""
         return self._acks.waiting_count
 
     @property
     def waits_at(self) -> int:
-        """The record that waits longest; 0: none does."""
+        """The index of the oldest waiting commit, or 0."""
         return self._acks.waits_at
 
 

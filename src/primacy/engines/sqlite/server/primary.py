@@ -29,8 +29,10 @@ from primacy.sqlwire.protocol import Branch
 from primacy.telemetry import Event, Sink
 
 MARKER_WAIT_S = 0.1
-"""For the writer to begin a marker. A client's transaction may hold it for longer, and then the
-log's end serves as well."""
+"""How long a marker waits for the writer.
+
+If a client's transaction holds it for longer, the log's last index is used instead.
+"""
 
 GRACE_S = 0.5
 """How long a switchover lets the open transaction go on."""
@@ -66,7 +68,7 @@ class PrimaryRole:
         self.epoch = epoch
         self.doors = Doors.CLOSED
         self.why = ""
-        """Why it is over; empty while it is not."""
+        """Why the epoch ended, or "" while it is active."""
         self.requirement: Requirement | None = None
         self._node = NodeId(spec.node)
         self._log = log
@@ -79,7 +81,7 @@ class PrimaryRole:
         self._events = events
         self._settled = asyncio.Event()
         self.row = 0
-        """The index of the epoch's own record; 0 before it is durable."""
+        """The index of the epoch record, or 0 until it is durable."""
         self._beat: asyncio.Future[int] | None = None
         self._closing: asyncio.Future[int] | None = None
         self.leading: LogSender | None = None
@@ -99,10 +101,10 @@ class PrimaryRole:
         )
         self.pipeline = Pipeline(committer)
 
-    # ---- its beginning and its end ---------------------------------------------------------
+    # Start and end of the epoch
 
     async def opened(self) -> int:
-        """The index of the epoch's own record, once it is durable here."""
+        """Wait until the epoch record is durable locally, and return its index."""
         await self._settled.wait()
         if not self.row:
             raise self._ended()
@@ -113,8 +115,11 @@ class PrimaryRole:
         return _WRITES[self.pipeline.state]
 
     def end(self, why: str) -> None:
-        """Clients first: none may read here in the belief that this is the primary. What waits for
-        acknowledgements is in doubt. Once: whoever is told again has gone."""
+        """End the epoch, leaving any waiting commits in doubt. Further calls do nothing.
+
+        Clients are disconnected before the epoch is cleared, so that none keeps reading from a
+        former primary.
+        """
         if self.why:
             return
         self.why = why or "it was ended"
@@ -134,14 +139,14 @@ class PrimaryRole:
             self._events(Event("sql-doors-closed", {"epoch": self.epoch, "why": why[:300]}))
 
     async def join(self) -> None:
-        """After `end`: the writer's thread has ended, and its database is closed."""
+        """After `end`, wait for the writer thread and close the database."""
         await self.pipeline.join()
         self._writer.close()
 
-    # ---- its doors -------------------------------------------------------------------------
+    # Enabling and disabling writes
 
     def require(self, to: Requirement, *, may_release: bool = False) -> None:
-        """What a commit waits for, from now on."""
+        """Set the acknowledgements that commits wait for."""
         self._check_living()
         if to.acks or self.leading is not None:
             self._led().require(to, may_release=may_release)
@@ -149,7 +154,7 @@ class PrimaryRole:
         self.pipeline.acks = to.acks
 
     def open_doors(self) -> None:
-        """Take writes: the epoch's record is held, and the own durability record stands."""
+        """Enable writes, once the epoch record is replicated and the durability record stored."""
         self._check_living()
         if self.requirement is None or not self.row:
             missing = "the epoch's record is not durable yet"
@@ -169,9 +174,11 @@ class PrimaryRole:
         self._events(Event("sql-doors-opened", {"epoch": self.epoch}))
 
     async def close_doors(self, *, within_s: float) -> int:
-        """Refuse writes. Returns the log's end: no commit is in flight then. `Unavailable`: one
-        still waits after so long, and the doors are as before. Asked again meanwhile, perhaps by
-        an agent that no longer waits for the first answer: the same answer."""
+        """Disable writes, wait for commits in flight, and return the log's last index.
+
+        After `within_s`, this restores the previous state and raises `Unavailable`. A concurrent
+        call, such as the agent's retry, gets the same result.
+        """
         self._check_living()
         if self._closing is not None:
             return await asyncio.shield(self._closing)
@@ -181,7 +188,7 @@ class PrimaryRole:
         except BaseException as error:
             is_told = isinstance(error, PrimacyError)
             closing.set_exception(error if is_told else self._not_closed())
-            closing.exception()  # Nobody may have asked again.
+            closing.exception()  # Mark it as retrieved, since there may be no other caller.
             raise
         else:
             closing.set_result(end)
@@ -203,7 +210,7 @@ class PrimaryRole:
                 if isinstance(error, TimeoutError):
                     raise self._still_busy(within_s) from error
                 raise
-            self.doors = Doors.CLOSED  # It was taken at the very moment.
+            self.doors = Doors.CLOSED  # The pipeline had just started the request.
             if isinstance(error, asyncio.CancelledError):
                 raise
             end = await done
@@ -237,7 +244,7 @@ class PrimaryRole:
             hint="Nothing has changed. Check the replicas with `primacy status`.",
         )
 
-    # ---- who counts ------------------------------------------------------------------------
+    # Excluding replicas
 
     def exclude(self, node: NodeId) -> None:
         self._led().exclude(node)
@@ -253,7 +260,7 @@ class PrimaryRole:
             )
         return self.leading
 
-    # ---- primacy's own records -------------------------------------------------------------
+    # Internal records
 
     async def marker(self) -> int:
         """See `control.Marker`."""
@@ -270,7 +277,7 @@ class PrimaryRole:
             return await done
 
     async def beat(self) -> int:
-        """The number of a heartbeat that is acknowledged. One that still waits is joined."""
+        """Write a heartbeat, or join the pending one, and return its number once acknowledged."""
         self._check_living()
         if self.doors is not Doors.OPEN:
             raise Conflict("writes are disabled", hint="Enable writes first.")
@@ -288,7 +295,7 @@ class PrimaryRole:
                 return
             if isinstance(result, PrimacyError):
                 done.set_exception(result)
-                done.exception()  # Nobody may wait for it any more.
+                done.exception()  # Mark it as retrieved, since the caller may be gone.
             else:
                 done.set_result(result)
 
@@ -297,7 +304,7 @@ class PrimaryRole:
             raise self._ended()
         return own, done
 
-    # ---- inside ----------------------------------------------------------------------------
+    # Helpers
 
     def _outside(self, permits: Permits) -> Outside:
         state, leading = self._state, self.leading
@@ -318,7 +325,7 @@ class PrimaryRole:
 
     def _on_ended(self, state: State, why: str) -> None:
         if self.why:
-            return  # As it was asked to.
+            return  # `end` caused this.
         self._events(Event("sql-writes-ended", {"state": state.value, "why": why[:300]}))
         self.end(why)
         if state is State.BROKEN:

@@ -37,16 +37,16 @@ from primacy.sqlwire.scram import Verifier
 from primacy.telemetry import Event, Sink
 
 WATCH_EVERY_S = 0.5
-"""How often what runs is compared with its time limit."""
+"""How often running statements are checked against their time limits."""
 
 PURGE_EVERY_S = 10.0
-"""What was committed since the last time is synced before: so little that it holds up no commit."""
+"""A purge first syncs the database. This interval keeps that sync too small to delay commits."""
 
 SECRET_BYTES_MIN, SECRET_BYTES_MAX = 16, 4096
 
 
 class SqliteServer:
-    """`async with` serves; `ended` is set when the process must go, with the reason in `why`."""
+    """Serves inside `async with`. Sets `ended` and `why` when the process must exit."""
 
     def __init__(self, spec: Spec, *, clock: Clock, events: Sink) -> None:
         self.spec = spec
@@ -76,8 +76,6 @@ class SqliteServer:
                 await self._roles.stop("the server is stopping")
         finally:
             await self._resources.aclose()
-
-    # ---- inside ----------------------------------------------------------------------------
 
     async def _start(self) -> None:
         spec, keep = self.spec, self._resources
@@ -148,7 +146,7 @@ class SqliteServer:
     def _control_door(
         self, spec: Spec, roles: Roles, state: ServerState, secret: bytes | None
     ) -> ControlListener:
-        """Opened last: who is answered by it finds everything else there."""
+        """Open this last, so that a reply to the agent implies that the server is ready."""
         showing = StatusReporter(spec, roles, state, clock=self._clock)
         obeying = ControlHandler(spec, roles, showing, secret=secret)
         path = Path(spec.control_path)
@@ -178,13 +176,13 @@ class SqliteServer:
 
     @property
     def roles(self) -> Roles:
-        """While it serves."""
+        """Available once the server has started."""
         if self._roles is None:
             raise Unavailable("the server has not started", hint="Enter it first.")
         return self._roles
 
     def _position(self) -> Point:
-        """Makes the file where there is none."""
+        """Read the applied position, creating the database file if necessary."""
         path, seeds = self.spec.database_path, random.Random(secrets.randbits(64))
         with opening(path):
             writer = Writer(path, self.spec.storage, clock=self._clock, seeds=seeds)
@@ -194,7 +192,7 @@ class SqliteServer:
             writer.close()
 
     def _permits(self) -> Callable[[int], bool]:
-        """One for each thread: a reader remembers the page in several steps."""
+        """Open the deadline page. Each thread needs its own reader, which is not thread-safe."""
         if not self.spec.page_path:
             return lambda _epoch: True
         page = PageReader(Path(self.spec.page_path))
@@ -207,8 +205,11 @@ class SqliteServer:
         return users_in(Path(self.spec.users_path))
 
     async def _purge(self, state: ServerState, log: Log) -> None:
-        """A replica holds what it needs (`Log.hold`). After a failed sync nobody knows what the
-        database file holds: the log brings it again."""
+        """Purge the log periodically, subject to the replicas' holds.
+
+        If syncing the database fails, its contents are uncertain, so the server exits and later
+        replays the log.
+        """
         path, keep_bytes = self.spec.database_path, self.spec.limits.log_keep_bytes
         while True:
             await self._clock.sleep(PURGE_EVERY_S)
@@ -216,15 +217,17 @@ class SqliteServer:
                 await asyncio.to_thread(
                     purge, log, path, applied=state.applied, keep_bytes=keep_bytes
                 )
-            except Unavailable as error:  # Next time: a log that cannot be written ends the writer.
+            except Unavailable as error:  # Retry later. The writer handles a failed log.
                 self._events(Event("sql-purge-failed", {"why": error.what}))
             except OSError as error:
                 self._on_broken(f"{path} cannot be synced: {error}")
                 return
 
     async def _watch_statements(self, readers: Readers, local: LocalPublisher) -> None:
-        """What takes too long, or is not wanted any more. An interrupt that comes between two
-        statements is lost: then the next one meets the job again."""
+        """Interrupt statements that have timed out or been cancelled.
+
+        An interrupt between two statements is lost, so the next check repeats it.
+        """
         while True:
             await self._clock.sleep(WATCH_EVERY_S)
             local.publish()
@@ -249,7 +252,7 @@ def _open_log(spec: Spec, events: Sink) -> Log:
 
 
 def read_secret(path: Path) -> bytes:
-    """The cluster's secret: what the file holds, without the line's end."""
+    """Read the cluster secret, without surrounding whitespace."""
     with path.open("rb") as file:
         raw = file.read(SECRET_BYTES_MAX + 1)
     secret = raw.strip()

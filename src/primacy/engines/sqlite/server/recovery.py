@@ -19,18 +19,18 @@ from primacy.replication.pull.retention import let_go_of_receivers
 from primacy.runtime.files import free_bytes
 
 READ_BYTES = 1 << 20
-"""Applied at a time."""
+"""How much of the log is applied in one step."""
 
 _RESTORED = "One of them was restored or replaced alone. Clone this node again."
 
 
 class Replay:
-    """Applies what the log has and the database has not, in pieces. One thread; blocks."""
+    """Applies the unapplied part of the log in steps. Blocks; use one thread at a time."""
 
     def __init__(self, path: Path, log: Log, settings: StorageSettings) -> None:
-        log.sync()  # Nothing is in the database that is not durable in the log.
+        log.sync()  # Records must be durable before they are applied.
         self.heartbeat = 0
-        """The newest that was applied."""
+        """The number of the newest applied heartbeat."""
         self._log = log
         with opening(path):
             self._applier = Applier(path, settings)
@@ -49,7 +49,7 @@ class Replay:
         return self.applied.index >= self._log.durable.index
 
     def step(self) -> Point:
-        """About `READ_BYTES` of it. Returns where the database is then."""
+        """Apply about `READ_BYTES` of the log, and return the database's position."""
         if not self.is_done:
             records = self._applier.advance(self._log, bytes_max=READ_BYTES)
             if not records:  # The rest is an unfinished transaction, which the next epoch voids.
@@ -62,12 +62,12 @@ class Replay:
 
 
 def newest_heartbeat(records: Iterable[tuple[Header, bytes]]) -> int:
-    """Its number: the index of its record. 0 where there is none among them."""
+    """The index of the newest heartbeat in `records`, or 0."""
     return max((head.index for head, _ in records if head.kind is Kind.HEARTBEAT), default=0)
 
 
 def check_same_history(reached: Point, log: Log) -> None:
-    """`Rejected`: the file was changed behind the log's back, or belongs to another log."""
+    """Raise `Rejected` unless the database's position is a point in this log."""
     if reached.index > log.end.index:
         raise Rejected(
             f"the database is at {reached.position}, its log ends at {log.end.position}",
@@ -87,8 +87,10 @@ def check_same_history(reached: Point, log: Log) -> None:
 
 
 def purge(log: Log, path: Path, *, applied: Point, keep_bytes: int) -> None:
-    """The log's oldest files go, where more than `keep_bytes` are left: never what is not applied
-    yet, or not durably. With less free space than that no replica keeps them. Blocks."""
+    """Purge durably applied records, down to `keep_bytes` of log. Blocks on disk I/O.
+
+    If less than `keep_bytes` of disk space is free, the replicas' holds are released first.
+    """
     if log.size_bytes > keep_bytes:
         sync_commits(path)
         if free_bytes(log.directory) < keep_bytes:

@@ -31,7 +31,7 @@ from primacy.runtime.worker import Worker
 from primacy.telemetry import Event, Sink
 
 GROUP_BYTES = 256 << 10
-"""About what is applied in one COMMIT: some hundred small transactions."""
+"""About how much of the log is applied per COMMIT: a few hundred small transactions."""
 
 APPLY_EVERY_S = 0.025
 """Under load, records are collected for this long and applied together, which costs far less."""
@@ -42,7 +42,7 @@ HURRY_S = 1.0
 DELAY_POLL_S = 0.25
 
 AGAIN_S = 1.0
-"""Between two attempts to apply what could not be applied for lack of space."""
+"""The pause before applying is retried after a temporary failure, such as a full disk."""
 
 
 class OnApplied(Protocol):
@@ -66,13 +66,13 @@ class Replica:
     ) -> None:
         self.receiver = receiver
         self.trouble = ""
-        """Why nothing more is applied. Empty: all is well."""
+        """Why applying has stopped, or ""."""
         self.must_clone = False
-        """The trouble is that this copy does not fit the log; any other ends by itself."""
+        """The database does not match the log. All other errors are temporary."""
         self.is_halted = False
-        """It follows nobody until the next `follow`."""
+        """Replication is stopped until the next `follow`."""
         self.is_applying = False
-        """At this moment."""
+        """A batch is being applied right now."""
         self._log = log
         self._on_applied = on_applied
         self._on_heartbeat = on_heartbeat
@@ -83,18 +83,18 @@ class Replica:
         self._applier: Applier | None = None
         self._applied = ORIGIN_POINT
         self._acknowledges = False
-        """As was asked for: kept for the end of a trouble."""
+        """The requested setting, which is restored after a temporary error."""
         self._epoch = Epoch(0)
-        """That is followed."""
+        """The epoch being followed."""
         self._confirmed_epoch = Epoch(0)
-        """Of whose history this log is a beginning, as an upstream has found."""
+        """The epoch in which an upstream confirmed that this log is a prefix of its own."""
         self._apply_until = 0
-        """Nothing behind it is applied; 0: there is no such limit."""
+        """The last index to apply, or 0 for no limit."""
         self._delay_s = delay_s
         self._due = 0
         """The last record whose delay is over."""
         self._heartbeat = 0
-        """The newest that the applier's thread has met."""
+        """The newest heartbeat that the applier thread has seen."""
         self._had_data = False
         self._hurry_until_s = self._next_apply_s = 0.0
         self._apply_timer: asyncio.TimerHandle | None = None
@@ -106,7 +106,7 @@ class Replica:
         self._applying: asyncio.Task[None] | None = None
 
     async def start(self, path: Path, settings: StorageSettings, tasks: asyncio.TaskGroup) -> None:
-        """Opens the database. `Rejected` where it is of no use, or not of this log."""
+        """Open the database. Raises `Rejected` if it is unusable or does not match the log."""
         try:
             with opening(path):
                 self._applier = await self._thread.run(lambda: self._opened(path, settings))
@@ -121,7 +121,7 @@ class Replica:
         await is_ready.wait()
 
     async def follow(self, following: Following, address: Address, *, acknowledge: bool) -> None:
-        """`Conflict` for a copy that is of no use."""
+        """Replicate from an upstream. Raises `Conflict` if the database must be cloned."""
         if self.must_clone:
             raise Conflict(
                 f"the replica has stopped applying the log: {self.trouble}", hint="Clone this node."
@@ -134,32 +134,36 @@ class Replica:
         await self.receiver.follow(following, address, acknowledge=acknowledge and is_well)
 
     def limit(self, apply_until: int) -> None:
-        """Apply nothing behind this index; 0: all. What was applied already stays so."""
+        """Set the last index to apply, or 0 for no limit. Applied records are not undone."""
         self._apply_until = apply_until
         self._is_more.set()
 
     def acknowledge(self, *, wanted: bool) -> None:
-        """From now on, or from when the trouble ends."""
+        """Turn acknowledgements on or off. They stay off during a temporary error."""
         self._acknowledges = wanted
         self.receiver.acknowledge(wanted=wanted and not self.trouble)
 
     @property
     def acknowledges(self) -> bool:
-        """Now, or by itself as soon as a trouble has passed. False: it surely does not, and whoever
-        is not recorded may be let in."""
+        """Whether this replica acknowledges, or will once a temporary error clears.
+
+        False is a guarantee, on which a node outside the durability record may be admitted.
+        """
         if self.must_clone:
             return False
         return self._acknowledges and self.receiver.status.state is not ReceiverState.STOPPED
 
     async def halt(self) -> Point:
-        """Receives nothing more, and begins to apply nothing more: whose history the log is is open
-        again. Returns how far it durably goes, and does not wait for what is being applied."""
+        """Stop receiving, and return the log's durable end without waiting for the applier.
+
+        No new batch is applied until an upstream confirms the log again.
+        """
         self.is_halted = True
         self._confirmed_epoch = Epoch(0)
         return await self.receiver.stop()
 
     async def stop(self) -> None:
-        """Receives and applies nothing more."""
+        """Stop receiving and applying, and close the database."""
         try:
             await self.receiver.stop()
         finally:
@@ -170,10 +174,11 @@ class Replica:
             if tasks:
                 await asyncio.wait(tasks)
             applier, self._applier = self._applier, None
-            if applier is not None:  # After what its thread was in the middle of.
+            if applier is not None:  # The thread finishes its current batch first.
                 await self._thread.run(applier.close)
                 self._applied = applier.position
-                self._on_applied(self._applied)  # Else its log could be cut below its database.
+                # Or applied records could be truncated from the log.
+                self._on_applied(self._applied)
             self._thread.close()
 
     def more(self, _durable: Point) -> None:
@@ -199,7 +204,7 @@ class Replica:
         self._is_more.set()
 
     def confirm(self, epoch: Epoch) -> None:
-        """An upstream of that epoch has compared the logs: this one is a beginning of its own."""
+        """Record that an upstream in `epoch` found this log to be a prefix of its own."""
         self._confirmed_epoch = epoch
         self._is_more.set()
 
@@ -208,7 +213,7 @@ class Replica:
         return self._applied
 
     def staleness_s(self) -> float | None:
-        """At most so old is what readers see here, over all hops of a cascade. None: not known."""
+        """An upper bound on the age of the readable data, across all hops. None if unknown."""
         status = self.receiver.status
         if status.state is not ReceiverState.STREAMING or self.trouble:
             return None
@@ -218,7 +223,7 @@ class Replica:
         return age_s if math.isfinite(age_s) else None
 
     async def _keep_receiving(self, is_ready: asyncio.Event) -> None:
-        """The receiver's owner, whatever becomes of the task that asked to follow."""
+        """Own the receiver, so that it outlives the task that called `follow`."""
         try:
             async with self.receiver:
                 is_ready.set()
@@ -270,7 +275,7 @@ class Replica:
         return min(durable, self._apply_until) if self._apply_until else durable
 
     def _opened(self, path: Path, settings: StorageSettings) -> Applier:
-        """In its thread."""
+        """Open the database and check it against the log, in the applier thread."""
         applier = Applier(path, settings)
         try:
             check_same_history(applier.position, self._log)
@@ -280,7 +285,7 @@ class Replica:
         return applier
 
     def _apply_some(self, applier: Applier) -> Point:
-        """In its thread."""
+        """Apply one batch, in the applier thread."""
         records = applier.advance(self._log, until=self._wanted(), bytes_max=GROUP_BYTES)
         kinds = {header.kind for header, _ in records}
         self._had_data = Kind.PART in kinds or not DATA.isdisjoint(kinds)
@@ -310,7 +315,7 @@ class Replica:
         self._events(Event(event, {"applied": at, "why": why[:300]}))
 
     def _go_on(self) -> None:
-        """Something was applied: what was wrong has passed."""
+        """Clear a temporary error after a batch was applied."""
         if self.trouble:
             self.trouble = ""
             self._events(Event("sql-apply-goes-on", {"applied": str(self._applied.position)}))

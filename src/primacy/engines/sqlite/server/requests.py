@@ -18,7 +18,7 @@ from primacy.sqlwire.protocol import (
 def framed(answer: FromServer) -> bytes:
     try:
         return frame_of(answer)
-    except Rejected as error:  # A row of several large values.
+    except Rejected as error:  # A row with several large values can exceed the frame limit.
         number = answer.number if isinstance(answer, Done | Failure) else 0
         is_in = isinstance(answer, Done) and answer.is_in_transaction
         return frame_of(
@@ -40,7 +40,7 @@ def may_read(run: Run) -> bool:
 
 
 def check_controls(run: Run, *, is_in_write: bool) -> None:
-    """Transactions are begun and ended by messages; savepoints are statements inside of one."""
+    """Reject BEGIN, COMMIT and ROLLBACK as SQL, and savepoints outside a write transaction."""
     for each in run.statements:
         control = control_of(each.sql)
         if control is None or run.describe:
@@ -55,7 +55,7 @@ def check_controls(run: Run, *, is_in_write: bool) -> None:
 
 
 def check_whole(run: Run) -> None:
-    """`Rejected`: a request that could be no transaction."""
+    """Raise `Rejected` for an empty request or a malformed describe request."""
     if not run.statements and not run.begin.value:
         raise Rejected("a request without a statement", hint="Send at least one.")
     if run.describe and [each.rows for each in run.statements] != [[]]:

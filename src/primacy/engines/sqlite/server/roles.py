@@ -62,14 +62,15 @@ class Roles:
     ) -> None:
         self.reigning: PrimaryRole | None = None
         self.replica: Replica | None = None
-        """Stays while the node rests, until somebody else needs the database: what it is in the
-        middle of applying keeps nobody from asking how far the log goes, nor from receiving."""
+        """Kept while idle until another operation needs the database, so that a slow batch delays
+        neither reporting the log's position nor receiving again.
+        """
         self.pull_door: PullServer | None = None
-        """Where replicas attach. None: this node serves its log to nobody."""
+        """The server to which replicas connect, or None if this node serves no log."""
         self.unfit = ""
-        """Why this copy is of no use: it does not fit its log. Until it was cut or rewound."""
+        """Why the database does not match its log. A truncation or rewind clears it."""
         self.under_way = ""
-        """The change that has not come to its end; empty: none."""
+        """The name of the change in progress, or ""."""
         self.log = log
         self._spec = spec
         self._state = state
@@ -81,13 +82,13 @@ class Roles:
         self._events = events
         self._node = NodeId(spec.node)
         self._known_epoch = log.end.epoch
-        """Followed or reigned: what is below it is over."""
+        """The highest epoch followed or led. Older ones are refused."""
         self._ended_epoch = Epoch(0)
-        """Reigned, and given up."""
+        """The last epoch from which this server stepped down."""
         self._task: asyncio.Task[Any] | None = None
         self._is_stopping = False
         self._must_give_up = False
-        """The replay that is under way is not wanted any more."""
+        """Cancels the replay in progress."""
 
     @property
     def now(self) -> RoleNow:
@@ -98,28 +99,30 @@ class Roles:
 
     @property
     def trouble(self) -> str:
-        """Why nothing more is applied; empty: all is well."""
+        """Why applying has stopped, or ""."""
         return self.unfit or (self.replica.trouble if self.replica is not None else "")
 
     @property
     def must_clone(self) -> bool:
-        """The trouble is that this copy does not fit its log; any other ends by itself."""
+        """Whether the database does not match its log. All other errors are temporary."""
         return bool(self.unfit) or (self.replica is not None and self.replica.must_clone)
 
     @property
     def pipeline(self) -> Pipeline | None:
-        """Of the reign, until its thread has ended: longer than its doors are open."""
+        """The primary's pipeline until its thread ends, even while writes are disabled."""
         return self.reigning.pipeline if self.reigning is not None else None
 
     @property
     def leading(self) -> LogSender | None:
         return self.reigning.leading if self.reigning is not None else None
 
-    # ---- a primary --------------------------------------------------------------------------
+    # Primary
 
     async def reign(self, epoch: Epoch) -> int:
-        """Become the primary of this epoch, doors closed: apply what the log still holds, and write
-        the epoch's record. Returns its index once it is durable. Replicas may attach before."""
+        """Apply the whole log and become the primary of `epoch`, with writes disabled.
+
+        Returns the epoch record's index once it is durable. Replicas may attach earlier.
+        """
         if self.reigning is not None and self.reigning.epoch == epoch and not self.under_way:
             return await self.reigning.opened()
         return await self._alone("reign", self._reign(epoch))
@@ -161,21 +164,21 @@ class Roles:
         return await self.reigning.opened()
 
     def lead(self) -> PrimaryRole:
-        """The reign, for whatever is asked of it. `Conflict` where there is none."""
+        """Return the primary role, or raise `Conflict` if this server is not a primary."""
         self._check(RoleNow.REIGNING)
-        if self.reigning is None:  # Unreachable: it is what the check says.
+        if self.reigning is None:  # Unreachable after the check.
             raise self._is_not(RoleNow.REIGNING)
         return self.reigning
 
     def require(self, to: Requirement, *, may_release: bool = False) -> None:
-        """What a commit waits for, from now on."""
+        """Set the acknowledgements that commits wait for."""
         self.lead().require(to, may_release=may_release)
 
     def open_doors(self) -> None:
         self.lead().open_doors()
 
     async def demote(self, index: int) -> None:
-        """Give the reign up: its doors are closed, and the log ends at `index`."""
+        """Step down cleanly. Writes must be disabled, and the log must end at `index`."""
         if self.now is RoleNow.RESTING and self.log.end.index == index:
             return
         await self._alone("demote", self._demote(index))
@@ -199,14 +202,14 @@ class Roles:
         await self._abdicate("it was demoted")
 
     async def stop(self, why: str) -> None:
-        """Whatever it is: it rests then, and becomes nothing else any more."""
+        """End the current role and refuse any new one."""
         self._is_stopping = True
         await self.abdicate(why)
         await self.rest()
         await self._let_go()
 
     async def abdicate(self, why: str) -> None:
-        """Take no more writes. What waits for acknowledgements is in doubt."""
+        """Step down unconditionally, leaving any waiting commits in doubt."""
         await self._settled()
         await self._alone("abdicate", self._abdicate(why))
 
@@ -219,11 +222,11 @@ class Roles:
             self.reigning = None
 
     def report(self, member: Member, epoch: Epoch, report: Report) -> None:
-        """From the door for replicas."""
+        """Pass on a replica's report from the pull server."""
         if self.leading is not None:
             self.leading.report(member, epoch, report)
 
-    # ---- a replica --------------------------------------------------------------------------
+    # Replica
 
     async def follow(
         self,
@@ -234,8 +237,7 @@ class Roles:
         acknowledge: bool,
         apply_until: int = 0,
     ) -> None:
-        """Receive from this upstream and apply; `leader` is what clients are told. Following
-        already: only the upstream changes."""
+        """Start replicating, or change the upstream. Clients are redirected to `leader`."""
         work = self._follow(
             following, address, leader, acknowledge=acknowledge, apply_until=apply_until
         )
@@ -259,12 +261,12 @@ class Roles:
         self._check_epoch(following.epoch)
         if self.pull_door is not None:
             if following.epoch > self._known_epoch:
-                self.pull_door.withdraw()  # Until this log is known to be a part of that history.
+                self.pull_door.withdraw()  # Until the new upstream has confirmed this log.
             self.pull_door.admit_all()
         self._known_epoch = following.epoch
         self._state.leader = leader
         if self.replica is not None and self.replica.is_halted and not self.replica.is_applying:
-            await self._let_go()  # The next one looks at the file anew.
+            await self._let_go()  # A new `Replica` checks the file again.
         if self.replica is None:
             with self._noting_what_does_not_fit():
                 self.replica = await self._new_replica()
@@ -274,14 +276,16 @@ class Roles:
         await self.replica.follow(following, address, acknowledge=acknowledge)
 
     def acknowledge(self, *, wanted: bool) -> None:
-        """Whether what is received counts, from now on."""
+        """Set whether this replica's reports count as acknowledgements."""
         self._check(RoleNow.FOLLOWING)
         if self.replica is not None:
             self.replica.acknowledge(wanted=wanted)
 
     async def rest(self) -> Point:
-        """Receive nothing more, and begin to apply nothing more. Returns how far the log durably
-        goes: an election waits for it. A replay is given up."""
+        """Stop replication, cancel any replay, and return the log's durable end.
+
+        An election waits for this, so it does not wait for the replica's current batch.
+        """
         await self._settled()
         return await self._alone("rest", self._rest())
 
@@ -290,10 +294,10 @@ class Roles:
             raise self._is_not(RoleNow.RESTING)
         return self.log.durable if self.replica is None else await self.replica.halt()
 
-    # ---- a log and a database that stand still ----------------------------------------------
+    # Operations on an idle server
 
     async def _let_go(self) -> None:
-        """The database is nobody's: what a replica was applying has come to its end."""
+        """Wait for the replica's current batch, and close its database connection."""
         self._check(RoleNow.RESTING)
         replica, self.replica = self.replica, None
         if replica is None:
@@ -306,8 +310,10 @@ class Roles:
                 self.unfit = replica.trouble
 
     async def drain(self, *, within_s: float) -> Point:
-        """Apply all that the log holds. `Unavailable`: not in time; what is applied stays so. Asked
-        again meanwhile, perhaps by an agent that no longer waits for the first answer: the same."""
+        """Apply the whole log, or raise `Unavailable` after `within_s` and keep the progress.
+
+        A concurrent call, such as the agent's retry, gets the same result.
+        """
         if self._task is not None and self.under_way == "drain":
             reached: Point = await asyncio.shield(self._task)
             return reached
@@ -318,7 +324,7 @@ class Roles:
         return await self._replay(within_s=within_s)
 
     async def cut(self, after: int) -> Point:
-        """Remove the log's tail behind `after`, of which nothing may be applied."""
+        """Remove the records after `after`, none of which may have been applied."""
         return await self._alone("cut", self._cut(after))
 
     async def _cut(self, after: int) -> Point:
@@ -336,7 +342,7 @@ class Roles:
         return self.log.end
 
     async def rewind(self, to: int) -> Point:
-        """Take back what is applied behind `to`, then cut the log there."""
+        """Undo the transactions after `to`, and then truncate the log there."""
         return await self._alone("rewind", self._rewind(to))
 
     async def _rewind(self, to: int) -> Point:
@@ -350,7 +356,7 @@ class Roles:
             end = await asyncio.to_thread(
                 undo.rewind, self.log, settings, database_path=path, to=to
             )
-        except Rejected as error:  # No inverse, or rows that are not as the log left them.
+        except Rejected as error:  # There is no inverse, or rows do not match the log.
             raise Conflict(
                 f"it cannot be rewound to {to}: {error.what}", hint=error.hint
             ) from error
@@ -360,7 +366,7 @@ class Roles:
         return end
 
     async def _replay(self, *, within_s: float | None) -> Point:
-        """Piece by piece, so that it can be seen and given up."""
+        """Apply the log in steps, so that progress is visible and it can be cancelled."""
         path, settings, state = self._spec.database_path, self._spec.storage, self._state
         deadline_s = None if within_s is None else self._clock.now_s() + within_s
         with self._noting_what_does_not_fit():
@@ -389,10 +395,10 @@ class Roles:
             self._events(Event("sql-replayed", {"records": records, "position": at}))
         return replay.applied
 
-    # ---- inside -----------------------------------------------------------------------------
+    # Helpers
 
-    async def _alone(self, what: str, work: Coroutine[Any, Any, T]) -> T:  # Any: asyncio's own.
-        """The only change at this time. Whoever asked may go: it comes to its end without them."""
+    async def _alone(self, what: str, work: Coroutine[Any, Any, T]) -> T:
+        """Run a change exclusively. It completes even if the caller is cancelled."""
         if self._is_stopping and what not in ("abdicate", "rest"):
             work.close()
             raise Unavailable("the server is stopping", hint="Start it again.")
@@ -411,17 +417,17 @@ class Roles:
     def _is_done(self, task: asyncio.Task[Any]) -> None:
         self.under_way, self._task = "", None
         if not task.cancelled():
-            task.exception()  # Whoever asked may not be there any more.
+            task.exception()  # Mark it as retrieved, since the caller may be gone.
 
     async def _settled(self) -> None:
-        """Nothing is under way. A replay is given up."""
+        """Cancel any replay, and wait until no change is in progress."""
         while self._task is not None:
             self._must_give_up = True
             await asyncio.wait([self._task])
 
     @contextmanager
     def _noting_what_does_not_fit(self) -> Iterator[None]:
-        """Around what opens the database, or applies the log to it."""
+        """Mark the database as unusable if opening it or applying the log raises `Rejected`."""
         try:
             yield
         except Rejected as error:

@@ -42,22 +42,22 @@ from primacy.sqlwire.protocol import (
 )
 
 WAITING_MAX = 64
-"""Requests of one client that wait for its earlier ones."""
+"""The limit on one client's queued requests."""
 
 Request = Run | End | Fetch
 
 
 class Client(Protocol):
-    """The connection."""
+    """The part of a connection that a session uses."""
 
     def send(self, frame: bytes) -> None: ...
 
     def close(self) -> None:
-        """Once what was sent has left."""
+        """Close after buffered data has been sent."""
         ...
 
     def cut(self, why: str) -> None:
-        """At once: what was not sent yet never is."""
+        """Close immediately and discard unsent data."""
         ...
 
 
@@ -70,7 +70,7 @@ class SessionContext:
     limits: Limits
     clock: Clock
     spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
-    """A task that the server owns. Any: what asyncio itself says of a coroutine."""
+    """Starts a task that the server owns."""
     feed: FeedServer | None = None
 
 
@@ -91,12 +91,12 @@ class Session:
         self._current: Request | None = None
         self._is_in = _NONE
         self._pipeline: Pipeline | None = None
-        """Of the write transaction that is open."""
+        """The pipeline of the open write transaction."""
         self._job: Job | None = None
         self._task: asyncio.Task[None] | None = None
         self._cursor = Cursor(around.readers, around.limits)
         self._cancelled: set[int] = set()
-        """Requests that wait, or have yet to come: a cancellation may overtake its own."""
+        """The numbers of cancelled requests. A cancellation may arrive before its request."""
         self._newest_number = 0
         self._state = self._reported = ConnectionState()
         self._data_version = 0
@@ -107,7 +107,7 @@ class Session:
         self._is_gone = False
         self._is_slow = False
 
-    # ---- from the connection ---------------------------------------------------------------
+    # Called by the connection
 
     def hear(self, message: Run | End | Fetch | CloseCursor | Cancel) -> None:
         is_busy = self._current or self._pending or self._is_slow or self._cancelled
@@ -135,13 +135,13 @@ class Session:
                 assert_never(message)
 
     def wait_for_client(self, *, is_slow: bool) -> None:
-        """While it does not read what it was answered, nothing more is done for it."""
+        """Suspend requests while the client is not reading its responses, or resume them."""
         self._is_slow = is_slow
         if not is_slow:
             self._next()
 
     def leave(self) -> None:
-        """The connection is over."""
+        """Cancel all work after the client has disconnected."""
         self._is_gone = True
         self._pending.clear()
         if self._job is not None:
@@ -154,7 +154,7 @@ class Session:
             self._task.cancel()
         self._cursor.close()
 
-    # ---- one request -----------------------------------------------------------------------
+    # Dispatching
 
     def _next(self) -> None:
         if self._current is not None or not self._pending or self._is_gone or self._is_slow:
@@ -190,7 +190,7 @@ class Session:
         self._cursor.stop_timer()
         try:
             is_cancelled = request.number in self._cancelled
-            if self._cancelled:  # Those of requests that never came go, too.
+            if self._cancelled:  # Also drop the numbers of requests that never arrived.
                 self._cancelled = {each for each in self._cancelled if each > request.number}
             if is_cancelled:
                 raise cancelled()
@@ -271,7 +271,7 @@ class Session:
         else:
             self._end_read(end.number)
 
-    # ---- the writer ------------------------------------------------------------------------
+    # Writes
 
     def _submit(self, request: Run | End, directive: str = "", name: str = "") -> None:
         if self._is_read_only:
@@ -309,13 +309,13 @@ class Session:
             self._lock_timer = asyncio.get_running_loop().call_later(wait_s, expire, job, failure)
 
     def _give_up_transaction(self) -> None:
-        """The doors have closed under it: it is undone, if it was not yet."""
+        """Roll back any open transaction after the writer has become unavailable."""
         if self._pipeline is not None:
             self._pipeline.inbox.put_held(Left(self))
         self._is_in, self._pipeline = _NONE, None
 
     def _answered(self, answer: Answer) -> None:
-        """By the pipeline, in the event loop."""
+        """Handle the pipeline's response, on the event loop."""
         if self._job is not None and self._job.has_written:
             self._around.state.data_commits += 1
             self._commits_seen += 1
@@ -359,7 +359,7 @@ class Session:
         what = f"{pipeline.inbox.waiting_count} requests are already waiting for the writer"
         return Failure(number, Branch.UNAVAILABLE, what, "Try again, with fewer at a time.")
 
-    # ---- readers ---------------------------------------------------------------------------
+    # Reads
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:  # Any: as in `SessionContext.spawn`.
         self._task = self._around.spawn(self._carry(work))
@@ -439,7 +439,7 @@ class Session:
     def _close_cursor(self) -> None:
         self._cursor.close(keep_snapshot=self._is_in is _READ)
 
-    # ---- answers and limits ----------------------------------------------------------------
+    # Responses and limits
 
     def _fail(self, error: BaseException) -> None:
         if self._current is None:
@@ -485,12 +485,12 @@ class Session:
             if pipeline is not None:
                 pipeline.committer.interrupt(self._job)
         else:
-            self._cancelled.add(number)  # Its query may not have begun: `_check_wanted`.
+            self._cancelled.add(number)  # The query may not have started; see `_check_wanted`.
             if self._cursor.reader is not None:
                 self._cursor.reader.interrupt(cancelled())
 
     def _check_wanted(self, number: int) -> None:
-        """Just before the reader begins: an interruption that comes sooner is lost on it."""
+        """Check for cancellation just before a query, since SQLite ignores earlier interrupts."""
         if number in self._cancelled:
             self._cancelled.discard(number)
             raise cancelled()

@@ -13,39 +13,41 @@ SPEC_BYTES_MAX = 64 << 10
 
 
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Each limit that a client can meet."""
+    """The server's size and time limits."""
 
     connections_max: int = 1000
     readers: int = 8
-    """Queries, cursors and read-only transactions at a time; more wait for one of these to end."""
+    """The number of reader threads."""
     login_s: float = 5.0
     transaction_idle_s: float = 5.0
-    """A transaction that holds the writer and asks for nothing so long is rolled back."""
+    """A write transaction that is idle for this long is rolled back."""
     transaction_total_s: float = 30.0
-    """And one that takes so long in all."""
+    """A write transaction that is open for this long is rolled back."""
     read_idle_s: float = 30.0
-    """A cursor or read-only transaction: it keeps the write-ahead log from being cut."""
+    """The idle limit of a cursor or read-only transaction, which prevents WAL truncation."""
     read_total_s: float = 300.0
     statement_s: float = 30.0
-    """One request at the writer. Others wait meanwhile."""
+    """The time limit of one request on the writer, during which all others wait."""
     transaction_bytes_max: int = StorageSettings().transaction_bytes_max
     waiting_max: int = 4096
-    """Requests that wait for the writer. Above, newcomers are refused."""
+    """The limit on requests queued for the writer. Further ones are refused."""
     group_max: int = 1024
-    """Transactions of one group commit."""
+    """The limit on transactions in one group commit."""
     requests_keep_s: float = 86_400.0
-    """How long answers are kept for idempotency keys."""
+    """How long results are stored for idempotency keys."""
     log_keep_bytes: int = 1 << 30
-    """Of the log: older files go once everything in them is applied and nobody holds them."""
+    """How much log to retain. Older files are purged once they are applied and have no hold."""
     reserve_bytes: int = 64 << 20
-    """With less free space than this, writes are refused: what is logged must fit the database
-    too, and a log that cannot be written stops the node."""
+    """Writes are refused with less free space than this.
+
+    Logged changes must also fit in the database, and a log that cannot be written stops the node.
+    """
     apply_delay_s: int = 0
     """A replica applies a record no sooner than this after its commit."""
 
 
 class PullSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Where replicas attach to this node's log, and the cluster's secret that both ends prove."""
+    """The replication address, and the file with the secret that authenticates both ends."""
 
     host: str
     port: int
@@ -56,27 +58,27 @@ class Spec(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     cluster: str
     node: str
     directory: str
-    """Of the database file and the log."""
+    """The directory of the database file and the log."""
     database: str = "db"
     host: str = "127.0.0.1"
     port: int = 3306
     epoch: int = 0
-    """Above 0: open as the primary of this epoch. 0: reads only."""
+    """If above 0, start as the primary of this epoch. Otherwise start read-only."""
     leader: str = ""
-    """HOST:PORT of the primary's door, where it is another and known: clients are told."""
+    """The HOST:PORT of the primary to which clients are redirected, if known."""
     users_path: str = ""
-    """Who may connect (`scram.py`). Empty: everybody who reaches the port."""
+    """The users file (see `scram.py`). If empty, no password is required."""
     user_changes_path: str = ""
     """The changes made with `primacy user`. The server follows this file while it runs."""
     network: Network = PLAIN
     account: Account | None = None
     """The Unix account that a server started as root changes to."""
     page_path: str = ""
-    """The deadline page. Empty: there is no guard, and nothing is withheld."""
+    """The deadline page. If empty, there is no guard and responses are never withheld."""
     pull: PullSpec | None = None
-    """None: this node serves its log to nobody."""
+    """None if this node does not replicate."""
     control_path: str = ""
-    """The unix socket by which the agent tells it what to be (`control.py`). Empty: nobody does."""
+    """The Unix socket for the agent's requests (see `control.py`), or "" if there is no agent."""
     logging: Logging = Logging.ROW
     functions: tuple[str, ...] = ()
     extensions: tuple[str, ...] = ()
@@ -104,13 +106,13 @@ class Spec(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
 
 
 def read_spec(path: Path) -> Spec:
-    """`Rejected` says what is wrong with it."""
+    """Read and validate the file. Raises `Rejected` with the problems found."""
     try:
         raw = path.read_bytes()
         spec = msgspec.json.decode(raw[: SPEC_BYTES_MAX + 1], type=Spec)
     except OSError as error:
         raise Rejected(f"{path} cannot be read: {error}", hint="Name the server's file.") from error
-    except msgspec.DecodeError as error:  # A `ValidationError` is one.
+    except msgspec.DecodeError as error:  # Includes `ValidationError`.
         raise Rejected(
             f"{path} is not a server's specification: {error}", hint="Fix it."
         ) from error

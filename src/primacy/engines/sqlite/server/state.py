@@ -16,8 +16,6 @@ Permits = Callable[[int], bool]
 
 
 class ServerState:
-    """Shared by all sessions."""
-
     def __init__(
         self,
         node: NodeId,
@@ -30,16 +28,16 @@ class ServerState:
         self.node = node
         self.leader = ""
         self.pipeline: Pipeline | None = None
-        """There is one while the doors are open for writes."""
+        """Set only while writes are enabled."""
         self.epoch = Epoch(0)
-        """Of the reign; 0 where this is no primary."""
+        """The epoch of which this server is the primary, or 0."""
         self.applied = applied
         self.data_commits = 0
         """Grows when the data changes, but not with heartbeats."""
         self.staleness_s: Callable[[], float | None] | None = None
-        """How old what readers see is at most; None: nobody knows."""
+        """Returns an upper bound on the age of the readable data, or None if it is unknown."""
         self.heartbeat = 0
-        """The number of the newest heartbeat that was applied since the start; 0: none yet."""
+        """The number of the newest heartbeat applied since the server started, or 0."""
         self.heartbeat_at_s = clock.now_s()
         self.hurry: Callable[[], None] = lambda: None
         """Makes a replica apply what it has received without delay."""
@@ -56,8 +54,10 @@ class ServerState:
         return ServerRole.PRIMARY if self.pipeline is not None else ServerRole.REPLICA
 
     def may_answer(self) -> bool:
-        """The deadline page, before each answer of a primary. A replica's answers are old at any
-        time, and say how old."""
+        """Check the deadline page before a primary responds.
+
+        A replica needs no check, since its reads may always be stale and carry their position.
+        """
         return self.epoch == 0 or self._permits(self.epoch)
 
     def on_applied(self, point: Point, *, has_data: bool = True) -> None:
@@ -71,12 +71,12 @@ class ServerState:
                     future.set_result(None)
 
     def on_heartbeat(self, number: int) -> None:
-        """It is applied here."""
+        """Record that a heartbeat has been applied."""
         if number > self.heartbeat:
             self.heartbeat, self.heartbeat_at_s = number, self._clock.now_s()
 
     def token(self) -> str:
-        """What a read that begins now sees at least. Empty: nothing was ever written."""
+        """The token of the last applied record, which any new read sees. Empty if none."""
         if self._token_point is not self.applied:
             self._token = str(self._gtid_of(self.applied.index)) if self.applied.index else ""
             self._token_point = self.applied
@@ -90,8 +90,10 @@ class ServerState:
         return is_current and is_number and int(index) <= self.applied.index
 
     async def wait_for(self, after: str, *, deadline_s: float) -> None:
-        """Until a read sees the token's transaction. `Unavailable` at the deadline; `Conflict`: the
-        transaction is not in this history."""
+        """Wait until the token's transaction is visible.
+
+        Raises `Unavailable` at the deadline, and `Conflict` if it is not in this log's history.
+        """
         token = token_in(after)
         if token == NO_TOKEN:
             return
@@ -128,7 +130,7 @@ class ServerState:
         return True
 
     def check_fresh(self, fresh_ms: int | None) -> None:
-        """`Unavailable`: the data may be older than that."""
+        """Raise `Unavailable` if the data may be older than `fresh_ms`."""
         if fresh_ms is None or self.role is ServerRole.PRIMARY:
             return
         age_s = self.staleness_s() if self.staleness_s is not None else None

@@ -69,7 +69,7 @@ class StatusReporter:
         )
 
     def _stuck_s(self, now_s: float) -> float:
-        """Since when the oldest thing that the disk was asked for has been seen to wait."""
+        """How long the oldest pending disk operation has been observed to wait."""
         known = self._at_disk
         self._at_disk = {step: known.get(step, now_s) for step in self._roles.log.steps_at_disk}
         return now_s - min(self._at_disk.values(), default=now_s)

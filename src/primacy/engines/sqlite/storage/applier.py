@@ -65,12 +65,12 @@ from primacy.replication.log.transactions import READ_BYTES, Record, Transaction
 from primacy.runtime.files import DiskFull, free_bytes
 
 WAL_INDEX_BYTES = 64 << 10
-"""With less free than its index of the WAL grows by, SQLite says that reading or writing failed."""
+"""With less free space, the WAL index may fail to grow, which SQLite reports as an I/O error."""
 
 MAKE_SPACE = "Free space in the node's state directory, and replication will resume."
 
 KNOWN_MAX = 1_000
-"""Maps of tables that are remembered: their numbers change with a primary's schema."""
+"""The limit on cached table maps, which accumulate because schema changes renumber tables."""
 
 
 class Applier:
@@ -82,7 +82,7 @@ class Applier:
         self._settings = settings
         self._directory = path.parent
         self._is_spoilt = False
-        """Somebody else has written to the file, or may have."""
+        """Another program may have written to the file."""
         self._connection = open_applier(path, settings, vfs=self._time.name)
         self._chance.register(self._connection)
         checkpointer = Checkpointer(self._connection, pages_min=settings.checkpoint_pages)
@@ -95,14 +95,14 @@ class Applier:
         self._known: dict[bytes, tuple[int, TableSql]] = {}
         self._mapped: tuple[msgspec.Raw, ...] = ()
         self._numbered: dict[int, TableSql] = {}
-        """What `_mapped` means: the maps of the last step, which the next mostly has too."""
+        """The decoded form of `_mapped`. Consecutive steps usually have the same table maps."""
         self._is_repeating = True
         self._is_row_by_row = False
-        """Slower, and then it can say which row does not fit."""
+        """A slower mode that identifies the row that does not match."""
         self._pending_sql = ""
         self._pending: list[Binding] = []
         self._suspect: tuple[Header, TableSql, Row] | None = None
-        """The row at hand, when they are applied one by one to find one that does not fit."""
+        """The current row in row-by-row mode."""
         self._at: Header
         self._see_schema()
         self._for_rows()
@@ -159,7 +159,7 @@ class Applier:
             self._for_rows()
 
     def apply(self, records: Sequence[tuple[Header, bytes]]) -> None:
-        """All of them or none. `ApplyFailed` and its kinds: this copy must be cloned again."""
+        """Apply records atomically. After `ApplyFailed`, the node must be cloned."""
         done = self.position.index
         if records and records[0][0].index > done:
             todo = records
@@ -181,10 +181,10 @@ class Applier:
             raise
 
     def rewind(self, records: Sequence[tuple[Header, bytes]], *, to: Point) -> None:
-        """Takes back all that the log has behind `to`, by inverse rows, in one commit.
+        """Undo all transactions after `to` in one commit, by applying their inverse changes.
 
-        `records`: exactly those, oldest first. `NotInvertible` where one of them has no inverse,
-        `ApplyFailed` where the file is not as they left it; then nothing was done.
+        `records` must be exactly those transactions, oldest first. Raises `NotInvertible` if one
+        has no inverse, and `ApplyFailed` if the database does not match them. Nothing changes then.
         """
         check_tail(records, to, self.position)
         steps = [inverse_of(decode(data)) if h.kind in DATA else [] for h, data in records]
@@ -210,7 +210,7 @@ class Applier:
             self._is_row_by_row = False
         after = counters.read(self._connection) if has_counters else {}
         if (moved := counters.moved(after, before)) is not None:
-            counters.apply(self._connection, moved)  # A row that came back moved them.
+            counters.apply(self._connection, moved)  # Restoring a row advanced the counters.
 
     def _apply_group(
         self, todo: Sequence[tuple[Header, bytes]], steps: Sequence[list[Step]]
@@ -280,7 +280,7 @@ class Applier:
                 hint=RECLONE,
             )
 
-    # Rows.
+    # Row changes
 
     def _apply_rows(self, step: Rows) -> None:
         if self._is_repeating:
@@ -292,7 +292,7 @@ class Applier:
             self._put_rows(step.rows)
 
     def _put_inserts(self, rows: list[Row]) -> bool:
-        """Whether they all are new ones of one table, as most are, and so were put together."""
+        """Queue the rows and return True in the common case that all insert into one table."""
         bindings = [row.values for row in rows if type(row) is Insert]
         if len(bindings) < len(rows) or len({row.table for row in rows}) != 1:
             return False
@@ -324,7 +324,7 @@ class Applier:
                 self._suspect = (self._at, table, row)
 
     def _flush(self) -> None:
-        """What was put together, and that each of it changed one row."""
+        """Execute the queued changes, and check that each affected one row."""
         pending = self._pending
         if not pending:
             return
@@ -358,7 +358,7 @@ class Applier:
         return f"row {row.rowid} of {table.table.name} in record {name_of(header)}"
 
     def _table(self, raw: msgspec.Raw) -> tuple[int, TableSql]:
-        """The number that the record gives it, and its SQL."""
+        """Return a table's number in the record, and its statements."""
         data = bytes(raw)
         found = self._known.get(data)
         if found is None:
@@ -372,7 +372,7 @@ class Applier:
             found = self._known[data] = (named.number, table)
         return found
 
-    # What is run again.
+    # Replayed statements
 
     def _repeat(self, step: Statement) -> None:
         self._flush()
@@ -428,7 +428,7 @@ class Applier:
             for name, value in before.items():
                 set_flag(self._connection, name, value)
 
-    # Between the two ways.
+    # Switching between row and statement mode
 
     def _for_rows(self) -> None:
         self._recording.capture.stop()
@@ -438,7 +438,7 @@ class Applier:
         self._is_repeating = False
 
     def _for_statements(self) -> None:
-        """As on the primary; the hook watches what it changes."""
+        """Enforce triggers and constraints as the primary did, and capture the changed rows."""
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 1)
         foreign_keys = int(self._settings.foreign_keys)
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys)

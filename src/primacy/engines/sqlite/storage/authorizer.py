@@ -23,7 +23,7 @@ class Caller(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One question of the authorizer. `inside`: the trigger or view that asks."""
+    """One call to the authorizer. `inside` is the trigger or view responsible, if any."""
 
     code: int
     first: str
@@ -57,7 +57,7 @@ PRAGMAS_WITH_ARGUMENT = frozenset(
     )
 )
 PRAGMAS_WRITTEN = frozenset({"application_id", "user_version"})
-"""In the database's header, so in the log too."""
+"""These are stored in the database header, so changes to them are logged."""
 
 MODULES = frozenset(
     re.findall(
@@ -75,7 +75,7 @@ _NAMED_IN_TEMP = frozenset(
         apsw.SQLITE_CREATE_VTABLE,
     }
 )
-"""As in CREATE TABLE temp.x, which has no word of its own to the authorizer."""
+"""The authorizer reports CREATE TABLE temp.x and similar statements with these ordinary codes."""
 
 _RECEIPTS = {
     (apsw.SQLITE_CREATE_TABLE, receipts.TABLE),
@@ -97,7 +97,7 @@ _TEMPORARY = frozenset(
 
 
 class _Speaking:
-    """Two for each group of transactions: a generator would take some microseconds more."""
+    """Sets the caller temporarily. Used twice per group, so it avoids `contextmanager`'s cost."""
 
     __slots__ = ("_before", "_caller", "_rules")
 
@@ -120,7 +120,7 @@ class Authorizer:
         self.refusal: Refusal | None = None
 
     def as_caller(self, caller: Caller) -> "_Speaking":
-        """`with` it: whose statements are prepared meanwhile."""
+        """A context manager within which statements are authorized as `caller`."""
         return _Speaking(self, caller)
 
     def explain(self, error: apsw.AuthError) -> Exception:
@@ -149,7 +149,7 @@ class Authorizer:
 
 
 def refused(action: Action, *, has_argument: bool) -> Refusal | None:
-    """Why a client may not; `None` if it may."""
+    """Why a client may not perform this action, or None if it may."""
     code = action.code
     if code == apsw.SQLITE_PRAGMA:
         return _refused_pragma(action.first.lower(), action.second, has_argument=has_argument)

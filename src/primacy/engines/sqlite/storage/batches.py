@@ -12,7 +12,7 @@ from primacy.errors import Conflict
 from primacy.replication.log.record import Header, Kind, Point, run_of
 
 Unit = tuple[Header, list[Step]]
-"""A record, and what it did."""
+"""A record's header and decoded steps."""
 
 
 def name_of(header: Header) -> str:
@@ -20,8 +20,10 @@ def name_of(header: Header) -> str:
 
 
 def joined(units: Iterable[Unit]) -> Iterator[Unit]:
-    """The same, but neighbours that only write rows of the same tables as one: most of them do, and
-    then a record costs more than its row."""
+    """Merge adjacent records that only change rows of the same tables.
+
+    This is the common case, in which the overhead per record exceeds the cost of its rows.
+    """
     for alike, neighbours in groupby(units, _schema_and_tables):
         if alike is None:
             yield from neighbours
@@ -34,7 +36,7 @@ def joined(units: Iterable[Unit]) -> Iterator[Unit]:
 
 
 def _schema_and_tables(unit: Unit) -> tuple[int, tuple[msgspec.Raw, ...]] | None:
-    """None for a record that does not only write rows."""
+    """The key by which records are merged, or None if this one does more than change rows."""
     header, steps = unit
     is_alone = len(steps) == 1 or (len(steps) == 2 and type(steps[1]) is Published)
     if is_alone and type(steps[0]) is Rows:
@@ -43,7 +45,7 @@ def _schema_and_tables(unit: Unit) -> tuple[int, tuple[msgspec.Raw, ...]] | None
 
 
 def check_order(records: Sequence[tuple[Header, bytes]], *, after: Point) -> None:
-    """One behind the other, and none of an older epoch."""
+    """Raise `Conflict` unless records follow `after` consecutively and epochs never decrease."""
     indices = [header.index for header, _ in records]
     epochs = [after.epoch, *(header.epoch for header, _ in records)]
     first = after.index + 1

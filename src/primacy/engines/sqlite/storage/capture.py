@@ -48,8 +48,9 @@ class Capture:
         self.problem: Exception | None = None
         self.opaque_count = 0
         self.blobs: list[tuple[Table, int, int, list[Value]]] = []
-        """Written by incremental blob I/O, by FTS5 too: the table, the rowid, the column, and where
-        the value belongs, which nobody knows before it is written."""
+        """Incremental blob writes, including those of FTS5: the table, rowid, column, and a slot
+        for the value, which is known only after the write.
+        """
         self.size_bytes = 0
         """The encoded size of `events`."""
         self.is_provisional = False
@@ -59,12 +60,12 @@ class Capture:
         self._is_lost = False
         self._tables: dict[str, Table] = {}
         self._numbers: dict[str, int] = {}
-        """Of the tables whose rows can be seen."""
+        """The numbers of the tables whose rows the hook can read."""
         self._connection = connection
         self._hook = self._make_hook(is_full=images is Images.FULL)
 
     def start(self, tables: Mapping[str, Table]) -> None:
-        """Also after each change of the schema."""
+        """Start capturing these tables. Call it again after each schema change."""
         self._tables.clear()
         self._tables.update(tables)
         self._numbers.clear()
@@ -180,7 +181,7 @@ class Capture:
             self.add((UPDATE, table.number, rowid, rowid_new, old, columns, values))
 
     def _settle_blobs(self, table: Table, row: apsw.PreUpdate) -> None:
-        """The row changes again: what it was until now is what the blob had become."""
+        """Take the values of pending blob writes from the old image when their row changes."""
         for blob in [each for each in self.blobs if each[:2] == (table, row.rowid)]:
             _, _, column, values = blob
             values[0] = (row.old or ())[column]
@@ -189,7 +190,7 @@ class Capture:
     def _note_unseen(self, row: apsw.PreUpdate) -> None:
         table = self._tables.get(row.table_name)
         if table is None:
-            return  # Statistics and counters: other events tell of them.
+            return  # Statistics and counters are logged by other events.
         self.opaque_count += 1
         self.add((OPAQUE, table.number, row.rowid, row.rowid_new, row.opcode))
 

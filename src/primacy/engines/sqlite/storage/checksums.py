@@ -20,7 +20,7 @@ from primacy.errors import Conflict
 from primacy.replication.log.record import Point
 
 SUMMED_BYTES_MAX = 256 << 20
-"""Of all tables together. Beyond, a copy of the node is as quick."""
+"""The limit for all tables together. Above it, cloning the node is as fast."""
 
 ROWS_AT_A_TIME = 500
 
@@ -30,7 +30,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class TableSum(msgspec.Struct, frozen=True):
-    """Of one table. One that is not there has `MISSING_ROWS`."""
+    """A table's checksum and row count, which is `MISSING_ROWS` if it does not exist."""
 
     table: str
     rows: int
@@ -38,14 +38,14 @@ class TableSum(msgspec.Struct, frozen=True):
 
 
 class TableSums(msgspec.Struct, frozen=True):
-    """In the order in which they were asked for."""
+    """Checksums at one position, in the requested order."""
 
     point: Point
     sums: tuple[TableSum, ...]
 
 
 def table_sums(path: Path, settings: StorageSettings, tables: Iterable[str]) -> TableSums:
-    """Blocks, and reads the tables from beginning to end. `Conflict` where they are too large."""
+    """Read the tables in full (blocking). Raises `Conflict` if they are too large."""
     with closing(open_own_reader(path, settings)) as connection:
         connection.execute("BEGIN")
         point = position.read(connection)
@@ -84,7 +84,7 @@ def _sum_of(connection: apsw.Connection, table: Table, bytes_max: int) -> tuple[
 
 
 def _all_rows(table: Table) -> str:
-    """In the order in which they are stored: by rowid, or by the key."""
+    """A query for all rows in storage order, by rowid or primary key."""
     name = quoted(table.name)
     if table.is_keyed:
         key = ", ".join(quoted(table.map.columns[at]) for at in table.map.key)

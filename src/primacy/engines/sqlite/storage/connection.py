@@ -16,19 +16,19 @@ from primacy.engines.sqlite.storage.images import Images
 
 
 class Logging(Enum):
-    """How a transaction stands in the log. The same on all nodes of a cluster."""
+    """How transactions are logged. All nodes of a cluster use the same mode."""
 
     ROW = "row"
-    """Every row as it became. What cannot be seen so is logged as a statement, or refused."""
+    """Log each changed row. If rows cannot be captured, log the statement or refuse it."""
     STATEMENT = "statement"
-    """The statement, where it gives the same in whatever order SQLite visits rows; else rows."""
+    """Log the statement if its effect does not depend on row order, and otherwise its rows."""
     MIXED = "mixed"
-    """As before, but only where it touches many rows."""
+    """Like STATEMENT, but only for statements that change many rows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StorageSettings:
-    """What the whole cluster must agree on, and a few sizes."""
+    """Settings that must match across the cluster, and some size limits."""
 
     logging: Logging = Logging.ROW
     functions: tuple[str, ...] = ()
@@ -37,7 +37,7 @@ class StorageSettings:
     foreign_keys: bool = True
     recursive_triggers: bool = False
     mixed_rows_min: int = 32
-    """From so many rows on, mixed logging prefers the statement."""
+    """Mixed logging prefers the statement if it changes at least this many rows."""
     cache_kib: int = 16_384
     checkpoint_pages: int = 4_000
     """16 MB of WAL between two checkpoints."""
@@ -58,7 +58,7 @@ class StorageSettings:
 
 
 VALUE_BYTES_MAX = 8 << 20
-"""One value or row. Below the largest record, with room for its old image."""
+"""The size limit of a value or row, which must fit in one record with its old image."""
 
 _LIMITS = {
     apsw.SQLITE_LIMIT_LENGTH: VALUE_BYTES_MAX,
@@ -71,7 +71,7 @@ WAL_KEPT_BYTES = 64 << 20
 """The WAL shrinks to this size after a large transaction."""
 
 STATEMENTS_CACHED = 512
-"""Prepared statements that a connection keeps: beyond what an application usually has."""
+"""The size of each connection's statement cache, which is ample for most applications."""
 
 
 def open_writer(
@@ -124,16 +124,20 @@ def commit(connection: apsw.Connection) -> None:
 
 
 def check_constraints(connection: apsw.Connection, *, are_checked: bool) -> None:
-    """Not for rows of a log: they were checked on the primary, and a CHECK may ask for chance, or
-    may never have seen what was written into a blob."""
+    """Turn CHECK constraints on or off.
+
+    Logged rows were checked on the primary. A second check could fail, since a constraint may call
+    `random()` and incremental blob writes bypass it.
+    """
     connection.pragma("ignore_check_constraints", not are_checked)
 
 
 def open_reader(path: Path, settings: StorageSettings, *, rules: Authorizer) -> apsw.Connection:
-    """For queries of clients; the same guards, and nothing can be written."""
+    """Open a read-only connection for clients, with the same restrictions as the writer."""
     connection = _open(path, settings, vfs=None)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
-    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(settings.foreign_keys))  # Who asks.
+    # This matters only to clients that read the pragma.
+    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(settings.foreign_keys))
     for limit, value in _LIMITS.items():
         connection.limit(limit, value)
     connection.pragma("query_only", True)  # noqa: FBT003  # The value of a pragma.

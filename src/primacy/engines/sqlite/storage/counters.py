@@ -8,11 +8,11 @@ import apsw
 from primacy.engines.sqlite.storage.images import Counter, Counters, Value
 
 State = dict[int, tuple[Value, Value]]
-"""By rowid: the table's name and the counter."""
+"""Maps each rowid to a table name and its counter."""
 
 
 def read(connection: apsw.Connection) -> State:
-    """Ask only where there is such a table: a schema with AUTOINCREMENT has it."""
+    """Read `sqlite_sequence`, which exists only once a table has used AUTOINCREMENT."""
     rows = connection.execute("SELECT rowid, name, seq FROM sqlite_sequence")
     return {rowid: (name, seq) for rowid, name, seq in rows}
 
@@ -27,12 +27,12 @@ def moved(before: State, after: State) -> Counters | None:
 
 
 def _is_same(old: tuple[Value, Value] | None, new: tuple[Value, Value] | None) -> bool:
-    """As SQLite stores them: 1 is not 1.0."""
+    """Compare types too, since SQLite stores 1 and 1.0 differently."""
     return old == new and (old is None or new is None or type(old[1]) is type(new[1]))
 
 
 def apply(connection: apsw.Connection, step: Counters) -> None:
-    """Whatever replaying the rows made of them, they are then as the primary's were."""
+    """Set the counters to the primary's values, overriding the effects of replayed rows."""
     for counter in step.counters:
         connection.execute("DELETE FROM sqlite_sequence WHERE rowid = ?", (counter.rowid,))
         if counter.new is not None:

@@ -98,7 +98,7 @@ def _run_within(
 
 
 def _check_own_names(before: Schema, after: Schema, caller: Caller) -> None:
-    """ALTER TABLE ... RENAME TO can give one too, and does not tell the authorizer."""
+    """Reject reserved names, which ALTER TABLE ... RENAME TO does not show to the authorizer."""
     if caller is Caller.CLIENT and _own(before) != _own(after):
         raise Rejected(
             f"names that begin with {OWN} belong to primacy", hint="Choose another name."
@@ -113,7 +113,7 @@ def _take_down_filled(
     recording: ChangeRecorder, connection: apsw.Connection, before: Schema
 ) -> None:
     made = [each for each in recording.schema.tables.values() if each.name not in before.tables]
-    for table in made:  # None for IF NOT EXISTS of one that does.
+    for table in made:  # Empty if IF NOT EXISTS found an existing table.
         recording.capture.add(Ddl(table.sql))
         name, rowid = quoted(table.name), quoted(table.rowid_name)
         query = f"SELECT {rowid}, * FROM {name} ORDER BY {rowid}"

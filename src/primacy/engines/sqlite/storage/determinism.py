@@ -16,10 +16,10 @@ UNIX_EPOCH_JULIAN_MS = 210_866_760_000_000
 
 
 class FrozenTime(apsw.VFS):
-    """Files of the default VFS, and a clock that stands at `now_ms`.
+    """The default VFS, with a clock that is fixed at `now_ms`.
 
-    It must live as long as a connection that was opened with it. Only this method is overridden:
-    apsw's `exclude=` would leave holes that crash the process at open.
+    It must outlive the connections that use it. Only the clock method is overridden, because apsw's
+    `exclude=` would leave missing methods that crash the process at open.
     """
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class FrozenTime(apsw.VFS):
 
 
 class SeededRandom:
-    """What random() and randomblob() draw from. Set `seed` before each statement."""
+    """Implements `random()` and `randomblob()`. Call `reseed` before each statement."""
 
     def __init__(self, *, blob_bytes_max: int) -> None:
         self._blob_bytes_max = blob_bytes_max
@@ -41,7 +41,7 @@ class SeededRandom:
 
     def reseed(self, seed: int) -> None:
         self._seed = seed
-        self._generator = None  # Seeding costs more than most statements, and few draw.
+        self._generator = None  # Seed lazily, since that costs more than most statements.
 
     def register(self, connection: apsw.Connection) -> None:
         connection.create_scalar_function("random", self._integer, 0)
@@ -51,7 +51,7 @@ class SeededRandom:
         return self._drawn().getrandbits(64) - (1 << 63)
 
     def _blob(self, *sizes: Value) -> bytes:
-        """As SQLite's own: at least one byte."""
+        """Like SQLite's `randomblob()`, this returns at least one byte."""
         (size,) = sizes
         count = int(size) if isinstance(size, int | float | str) and _is_number(size) else 1
         if count > self._blob_bytes_max:
@@ -73,7 +73,7 @@ def _is_number(size: int | float | str) -> bool:
 
 
 class Determinism:
-    """Both, for a writer: each statement that asks gets a moment and a seed, and keeps them."""
+    """Gives each of a writer's statements a fixed time and seed, if it needs them."""
 
     def __init__(
         self, *, now_ms: Callable[[], int], seeds: random.Random, blob_bytes_max: int

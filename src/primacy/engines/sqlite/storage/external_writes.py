@@ -22,8 +22,10 @@ _FRAME_BYTES = 24
 
 
 def check(connection: apsw.Connection, expected: Point) -> None:
-    """`ChangedByOthers` where it holds more than what was committed here, up to `expected`. Inside
-    a transaction, before anything is written."""
+    """Raise `ChangedByOthers` if the file has changed since the commit at `expected`.
+
+    Call it inside a transaction, before any write.
+    """
     found = position.read(connection)
     path = Path(connection.filename)
     if found == expected and not _ends_with_foreign_commit(path, position.page(connection)):
@@ -35,11 +37,13 @@ def check(connection: apsw.Connection, expected: Point) -> None:
 
 
 def _ends_with_foreign_commit(path: Path, own_page: int) -> bool:
-    """By the frames' heads. SQLite locks the database file and the WAL's index, never the WAL: it
-    may be opened and closed here without taking those locks away."""
+    """Whether the WAL's last commit lacks `own_page`.
+
+    SQLite never locks the WAL file itself, so opening and closing it here does not drop any locks.
+    """
     wal = path.with_name(path.name + "-wal")
     if not wal.exists():
-        return True  # Nobody may remove it while we have the file open.
+        return True  # The WAL must exist while the database is open.
     with wal.open("rb") as file:
         head = file.read(_HEAD_BYTES)
         if len(head) < _HEAD_BYTES:

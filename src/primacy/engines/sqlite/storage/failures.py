@@ -14,9 +14,9 @@ RECLONE = (
 
 
 class GroupLost(Unavailable):
-    """All transactions of the open group were undone, not only the one that failed.
+    """SQLite rolled back every transaction of the open group.
 
-    Nothing of them is in the log. Roll the group back, and run the others again.
+    None of them was logged. Call `rollback`, and rerun those that did not fail.
     """
 
 
@@ -25,51 +25,54 @@ class TooLarge(Rejected):
 
 
 class KeysViolated(Rejected):
-    """Deferred foreign keys, at the end of a transaction: what SQLite would say at COMMIT."""
+    """A deferred foreign key is violated at the end of a transaction."""
 
 
 class ApplyFailed(Rejected):
-    """A record does not fit the database. Nothing of its group was applied."""
+    """A record does not match the database. No record of its batch was applied."""
 
 
 class ChangedByOthers(ApplyFailed):
-    """Somebody wrote to the database file past the log."""
+    """Another program wrote to the database file, bypassing the log."""
 
 
 class SchemaMismatch(ApplyFailed):
-    """The tables are not those that the record was written for."""
+    """The schema differs from the one for which the record was written."""
 
 
 class MissingRow(ApplyFailed):
-    """The row that the record changes is not there."""
+    """The row that the record changes does not exist."""
 
 
 class RowExists(ApplyFailed):
-    """The row that the record inserts is there already, or another holds a key of it."""
+    """The record's row conflicts with the rowid or a unique key of an existing row."""
 
 
 class RowDiffers(ApplyFailed):
-    """The row is there, and is not what it was on the primary."""
+    """The row exists, but its values differ from the primary's."""
 
 
 class StatementDiffers(ApplyFailed):
-    """A statement that was run again did not change what it had changed on the primary."""
+    """A replayed statement made different changes than it did on the primary."""
 
 
 class NotInvertible(Rejected):
-    """A transaction cannot be taken back row by row. Clone the node instead."""
+    """A transaction cannot be undone row by row. Clone the node instead."""
 
 
 def is_damage(error: BaseException) -> bool:
-    """The file's own pages make no sense. Not what SQLite says in the same words of a virtual
-    table, which a client can bring about (FTS5 beside other content than it has indexed)."""
+    """Whether the error means that the file is corrupt.
+
+    Virtual table corruption does not count, since a client can cause it, for example with an
+    outdated FTS5 content table.
+    """
     damage = (apsw.SQLITE_CORRUPT, apsw.SQLITE_NOTADB)
     return isinstance(error, apsw.Error) and getattr(error, "extendedresult", 0) in damage
 
 
 @contextmanager
 def opening(path: Path) -> Iterator[None]:
-    """Around the first look at a database file: SQLite's errors in words that say what to do."""
+    """Convert SQLite's errors from opening a database into errors with hints."""
     try:
         yield
     except (apsw.CorruptError, apsw.NotADBError) as error:
@@ -85,9 +88,11 @@ def opening(path: Path) -> Iterator[None]:
 
 
 def _has_wal(path: Path) -> bool:
-    """The file's head names a WAL, as ours does from its beginning. What was written over it does
-    not, and never will: a WAL needs the file alone, and our own readers have it open. SQLite looks:
-    whoever else opens a file here and closes it takes SQLite's locks on it away."""
+    """Whether the file is in WAL mode, as it always is unless it was overwritten.
+
+    An overwritten file cannot return to WAL mode while the server's readers have it open. This asks
+    SQLite, because opening and closing the file directly would drop SQLite's locks.
+    """
     try:
         connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)
         try:
@@ -95,4 +100,4 @@ def _has_wal(path: Path) -> bool:
         finally:
             connection.close()
     except apsw.Error:
-        return True  # Nobody knows: it is tried again.
+        return True  # Unknown, so let the caller retry.

@@ -26,19 +26,19 @@ from primacy.replication.log.record import Point
 from primacy.runtime.files import DiskFull, free_bytes, is_full
 
 STEP_BYTES = 1 << 20
-"""Copied at a time. Between two steps a copy can be given up, and is held back."""
+"""The size of one step. Cancellation and throttling take effect between steps."""
 
 RESERVE_BYTES = 256 << 20
-"""Left free beside a copy: it must not be what fills a disk that has to take commits."""
+"""The disk space that a copy must leave free for commits."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Copy:
-    """What a copy is of."""
+    """The position and size of a finished copy."""
 
     point: Point
     gtids: str
-    """Everything up to there: what the receiver's log begins with."""
+    """The GTIDs up to `point`, with which the receiver starts its log."""
     size_bytes: int
 
 
@@ -51,8 +51,11 @@ def copy_database(
     bytes_per_s: int,
     stop: threading.Event,
 ) -> Copy:
-    """Blocks. At most `bytes_per_s` of the file, if that is above 0. `Unavailable` once `stop` is
-    set, `DiskFull` without the space for it. What stood at `into` is replaced."""
+    """Copy the database to `into`, replacing any file there. Blocks on disk I/O.
+
+    `bytes_per_s` limits the rate unless it is 0. Raises `Unavailable` once `stop` is set, and
+    `DiskFull` if the copy does not fit.
+    """
     discard(into)
     with _discarding(log, into):
         with closing(open_own_reader(database_path, settings)) as source:
@@ -68,7 +71,7 @@ def copy_database(
 
 
 def discard(path: Path) -> None:
-    """Nothing of a copy is left; the log may still be held."""
+    """Delete a copy, without releasing its log hold."""
     path.unlink(missing_ok=True)
 
 

@@ -15,13 +15,13 @@ from primacy.errors import Corrupt
 from primacy.replication.log import record
 
 Value = None | int | float | str | bytes
-Cell = Any  # A `Value`: msgspec cannot say a union of str and bytes, and gives exactly these.
+Cell = Any  # Always a `Value`, but msgspec does not support a union of str and bytes.
 Params = Sequence[Value] | Mapping[str, Value]
 
 DATA = record.DATA
 
 INSERT, DELETE, UPDATE, OPAQUE = 0, 1, 2, 3
-"""Tags of rows. OPAQUE never leaves a node: a row whose values SQLite would not show."""
+"""Row tags. OPAQUE marks a row whose values the hook cannot read, and is never logged."""
 
 RowTuple = tuple[object, ...]
 """(INSERT, table, rowid, values) | (DELETE, table, rowid, old) |
@@ -32,21 +32,21 @@ class Images(Enum):
     """How much of an old row a record carries."""
 
     FULL = "full"
-    """All of it: replicas compare it, and a transaction can be taken back."""
+    """The whole row, so that replicas can verify it and transactions can be undone."""
     MINIMAL = "minimal"
-    """Its key alone."""
+    """Only the row's key."""
 
 
 class TableMap(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """The table that `number` means in this step."""
+    """Describes the table to which `number` refers in this step."""
 
     number: int
     name: str
     columns: tuple[str, ...]
     key: tuple[int, ...]
-    """Columns of the primary key of a WITHOUT ROWID table. Empty: rows are named by rowid."""
+    """The primary key columns of a WITHOUT ROWID table. Empty if rows are identified by rowid."""
     stored: tuple[int, ...]
-    """Generated columns: in the image, never written."""
+    """Generated columns, which appear in row images but are never written."""
     alias: int | None
     """The column that is the rowid (INTEGER PRIMARY KEY)."""
     primary: tuple[int, ...] = ()
@@ -71,7 +71,7 @@ class Update(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=UPDATE)
     rowid_new: int
     old: tuple[Cell, ...] | None
     columns: tuple[int, ...]
-    """Those that changed, and `values` are theirs."""
+    """The changed columns, in the same order as `values`."""
     values: tuple[Cell, ...]
 
 
@@ -79,10 +79,10 @@ Row = Insert | Delete | Update
 
 
 class Rows(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=0):
-    """Rows in the order in which they were written: none may be left out or moved."""
+    """Row changes, all of which must be applied in this order."""
 
     tables: tuple[msgspec.Raw, ...]
-    """Each a `TableMap`; as bytes, since one that was seen before need not be decoded again."""
+    """Encoded `TableMap`s. They are kept as bytes so that known ones need not be decoded again."""
     rows: list[Row]
 
     @property
@@ -92,21 +92,21 @@ class Rows(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=0):
 
 
 class Statement(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """SQL to run again, with all that it depends on beside the data."""
+    """A statement to replay, with all its inputs other than the database."""
 
     sql: str
     params: list[Cell] | dict[str, Cell]
     now_ms: int
     seed: int
     last_insert_rowid: int
-    """Before it."""
+    """The value before the statement ran."""
     rows_affected: int
     rows_digest: int
-    """Of the rows that it changed, triggers and cascades included. Another one: diverged."""
+    """A digest of all changed rows, including by triggers and cascades, to detect divergence."""
 
 
 class Ddl(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A change of the schema, or another statement that runs without rows of its own."""
+    """A schema change, or another statement that every node runs itself."""
 
     sql: str
 
@@ -124,7 +124,7 @@ class DdlWithPragmas(Ddl, frozen=True, tag=5):
 
 
 class Counter(msgspec.Struct, frozen=True, array_like=True):
-    """A row of sqlite_sequence, before and after. `None`: not there."""
+    """A row of `sqlite_sequence` before and after a change, with None if it is absent."""
 
     rowid: int
     old: tuple[Cell, Cell] | None
@@ -132,7 +132,7 @@ class Counter(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Counters(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """AUTOINCREMENT moves these where no hook sees it, even by rows that were never inserted."""
+    """Changes to AUTOINCREMENT counters, which no hook reports. Ignored inserts cause them too."""
 
     counters: list[Counter]
 
@@ -157,12 +157,12 @@ encode = _ENCODER.encode
 
 
 def table_bytes(table: TableMap) -> msgspec.Raw:
-    """Encoded once for each table, and copied into every record that names it."""
+    """Encode a table map once, for reuse in every record that refers to the table."""
     return msgspec.Raw(_ENCODER.encode(table))
 
 
 def decode_table(raw: msgspec.Raw) -> TableMap:
-    """`Corrupt` for what is none."""
+    """Decode a table map, or raise `Corrupt`."""
     try:
         return _TABLES.decode(raw)
     except msgspec.DecodeError as error:
@@ -170,7 +170,7 @@ def decode_table(raw: msgspec.Raw) -> TableMap:
 
 
 def encode_events(events: Iterable[Event], tables: Mapping[int, msgspec.Raw]) -> bytes:
-    """What a transaction did, in order. Rows that stand together become one step."""
+    """Encode a transaction's changes in order. Consecutive rows form one step."""
     steps: list[object] = []
     run: list[RowTuple] = []
     for event in events:
@@ -213,10 +213,10 @@ def _rows_step(rows: list[RowTuple], tables: Mapping[int, msgspec.Raw]) -> objec
 
 
 def decode(payload: bytes) -> list[Step]:
-    """`Corrupt` for what is no payload of a change."""
+    """Decode a record's payload, or raise `Corrupt`."""
     try:
         return _DECODER.decode(payload)
-    except msgspec.DecodeError as error:  # A `ValidationError` is one.
+    except msgspec.DecodeError as error:  # Includes `ValidationError`.
         raise _unreadable(payload, error) from error
 
 
@@ -228,13 +228,12 @@ def _unreadable(data: bytes | msgspec.Raw, error: Exception) -> Corrupt:
 
 
 def quoted(name: str) -> str:
-    """A name as SQL takes it, whatever is in it."""
+    """Quote a name as a SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
 
 def digest(rows: Iterable[RowTuple], names: Mapping[int, str]) -> int:
-    """The same for the same rows on every node: by the table's name, not by its number here, and in
-    whatever order they were visited."""
+    """A digest of row changes that is independent of their order and of local table numbers."""
     total = 0
     for row in rows:
         named = (names[row[1]], row[0], row[2:])  # type: ignore[index]  # Row[1] is a number.

@@ -25,7 +25,7 @@ _CLONE = "Clone the node again instead; the transactions have been saved as SQL.
 
 
 def inverse_of(steps: Iterable[Step]) -> list[Step]:
-    """What undoes a whole change, in order."""
+    """The steps that undo a transaction, in the order in which to apply them."""
     return [_reversed_step(step) for step in reversed(list(steps))]
 
 

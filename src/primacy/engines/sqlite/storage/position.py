@@ -21,11 +21,11 @@ _READ = f"SELECT epoch, place, chain FROM {TABLE}"
 _WRITE = f"UPDATE {TABLE} SET epoch = ?, place = ?, chain = ?"
 
 _CHAIN_OFFSET = 1 << 64
-"""A chain has 64 bits without a sign; an INTEGER has one."""
+"""Converts between the unsigned 64-bit chain hash and SQLite's signed INTEGER."""
 
 
 def prepare(connection: apsw.Connection) -> None:
-    """In every file, before anything else: each node has one of its own, and no log carries it."""
+    """Create the position row if needed, before any other use of the file. It is never logged."""
     connection.execute(_CREATE)
     connection.execute(_FIRST)
 
@@ -36,13 +36,13 @@ def read(connection: apsw.Connection) -> Point:
 
 
 def page(connection: apsw.Connection) -> int:
-    """Of the file, that the row is on."""
+    """The number of the database page that contains the position row."""
     found: int = connection.execute(_PAGE, (TABLE,)).get
     return found
 
 
 def write(execute: Callable[[str, tuple[int, ...]], object], point: Point) -> None:
-    """Inside the transaction whose data it speaks of."""
+    """Update the position, in the same transaction as the data that it describes."""
     chain = point.chain - _CHAIN_OFFSET if point.chain >> 63 else point.chain
     execute(_WRITE, (point.epoch, point.index, chain))
 

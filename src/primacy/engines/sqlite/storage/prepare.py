@@ -12,7 +12,7 @@ from primacy.sqlwire.keywords import is_blank, parameter_names
 from primacy.sqlwire.protocol import Description
 
 _OE_ROLLBACK = 1
-"""How a program says: undo the whole transaction."""
+"""The conflict action in SQLite's bytecode that rolls back the whole transaction."""
 _HALTING = frozenset({"Halt", "HaltIfNull"})
 _BOUNDED_OPCODES_MAX = 500
 _UNBOUNDED = frozenset(
@@ -22,9 +22,9 @@ _UNBOUNDED = frozenset(
 
 
 def prepare(connection: apsw.Connection, rules: Authorizer, sql: str, params: Params) -> Facts:
-    """`Rejected` for what a client may not do, and for more or less than one statement.
+    """Inspect exactly one statement. Raises `Rejected` otherwise, or if it is forbidden.
 
-    Not from the cache of statements: the authorizer must be asked, whoever prepared it before.
+    The statement cache is bypassed, because a cached statement would skip the authorizer.
     """
     if is_blank(sql):
         raise Rejected("the SQL text contains no statement", hint="Send one statement of SQL.")
@@ -41,12 +41,12 @@ def prepare(connection: apsw.Connection, rules: Authorizer, sql: str, params: Pa
     try:
         cursor.execute(sql, params, can_cache=False)
     except apsw.ExecTraceAbort:
-        pass  # As `stop` asks: what was to be learned is known before anything runs.
+        pass  # `stop` collected the facts and aborted before execution.
     except apsw.AuthError as error:
         raise rules.explain(error) from None
     finally:
         actions, rules.actions = rules.actions, None
-        cursor.close(force=True)  # The abort has been seen.
+        cursor.close(force=True)  # Do not raise the abort again.
     first, is_readonly, is_explain, columns = told[0]
     if not is_blank(sql[len(first) :]):
         raise SeveralStatements
@@ -103,7 +103,7 @@ def is_bounded(connection: apsw.Connection, sql: str, params: Params, *, loops_m
 
 
 def check_program(connection: apsw.Connection, rules: Authorizer, sql: str, params: Params) -> None:
-    """`Rejected` if a conflict may undo the whole transaction: those of other clients are in it."""
+    """Raise `Rejected` if a conflict could roll back the group, which other clients share."""
     with rules.as_caller(Caller.OWN):
         program = list(connection.execute(sql, params, explain=1, can_cache=False))
     for _, opcode, p1, p2, *_ in program:

@@ -15,7 +15,7 @@ from primacy.replication.log.record import Kind
 
 ROWID_MAX = (1 << 63) - 1
 AUTOMERGE_ROWID = 2
-"""Where FTS4 keeps that setting, in its table `_stat`."""
+"""The rowid of the `automerge` setting in an FTS4 `_stat` table."""
 _ROWS = Kind.ROWS
 
 
@@ -30,7 +30,7 @@ class Change(msgspec.Struct, frozen=True, gc=False):
 
 
 class Mark(msgspec.Struct, frozen=True):
-    """A place in the open transaction."""
+    """A point in the open transaction to which it can be rolled back."""
 
     events_count: int
     schema_loads: int
@@ -70,10 +70,10 @@ class ChangeRecorder:
         self.names: dict[int, str] = {}
         self._counters: counters.State | None = None
         self._data_version: object = None
-        """As the pragma says it: it counts what others commit, and costs a statement."""
+        """The last `PRAGMA data_version`. It counts only foreign commits but costs a statement."""
         self._schema_version: object = None
         self._own_version: int | None = None
-        """As the pager says it, after the last own commit: it counts those as well."""
+        """The pager's data version after this connection's last commit. It counts all commits."""
         self._observer: Observer | None = None
         self.schema: Schema
         self.load_schema()
@@ -82,9 +82,9 @@ class ChangeRecorder:
         self._observer, self.capture.on_cut = observer, observer.on_cut
 
     def load_schema(self) -> None:
-        """After every change of it. Tables get new numbers: rows taken down before keep theirs."""
-        # Statistics in memory follow renamed tables and outlive an undone ANALYZE; nodes that
-        # read them again after each change of the schema make the same plans.
+        """Reload the schema after a change. Tables get new numbers; captured rows keep theirs."""
+        # In-memory statistics follow renamed tables and survive a rolled-back ANALYZE. Reloading
+        # them after each schema change gives all nodes the same query plans.
         self._connection.execute("ANALYZE sqlite_schema")
         self._schema_version = self._connection.pragma("schema_version")
         self.schema = load(self._connection, first_number=self._numbers_used)
@@ -98,8 +98,11 @@ class ChangeRecorder:
             self._observer.on_schema()
 
     def merges_unseen(self, since: int) -> bool:
-        """Whether a virtual table does by itself what no log could carry: FTS4 with `automerge`
-        writes at the COMMIT of the group, and FTS3 creates a table for it, or for `merge`."""
+        """Whether a virtual table makes changes that cannot be logged.
+
+        FTS4 with `automerge` writes at the group's COMMIT, and FTS3 creates a table for `automerge`
+        or `merge`.
+        """
         return self._connection.pragma("schema_version") != self._schema_version or any(
             row[0] == images.INSERT and self._sets_automerge(row)
             for row in self.capture.rows_since(since)
@@ -128,7 +131,7 @@ class ChangeRecorder:
         return Mark(self.capture.count, self._schema_loads, self._counters)
 
     def back_to(self, mark: Mark) -> bool:
-        """SQLite has undone what came since. Whether the schema is another now."""
+        """Follow SQLite's rollback to `mark`, and return whether the schema was reloaded."""
         self.capture.cut(mark.events_count)
         self._counters = mark.counters
         if self._observer is not None:
@@ -151,12 +154,12 @@ class ChangeRecorder:
             self._observer.on_rollback()
 
     def forget_all(self) -> None:
-        """SQLite has undone the whole group."""
+        """Reset all state after SQLite has rolled back the whole group."""
         self.forget_rows()
         self.load_schema()
 
     def note_counters(self) -> None:
-        """Takes down which counters the last statement has moved."""
+        """Log the counters that the last statement changed."""
         before = self._counters or {}
         self._counters = counters.read(self._connection)
         if len({name for name, _ in self._counters.values()}) < len(self._counters):
@@ -168,12 +171,11 @@ class ChangeRecorder:
             self.capture.add(step)
 
     def see_counters(self) -> None:
-        """They are what the replicas' own DDL makes of them as well."""
+        """Reread the counters without logging them, since replicas run the same DDL."""
         self._counters = counters.read(self._connection) if self.schema.has_counters else None
 
     def has_drawn_rowids(self, since: int) -> bool:
-        """Whether SQLite may have chosen some by a chance of its own: it does so in a table whose
-        last rowid is taken."""
+        """Whether SQLite may have chosen random rowids, as it does once the largest is taken."""
         names, at_end = set[str](), set[object]()
         for row in self.capture.rows_since(since):
             if row[2] == ROWID_MAX:
@@ -192,7 +194,7 @@ class ChangeRecorder:
         return False
 
     def digest(self, since: int) -> int:
-        """Of the rows behind `since`. Those that the hook cannot see count as they are now."""
+        """The digest of the changes after mark `since`, using current values for opaque rows."""
         rows = self.capture.rows_since(since)
         if self.capture.opaque_count:
             rows = (self._shown(row) if row[0] == images.OPAQUE else row for row in rows)
@@ -201,20 +203,20 @@ class ChangeRecorder:
     def _shown(self, row: images.RowTuple) -> images.RowTuple:
         table = self.schema.tables[self.names[row[1]]]  # type: ignore[index]  # A number.
         if table.is_keyed:
-            return row  # It has no rowid to be asked by.
+            return row  # It has no rowid by which to look it up.
         name, rowid = images.quoted(table.name), images.quoted(table.rowid_name)
         found = self._connection.execute(f"SELECT * FROM {name} WHERE {rowid} = ?", (row[3],))
         return (*row, found.fetchall())
 
     def sees_others(self) -> bool:
-        """Whether another connection has written to the file since the last time; not at first."""
+        """Whether another connection has committed since the last call. False the first time."""
         if self._connection.data_version() == self._own_version:
             return False
         before, self._data_version = self._data_version, self._connection.pragma("data_version")
         return before not in (None, self._data_version)
 
     def is_committed(self) -> None:
-        """A transaction of this connection: whatever changes from now on is somebody else's."""
+        """Record this connection's commit, so that any later change counts as foreign."""
         self._own_version = self._connection.data_version()
 
     def take(self) -> Change | None:
@@ -227,7 +229,7 @@ class ChangeRecorder:
         if not events:
             return None
         first, kind = events[0], _ROWS
-        if len(events) == 1 and type(first) is tuple:  # The most frequent transaction of all.
+        if len(events) == 1 and type(first) is tuple:  # Fast path for a single row.
             number: int = first[1]  # type: ignore[assignment]  # A table's.
             payload = images.encode(((0, (self._raws[number],), events),))
         else:

@@ -34,10 +34,10 @@ from primacy.sqlwire.commands import pragma_of
 from primacy.sqlwire.keywords import first_word
 
 ROWS_MAX = 100_000
-"""What one query may return here; larger results belong to a reader, in pieces."""
+"""The row limit of a result on the writer. Larger queries must use a reader, which pages them."""
 
 ANSWER_BYTES_MAX = 64 << 20
-"""And how many bytes: an answer of the writer is kept in memory until its client has it all."""
+"""The size limit of such a result, which stays in memory until the client has fetched it all."""
 
 ROW_BYTES_MAX = 19 << 20
 """One result row must fit into a message, and that must be known before the commit."""
@@ -46,15 +46,18 @@ _REPLAYED_FLAGS = ("foreign_keys", "defer_foreign_keys", "recursive_triggers")
 
 PLANS_MAX = 2_000
 PLAN_CHARS_MAX = 10_000
-"""Texts of SQL that are remembered. An application with parameters has some hundreds; a long text
-has its values in it, and comes once."""
+"""Limits of the plan cache.
+
+An application that uses parameters has a few hundred statements, and a long one usually has inline
+values and is not repeated.
+"""
 
 _FLUSH = ("SAVEPOINT _primacy_f", "RELEASE _primacy_f")
-"""Virtual tables write what they hold back when a savepoint opens."""
+"""Virtual tables flush their buffered writes when a savepoint opens."""
 
 
 class Result(msgspec.Struct, frozen=True, gc=False):
-    """What one statement answered."""
+    """The result of one statement."""
 
     columns: tuple[str, ...]
     rows: list[tuple[Value, ...]]
@@ -88,11 +91,13 @@ class Runner:
         self._quick: dict[str, bool] = {}
         self._plans: dict[str, Plan] = {}
         self.simple: dict[str, bool] = {}
-        """Texts that need nothing but to be run: rows in the log, no answer, no clock. And whether
-        such a one inserts a single row, which SQLite undoes by itself when it fails."""
+        """Fast-path statements, which are logged as rows, return none and do not read the clock.
+
+        The value is True for a single-row insert, which SQLite undoes by itself if it fails.
+        """
 
     def forget_plans(self) -> None:
-        """The schema has changed."""
+        """Clear the cached plans, for example after a schema change."""
         self._plans.clear()
         self.simple.clear()
         self._quick.clear()
@@ -231,7 +236,7 @@ class Runner:
         return Result((), [], 1, self._connection.last_insert_rowid())
 
     def _read_blobs(self) -> None:
-        """What was written in part, as a whole."""
+        """Read the complete values of incrementally written blobs, for the log."""
         blobs = self._recording.capture.blobs
         for table, rowid, column, values in blobs:
             name, rowid_name = quoted(table.name), quoted(table.rowid_name)
@@ -242,7 +247,7 @@ class Runner:
         blobs.clear()
 
     def has_violations(self) -> bool:
-        """Of deferred foreign keys, now."""
+        """Whether any deferred foreign key is currently violated."""
         return bool(self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
 
     def _write(self, plan: Plan, sql: str, params: Params, rows_max: int) -> Result:
@@ -263,7 +268,7 @@ class Runner:
             rowid = connection.last_insert_rowid()
             for each in _FLUSH:
                 self._cursor.execute(each)
-            connection.set_last_insert_rowid(rowid)  # It would be one of a shadow table.
+            connection.set_last_insert_rowid(rowid)  # The flush set it to a shadow table's rowid.
             self._read_blobs()
             if self._recording.merges_unseen(mark):
                 self._forget_merging()
@@ -281,10 +286,10 @@ class Runner:
         return Result(plan.columns, rows, changes, connection.last_insert_rowid(), plan.types)
 
     def _forget_merging(self) -> NoReturn:
-        """FTS would remember it whatever savepoint is undone, and do it at the next COMMIT."""
+        """Roll back the group. After only a savepoint rollback, FTS would merge at COMMIT."""
         self._connection.execute("ROLLBACK")
         with self._rules.as_caller(Caller.OWN):
-            self._connection.execute("PRAGMA writable_schema = RESET")  # Connects it anew.
+            self._connection.execute("PRAGMA writable_schema = RESET")  # Reconnects FTS tables.
         raise Rejected(
             "`automerge` in FTS3 and FTS4, and `merge` in FTS3, cannot be replicated",
             hint="Run `optimize` periodically instead, or use FTS5.",
@@ -315,7 +320,7 @@ class Runner:
                 if size_bytes > ANSWER_BYTES_MAX:
                     raise _too_much(f"{ANSWER_BYTES_MAX >> 20} MiB")
         finally:
-            cursor.close(force=True)  # What is left is not wanted.
+            cursor.close(force=True)  # Discard any remaining rows.
         return rows
 
     def check_captured(self, plan: Plan | None = None) -> None:
@@ -356,7 +361,7 @@ class Runner:
         )
 
     def _check_replayed(self, mark: int) -> None:
-        """What only shows when an opaque statement has run."""
+        """Check the conditions for replay that are known only after the statement has run."""
         recording = self._recording
         if self._has_unreplayable_violations():
             self._refuse_opaque("it leaves a deferred foreign key violated")
@@ -397,7 +402,7 @@ class Runner:
         def run() -> None:
             rows.extend(self._rows(sql, params, ROWS_MAX))
             if self._recording.schema.virtual:
-                for each in _FLUSH:  # A trigger may have written one: now, while it is seen.
+                for each in _FLUSH:  # Capture what triggers wrote to virtual tables.
                     self._cursor.execute(each)
                 self._read_blobs()
 
@@ -413,7 +418,7 @@ class Runner:
 
 
 def weight_of(row: tuple[Value, ...]) -> int:
-    """About how many bytes it takes in an answer."""
+    """The approximate size of a row in a response."""
     return 9 * len(row) + sum(len(each) for each in row if isinstance(each, str | bytes))
 
 
@@ -433,7 +438,7 @@ def _unloggable(problem: Exception | None) -> Rejected:
 
 
 def _plain(params: Params) -> list[Value] | dict[str, Value]:
-    """As the log holds them: buffers are bytes, a bool is a number."""
+    """Convert parameters for the log: buffers become bytes, and booleans become integers."""
     if isinstance(params, dict):
         return {key: _plain_value(value) for key, value in params.items()}
     return [_plain_value(value) for value in params]

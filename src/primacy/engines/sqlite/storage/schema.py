@@ -17,10 +17,10 @@ from primacy.engines.sqlite.storage.images import TableMap, table_bytes
 from primacy.errors import Rejected
 
 OWN = "_primacy_"
-"""Tables of primacy itself: replicated, but hidden from clients and not part of the hash."""
+"""The prefix of internal tables, which are replicated but hidden from clients and not hashed."""
 
 LOCAL = f"{OWN}position"
-"""Each node has its own: no log carries it."""
+"""The position table, which is local to each node and never logged."""
 
 SITE = f"{OWN}site"
 """Exists at a linked site, and is the prefix of its other tables. Clients may read them."""
@@ -52,37 +52,36 @@ _AUTOINCREMENT = re.compile(r"\bautoincrement\b", re.I)
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A table that has rows of its own (a shadow table too; a virtual one or a view not)."""
+    """A table that stores rows. This includes shadow tables, but not virtual tables or views."""
 
     name: str
     number: int
     map: TableMap
     raw: msgspec.Raw
     is_keyed: bool
-    """WITHOUT ROWID: its rows are named by their primary key."""
+    """A WITHOUT ROWID table, whose rows are identified by their primary key."""
     rowid_name: str
-    """How SQL calls its rowid; empty for WITHOUT ROWID."""
+    """The name of the rowid in SQL, or "" for a WITHOUT ROWID table."""
     is_opaque: bool
     """It has a VIRTUAL generated column: its rows cannot be captured."""
     has_counter: bool
     sql: str
-    """As it was created, or altered since."""
+    """The table's current definition."""
     is_plain: bool
-    """Nothing in its definition computes: what is stored is what was given."""
+    """The definition computes no values, so rows are stored as given."""
 
 
 @dataclass(frozen=True, slots=True)
 class Schema:
     tables: dict[str, Table]
     texts: dict[str, str]
-    """SQL of tables, views and triggers by lower-case name: of all that share it, as a trigger may
-    have its table's."""
+    """Definitions by lower-case name, concatenated if a trigger has the same name as a table."""
     hash: int
     has_conflict_clauses: bool
-    """Somewhere stands ON CONFLICT or RAISE with ROLLBACK, FAIL, IGNORE or REPLACE; perhaps."""
+    """Some definition may use ON CONFLICT or RAISE with ROLLBACK, FAIL, IGNORE or REPLACE."""
     has_deferred_keys: bool
     has_counters: bool
-    """There is a table of counters. It stays when the last table with AUTOINCREMENT goes."""
+    """`sqlite_sequence` exists. It remains after the last AUTOINCREMENT table is dropped."""
     virtual: frozenset[str]
     triggered: frozenset[str]
     """Tables with a trigger."""
@@ -91,7 +90,7 @@ class Schema:
 
 
 def load(connection: apsw.Connection, *, first_number: int = 0) -> Schema:
-    """Reads it all. `Rejected` for a table whose rows could not be named in a log."""
+    """Read the schema. Raises `Rejected` if a table's rows cannot be identified in the log."""
     entries = list(connection.execute(_ENTRIES))
     texts: dict[str, str] = {}
     for _, name, _, sql in entries:
@@ -171,7 +170,7 @@ def _table(
 def _alias(
     connection: apsw.Connection, name: str, columns: list[_ColumnRow], keys: list[tuple[int, int]]
 ) -> int | None:
-    """INTEGER PRIMARY KEY is the rowid, save in the forms that SQLite keeps an index for (DESC)."""
+    """Find the rowid alias: an INTEGER PRIMARY KEY, unless SQLite indexes it (as with DESC)."""
     if len(keys) != 1 or columns[keys[0][1]][5].upper() != "INTEGER":
         return None
     indices: int = connection.execute(_PLAIN_KEYS, (name,)).get

@@ -31,7 +31,7 @@ _ROWID_NAMES = ("rowid", "_rowid_", "oid")
 
 
 def sql_of(payload: bytes) -> Iterator[str]:
-    """Statements, each with its semicolon, and remarks. `Corrupt` for what is no change."""
+    """Yield terminated statements and comments. Raises `Corrupt` for an invalid payload."""
     return lines_of(decode(payload))
 
 
@@ -72,7 +72,7 @@ def lines_of(steps: Iterable[Step]) -> Iterator[str]:
 
 
 def literal(value: Cell) -> str:
-    """A value as SQL writes it."""
+    """Format a value as a SQL literal."""
     match value:
         case None:
             return "NULL"
@@ -150,11 +150,11 @@ def _counters(step: Counters) -> Iterator[str]:
 
 
 def _ended(sql: str) -> str:
-    """On a line of its own, since a remark may end the text."""
+    """Add a missing semicolon on a new line, since the text may end with a comment."""
     stripped = sql.rstrip()
     return stripped if stripped.endswith(";") else f"{stripped}\n;"
 
 
 def _safe(remark: str) -> str:
-    """On one line: a line break in a value would end the remark, and what follows would be run."""
+    """Escape line breaks, which would end the comment and turn the rest into executable SQL."""
     return remark.replace("\r", "\\r").replace("\n", "\\n")

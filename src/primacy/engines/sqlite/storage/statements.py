@@ -32,7 +32,7 @@ class Form(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """What preparing a statement told."""
+    """The information gathered by preparing a statement."""
 
     sql: str
     actions: tuple[Action, ...]
@@ -45,7 +45,7 @@ class Facts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How to carry out and log one text of SQL."""
+    """How to execute and log one SQL text."""
 
     form: Form
     columns: tuple[str, ...] = ()
@@ -61,21 +61,21 @@ class Plan:
     is_order_free: bool = False
     why_not_replayable: str = ""
     is_opaque: bool = False
-    """It writes a table whose rows cannot be captured: the statement form or nothing."""
+    """It writes a table whose rows cannot be captured, so it must be logged as a statement."""
     is_counting: bool = False
-    """It may move a counter of AUTOINCREMENT."""
+    """It may change an AUTOINCREMENT counter."""
     is_virtual: bool = False
-    """It writes a virtual table, whose module keeps rows back until a savepoint."""
+    """It writes a virtual table, whose module buffers rows until a savepoint."""
     may_end_group: bool = False
-    """Something says ROLLBACK as a conflict clause, perhaps: look at the program."""
+    """A ROLLBACK conflict clause may apply, so its bytecode must be checked."""
     reads_time: bool = False
     draws: bool = False
     is_simple: bool = False
-    """It writes rows of ordinary tables, and asks and answers nothing."""
+    """It only writes ordinary tables, returns no rows, and uses no time, randomness or counter."""
     is_single_row: bool = False
-    """Such a one that inserts one row of plain values: nothing can be wrong with it afterwards."""
+    """It is a simple insert of one row of plain values, which cannot be rejected afterwards."""
     savepoint: tuple[str, str] = ("", "")
-    """The deed (BEGIN, RELEASE, ROLLBACK) and the name."""
+    """The operation (BEGIN, RELEASE or ROLLBACK) and the savepoint's name."""
     rewritten: str = ""
     """At a linked site: the text that runs instead, which generates keys in the site's range."""
     keyed_by_triggers: tuple[str, ...] = ()
@@ -125,8 +125,11 @@ _SAME_EVERYWHERE = (
         )
     )
 )
-"""No floating point that a library of the host computes, nothing of one connection or one file,
-no aggregate whose result depends on the order."""
+"""Functions that give the same result on every node.
+
+This excludes those that depend on the host's math library, on the connection or file, or on the
+order of rows.
+"""
 
 _TOKENS = re.compile(
     r"""'(?:[^']|'')*' | "(?:[^"]|"")*" | `[^`]*` | \[[^\]]*\] | --[^\n]* | /\*.*?(?:\*/|\Z)
@@ -136,18 +139,18 @@ _TOKENS = re.compile(
 _SINGLE_ROW = re.compile(
     r"\s*INSERT\s+INTO\s+[\w\"]+\s*(?:\([\w\", ]+\)\s*)?VALUES\s*\([\w\s?:@$,.'+]*\)\s*;?\s*", re.I
 )
-"""Parameters, numbers, simple strings: no operator that makes text of bytes, no parenthesis."""
+"""Allows only parameters, numbers and simple strings, and nothing that turns bytes into text."""
 
 _BY_CHANCE = re.compile(r"\brandom(?:blob)?\W*\(", re.I)
 _OF_ONE_CONNECTION = re.compile(r"\b(?:total_)?changes\W*\(\W*\)", re.I)
-"""In a CHECK: SQLite does not name its functions when a statement is prepared."""
+"""Matched in table definitions, since the authorizer does not report a CHECK's functions."""
 
 _OF_A_ZONE = re.compile(r"localtime|utc", re.I)
 _ZONE_IN_SQL = re.compile(r"""['"](?:localtime|utc)['"]""", re.I)
-"""As a modifier: a column may be called created_utc."""
+"""Matches only a quoted modifier, and not a column name such as `created_utc`."""
 
 _OF_ONE_FILE = ("sqlite_", "pragma_", "dbstat")
-"""Tables that tell of the file or the connection, by how their names begin."""
+"""The name prefixes of tables that describe the local file or connection."""
 
 _NO_PLACE_HERE = {
     "VACUUM": (
@@ -160,13 +163,13 @@ _ENDS_IT = ("COMMIT, END and ROLLBACK cannot be sent as statements", "Call commi
 
 
 def words_of(sql: str) -> list[str]:
-    """Its keywords and names in upper case, without strings and comments."""
+    """A statement's keywords and names in upper case, without strings and comments."""
     found = (match.group() for match in _TOKENS.finditer(sql))
     return [word.upper() for word in found if word[0].isalpha() or word[0] == "_"]
 
 
 def plan_of(facts: Facts, schema: Schema) -> Plan:
-    """`Rejected` for what has no place inside a transaction of a client."""
+    """Classify a statement. Raises `Rejected` if it cannot run in a client's transaction."""
 
     def named(*codes: int) -> set[str]:
         return {each.first for each in facts.actions if each.code in codes and not each.inside}
@@ -197,7 +200,7 @@ def _plan_by_form(facts: Facts, schema: Schema) -> Plan:
                 columns=facts.columns,
                 reads_time=True,
                 draws=True,
-                # DROP TABLE deletes rows, and so do foreign keys that point at them.
+                # DROP TABLE deletes rows, which can cascade through foreign keys.
                 may_end_group=words[0] == "DROP" and schema.has_conflict_clauses,
             )
         case Form.WRITE:
@@ -310,7 +313,7 @@ def _check_written(actions: Iterable[Action]) -> None:
 def _why_not_replayable(
     actions: Iterable[Action], functions: set[str], texts: list[str], schema: Schema
 ) -> str:
-    """Empty if it gives the same again."""
+    """Why a replay could give a different result, or "" if it cannot."""
     if unknown := functions - _SAME_EVERYWHERE:
         return f"it calls {', '.join(sorted(unknown))}"
     for action in actions:
@@ -336,7 +339,7 @@ def _ordered(words: list[str]) -> int:
 
 
 def _is_order_free(words: list[str], functions: set[str]) -> bool:
-    """The rows of VALUES have an order; others get no choice that depends on which comes first."""
+    """Whether the effect is independent of scan order. The rows of VALUES have a fixed order."""
     if "SELECT" in words:
         return False
     match words[0]:
@@ -352,6 +355,6 @@ def _is_order_free(words: list[str], functions: set[str]) -> bool:
 
 
 def zone_in(params: Params) -> bool:
-    """Whether a parameter may bring the host's time zone in: 'localtime' as a modifier."""
+    """Whether a parameter may be a modifier that uses the host's time zone, like 'localtime'."""
     values = params.values() if isinstance(params, dict) else params
     return any(isinstance(each, str) and _OF_A_ZONE.search(each) for each in values)

@@ -24,7 +24,7 @@ class TableSql:
         self._is_whole = len(self._written) == len(columns)
         self._where = _where(table)
         self.is_as_logged = self._is_whole and (table.is_keyed or table.map.alias is not None)
-        """An insert's values are its parameters as they stand in the log."""
+        """Whether a logged insert's values can be bound without conversion."""
         self._has_rowid_column = not table.is_keyed and table.map.alias is None
         self._updates: dict[tuple[tuple[int, ...], bool, bool], str] = {}
         name = quoted(table.name)
@@ -39,7 +39,7 @@ class TableSql:
         self.inserted: Callable[[Insert], Binding] = self._make_inserted()
 
     def of(self, row: Row) -> tuple[str, Binding]:
-        """The text and its parameters."""
+        """The SQL and parameters that apply a row change."""
         match row:
             case Insert():
                 return self.insert, self.inserted(row)
@@ -89,8 +89,11 @@ class TableSql:
         return f"UPDATE OR ABORT {name} SET {', '.join(sets)} WHERE {self._where}{same}"
 
     def _same(self) -> str:
-        """In groups: SQLite refuses a chain of more than 1000. By their bytes: a key may tell 'a'
-        from 'A' where its column does not."""
+        """The conditions that compare a row with its old image.
+
+        They are grouped because SQLite limits expression depth to 1000. The comparison is binary
+        because a key may distinguish 'a' from 'A' even if its column does not.
+        """
         same = [f"{name} IS ? COLLATE BINARY" for name in self._quoted]
         groups = (same[at : at + 100] for at in range(0, len(same), 100))
         return "".join(f" AND ({' AND '.join(group)})" for group in groups)

@@ -49,14 +49,14 @@ _OPEN, _RELEASE, _UNDO = "SAVEPOINT _primacy_t", "RELEASE _primacy_t", "ROLLBACK
 _OPEN_PART, _RELEASE_PART = "SAVEPOINT _primacy_s", "RELEASE _primacy_s"
 _UNDO_PART = "ROLLBACK TO _primacy_s"
 _REQUEST = "_primacy_r"
-"""Of `request()`. No client can name it."""
+"""The savepoint of `request()`. Clients cannot use this name."""
 
 _BEGINS, _RELEASES = "BEGIN", "RELEASE"
-"""Deeds of a savepoint, in the authorizer's words; the third is ROLLBACK."""
+"""The authorizer's names for savepoint operations. The third is ROLLBACK."""
 
 
 class Transaction:
-    """One client's, inside the group. An error on the way out undoes it."""
+    """A context manager for one client's transaction in the group. An exception undoes it."""
 
     def __init__(
         self, open_it: Callable[[], None], close: Callable[[], None], undo: Callable[[], None]
@@ -152,10 +152,10 @@ class Writer:
         self._connection.close()
 
     def interrupt(self) -> None:
-        """From any thread: stops what runs now. A statement that writes takes its group along."""
+        """Interrupt the running statement, from any thread. A write rolls back its whole group."""
         self._connection.interrupt()
 
-    # The group.
+    # Groups
 
     def begin(self) -> None:
         if self._is_broken:
@@ -189,7 +189,7 @@ class Writer:
             raise
 
     def commit(self, position_reached: Point) -> None:
-        """Ends the group. After an error the writer is of no more use: the log goes further."""
+        """Commit the group. After an error the writer is unusable, as the log is ahead of it."""
         try:
             with self._rules.as_caller(Caller.OWN):
                 position.write(self._execute, position_reached)
@@ -205,7 +205,7 @@ class Writer:
         self.position = position_reached
 
     def rollback(self) -> None:
-        """Undoes the whole group; also after `GroupLost`."""
+        """Roll back the whole group. Call it after `GroupLost` too."""
         is_intact = self.is_in_group
         if is_intact:
             self._execute("ROLLBACK")
@@ -220,13 +220,13 @@ class Writer:
         with self._rules.as_caller(Caller.OWN):
             self._recording.forget_all()
 
-    # One client's transaction.
+    # Client transactions
 
     def transaction(self) -> Transaction:
         return Transaction(self._open, self._close, self._undo)
 
     def run(self, sql: str, params: Params = (), *, rows_max: int = ROWS_MAX) -> Result:
-        """A transaction of one statement: one savepoint is enough. Then ask `change()`."""
+        """Run one statement as a transaction, with one savepoint. Call `change()` afterwards."""
         is_single_row = self._simple.get(sql)
         if is_single_row:
             return self._insert_single(sql, params)
@@ -245,7 +245,7 @@ class Writer:
         return result
 
     def _run_simple(self, sql: str, params: Params) -> Result:
-        """The same, and nothing of it that such a statement does not need: it is most of them."""
+        """The fast path of `run` for simple statements, which are the most common."""
         connection, execute, recording = self._connection, self._execute, self._recording
         if self._start is not None or not connection.in_transaction:
             raise self._misplaced()
@@ -267,7 +267,7 @@ class Writer:
         return result
 
     def _insert_single(self, sql: str, params: Params) -> Result:
-        """Without a savepoint: where it fails, SQLite undoes the one row itself."""
+        """Insert one row without a savepoint, since SQLite undoes it if it fails."""
         connection, recording = self._connection, self._recording
         if self._start is not None or not connection.in_transaction:
             raise self._misplaced()
@@ -282,7 +282,7 @@ class Writer:
                 self._runner.check_captured()
             self._change = recording.take()
         except BaseException as error:
-            self._execute("ROLLBACK")  # By `is_single_row` it cannot be; and then this is safe.
+            self._execute("ROLLBACK")  # A safeguard: `is_single_row` should rule this out.
             raise GroupLost(
                 f"a row could not be logged after it was written: {error}",
                 hint="Roll back, and run the others again.",
@@ -290,7 +290,7 @@ class Writer:
         return result
 
     def execute(self, sql: str, params: Params = (), *, rows_max: int = ROWS_MAX) -> Result:
-        """One statement of the open transaction. What fails is undone alone."""
+        """Run a statement in the open transaction. A failure undoes only that statement."""
         if self._simple.get(sql) and self._start is not None:
             return self._insert_inside(sql, params)
         plan = self._runner.plan(sql, params)
@@ -320,21 +320,23 @@ class Writer:
         return describe(self._connection, self._rules, sql)
 
     def execute_own(self, sql: str, params: Params = ()) -> Result:
-        """The same for primacy itself, which alone may name its tables."""
+        """Like `execute`, but with access to primacy's internal tables."""
         with self._rules.as_caller(Caller.OWN):
             return self._part(lambda: self._runner.carry_out_own(sql, params))
 
     def request(self) -> Transaction:
-        """Several statements of the open transaction that are undone together. Savepoints that are
-        opened inside stay; those from before are not to be touched."""
+        """Make several statements of the open transaction atomic.
+
+        Savepoints created inside survive, and earlier ones cannot be released or rolled back to.
+        """
         return Transaction(self._open_request, self._close_request, self._undo_request)
 
     def write_blob(self, table: str, column: str, rowid: int, offset: int, data: bytes) -> None:
-        """Incremental: the value keeps its size."""
+        """Overwrite part of a blob, without changing its size."""
         self._part(lambda: self._runner.write_blob(table, column, rowid, offset, data))
 
     def change(self) -> Change | None:
-        """What the transaction that has just ended wrote. `None`: nothing."""
+        """Take the changes of the transaction that has just ended, or None if it made none."""
         change, self._change = self._change, None
         return change
 
@@ -385,7 +387,7 @@ class Writer:
             self._savepoints.clear()
 
     def _undo(self, error: BaseException | None = None) -> None:
-        """Of the open transaction; nothing where it has been undone."""
+        """Roll back the open transaction, if there still is one."""
         start, self._start = self._start, None
         if start is None:
             return
@@ -403,13 +405,14 @@ class Writer:
 
     def _close_request(self) -> None:
         at = self._request_at()
-        if at == len(self._savepoints) - 1:  # Else its end would end those that are to stay.
+        # Otherwise RELEASE would also end the client's newer savepoints.
+        if at == len(self._savepoints) - 1:
             self._execute(f"RELEASE {_REQUEST}")
         del self._savepoints[at]
 
     def _undo_request(self) -> None:
         if self._start is None:
-            return  # It went with its transaction.
+            return  # The whole transaction has already been rolled back.
         at = self._request_at()
         self._execute(f"ROLLBACK TO {_REQUEST}")
         self._execute(f"RELEASE {_REQUEST}")
@@ -417,7 +420,7 @@ class Writer:
         del self._savepoints[at:]
 
     def _request_at(self) -> int:
-        """Where the open request stands among the savepoints; -1 without one."""
+        """The position of the open request in the savepoint stack, or -1."""
         names = [name for name, _ in self._savepoints]
         return names.index(_REQUEST) if _REQUEST in names else -1
 
@@ -455,7 +458,7 @@ class Writer:
             ) from error
 
     def _check_deferred_keys(self) -> None:
-        """Else the COMMIT of the whole group would fail, behind the durable record."""
+        """Check now, or the group's COMMIT would fail after its records are durable."""
         if self._runner.has_violations():
             raise KeysViolated(
                 "FOREIGN KEY constraint failed at commit, and the transaction was rolled back",
@@ -463,7 +466,7 @@ class Writer:
             )
 
     def _move_savepoint(self, plan: Plan, sql: str) -> Result:
-        # As bytes: SQLite takes "a" and "A" for one name, and no other letters.
+        # Lower-case the bytes, since SQLite ignores the case of ASCII letters only.
         deed, name = plan.savepoint[0], plan.savepoint[1].encode().lower().decode()
         at = next(
             (
