@@ -81,10 +81,12 @@ _COORDINATION = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import the lock API, and DB-API names such as `primacy.Error`, on first use."""
-    if name in _COORDINATION:
-        from importlib import import_module
+    """Import public modules, the lock API and DB-API names such as `primacy.Error` on first use."""
+    from importlib import import_module
 
+    if name in ("driver", "errors", "recipes"):
+        return import_module(f"primacy.{name}")
+    if name in _COORDINATION:
         return getattr(import_module(f"primacy.coordination.{_COORDINATION[name]}"), name)
     if name in ("changes", "PositionLost", "PositionPurged"):
         from primacy.driver import feed

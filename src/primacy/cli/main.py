@@ -2,22 +2,20 @@
 
 The exit codes are 0 for success, 1 for a temporary failure or an unknown outcome, 2 for invalid
 input, 70 for a bug in primacy (the traceback is saved to a file) and 130 for an interrupt.
+
+Slow imports are inside the functions, where Ctrl-C is handled and prints no traceback.
 """
 
 import gc
 import importlib
 import sys
-import tempfile
-import traceback
 from collections.abc import Sequence
-from importlib.metadata import version
-from typing import Annotated
+from typing import TYPE_CHECKING
 
-import typer
-
-from primacy.cli.caller import as_caller
-from primacy.cli.format import complain, say
 from primacy.errors import InvariantBroken, PrimacyError, Rejected
+
+if TYPE_CHECKING:
+    import typer
 
 EXIT_NOT_NOW = 1
 EXIT_REJECTED = 2
@@ -86,18 +84,13 @@ defines either a function of that name or a group called `app`."""
 COMMANDS = {name: section for section, commands in SECTIONS.items() for name in commands}
 
 
-def application(wanted: str = "") -> typer.Typer:
+def application(wanted: str = "") -> "typer.Typer":
     """Build the command line. If `wanted` names a command, import only that one, because a
     restarted agent must be running before its lease ends.
     """
-    app = typer.Typer(
-        help="Replicated SQL databases with automatic failover. Start with `primacy up`.",
-        no_args_is_help=True,
-        add_completion=False,
-        pretty_exceptions_enable=False,
-        context_settings={"help_option_names": ["-h", "--help"]},
-    )
-    app.callback()(_all_commands)
+    from primacy.cli.root import root_command
+
+    app = root_command()
     for name in [wanted] if wanted in COMMANDS else COMMANDS:
         section = COMMANDS[name]
         module = importlib.import_module(f"primacy.cli.commands.{SECTIONS[section][name]}")
@@ -106,23 +99,6 @@ def application(wanted: str = "") -> typer.Typer:
         else:
             app.command(name, rich_help_panel=section)(getattr(module, name))
     return app
-
-
-def _tell_version(is_wanted: bool) -> None:  # noqa: FBT001 - typer calls it so.
-    if is_wanted:
-        say(f"primacy {version('primacy')}")
-        raise typer.Exit
-
-
-VersionOption = Annotated[
-    bool,
-    typer.Option("--version", callback=_tell_version, is_eager=True, help="Show the version."),
-]
-
-
-def _all_commands(*, _version: VersionOption = False) -> None:
-    # Without this function typer takes a single command for the whole program.
-    return
 
 
 def main() -> None:
@@ -134,6 +110,8 @@ def main() -> None:
 def exit_code_of(arguments: Sequence[str]) -> int:
     """Run one command line. Never raises; a traceback is kept in a file."""
     try:
+        from primacy.cli.caller import as_caller
+
         wanted = arguments[0] if arguments else ""
         with as_caller(arguments):
             application(wanted)(args=list(arguments), prog_name="primacy")
@@ -147,6 +125,8 @@ def exit_code_of(arguments: Sequence[str]) -> int:
 
 
 def _explained(error: BaseException) -> int:
+    from primacy.cli.format import complain
+
     match error:
         case Rejected():
             complain(str(error))
@@ -158,6 +138,8 @@ def _explained(error: BaseException) -> int:
             where = f" ({error.filename})" if error.filename else ""
             complain(f"the system refused: {error.strerror or error}{where}")
             return EXIT_NOT_NOW
+        case _ if isinstance(error.__context__, KeyboardInterrupt):
+            return EXIT_INTERRUPTED  # Python wraps an interrupt that arrives in a class definition.
         case _:
             complain(_bug(error))
             return EXIT_BUG
@@ -171,6 +153,9 @@ def _cause(error: BaseException) -> BaseException:
 
 
 def _bug(error: BaseException) -> str:
+    import tempfile
+    import traceback
+
     text = "".join(traceback.format_exception(error))
     kind = (
         "an invariant was violated" if isinstance(error, InvariantBroken) else type(error).__name__

@@ -1,6 +1,8 @@
 """Every failure is one message and an exit code; never a traceback."""
 
 import errno
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 from typing import NoReturn
@@ -124,3 +126,15 @@ def test_an_amount_of_acknowledgements_that_is_none_is_refused_in_words(
 ) -> None:
     assert exit_code_of(["durability", "set", "--acks", "most"]) == 2
     assert "acks = 'most'. Use a number from 0, quorum, or all" in capfd.readouterr().err
+
+
+def test_interrupt_during_the_first_imports_is_silent(tmp_path):
+    for library in ("typer", "rich", "msgspec", "pydantic"):
+        (tmp_path / f"{library}.py").write_text("raise KeyboardInterrupt")
+    command = [sys.executable, "-m", "primacy", "--version"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (130, "")
+
+
+def test_error_classes_need_only_the_package_import():
+    subprocess.run([sys.executable, "-c", "import primacy; primacy.errors.LeaseLost"], check=True)

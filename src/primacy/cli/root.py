@@ -1,0 +1,38 @@
+"""The top-level `primacy` command and its own options."""
+
+from importlib.metadata import version
+from typing import Annotated
+
+import typer
+
+from primacy.cli.format import say
+
+
+def _show_version(is_wanted: bool) -> None:  # noqa: FBT001 - typer passes it by position.
+    if is_wanted:
+        say(f"primacy {version('primacy')}")
+        raise typer.Exit
+
+
+VersionOption = Annotated[
+    bool,
+    typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version."),
+]
+
+
+def _all_commands(*, _version: VersionOption = False) -> None:
+    # Without this function typer takes a single command for the whole program.
+    return
+
+
+def root_command() -> typer.Typer:
+    """Return the program without any subcommands."""
+    app = typer.Typer(
+        help="Replicated SQL databases with automatic failover. Start with `primacy up`.",
+        no_args_is_help=True,
+        add_completion=False,
+        pretty_exceptions_enable=False,
+        context_settings={"help_option_names": ["-h", "--help"]},
+    )
+    app.callback()(_all_commands)
+    return app
