@@ -103,7 +103,7 @@ class Api:
                 Exception: self._of_bug,
             },
         )
-        application.router.routes += lab_routes()
+        application.router.routes += lab_routes(self.operations.admit_reader)
         application.router.redirect_slashes = False  # A redirect would go where Host says.
         return application
 

@@ -163,6 +163,7 @@ def check_api_port(cluster, port):
     for path in ("overview", "timeline", "preview"):
         assert http(cluster, port, f"/dashboard/api/{path}")[0] == 401
     assert http(cluster, port, "/dashboard/api/actions", method="POST")[0] == 401
+    assert http(cluster, port, "/lab/run", method="POST")[0] == 401
     for path, methods in document()["paths"].items():
         for method in () if path in PATHS else methods:
             assert http(cluster, port, path, method=method.upper())[0] == 401, path

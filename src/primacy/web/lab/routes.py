@@ -10,7 +10,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -33,11 +33,15 @@ NICE_INCREMENT = 5
 EXIT_INVALID = 2
 
 
-def lab_routes() -> list[Route]:
-    """The routes under /lab/. The page also needs the dashboard's static files."""
+def lab_routes(authorize: Callable[[Request], None] = lambda _: None) -> list[Route]:
+    """The routes under /lab/. The page also needs the dashboard's static files.
+
+    `authorize` raises an error if the client may not run scripts.
+    """
     admitted, running = asyncio.Semaphore(REQUESTS_MAX), asyncio.Lock()
 
     async def run(request: Request) -> Response:
+        authorize(request)
         # Another site cannot make a browser send this content type.
         if request.headers.get("content-type", "").partition(";")[0] != JSON:
             raise Rejected("the script must be JSON", hint=f"Send Content-Type: {JSON}.")
