@@ -5,6 +5,7 @@ that is running and not frozen or partitioned, so that the URL survives the loss
 """
 
 import asyncio
+import errno
 import json
 import os
 import random
@@ -16,6 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from primacy.config import CONFIG_NAME, Config, load
+from primacy.errors import Rejected
 from primacy.local.network import LOOPBACK
 from primacy.local.processes import processes_under
 from primacy.model import Address
@@ -41,9 +43,21 @@ def stable_address(config: Config, *, is_read: bool = False, port: str = "") -> 
     return Address(LOOPBACK, ports[PORTS.index(port) if port else is_read])
 
 
+def _listen(path: Path, port: int) -> socket.socket:
+    try:
+        return socket.create_server((LOOPBACK, port))
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise
+        raise Rejected(
+            f"port {port}, which the cluster's URLs need, is already in use",
+            hint=f"Stop the program that uses it, or delete {path} to get new URLs.",
+        ) from error
+
+
 def _start(path: Path, ports: list[int]) -> None:
     with ExitStack() as stack, path.with_suffix(".log").open("ab") as log:
-        listeners = [stack.enter_context(socket.create_server((LOOPBACK, each))) for each in ports]
+        listeners = [stack.enter_context(_listen(path, each)) for each in ports]
         fds = [each.fileno() for each in listeners]
         subprocess.run(  # Returns when the forwarder has forked into the background.
             [sys.executable, "-P", "-m", "primacy.local.forwarder", str(path), *map(str, fds)],

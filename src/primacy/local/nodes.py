@@ -7,6 +7,7 @@ the files in the cluster's directory, so one program can start them and another 
 import asyncio
 import os
 import random
+import re
 import secrets
 import signal
 import subprocess
@@ -47,7 +48,7 @@ LOG_PORTS = ("pull_port", "database_port")
 """Where replicas get the log: at the first of these that a node has."""
 PARTS = ("agent", "guard", "router", "database")
 GONE_WITHIN_S = 30.0
-LAST_WORDS_BYTES = 1000
+LOG_TAIL_BYTES = 4000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -238,14 +239,13 @@ class LocalCluster:
         return "agent" in node_parts(self.nodes[node].state_dir, node)
 
     def check_agents(self) -> None:
-        """`Unavailable` with the last words of an agent that has ended by itself."""
+        """Raise `Unavailable`, with the reason, if an agent has exited with an error."""
         for node, agent in self._agents.items():
             if (agent.poll() or 0) > 0:
-                said = self.nodes[node].log.read_bytes()[-LAST_WORDS_BYTES:]
-                words = said.decode(errors="replace").strip() or "its log is empty"
+                log = self.nodes[node].log
                 raise Unavailable(
-                    f"{node}'s agent ended with exit code {agent.returncode}: {words}",
-                    hint="Correct the problem and start the cluster again.",
+                    f"{node}'s agent exited with code {agent.returncode}: {_final_error(log)}",
+                    hint=f"Its log is {log}.",
                 )
 
     async def shut_down(self, nodes: Collection[NodeId]) -> None:
@@ -268,6 +268,14 @@ class LocalCluster:
         for node in list(self._agents):
             self.reap(node)
         self._ports.close()
+
+
+def _final_error(log: Path) -> str:
+    """Return an agent's last error message without the events around it, or else its last line."""
+    lines = log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace").splitlines()
+    messages = "".join(f"\n{line}" for line in lines if not re.match(r"\d+\.\d+ ", line))
+    _, found, error = messages.rpartition("\nprimacy: ")
+    return (error if found else "".join(lines[-1:])).rstrip(".") or "it logged nothing"
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import socket
 import subprocess
 import sys
 import urllib.request
@@ -101,6 +102,18 @@ def test_bad_input_is_refused_and_writes_nothing(line, message, tmp_path, monkey
     assert exit_code_of(line.split()) == 2
     assert message in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
+
+
+def test_taken_port_is_reported_without_old_log_lines(shell):
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        shell.run("up", "--nodes", "1", "--set", f"nodes.a.rw_port={port}", code=1)
+        with (shell.directory / ".primacy/a/agent.log").open("a") as log:
+            log.write("1700000000.000 a peer-disconnected peer=b\n")
+        message = shell.run("up", code=1)
+    assert message.count(f"127.0.0.1:{port}: address already in use") == 1
+    assert "peer-disconnected" not in message
+    assert shell.processes() == []
 
 
 def test_up_and_down_leave_a_real_deployment_alone(tmp_path):
