@@ -31,12 +31,12 @@ CONFIG_BYTES_MAX = 1 << 20
 """A file beyond this is no configuration of ours."""
 
 
-def path_of(given: Path | None) -> Path:
+def path_of(given: Path | None, *, or_local: bool = True) -> Path:
     """Return the given path, else $PRIMACY_CONFIG, else ./primacy.toml, else `primacy up`'s."""
     here, local = Path(CONFIG_NAME), Path(LOCAL_DIRECTORY, CONFIG_NAME)
     if not local.exists():
         local = Path(LOCAL_DIRECTORY, FIRST_MEMBER, CONFIG_NAME).resolve()
-    default = local if local.exists() and not here.exists() else here
+    default = local if or_local and local.exists() and not here.exists() else here
     return given or Path(os.environ.get(CONFIG_VARIABLE, default))
 
 
@@ -45,7 +45,7 @@ def read_config_text(path: Path, *, bytes_max: int = CONFIG_BYTES_MAX) -> str:
     try:
         return read_text(path, bytes_max=bytes_max)
     except Rejected as error:
-        create = "Write one with `primacy init`, or name it with --config"
+        create = "Create a cluster with `primacy up` or `primacy init`, or give --config"
         rule = f"{error.what}. {create if isinstance(error, NotFound) else error.hint}"
         raise ConfigRejected(str(path), (Problem("file", "", rule),)) from error
 

@@ -225,3 +225,11 @@ def test_a_single_node_waits_for_nobody_and_is_warned_of(
     said = capfd.readouterr().err
     assert "stops if one fails" in said
     assert "acks = 0" in said
+
+
+def test_init_writes_beside_a_local_cluster(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / ".primacy").mkdir()
+    (tmp_path / ".primacy/primacy.toml").touch()
+    assert exit_code_of(["init", "--name", "shop", *THREE, "--insecure"]) == 0
+    assert load(tmp_path / "primacy.toml").cluster.name == "shop"

@@ -22,7 +22,6 @@ from primacy.cli.format import complain, say, say_json
 from primacy.cli.next_steps import MYSQL_CLIENTS, next_steps
 from primacy.cli.options import (
     BackupOption,
-    ConfigOption,
     ExternalStoreOption,
     JsonOption,
     SourceOption,
@@ -254,7 +253,14 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
     source: SourceOption = None,
     backup: BackupOption = None,
     store: ExternalStoreOption = None,
-    config: ConfigOption = None,
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            "--config",
+            "-c",
+            help="File to write. Defaults to $PRIMACY_CONFIG, then ./primacy.toml.",
+        ),
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Create the configuration file, secrets and certificates of a new cluster."""
@@ -285,7 +291,7 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
         store=store,
         has_users=bool(user) and engine == "sqlite",
     )
-    path = path_of(config).absolute()
+    path = path_of(config, or_local=False).absolute()
     if preset and (acks is not None or degrade):
         problems.append(Problem("--preset", preset, "cannot be combined with --acks or --degrade"))
     problems += [*_option_problems(wish, path), *_user_problems(user, engine, path.parent)]
