@@ -69,7 +69,7 @@ def target_of(url: str, **options: object) -> Target:
     # `urlsplit` does not support host lists, and newer versions reject [::1] in one.
     found = re.fullmatch(rf"{SCHEME}://([^/?#]+)([^?#]*)(?:\?([^#]*))?(?:#.*)?", url, re.DOTALL)
     if found is None:
-        raise _bad(f"{_shown(url)} is not a URL of {SCHEME}://")
+        raise _bad(f"{_shown(url)} is not a valid {SCHEME}:// URL")
     authority, path, query = found.groups("")
     login, _, places = authority.rpartition("@")
     user, _, password = login.partition(":")
@@ -97,7 +97,8 @@ def _checked(told: dict[str, object]) -> Target:
     unknown = sorted(set(told) - known)
     if unknown:
         raise _bad(
-            f"unknown options: {', '.join(unknown)}", "Known are " + ", ".join(sorted(known))
+            f"unknown options: {', '.join(unknown)}",
+            f"The options are {', '.join(sorted(known - {'wanted'}))}.",
         )
     if "target" in told:
         told["wanted"] = told.pop("target")

@@ -127,7 +127,7 @@ def test_what_fails_is_one_sentence_and_an_exit_code(
 
 def test_a_wrong_url_exits_with_2(capsys: pytest.CaptureFixture[str]) -> None:
     assert exit_code_of(["sql", "mysql://a/", "-c", "SELECT 1"]) == 2
-    assert "not a URL of primacy://" in capsys.readouterr().err
+    assert "not a valid primacy:// URL" in capsys.readouterr().err
 
 
 def test_tables_and_schema_are_shown(server: Served, capsys: pytest.CaptureFixture[str]) -> None:
@@ -291,7 +291,7 @@ def test_whoever_has_no_home_has_a_shell_without_a_history(server: Served, tmp_p
     code, out = typed_into_a_shell(server, "SELECT 6 * 7;\n.quit\n", home=tmp_path / "missing")
     assert code == 0, out
     assert "42" in out.split()
-    assert "note: what was typed is not kept" in out
+    assert "note: cannot save the history" in out
 
 
 def typed_into_a_shell(server: Served, typed: str, *, home: Path) -> tuple[int, str]:

@@ -35,8 +35,8 @@ def test_an_option_counts_more_than_the_url() -> None:
 
 
 BAD_URLS = {
-    "mysql://a/": "not a URL of primacy://",
-    "primacy:///db": "not a URL",
+    "mysql://a/": "not a valid primacy:// URL",
+    "primacy:///db": "not a valid",
     "primacy://[::1/db": "not HOST or HOST:PORT",
     "primacy://a:x/": "not HOST or HOST:PORT",
     "primacy://a:70000/": "not HOST or HOST:PORT",

@@ -42,41 +42,45 @@ SCRIPT_BYTES_MAX = 1 << 30
 LONG_SCRIPT_CHARS = 256 << 10
 """A longer script is probably a dump, which is one long transaction."""
 
+UrlArgument = Annotated[
+    str | None,
+    typer.Argument(
+        help="primacy://USER@HOST1,HOST2:PORT/DATABASE?option=value",
+        show_default=f"the cluster of the configuration file, else {DEFAULT_URL}",
+    ),
+]
+ClusterOption = Annotated[
+    Path | None, typer.Option("--config", help="Connect to the cluster in this configuration file.")
+]
+UserOption = Annotated[str, typer.Option(help="User name, when connecting by configuration file.")]
+ReadOption = Annotated[
+    bool, typer.Option("--read", help="Connect to the read-only ports from the configuration file.")
+]
+TagOption = Annotated[
+    str, typer.Option(help="Read from a replica with this purpose, such as analytics.")
+]
+CommandOption = Annotated[
+    list[str] | None,
+    typer.Option("--command", "-c", help="Run this SQL and exit. Can be repeated."),
+]
+PasswordFileOption = Annotated[
+    Path | None, typer.Option(help="File whose first line is the password.")
+]
+NewUserOption = Annotated[
+    str | None, typer.Option(help="Print a users file entry for this name, without connecting.")
+]
 
-def sql(  # noqa: PLR0913 - one parameter per option is typer's way.
-    url: Annotated[
-        str | None,
-        typer.Argument(
-            help="primacy://USER@HOST1,HOST2:PORT/DATABASE?option=value",
-            show_default=f"the cluster of the configuration file, else {DEFAULT_URL}",
-        ),
-    ] = None,
+
+def sql(  # noqa: PLR0913 - typer needs one parameter per option.
+    url: UrlArgument = None,
     *,
-    config: Annotated[
-        Path | None,
-        typer.Option("--config", help="Connect to the cluster in this configuration file."),
-    ] = None,
-    user: Annotated[
-        str, typer.Option(help="User name, when connecting by configuration file.")
-    ] = "",
-    is_read: Annotated[
-        bool,
-        typer.Option("--read", help="Connect to the read-only ports from the configuration file."),
-    ] = False,
-    tag: Annotated[
-        str, typer.Option(help="Read from a replica with this purpose, such as analytics.")
-    ] = "",
-    command: Annotated[
-        list[str] | None,
-        typer.Option("--command", "-c", help="Run this SQL and exit. Can be repeated."),
-    ] = None,
-    password_file: Annotated[
-        Path | None, typer.Option(help="File whose first line is the password.")
-    ] = None,
-    new_user: Annotated[
-        str | None,
-        typer.Option(help="Print a users file entry for this name, without connecting."),
-    ] = None,
+    config: ClusterOption = None,
+    user: UserOption = "",
+    is_read: ReadOption = False,
+    tag: TagOption = "",
+    command: CommandOption = None,
+    password_file: PasswordFileOption = None,
+    new_user: NewUserOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Run SQL on a SQLite cluster or a sharded database: from -c, a pipe, or interactively."""
@@ -95,22 +99,12 @@ def sql(  # noqa: PLR0913 - one parameter per option is typer's way.
             for text in command:
                 _run_script(shell, decode_text(os.fsencode(text), "the SQL", keep_newlines=True))
         elif sys.stdin.isatty():
-            _converse(shell)
+            _run_interactive(shell)
         else:
-            script = _standard_input()
-            with suppress(Rejected):  # Release 0.1.0 lacks the pragma.
-                if len(script) > LONG_SCRIPT_CHARS:
-                    connection.execute(f"PRAGMA time_limit_s = {TIME_LIMIT_MAX_S}")
-            _run_script(shell, script)
-            if connection.in_transaction:
-                connection.rollback()
-                raise Rejected(
-                    "the script ended inside a transaction, which was rolled back",
-                    hint="Check that the script is complete and ends with COMMIT.",
-                )
+            _run_piped(shell, connection)
     finally:
         if connection.in_transaction:
-            complain("the open transaction was rolled back; end it with COMMIT to keep its changes")
+            complain("the open transaction did not reach a COMMIT and was rolled back")
         connection.close()
 
 
@@ -121,6 +115,8 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
             hint=f"Pass SQL with -c: primacy sql -c {shlex.quote(url)}",
         )
     if config is None and not user and not is_read and (url or not path_of(None).exists()):
+        if not url:
+            complain(f"no cluster is configured here (see `primacy up`); trying {DEFAULT_URL}")
         return url or DEFAULT_URL
     if url is not None:
         raise Rejected(
@@ -129,6 +125,8 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
         )
     found = loaded(config)
     if not run_to_end(_holds_shard_map(found)):
+        if found.store.only:
+            raise Rejected("a store-only cluster has no database", hint="Use `primacy kv`.")
         return adapter_for(found).url(found, user=user, is_read=is_read)
     if is_read:
         raise Rejected("a sharded database reads from its primaries", hint="Leave --read out.")
@@ -185,6 +183,21 @@ def _connected(url: str, password_file: Path | None) -> Connection:
         raise
 
 
+def _run_piped(shell: Shell, connection: Connection) -> None:
+    """Run the script on standard input, which must end every transaction that it begins."""
+    script = _standard_input()
+    with suppress(Rejected):  # Release 0.1.0 lacks the pragma.
+        if len(script) > LONG_SCRIPT_CHARS:
+            connection.execute(f"PRAGMA time_limit_s = {TIME_LIMIT_MAX_S}")
+    _run_script(shell, script)
+    if connection.in_transaction:
+        connection.rollback()
+        raise Rejected(
+            "the script ended inside a transaction, which was rolled back",
+            hint="Check that the script is complete and ends with COMMIT.",
+        )
+
+
 def _standard_input() -> str:
     text = read_stream(
         sys.stdin.buffer, "the SQL input", bytes_max=SCRIPT_BYTES_MAX, keep_newlines=True
@@ -227,18 +240,18 @@ def _parts(
     yield from statements(text[begin:], line=line)
 
 
-def _converse(shell: Shell) -> None:
-    """Until the end of input. An error is shown, and the next statement may be better."""
-    import readline  # Changes how stdin behaves: only where a person types.
+def _run_interactive(shell: Shell) -> None:
+    """Prompt for statements until the end of input, continuing after errors."""
+    import readline  # Importing it changes how standard input behaves.
 
     history = HISTORY.expanduser()
-    with suppress(OSError):  # There is none yet, or it is not this user's: the shell works without.
+    with suppress(OSError):  # The shell also works without a history file.
         readline.read_history_file(history)
     readline.set_history_length(HISTORY_LINES_MAX)
     say(f"{shell.banner}  .help for help, Ctrl-D to leave")
     try:
         while not shell.is_over:
-            text = _typed(shell)
+            text = _read_statement(shell)
             if text is None:
                 break
             if not text:
@@ -253,11 +266,11 @@ def _converse(shell: Shell) -> None:
         try:
             readline.write_history_file(history)
         except OSError as error:
-            complain(f"note: what was typed is not kept in {history}: {error.strerror}")
+            complain(f"note: cannot save the history in {history}: {error.strerror}")
 
 
-def _typed(shell: Shell) -> str | None:
-    """A whole statement, over as many lines as it takes. None: the end of input."""
+def _read_statement(shell: Shell) -> str | None:
+    """Read lines until they form a complete statement. Return None at the end of input."""
     lines: list[str] = []
     while True:
         try:
