@@ -75,6 +75,7 @@ class Transactions(TransactionTestCase):
         User.objects.create(username="a").groups.create(name="staff")
         call_command("migrate", "auth", "0010", verbosity=0)
         call_command("migrate", verbosity=0)
+        assert "sqlite_stat1" not in connection.introspection.table_names()
         assert User.objects.get().groups.get().name == "staff"
 
     def test_a_lost_commit_takes_effect_and_runs_its_hooks_once(self):

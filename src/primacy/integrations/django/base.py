@@ -53,7 +53,8 @@ class DatabaseOperations(operations.DatabaseOperations):
 
 class DatabaseIntrospection(introspection.DatabaseIntrospection):
     def get_table_list(self, cursor: Any) -> list[Any]:
-        return [t for t in super().get_table_list(cursor) if not t.name.startswith(OWN_PREFIX)]
+        internal = (OWN_PREFIX, "sqlite_stat")
+        return [t for t in super().get_table_list(cursor) if not t.name.startswith(internal)]
 
 
 class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
