@@ -43,7 +43,7 @@ def measure(cluster: Cluster) -> tuple[list[float], int]:
     assert isinstance(network, RelayNetwork)
     for pair in itertools.permutations(cluster.processes.nodes, 2):
         network.delay(pair[0], pair[1], (FAR_S if far in pair else NEAR_S) / 2)
-    direct = f"primacy://{cluster.config.node(primary).database_door}/db?timeout_s=2"
+    direct = f"primacy://{cluster.config.node(primary).database_address}/db?timeout_s=2"
     with closing(primacy.connect(cluster.url, autocommit=True)) as connection:
         connection.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)")
     latencies_s: dict[int, float] = {}
@@ -56,7 +56,7 @@ def measure(cluster: Cluster) -> tuple[list[float], int]:
     writer.join()
     present: set[int] = set()
     for name in set(cluster.nodes) - {primary}:  # A failover promotes the most advanced replica.
-        url = f"primacy://{cluster.config.node(name).database_door}/db?target=replica"
+        url = f"primacy://{cluster.config.node(name).database_address}/db?target=replica"
         with closing(primacy.connect(url)) as connection:
             present.update(row for (row,) in connection.execute("SELECT id FROM t"))
     return list(latencies_s.values()), len(latencies_s.keys() - present)

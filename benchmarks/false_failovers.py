@@ -87,7 +87,7 @@ class Hour:
         self._options = options
         self._cluster = cluster
         self._clock = SystemClock()
-        self._chance = random.Random(options.seed)
+        self._rng = random.Random(options.seed)
         self._began_s = self._clock.now_s()
         self._seen = Seen()
         self._is_measuring = False
@@ -116,7 +116,7 @@ class Hour:
         until_s = self._clock.now_s() + 60.0 * self._options.minutes
         minute = 1
         while self._clock.now_s() < until_s:
-            await self._clock.sleep(self._chance.uniform(*BETWEEN_S))
+            await self._clock.sleep(self._rng.uniform(*BETWEEN_S))
             await self._stop_one()
             if self._clock.now_s() >= self._minute_s(until_s, minute):
                 self._say(f"minute {minute}: {self._progress(from_s)}")
@@ -129,8 +129,8 @@ class Hour:
         return until_s - 60.0 * (self._options.minutes - minute)
 
     async def _stop_one(self) -> None:
-        node = NodeId(self._chance.choice(NODES))
-        part = self._chance.choice(STOPPED)
+        node = NodeId(self._rng.choice(NODES))
+        part = self._rng.choice(STOPPED)
         role = "primary" if node == self._scene.primary else "replica"
         pid = self._cluster.pids(node).get(part)
         if pid is None:

@@ -32,36 +32,36 @@ OPEN_SHARE = 0.002
 Told = tuple[Any, Any]  # Any: requests and answers of whichever object it is.
 
 
-def register(chance: random.Random, count: int, *, values: int) -> list[Told]:
+def register(rng: random.Random, count: int, *, values: int) -> list[Told]:
     value: int | None = None
     told: list[Told] = []
     for _ in range(count):
-        draw, new = chance.random(), chance.randrange(values)
+        draw, new = rng.random(), rng.randrange(values)
         if draw < 0.4:
             told.append((Read(), value))
         elif draw < 0.7:
             value = new
             told.append((Set(new), None))
         else:
-            expected = chance.choice([value, chance.randrange(values)])
+            expected = rng.choice([value, rng.randrange(values)])
             told.append((Cas(expected, new), value == expected))
             value = new if value == expected else value
     return told
 
 
-def store(chance: random.Random, count: int) -> list[Told]:
+def store(rng: random.Random, count: int) -> list[Told]:
     """The state machine of the embedded store itself, one entry after the other."""
     kv, told = Kv(), list[Told]()
     kv.apply(LogIndex(1), Term(1), entry(OpenSession()))
     for number in range(count):
         item = next(iter(kv.range(Range("k")).items), None)
-        draw, new = chance.random(), Put("k", f"v{number}".encode())
+        draw, new = rng.random(), Put("k", f"v{number}".encode())
         if draw < 0.4:
             told.append((Range("k"), kv.range(Range("k"))))
             continue
         txn = Txn(then=(new,))
         if draw < 0.6:
-            mod = chance.choice([item.mod if item else Revision(0), Revision(1)])
+            mod = rng.choice([item.mod if item else Revision(0), Revision(1)])
             txn = Txn((unchanged("k", mod),), (new,), (Range("k"),))
         elif draw < 0.7:
             txn = Txn(then=(Delete("k"),))
@@ -72,7 +72,7 @@ def store(chance: random.Random, count: int) -> list[Told]:
     return told
 
 
-def stretched(chance: random.Random, told: Sequence[Told]) -> list[Operation[Any, Any]]:
+def stretched(rng: random.Random, told: Sequence[Told]) -> list[Operation[Any, Any]]:
     """Each operation takes effect at its number; its call and its answer lie up to 16 away."""
     free_s = [0.0] * CLIENTS
     last = [-1] * CLIENTS
@@ -82,12 +82,12 @@ def stretched(chance: random.Random, told: Sequence[Told]) -> list[Operation[Any
         if free_s[client] > number - 0.5:
             free_s[client] = number - 0.6
             made[last[client]] = replace(made[last[client]], answered_s=number - 0.6)
-        called_s = max(free_s[client] + 0.1, number - chance.random() * CLIENTS)
-        answered_s = free_s[client] = number + chance.random() * CLIENTS
+        called_s = max(free_s[client] + 0.1, number - rng.random() * CLIENTS)
+        answered_s = free_s[client] = number + rng.random() * CLIENTS
         last[client] = number - 1
         made.append(Operation(f"c{client}", request, answer, called_s, answered_s))
     for place in range(len(made)):
-        if chance.random() < OPEN_SHARE:
+        if rng.random() < OPEN_SHARE:
             made[place] = replace(made[place], answered_s=inf, answer=None)
     return made
 
@@ -128,14 +128,14 @@ def old(answer: Any) -> Any:
 
 def main() -> None:
     count = int(sys.argv[1]) if len(sys.argv) > 1 else 2000
-    chance = random.Random(1)
+    rng = random.Random(1)
     told: dict[str, tuple[list[Told], Model[Any, Any, Any]]] = {
-        "register, 9 values": (register(chance, count, values=9), Register()),
-        "register, unique values": (register(chance, count, values=10**9), Register()),
-        "one key of the store": (store(chance, count), StoreModel()),
+        "register, 9 values": (register(rng, count, values=9), Register()),
+        "register, unique values": (register(rng, count, values=10**9), Register()),
+        "one key of the store": (store(rng, count), StoreModel()),
     }
     for name, (order, model) in told.items():
-        history = stretched(chance, order)
+        history = stretched(rng, order)
         report(name, history, model)
         report(f"{name}, one false", spoilt(history, old), model)
 

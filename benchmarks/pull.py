@@ -167,7 +167,7 @@ async def pulled(
         async with Receiver(
             log,
             clock=CLOCK,
-            chance=random.Random(1),
+            rng=random.Random(1),
             growth=None,
             on_durable=on_durable,
             on_reign=lambda _reign: None,

@@ -97,7 +97,7 @@ def route(told: Connection, database_port: int) -> None:
         settings = RouterSettings(
             node=NODE,
             databases={NODE: Address("127.0.0.1", database_port)},
-            peer_doors={},
+            peer_addresses={},
             rw=anywhere,
             ro=anywhere,
             peer=anywhere,

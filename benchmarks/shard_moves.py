@@ -56,13 +56,13 @@ async def move_to(url: ShardedUrl, target: str) -> float:
 
 def cutover(engine: str, rounds: int) -> None:
     latencies_s: list[float] = []
-    stop, chance = threading.Event(), random.Random(1)
+    stop, rng = threading.Event(), random.Random(1)
 
     def write(url: str) -> None:
         with closing(primacy.connect(url, isolation_level=None)) as db:
             while not stop.is_set():
                 began_s = time.perf_counter()
-                db.execute("UPDATE t SET v = v + 1 WHERE id = ?", (chance.randrange(ROWS),))
+                db.execute("UPDATE t SET v = v + 1 WHERE id = ?", (rng.randrange(ROWS),))
                 latencies_s.append(time.perf_counter() - began_s)
 
     with local_shards(2, engine=engine, settings=SETTINGS) as group, ThreadPoolExecutor() as pool:

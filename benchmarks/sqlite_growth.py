@@ -127,18 +127,18 @@ class Growth:
     def __init__(self, server: Server, *, commits: int) -> None:
         self._server = server
         self._commits = commits
-        self._chance = random.Random(1)
+        self._rng = random.Random(1)
         self._rows = 0
 
     def fill(self, connection: Connection, *, until_bytes: int) -> None:
-        body = self._chance.randbytes(BODY_BYTES)
+        body = self._rng.randbytes(BODY_BYTES)
         row = ("somebody", 12_345, body)
         while self._server.size_bytes < until_bytes or self._rows < SMALL_ROWS:
             connection.executemany(INSERT, [row] * FILL_ROWS)
             self._rows += FILL_ROWS
 
     def insert_cost(self, connection: Connection) -> Cost:
-        body = self._chance.randbytes(BODY_BYTES)
+        body = self._rng.randbytes(BODY_BYTES)
 
         def insert() -> None:
             connection.execute(INSERT, ("somebody", 12_345, body))
@@ -148,7 +148,7 @@ class Growth:
 
     def update_cost(self, connection: Connection) -> Cost:
         return self._cost(
-            lambda: connection.execute(UPDATE, (self._chance.randrange(1, self._rows + 1),))
+            lambda: connection.execute(UPDATE, (self._rng.randrange(1, self._rows + 1),))
         )
 
     def _cost(self, commit: Callable[[], object]) -> Cost:
@@ -168,7 +168,7 @@ class Growth:
         def write() -> None:
             with contextlib.suppress(db.Error), closing(self._server.connect()) as connection:
                 for _ in range(10_000):
-                    connection.execute(UPDATE, (self._chance.randrange(1, self._rows + 1),))
+                    connection.execute(UPDATE, (self._rng.randrange(1, self._rows + 1),))
                     is_writing.set()
 
         client = threading.Thread(target=write)

@@ -73,7 +73,7 @@ def serve_store(port, peer_port):
         directory=Path("store").absolute(),
         timing=Timing.for_lease(1.0),
     )
-    server = StoreServer(settings, clock=SystemClock(), chance=random.Random(), events=ignore)
+    server = StoreServer(settings, clock=SystemClock(), rng=random.Random(), events=ignore)
     asyncio.run(server.run())
 
 

@@ -163,7 +163,7 @@ class OffersWithOpenDoors(Executor):
 class OpenOfferer(Agent):
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
-        self._hands.__class__ = OffersWithOpenDoors
+        self._executor.__class__ = OffersWithOpenDoors
 
 
 class CountsAttached(Agent):
@@ -247,7 +247,7 @@ class AdoptsWithoutSettling(Executor):
 class UnsettledAdopter(Agent):
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
-        self._hands.__class__ = AdoptsWithoutSettling
+        self._executor.__class__ = AdoptsWithoutSettling
 
 
 class ReleasesFirst(Executor):
@@ -261,7 +261,7 @@ class ReleasesFirst(Executor):
 class EarlyReleaser(Agent):
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
-        self._hands.__class__ = ReleasesFirst
+        self._executor.__class__ = ReleasesFirst
 
 
 class AdoptsOnTrust(PrimaryLease):

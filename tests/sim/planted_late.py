@@ -129,7 +129,7 @@ class TellsTheViewBefore(Executor):
 class SealsByTheView(Agent):
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
-        self._hands.__class__ = TellsTheViewBefore
+        self._executor.__class__ = TellsTheViewBefore
 
 
 # ---- its memory, and its hands
@@ -159,7 +159,7 @@ class OpensAndWithdraws(Executor):
 class HastyOfferer(Agent):
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
-        self._hands.__class__ = OpensAndWithdraws
+        self._executor.__class__ = OpensAndWithdraws
 
 
 class LeavesOffersStanding(Agent):

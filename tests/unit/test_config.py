@@ -215,8 +215,8 @@ def test_a_wider_door_for_http_alone_needs_the_word_too() -> None:
     )
     assert accepted(f'{local}\n[api]\nlisten = "0.0.0.0"\nenabled = false').api.enabled is False
     kept = accepted(f'{local}\n[api]\nlisten = "127.0.0.1"')
-    assert str(kept.api_door("b")) == "127.0.0.1:7104"
-    assert str(accepted(local).api_door("b")) == "127.0.0.2:7104"
+    assert str(kept.api_address("b")) == "127.0.0.1:7104"
+    assert str(accepted(local).api_address("b")) == "127.0.0.2:7104"
 
 
 def test_without_a_token_a_door_beyond_loopback_is_warned_of(folder: Path) -> None:

@@ -35,7 +35,7 @@ from primacy.cluster.control.history import (
 from primacy.cluster.control.requests import ControlContext, Tell
 from primacy.cluster.control.rolling_restart import ALL_WELL, Progress
 from primacy.cluster.control.status import answer_of
-from primacy.cluster.control.status_reader import read_picture
+from primacy.cluster.control.status_reader import read_snapshot
 from primacy.config import ENGINES
 from primacy.coordination.api import Store
 from primacy.daemon.store_access import roster, singles_of, store_of
@@ -85,7 +85,7 @@ class ClusterAccess(Protocol):
     async def policy(self) -> PolicyAnswer: ...
 
     async def set_policy(
-        self, wish: PolicyChange, *, within_s: float, tell: Tell
+        self, requested: PolicyChange, *, within_s: float, tell: Tell
     ) -> PolicyAnswer: ...
 
     async def reset_policy(self, *, within_s: float, tell: Tell) -> PolicyAnswer: ...
@@ -100,7 +100,9 @@ class ClusterAccess(Protocol):
         self, node: str, *, is_data_given_up: bool, timeout_s: float, tell: Tell
     ) -> DoneAnswer: ...
 
-    async def restart(self, wish: RestartOptions, progress: Progress, tell: Tell) -> RestartAnswer:
+    async def restart(
+        self, requested: RestartOptions, progress: Progress, tell: Tell
+    ) -> RestartAnswer:
         """`progress` hears how far it came, as far as this way knows before the end."""
         ...
 
@@ -114,7 +116,7 @@ class StoreAccess:
     async def status(self) -> ClusterAnswer:
         desk = self.desk
         return answer_of(
-            await read_picture(desk.roster, desk.store, self.singles, clock=desk.clock)
+            await read_snapshot(desk.roster, desk.store, self.singles, clock=desk.clock)
         )
 
     async def history(self, *, limit: int) -> HistoryAnswer:
@@ -151,9 +153,11 @@ class StoreAccess:
     async def policy(self) -> PolicyAnswer:
         return await durability.show(self.desk)
 
-    async def set_policy(self, wish: PolicyChange, *, within_s: float, tell: Tell) -> PolicyAnswer:
+    async def set_policy(
+        self, requested: PolicyChange, *, within_s: float, tell: Tell
+    ) -> PolicyAnswer:
         return await durability.set_policy(
-            self.desk, wish, self.capabilities, within_s=within_s, tell=tell
+            self.desk, requested, self.capabilities, within_s=within_s, tell=tell
         )
 
     async def reset_policy(self, *, within_s: float, tell: Tell) -> PolicyAnswer:
@@ -182,13 +186,15 @@ class StoreAccess:
             )
         )
 
-    async def restart(self, wish: RestartOptions, progress: Progress, tell: Tell) -> RestartAnswer:
+    async def restart(
+        self, requested: RestartOptions, progress: Progress, tell: Tell
+    ) -> RestartAnswer:
         await rolling_restart.restart(
             self.desk,
-            parts=rolling_restart.parts_of(databases=wish.databases, agents=wish.agents),
-            only=None if wish.node is None else self.desk.roster.node(wish.node),
+            parts=rolling_restart.parts_of(databases=requested.databases, agents=requested.agents),
+            only=None if requested.node is None else self.desk.roster.node(requested.node),
             progress=progress,
-            timeout_s=wish.timeout_s,
+            timeout_s=requested.timeout_s,
             tell=tell,
         )
         return progress.answer(is_done=True, detail=ALL_WELL)
@@ -233,8 +239,10 @@ class HttpAccess:
     async def policy(self) -> PolicyAnswer:
         return await asyncio.to_thread(self.remote.get, "/durability", {}, PolicyAnswer)
 
-    async def set_policy(self, wish: PolicyChange, *, within_s: float, tell: Tell) -> PolicyAnswer:
-        body = {**asdict(wish), "within_s": within_s}
+    async def set_policy(
+        self, requested: PolicyChange, *, within_s: float, tell: Tell
+    ) -> PolicyAnswer:
+        body = {**asdict(requested), "within_s": within_s}
         return await self._ended("/durability/set", body, PolicyAnswer, within_s, tell)
 
     async def reset_policy(self, *, within_s: float, tell: Tell) -> PolicyAnswer:
@@ -258,10 +266,12 @@ class HttpAccess:
         body = {"node": node, "give_up_data": is_data_given_up, "timeout_s": timeout_s}
         return await self._ended("/reinit", body, DoneAnswer, timeout_s, tell)
 
-    async def restart(self, wish: RestartOptions, progress: Progress, tell: Tell) -> RestartAnswer:
+    async def restart(
+        self, requested: RestartOptions, progress: Progress, tell: Tell
+    ) -> RestartAnswer:
         del progress  # Where it ends early, the agent's own words say how far it came.
-        within_s = wish.timeout_s * RESTART_STEPS_MAX
-        return await self._ended("/restart", asdict(wish), RestartAnswer, within_s, tell)
+        within_s = requested.timeout_s * RESTART_STEPS_MAX
+        return await self._ended("/restart", asdict(requested), RestartAnswer, within_s, tell)
 
     async def _ended(
         self, path: str, body: Mapping[str, object], kind: type[T], within_s: float, tell: Tell

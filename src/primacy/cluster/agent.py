@@ -90,14 +90,14 @@ class Agent:
         events: Sink,
         show: Callable[[AgentSnapshot], None] | None = None,
         on_role: Callable[[RoleSeen], None] | None = None,
-        life: str = "",
+        instance: str = "",
         restart: Callable[[], None] | None = None,
         may_idle: bool = False,
     ) -> None:
         """Create the agent.
 
         `show` receives a snapshot after each poll of the database. Once the records are loaded,
-        `on_role` receives the role with every plan, and must not block. `life` identifies this
+        `on_role` receives the role with every plan, and must not block. `instance` identifies this
         process, and `restart` restarts it.
         """
         self._node = node
@@ -111,8 +111,8 @@ class Agent:
         self._show = show
         self._on_role = on_role
         self._records = Records(node, clock.now_s())
-        self._sight = ViewBuilder(node, clock.now_s(), agent=life)
-        self._hands = Executor(
+        self._sight = ViewBuilder(node, clock.now_s(), agent=instance)
+        self._executor = Executor(
             store=store,
             engine=engine,
             holding=holding,
@@ -197,7 +197,7 @@ class Agent:
                     self._wake.set()
                 keys = {change.key: change.after for change in batch.changes}
                 if had_primary and PRIMARY_KEY in keys and keys[PRIMARY_KEY] is None:
-                    self._hands.steps.restart(self._sight.engine.heartbeat_age_s)
+                    self._executor.steps.restart(self._sight.engine.heartbeat_age_s)
                 if SWITCHOVER_KEY in keys or HANDOVER_KEY in keys or PRIMARY_KEY in keys:
                     self._idleness.interrupt(now_s)
                     self._look.set()
@@ -309,12 +309,12 @@ class Agent:
         return AgentSnapshot(
             view=self._view(),
             history=tuple(record for record, _ in self._records.history.values()),
-            doing=self._hands.progress or self._reason,
+            doing=self._executor.progress or self._reason,
             at_s=self._clock.now_s(),
         )
 
     def _status_view(self) -> tuple[View, Acting]:
-        return self._view(), replace(self._acting, doing=self._hands.progress or self._reason)
+        return self._view(), replace(self._acting, doing=self._executor.progress or self._reason)
 
     async def _think(self) -> None:
         while True:
@@ -354,7 +354,7 @@ class Agent:
         self._idleness.interrupt(self._clock.now_s())
         action = type(step.action).__name__ if step.action else "Wait"
         self._events(Event("decided", {"action": action, "reason": step.reason}))
-        steps_s, is_again = dict(self._hands.steps.actions_s), action in self._failures
+        steps_s, is_again = dict(self._executor.steps.actions_s), action in self._failures
         self._publisher.decide(action, step.reason, view, steps_s, is_again=is_again)
 
     def _is_in_a_hurry(self, view: View) -> bool:
@@ -395,7 +395,7 @@ class Agent:
                 premise = _premise(view)
                 await self._act_while(lambda: _premise(self._view()) == premise, step.action, view)
             else:
-                await self._hands.perform(step.action, view)
+                await self._executor.perform(step.action, view)
             self._failures.pop(type(step.action).__name__, None)
             if isinstance(step.action, Clone):
                 self._failures.clear()  # They concerned the data that was replaced.
@@ -418,7 +418,7 @@ class Agent:
 
         is_over = await self._act_while(lambda: instead() is None, action, view)
         if not is_over and (giving_up := instead()) is not None:
-            await self._hands.perform(giving_up, self._view())
+            await self._executor.perform(giving_up, self._view())
 
     async def _act_while(self, holds: Callable[[], bool], action: AnyAction, view: View) -> bool:
         """Perform `action` while `holds()` is true. Return False if it was cancelled.
@@ -427,7 +427,9 @@ class Agent:
         task. Before Python 3.11.3, the next `asyncio.timeout` to expire would then end the task.
         """
         loop = asyncio.get_running_loop()
-        performing = loop.create_task(self._hands.perform(action, view), name=type(action).__name__)
+        performing = loop.create_task(
+            self._executor.perform(action, view), name=type(action).__name__
+        )
         watching = loop.create_task(self._cancel_unless(holds, performing))
         try:
             await asyncio.wait((performing,))

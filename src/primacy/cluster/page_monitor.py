@@ -23,7 +23,7 @@ class PageMonitor:
         page = self._read()
         if page is None or page.boot != boot_id():
             return PageView()
-        if page.state is not PageState.CLOSED and not _lives(page):
+        if page.state is not PageState.CLOSED and not _is_alive(page):
             try:
                 page = close_page(self._path)
             except Conflict:
@@ -43,5 +43,5 @@ class PageMonitor:
         return self._reader.read()
 
 
-def _lives(page: Page) -> bool:
+def _is_alive(page: Page) -> bool:
     return process_start_time(page.guard.pid) == page.guard.started

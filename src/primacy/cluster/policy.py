@@ -65,7 +65,7 @@ class Policy:
 
     They stay disabled until it has caught up.
     """
-    handover_patience_s: float = 20.0
+    handover_catch_up_s: float = 20.0
     """How long a target that lags has to catch up before the request is refused."""
 
     def under(self, record: DurabilityPolicy | None) -> "Policy":
@@ -148,8 +148,8 @@ class Policy:
         this.
         """
         is_certain = phi >= CERTAIN_PHI
-        patience_s = self.status_stale_after_s * (0.5 if is_certain else 2.0)
-        return silent_s >= patience_s
+        timeout_s = self.status_stale_after_s * (0.5 if is_certain else 2.0)
+        return silent_s >= timeout_s
 
 
 def shares_site(sites: Mapping[NodeId, str], one: NodeId, other: NodeId) -> bool:

@@ -22,7 +22,7 @@ class EngineKeys:
     capabilities: Capabilities
     section: str
     """The name of its section in the configuration file."""
-    doors: tuple[str, ...] = ("clone_port", "database_port")
+    ports: tuple[str, ...] = ("clone_port", "database_port")
     """The port keys of a data node, in addition to those that every node has."""
     users_key: str = ""
     """The key that enables authentication. Empty if the database manages its own users."""
@@ -72,7 +72,7 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
     "postgresql": EngineKeys(
         capabilities=POSTGRESQL,
         section="postgresql",
-        doors=("database_port",),
+        ports=("database_port",),
         adapter="primacy.daemon.adapters.postgresql:PostgresAdapter",
         demo="primacy.demo.postgresql:PostgresDemo",
         demo_client="primacy.demo.postgresql_client:PostgresClient",
@@ -86,7 +86,7 @@ ENGINE_KEYS: Mapping[str, EngineKeys] = {
     "sqlite": EngineKeys(
         capabilities=SQLITE,
         section="sqlite",
-        doors=("clone_port", "pull_port", "database_port"),
+        ports=("clone_port", "pull_port", "database_port"),
         users_key="sqlite.users_file",
         adapter="primacy.daemon.adapters.sqlite:SqliteAdapter",
         router_session="primacy.routing.sqlprotocol:SqliteSession",
@@ -106,9 +106,9 @@ ENGINES: Mapping[str, Capabilities] = {
 
 ENGINES_PLANNED: tuple[str, ...] = ()
 
-MEMBER_DOORS = ("peer_port", "store_port", "api_port")
-ROUTER_DOORS = ("rw_port", "ro_port", "peer_router_port")
-SERVER_DOORS = ("pull_port", "database_port")
+MEMBER_PORTS = ("peer_port", "store_port", "api_port")
+ROUTER_PORTS = ("rw_port", "ro_port", "peer_router_port")
+SERVER_PORTS = ("pull_port", "database_port")
 """The ports of the database server, which outlives its agent."""
 
 DEFAULT_ENGINE = "sqlite"
@@ -128,16 +128,16 @@ def installed_engine(name: str) -> EngineKeys:
     return entry
 
 
-def door_keys(engine: str, *, has_database: bool) -> tuple[str, ...]:
+def port_keys(engine: str, *, has_database: bool) -> tuple[str, ...]:
     """Return the port keys that a node listens on, in file order. An unknown engine gets the usual
     ones.
     """
     keys = ENGINE_KEYS.get(engine)
-    own = keys.doors if keys is not None else ("clone_port", "database_port")
-    return (*MEMBER_DOORS, *(own if has_database else ()), *ROUTER_DOORS)
+    own = keys.ports if keys is not None else ("clone_port", "database_port")
+    return (*MEMBER_PORTS, *(own if has_database else ()), *ROUTER_PORTS)
 
 
-def foreign_doors(engine: str) -> frozenset[str]:
+def other_engines_ports(engine: str) -> frozenset[str]:
     """The port keys that only other engines have."""
-    own = ENGINE_KEYS[engine].doors if engine in ENGINE_KEYS else ()
-    return frozenset(key for keys in ENGINE_KEYS.values() for key in keys.doors) - {*own}
+    own = ENGINE_KEYS[engine].ports if engine in ENGINE_KEYS else ()
+    return frozenset(key for keys in ENGINE_KEYS.values() for key in keys.ports) - {*own}

@@ -112,7 +112,7 @@ class Node(Section):
         return Address(self.host, self.clone_port)
 
     @property
-    def database_door(self) -> Address:
+    def database_address(self) -> Address:
         return Address(self.host, self.database_port)
 
     @property

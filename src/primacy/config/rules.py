@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from primacy.cluster.policy import layout_note
-from primacy.config.engines import ENGINE_KEYS, ENGINES, ENGINES_PLANNED, foreign_doors
+from primacy.config.engines import ENGINE_KEYS, ENGINES, ENGINES_PLANNED, other_engines_ports
 from primacy.config.mysql import node_name_problems
 from primacy.config.problems import Problem
 from primacy.config.regions import region_problems, region_warnings
@@ -65,7 +65,7 @@ def _foreign_problems(config: Config) -> Iterator[Problem]:
             rule = f"belongs to engine {name}, but cluster.engine is {engine!r}: remove the section"
             yield Problem(name, "", rule)
     for node in config.members:
-        for key in sorted(foreign_doors(engine) & config.nodes[node].model_fields_set):
+        for key in sorted(other_engines_ports(engine) & config.nodes[node].model_fields_set):
             port = getattr(config.nodes[node], key)
             yield Problem(
                 f"nodes.{node}.{key}", str(port), f"{engine} does not use this port: remove it"
@@ -203,7 +203,7 @@ def warnings(config: Config) -> list[str]:
         said.append(
             f"{voters} voters tolerate no more losses than {voters - 1}: use an odd number."
         )
-    return [*said, *_durability_warnings(config), *region_warnings(config), *_door_warnings(config)]
+    return [*said, *_durability_warnings(config), *region_warnings(config), *_port_warnings(config)]
 
 
 def _durability_warnings(config: Config) -> Iterator[str]:
@@ -235,7 +235,7 @@ def _durability_warnings(config: Config) -> Iterator[str]:
         yield "acks = 0: a failover may lose acknowledged writes. They are counted and saved."
 
 
-def _door_warnings(config: Config) -> Iterator[str]:
+def _port_warnings(config: Config) -> Iterator[str]:
     if config.tls.mode == "require":
         return
     users_key = ENGINE_KEYS[config.cluster.engine].users_key
@@ -252,7 +252,7 @@ def _door_warnings(config: Config) -> Iterator[str]:
 
 
 def _is_api_on_loopback(config: Config, name: str) -> bool:
-    return is_loopback(config.api_door(name).host)
+    return is_loopback(config.api_address(name).host)
 
 
 def is_loopback(host: str) -> bool:

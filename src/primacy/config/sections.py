@@ -16,7 +16,7 @@ from primacy.config.backup import Backup
 from primacy.config.base import Seconds, Section
 from primacy.config.conflicts import Conflicts
 from primacy.config.durability import Durability
-from primacy.config.engines import door_keys
+from primacy.config.engines import port_keys
 from primacy.config.etcd import Etcd
 from primacy.config.mariadb import MariaDb
 from primacy.config.mysql import MySql
@@ -260,7 +260,7 @@ class Config(Section):
     def ports(self, name: str) -> dict[str, int]:
         """Key -> port, of the ports on which this node listens."""
         node = self.node(name)
-        keys = door_keys(self.cluster.engine, has_database=node.database)
+        keys = port_keys(self.cluster.engine, has_database=node.database)
         return {key: getattr(node, key) for key in keys}
 
     def state_dir(self, name: str) -> Path:
@@ -315,7 +315,7 @@ class Config(Section):
         choices = (admin, *map(self.node_tls, self.members))
         return next((c for c in choices if os.access(c.key_file or c.cert_file, os.R_OK)), admin)
 
-    def api_door(self, name: str) -> Address:
+    def api_address(self, name: str) -> Address:
         """Where this node's HTTP API listens."""
         node = self.node(name)
         return Address(self.api.listen or node.listen or node.host, node.api_port)

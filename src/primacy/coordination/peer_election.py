@@ -139,7 +139,7 @@ async def peer_election(
         listen=addresses.pop(node),
         peers=addresses,
         clock=clock,
-        chance=generator,
+        rng=generator,
         sink=events,
     )
     kind, message_type = _ALGORITHMS[algorithm]

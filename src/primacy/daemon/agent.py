@@ -71,7 +71,7 @@ def run_node(
     clock = SystemClock()
     events = event_sink(clock, name, is_json=is_json)
     parts = Components(config, path.absolute(), name, clock, events, launcher)
-    life = ProcessLifecycle()
+    instance = ProcessLifecycle()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     allow_open_files(AGENT_FILES)
     raise_priority()
@@ -82,13 +82,13 @@ def run_node(
     _exit_if_removed(config, node)
     make_open_folder(run_dir)
     with pid_file(run_dir / "agent.pid"):
-        loops.run(until_signal(lambda: _node(parts, life), life))
-        life.before_restart()
+        loops.run(until_signal(lambda: _node(parts, instance), instance))
+        instance.before_restart()
     _exit_if_removed(config, node)
-    if life.is_leaving:
+    if instance.is_leaving:
         loops.run(stop_services(config, node))
     sys.stderr.flush()
-    if life.is_to_begin_again:
+    if instance.is_to_begin_again:
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     os._exit(0)  # All is closed: the interpreter's own end would only keep the next agent waiting.
 
@@ -104,7 +104,7 @@ def _exit_if_removed(config: Config, node: str) -> None:
         sys.exit(EXIT_REMOVED)
 
 
-async def _node(parts: Components, life: ProcessLifecycle) -> None:
+async def _node(parts: Components, instance: ProcessLifecycle) -> None:
     counted, window = Counted(parts.events), SnapshotSlot()
     causes = CauseRecorder(
         parts.node, counted, snapshots=window, clock=parts.clock, ttl_s=parts.config.lease_ttl_s
@@ -118,13 +118,18 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
         )
         server = await _start_store(parts, store, tasks)
         files = ConfigSync(
-            parts.path, parts.node, life.name, store=store, clock=parts.clock, events=parts.events
+            parts.path,
+            parts.node,
+            instance.name,
+            store=store,
+            clock=parts.clock,
+            events=parts.events,
         )
-        nodes = NodeFollower(parts, life, store, server)
+        nodes = NodeFollower(parts, instance, store, server)
         files.follow = nodes.follow
         tasks.create_task(nodes.run(), name="nodes")
         tasks.create_task(files.run(), name="config-keeper")
-        tasks.create_task(sync_feature_level(parts, store, life.name), name="feature-level")
+        tasks.create_task(sync_feature_level(parts, store, instance.name), name="feature-level")
         tasks.create_task(resume_jobs(parts, store), name="jobs")
         tasks.create_task(_sync_security(parts, store), name="security")
         tasks.create_task(monitor.run(store, gate), name="doctor")
@@ -137,19 +142,26 @@ async def _node(parts: Components, life: ProcessLifecycle) -> None:
             await restored.load_keys(parts, store)
             hooks = hooks_of(parts)
             agent = await stack.enter_async_context(
-                agent_of(parts, store, window, hooks, life=life.name, restart=life.begin_again)
+                agent_of(
+                    parts,
+                    store,
+                    window,
+                    hooks,
+                    instance=instance.name,
+                    restart=instance.begin_again,
+                )
             )
             tasks.create_task(causes.run(store, lambda: gate.allows(Level.V2)), name="causes")
             nodes.on_change.append(lambda: agent.set_policy(policy(parts.config)))
             tasks.create_task(hooks.run(), name="hooks")
             tasks.create_task(agent.run(), name="agent")
             tasks.create_task(publish_services(parts, store), name="registry")
-            tasks.create_task(serve_drills(parts, life, store), name="drills")
+            tasks.create_task(serve_drills(parts, instance, store), name="drills")
         else:
-            tasks.create_task(_witness(parts, life, store), name="witness")
+            tasks.create_task(_witness(parts, instance, store), name="witness")
         if parts.config.api.enabled:
             api = tasks.create_task(_api(parts, server, window, counted), name="api")
-            life.ends_first(api)
+            instance.ends_first(api)
 
 
 async def _start_store(
@@ -178,12 +190,12 @@ async def _sync_security(parts: Components, store: Store) -> None:
     await module.NodeSync(parts.config, parts.node, store, parts.clock, parts.events).run()
 
 
-async def _witness(parts: Components, life: ProcessLifecycle, store: Store) -> None:
+async def _witness(parts: Components, instance: ProcessLifecycle, store: Store) -> None:
     waiting = WitnessTasks(
-        parts.node, life.name, store=store, clock=parts.clock, events=parts.events
+        parts.node, instance.name, store=store, clock=parts.clock, events=parts.events
     )
     await waiting.asked_to_begin_again()
-    life.begin_again()
+    instance.begin_again()
 
 
 async def _api(

@@ -15,7 +15,7 @@ from primacy.consensus.raft.node import Timing
 from primacy.coordination.api import Store
 from primacy.coordination.embedded.server import StoreServer, StoreSettings
 from primacy.daemon.adapter import EngineContext, adapter_for
-from primacy.daemon.components import Components, chance
+from primacy.daemon.components import Components, rng
 from primacy.model import NodeId
 
 WAN_POLICY = Policy(
@@ -77,7 +77,7 @@ def store_server(parts: Components, *, on_leader: Callable[[NodeId], None]) -> S
         consensus=config.cluster.consensus,
     )
     return StoreServer(
-        settings, clock=parts.clock, chance=chance(), events=parts.events, on_leader=on_leader
+        settings, clock=parts.clock, rng=rng(), events=parts.events, on_leader=on_leader
     )
 
 
@@ -99,15 +99,15 @@ async def agent_of(
     window: SnapshotSlot,
     hooks: Hooks,
     *,
-    life: str,
+    instance: str,
     restart: Callable[[], None],
 ) -> AsyncIterator[Agent]:
     """The agent of a data node, with its engine's clone door open. It shows itself in `window`;
-    `life` names this process, `restart` ends it, to begin again."""
+    `instance` names this process, `restart` ends it, to begin again."""
     config, node, clock, events = parts.config, parts.node, parts.clock, parts.events
-    kit = adapter_for(config)
+    adapter = adapter_for(config)
     around = EngineContext(launcher=parts.launcher, clock=clock, events=events, store=store)
-    async with kit.engine(config, node, around) as engine:
+    async with adapter.engine(config, node, around) as engine:
         holding = PrimaryLease(node=node, store=store, engine=engine, clock=clock, events=events)
         yield Agent(
             node=node,
@@ -116,11 +116,11 @@ async def agent_of(
             holding=holding,
             policy=policy(config),
             clock=clock,
-            read_page=PageMonitor(kit.page(config, node)),
+            read_page=PageMonitor(adapter.page(config, node)),
             events=events,
             show=window.show,
             on_role=hooks.tell,
-            life=life,
+            instance=instance,
             restart=restart,
             # Other servers must be watched for changed settings and unknown replicas.
             may_idle=config.cluster.engine == "sqlite",

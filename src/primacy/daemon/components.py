@@ -46,7 +46,7 @@ class Components:
     """The socket of the host's launcher: what outlives the agent is started by it."""
 
 
-def chance() -> random.Random:
+def rng() -> random.Random:
     """Spreads timeouts and reconnects; nothing secret comes from it."""
     return random.Random()
 
@@ -61,7 +61,7 @@ def store_client(
     return StoreClient(
         NodeMap(config, lambda each: each.store),
         clock,
-        chance(),
+        rng(),
         attempt_s=attempt_s if config.cluster.profile == "wan" else min(ATTEMPT_S, attempt_s),
         near=near,
         cluster_id=config.cluster.id,

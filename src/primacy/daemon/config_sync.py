@@ -53,12 +53,12 @@ class ConfigSync:
     """`run` it in a task of the owner, on witnesses too."""
 
     def __init__(
-        self, path: Path, node: NodeId, life: str, *, store: Store, clock: Clock, events: Sink
+        self, path: Path, node: NodeId, instance: str, *, store: Store, clock: Clock, events: Sink
     ) -> None:
-        """`life` names this process."""
+        """`instance` names this process."""
         self._path = path
         self._node = node
-        self._life = life
+        self._instance = instance
         self._store = store
         self._clock = clock
         self._events = events
@@ -114,7 +114,7 @@ class ConfigSync:
             node=self._node,
             file=await asyncio.to_thread(_digest_at, self._path),
             running=self._running,
-            agent=self._life,
+            agent=self._instance,
             problem=problem,
             version=version,
         )

@@ -25,8 +25,8 @@ KEEP_ALIVE_S = 120
 
 
 class _Protocol(LimitedProtocol):
-    def _make_room(self) -> bool:
-        return len(self.connections) <= CONNECTIONS_MAX or super()._make_room()
+    def _free_slot(self) -> bool:
+        return len(self.connections) <= CONNECTIONS_MAX or super()._free_slot()
 
 
 async def serve(parts: Components, listener: socket.socket) -> None:

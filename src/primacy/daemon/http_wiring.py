@@ -32,7 +32,7 @@ def api_server(
 ) -> ApiServer:
     """The API of this node, for a task of the agent."""
     config, node = parts.config, parts.node
-    listen = config.api_door(node)
+    listen = config.api_address(node)
     network = config.network(node)
     access = Access(
         config.api_token(),

@@ -12,7 +12,7 @@ import msgspec
 
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Jobs
-from primacy.daemon.components import Components, chance
+from primacy.daemon.components import Components, rng
 from primacy.errors import PrimacyError
 
 CHECK_EVERY_S = 5.0
@@ -20,7 +20,7 @@ CHECK_EVERY_S = 5.0
 
 async def resume_jobs(parts: Components, store: DeclaredStore) -> None:
     """Run until cancelled. A job is resumed when two checks in a row find it interrupted."""
-    jobs, random = Jobs(store, parts.clock), chance()
+    jobs, random = Jobs(store, parts.clock), rng()
     previous: set[str] = set()
     while True:
         await parts.clock.sleep(CHECK_EVERY_S * (0.5 + random.random()))

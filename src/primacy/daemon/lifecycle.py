@@ -59,17 +59,17 @@ class ProcessLifecycle:
 
 
 async def until_signal(
-    work: Callable[[], Awaitable[None]], life: ProcessLifecycle | None = None
+    work: Callable[[], Awaitable[None]], instance: ProcessLifecycle | None = None
 ) -> None:
-    """SIGTERM and SIGINT cancel the work, and so does `life`; it cleans up and ends."""
+    """SIGTERM and SIGINT cancel the work, and so does `instance`; it cleans up and ends."""
     loop = asyncio.get_running_loop()
     running = asyncio.current_task()
     if running is None:
         return
     end: Callable[[], object] = running.cancel
-    if life is not None:
-        life.ends_by(running.cancel)
-        end = life.end
+    if instance is not None:
+        instance.ends_by(running.cancel)
+        end = instance.end
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, end)
     with contextlib.suppress(asyncio.CancelledError):

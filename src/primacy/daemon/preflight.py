@@ -10,12 +10,12 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from primacy.config import (
-    ROUTER_DOORS,
-    SERVER_DOORS,
+    ROUTER_PORTS,
+    SERVER_PORTS,
     Config,
     ConfigRejected,
     Problem,
-    door_keys,
+    port_keys,
 )
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.lifecycle import noted, unnoted
@@ -30,11 +30,11 @@ def check_run(config: Config, node: str) -> None:
     if agent is not None:
         rule = f"the node is already running, as process {agent.pid}"
         raise ConfigRejected(f"node {node} cannot start here", (Problem("--node", node, rule),))
-    keys = set(door_keys(config.cluster.engine, has_database=has_database)) - {"api_port"}
+    keys = set(port_keys(config.cluster.engine, has_database=has_database)) - {"api_port"}
     if _has_router(config, node):
-        keys -= {*ROUTER_DOORS}
+        keys -= {*ROUTER_PORTS}
     if _has_server(config, node):
-        keys -= {*SERVER_DOORS}
+        keys -= {*SERVER_PORTS}
     problems = list(_port_problems(config, node, keys))
     problems += _api_problems(config, node)
     problems += tls_problems(config, node)
@@ -47,7 +47,7 @@ def check_run(config: Config, node: str) -> None:
 
 def check_router(config: Config, node: str) -> None:
     """Raises `ConfigRejected` where `primacy router` could not open its doors here."""
-    problems = list(_port_problems(config, node, ROUTER_DOORS))
+    problems = list(_port_problems(config, node, ROUTER_PORTS))
     if problems:
         raise ConfigRejected(f"the router of {node} cannot start here", tuple(problems))
 
@@ -68,8 +68,8 @@ def _port_problem(key: str, host: str, port: int) -> Iterator[Problem]:
 def _api_problems(config: Config, node: str) -> Iterator[Problem]:
     if not config.api.enabled:
         return
-    door = config.api_door(node)
-    yield from _port_problem(f"nodes.{node}.api_port", door.host, door.port)
+    address = config.api_address(node)
+    yield from _port_problem(f"nodes.{node}.api_port", address.host, address.port)
     try:
         config.api_token()
     except ConfigRejected as error:
@@ -135,10 +135,10 @@ def _is_owner(places: list[Path], user: str) -> bool:
 
 
 def _engine_problems(config: Config, node: str) -> Iterator[Problem]:
-    kit = adapter_for(config)
-    yield from kit.program_problems(config)
+    adapter = adapter_for(config)
+    yield from adapter.program_problems(config)
     try:
-        yield from kit.data_problems(config, NodeId(node))
+        yield from adapter.data_problems(config, NodeId(node))
     except OSError as error:
         key, shown = f"nodes.{node}.state_dir", repr(str(config.state_dir(node)))
         yield Problem(key, shown, (error.strerror or str(error)).lower())

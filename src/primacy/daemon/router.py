@@ -110,8 +110,8 @@ def router_of(parts: Components, store: Store, *, connections_max: int) -> Route
     own, engine = config.node(node), ENGINES[config.cluster.engine]
     settings = RouterSettings(
         node=node,
-        databases=NodeMap(config, lambda each: each.database_door, data_only=True),
-        peer_doors=NodeMap(config, lambda each: each.peer_router),
+        databases=NodeMap(config, lambda each: each.database_address, data_only=True),
+        peer_addresses=NodeMap(config, lambda each: each.peer_router),
         network=config.network(node),
         secret=config.secret(),
         rw=own.rw,

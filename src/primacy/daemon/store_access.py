@@ -50,7 +50,7 @@ def _placement(config: Config, name: NodeId) -> Placement:
         purpose=node.purpose,
         delay_s=node.delay_s,
         is_dr=name in config.dr_nodes,
-        address=str(node.database_door),
+        address=str(node.database_address),
     )
 
 

@@ -26,7 +26,7 @@ def tagged(config: Config, tag: str) -> list[NodeId]:
 
 def tag_url(config: Config, tag: str, read_url: str) -> str:
     """Point `read_url` at the replicas with this tag. A MySQL URL can name only the first."""
-    first, *others = (str(config.nodes[name].database_door) for name in tagged(config, tag))
+    first, *others = (str(config.nodes[name].database_address) for name in tagged(config, tag))
     parts = urlsplit(read_url)
     options = {key: value for key, value in parse_qsl(parts.query) if key != "hosts"}
     if parts.scheme == "postgresql":

@@ -18,10 +18,10 @@ class WitnessTasks:
     """Watches one witness's task key on behalf of one agent process."""
 
     def __init__(
-        self, node: NodeId, life: str, *, store: Store, clock: Clock, events: Sink
+        self, node: NodeId, instance: str, *, store: Store, clock: Clock, events: Sink
     ) -> None:
         self._node = node
-        self._life = life
+        self._instance = instance
         self._store = store
         self._clock = clock
         self._events = events
@@ -51,7 +51,7 @@ class WitnessTasks:
 
     async def _is_restart(self, item: KeyValue) -> bool:
         task = decoded(NodeTask, item.value)
-        if task.kind == "restart-agent" and task.of == self._life:
+        if task.kind == "restart-agent" and task.of == self._instance:
             return True
         is_done = task.kind == "restart-agent"
         end = EndTask(

@@ -27,7 +27,7 @@ class DemoDatabase(Protocol):
     """Configuration lines for servers that share one small machine."""
     answers_by_page: ClassVar[bool]
     """Whether the server itself checks the deadline page before each response."""
-    bears_room: ClassVar[bool]
+    supports_user_namespace: ClassVar[bool]
     """Whether the engine can run as the mapped root of a user namespace (`local.disks`)."""
 
     def __init__(self, cluster: LocalCluster) -> None:

@@ -9,7 +9,7 @@ from typing import ClassVar
 import pymysql
 
 from primacy.demo.mariadb_client import TABLE
-from primacy.demo.writers import WritersSpec, at_doors
+from primacy.demo.writers import WritersSpec, at_endpoints
 from primacy.engines.mariadb.accounts import agent_user
 from primacy.errors import Unavailable
 from primacy.local.nodes import LocalCluster, there
@@ -48,7 +48,9 @@ class MariaDbDemo:
 
     settings: ClassVar[str] = "[mariadb]\ninnodb_buffer_pool_mb = 32"
     answers_by_page: ClassVar[bool] = False
-    bears_room: ClassVar[bool] = False  # As root it switches to a user that is not mapped there.
+    supports_user_namespace: ClassVar[bool] = (
+        False  # As root it switches to a user that is not mapped there.
+    )
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
@@ -71,7 +73,7 @@ class MariaDbDemo:
         return WritersSpec(
             engine="mariadb",
             nodes=tuple(sorted(node.name for node in nodes if not node.is_witness)),
-            writers=at_doors(nodes),
+            writers=at_endpoints(nodes),
             user=USER,
             password=self.password,
             ledger=str(self._cluster.root / "ledger"),

@@ -11,7 +11,7 @@ import tomlkit
 
 from primacy.config import load
 from primacy.demo.postgresql_client import TABLE
-from primacy.demo.writers import WritersSpec, at_doors
+from primacy.demo.writers import WritersSpec, at_endpoints
 from primacy.errors import Unavailable
 from primacy.local.engines.postgresql import SETTINGS, superuser
 from primacy.local.nodes import LocalCluster, there
@@ -25,7 +25,7 @@ class PostgresDemo:
 
     settings: ClassVar[str] = tomlkit.dumps(SETTINGS)
     answers_by_page: ClassVar[bool] = False
-    bears_room: ClassVar[bool] = False
+    supports_user_namespace: ClassVar[bool] = False
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
@@ -45,7 +45,7 @@ class PostgresDemo:
         return WritersSpec(
             engine="postgresql",
             nodes=tuple(sorted(node.name for node in nodes if not node.is_witness)),
-            writers=at_doors(nodes),
+            writers=at_endpoints(nodes),
             user=USER,
             password=self.password,
             ledger=str(self._cluster.root / "ledger"),

@@ -82,7 +82,7 @@ class Rounds:
         first, second = round_
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._one_of_two(first, primary, after_s=0.0))
-            after_s = self._stage.chance.uniform(0.0, SECOND_AFTER_MAX_S)
+            after_s = self._stage.rng.uniform(0.0, SECOND_AFTER_MAX_S)
             tasks.create_task(self._one_of_two(second, primary, after_s=after_s))
 
     async def _one_of_two(self, fault: Fault, primary: NodeId, *, after_s: float) -> None:

@@ -33,7 +33,7 @@ from primacy.demo.faults.context import FaultContext
 from primacy.demo.rounds import FaultResult, Rounds
 from primacy.demo.writers import WritersSpec
 from primacy.errors import PrimacyError, Rejected, Unavailable
-from primacy.local.disks import SmallDisk, enter_room, needs_room
+from primacy.local.disks import SmallDisk, enter_namespace, needs_namespace
 from primacy.local.external_store import StoreRelayNetwork, check_store
 from primacy.local.network import LOOPBACK, CuttableNetwork, Loopback, Network
 from primacy.local.nodes import LocalCluster
@@ -78,8 +78,8 @@ class DemoResult(msgspec.Struct, frozen=True):
 def run_demo(options: DemoOptions) -> int:
     """Run the demo. Return 0 only if no write was lost or late and all nodes recover and agree."""
     database_of(options.engine)  # Reject an unknown engine before starting anything.
-    chance = random.Random(options.seed)
-    plan = programme(options.fault, engine=options.engine, rounds=options.rounds, chance=chance)
+    rng = random.Random(options.seed)
+    plan = programme(options.fault, engine=options.engine, rounds=options.rounds, rng=rng)
     if options.store:
         if not set(options.fault.split(",")).issubset(EXTERNAL_STORE_FAULTS):
             raise Rejected(
@@ -87,11 +87,11 @@ def run_demo(options: DemoOptions) -> int:
                 hint=f"Choose from {','.join(EXTERNAL_STORE_FAULTS)}.",
             )
         asyncio.run(check_store(options.store))
-    if plan.needs(DISK) and needs_room():
-        enter_room([sys.executable, *sys.orig_argv[1:], "--relay"])
+    if plan.needs(DISK) and needs_namespace():
+        enter_namespace([sys.executable, *sys.orig_argv[1:], "--relay"])
     root = Path(tempfile.mkdtemp(prefix="primacy-demo-"))
     root.chmod(0o755)  # The server runs as another user and must reach its own directory.
-    return asyncio.run(_until_told(Demo(options, plan, chance).run(root)))
+    return asyncio.run(_until_told(Demo(options, plan, rng).run(root)))
 
 
 async def _until_told(play: Coroutine[None, None, int]) -> int:
@@ -109,12 +109,12 @@ async def _until_told(play: Coroutine[None, None, int]) -> int:
 class Demo:
     """One run of the demo, from starting the cluster to printing the results."""
 
-    def __init__(self, options: DemoOptions, plan: FaultSchedule, chance: random.Random) -> None:
-        """`chance` chooses the nodes that faults affect."""
+    def __init__(self, options: DemoOptions, plan: FaultSchedule, rng: random.Random) -> None:
+        """`rng` chooses the nodes that faults affect."""
         self._options = options
         self._plan = plan
         self._has_regions = options.fault == REGION.name
-        self._chance = chance
+        self._rng = rng
         self._clock = SystemClock()
         self._console = Console(stderr=options.is_json, highlight=False)
         self._began_s = self._clock.now_s()
@@ -230,7 +230,7 @@ class Demo:
                 scene=scene,
                 database=database,
                 clock=self._clock,
-                chance=self._chance,
+                rng=self._rng,
                 say=self._say,
                 cut=self._cut,
                 disk=disk,

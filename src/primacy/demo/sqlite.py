@@ -11,7 +11,7 @@ from typing import ClassVar
 
 import primacy
 from primacy.demo.sqlite_client import DATABASE, TABLE, url_of
-from primacy.demo.writers import WritersSpec, at_doors
+from primacy.demo.writers import WritersSpec, at_endpoints
 from primacy.driver import Connection
 from primacy.errors import PrimacyError, Unavailable
 from primacy.local.nodes import LocalCluster, there
@@ -52,7 +52,7 @@ class SqliteDemo:
 
     settings: ClassVar[str] = f'[sqlite]\nusers_file = "{USERS_FILE}"'
     answers_by_page: ClassVar[bool] = True
-    bears_room: ClassVar[bool] = True
+    supports_user_namespace: ClassVar[bool] = True
 
     def __init__(self, cluster: LocalCluster) -> None:
         """Write the users file."""
@@ -74,7 +74,7 @@ class SqliteDemo:
         return WritersSpec(
             engine="sqlite",
             nodes=tuple(sorted(node.name for node in nodes if not node.is_witness)),
-            writers=at_doors(nodes),
+            writers=at_endpoints(nodes),
             user=USER,
             password=self._password,
             ledger=str(self._cluster.root / "ledger"),

@@ -35,7 +35,7 @@ READ_TIMEOUT_S = 15
 """How long a commit may wait for its acknowledgement before its outcome counts as unknown."""
 SYNC_EVERY_S = 0.05
 
-RW_DOOR = "rw"
+RW_ENDPOINT = "rw"
 ROUTER_WRITERS = 4
 
 
@@ -71,10 +71,10 @@ class LedgerLine(msgspec.Struct, frozen=True, array_like=True):
     """The node that acknowledged the write."""
 
 
-def at_doors(nodes: Sequence[LocalNode]) -> tuple[WriterSpec, ...]:
+def at_endpoints(nodes: Sequence[LocalNode]) -> tuple[WriterSpec, ...]:
     """Return four writers that use the routers, and one direct writer for each server."""
     through = [
-        WriterSpec(number, RW_DOOR, node.host, node.ports["rw_port"])
+        WriterSpec(number, RW_ENDPOINT, node.host, node.ports["rw_port"])
         for number in range(ROUTER_WRITERS)
         for node in (nodes[number % len(nodes)],)
     ]
@@ -128,11 +128,11 @@ class Writer:
     """A client thread that inserts one row at a time on one connection."""
 
     def __init__(self, spec: WriterSpec, client: Client, ledger: Ledger, *, pause_s: float) -> None:
-        self._door = spec.door
+        self._endpoint = spec.door
         self._client = client
         self._ledger = ledger
         self._pause_s = pause_s
-        self._retry_s = RETRY_S if spec.door == RW_DOOR else pause_s
+        self._retry_s = RETRY_S if spec.door == RW_ENDPOINT else pause_s
         self._clock = SystemClock()
         self._next_row = (spec.number << 40) + 1
 
@@ -151,8 +151,10 @@ class Writer:
         row = self._next_row
         self._next_row += 1
         sent_s = self._clock.wall_s()
-        client.insert(row, self._door, sent_s)
-        self._ledger.note(LedgerLine(row, self._door, sent_s, self._clock.wall_s(), client.node))
+        client.insert(row, self._endpoint, sent_s)
+        self._ledger.note(
+            LedgerLine(row, self._endpoint, sent_s, self._clock.wall_s(), client.node)
+        )
 
 
 def clients_of(engine: str) -> Clients:

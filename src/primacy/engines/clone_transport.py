@@ -131,7 +131,7 @@ async def end_stream(writer: asyncio.StreamWriter, *, words: str) -> None:
 
 @asynccontextmanager
 async def asking(
-    door: Address, ends: Ends, hello: wire.Hello
+    address: Address, ends: Ends, hello: wire.Hello
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, int]]:
     """Connect to a donor, and yield the authenticated streams and its size estimate.
 
@@ -139,10 +139,11 @@ async def asking(
     """
     try:
         async with asyncio.timeout(ends.peer_s):
-            reader, writer = await _open_stream(door, ends.network)
+            reader, writer = await _open_stream(address, ends.network)
     except (OSError, TimeoutError) as error:
         raise Unavailable(
-            f"the clone port {door} does not answer: {str(error) or 'timed out'}", hint="Try again."
+            f"the clone port {address} does not answer: {str(error) or 'timed out'}",
+            hint="Try again.",
         ) from error
     try:
         await wire.send(writer, hello)

@@ -70,14 +70,14 @@ class NodeStateFile:
         replace_durably(self._path, msgspec.json.encode(notes))
         self._notes = notes
 
-    def bind(self, incarnation: str, *, stands_at: Position = ORIGIN) -> None:
+    def bind(self, incarnation: str, *, current_position: Position = ORIGIN) -> None:
         """Reset the state if the incarnation changed, keeping `sealed_epoch` and `starts`."""
         if self.notes.incarnation != incarnation:
             self.save(
                 NodeState(
                     incarnation=incarnation,
                     sealed_epoch=self.notes.sealed_epoch,
-                    published=stands_at,
+                    published=current_position,
                     starts=self.notes.starts,
                 )
             )

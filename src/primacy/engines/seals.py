@@ -25,9 +25,10 @@ class Seals:
     def notes(self) -> NodeState:
         return self._file.notes
 
-    def bind(self, incarnation: str, *, stands_at: Position) -> None:
-        """Bind the state to an incarnation. `stands_at` is the initial position of a clone."""
-        self._file.bind(incarnation, stands_at=stands_at)
+    def bind(self, incarnation: str, *, current_position: Position) -> None:
+        """Bind the state to an incarnation. `current_position` is the initial position of a
+        clone."""
+        self._file.bind(incarnation, current_position=current_position)
 
     def note(self, **changes: object) -> None:
         """Durably update fields of the state. Writes nothing if they are unchanged."""
@@ -100,7 +101,8 @@ class Seals:
         self.note(is_cut=True)
 
     def tear(self, epoch: Epoch) -> None:
-        """Record that a rewind is starting. The data is unusable until `mended` is called."""
+        """Record that a rewind is starting. The data is unusable until `mark_repaired` is
+        called."""
         self.note(sealed_epoch=epoch, is_cut=True, is_torn=True)
 
     def stand_at(self, place: Position) -> None:
@@ -114,7 +116,7 @@ class Seals:
             unfit="",
         )
 
-    def mended(self) -> None:
+    def mark_repaired(self) -> None:
         self.note(is_torn=False)
 
     # -- leading

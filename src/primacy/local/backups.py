@@ -11,7 +11,7 @@ from primacy.engines.seed import Report
 from primacy.errors import PrimacyError
 
 POLL_S = 0.1
-ERROR_PATIENCE_S = 15.0
+ERROR_TIMEOUT_S = 15.0
 
 
 async def wait_for_archive(config: Config, timeout_s: float, progress: Report) -> str:
@@ -22,7 +22,7 @@ async def wait_for_archive(config: Config, timeout_s: float, progress: Report) -
     began_s = healthy_s = clock.wall_s()
     with suppress(TimeoutError):
         async with store_of(config) as store, asyncio.timeout(timeout_s):
-            while clock.wall_s() - healthy_s < ERROR_PATIENCE_S:
+            while clock.wall_s() - healthy_s < ERROR_TIMEOUT_S:
                 state = None
                 with suppress(PrimacyError):
                     state = await read_state(store)

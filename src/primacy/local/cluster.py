@@ -119,7 +119,7 @@ class Cluster:
             return None
         node = next((name for name in self._reachable() if name != primary), primary)
         scheme = "https" if config.tls.mode == "require" else "http"
-        return f"{scheme}://{config.api_door(node)}/dashboard/"
+        return f"{scheme}://{config.api_address(node)}/dashboard/"
 
     @property
     def etcd_endpoints(self) -> list[str]:

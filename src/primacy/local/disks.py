@@ -16,7 +16,7 @@ from primacy.local.programs import SEARCH_PATH, run, tried
 
 SIZE_MB = 1024
 """Room for a database, its clone and what a clone sets aside; memory is used as it is written."""
-ROOM = ("unshare", "--user", "--map-root-user", "--mount")
+UNSHARE = ("unshare", "--user", "--map-root-user", "--mount")
 """Namespaces in which whoever is not root may mount, and is taken for root. Nobody outside sees
 what is mounted there, and it is gone with the last process inside."""
 TRIES = 50
@@ -65,26 +65,27 @@ class SmallDisk:
         run(["mount", "-o", f"remount,size={size_bytes}", "tmpfs", str(self.place)])
 
 
-def why_no_disk(*, bears_room: bool) -> str:
-    """What is missing here, in words; empty where nothing is. `bears_room`: what is to be on the
+def why_no_disk(*, supports_user_namespace: bool) -> str:
+    """What is missing here, in words; empty where nothing is. `supports_user_namespace`: what is
+    to be on the
     disk can run where it is taken for root and is not."""
     is_root = os.geteuid() == 0
-    if not is_root and not bears_room:
+    if not is_root and not supports_user_namespace:
         return "that needs root"
     if shutil.which("mount", path=SEARCH_PATH) is None:
         return "mount not found"
-    room = ("unshare", "--mount") if is_root else ROOM
-    kernel = tried([*room, "mount", "-t", "tmpfs", "tmpfs", "/mnt"])
+    unshare = ("unshare", "--mount") if is_root else UNSHARE
+    kernel = tried([*unshare, "mount", "-t", "tmpfs", "tmpfs", "/mnt"])
     return "" if kernel.returncode == 0 else f"nothing can be mounted: {kernel.stderr.strip()}"
 
 
-def needs_room() -> bool:
+def needs_namespace() -> bool:
     """This process cannot mount as it is."""
     return os.geteuid() != 0
 
 
-def enter_room(command: Sequence[str]) -> None:
+def enter_namespace(command: Sequence[str]) -> None:
     """Become `command` in a room where it can mount; a network of its own it cannot make there.
     Does not return."""
     sys.stdout.flush()
-    os.execvp(ROOM[0], [*ROOM, *command])
+    os.execvp(UNSHARE[0], [*UNSHARE, *command])

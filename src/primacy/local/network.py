@@ -89,7 +89,7 @@ class Namespaces:
     """Each node has a network namespace, joined to the others by a bridge. The methods block for
     some milliseconds: they belong into a thread."""
 
-    def __init__(self, names: Sequence[str], chance: random.Random) -> None:
+    def __init__(self, names: Sequence[str], rng: random.Random) -> None:
         """`Rejected` where this machine does not allow it; nothing is left behind then."""
         missing = why_no_namespaces()
         if missing:
@@ -97,7 +97,7 @@ class Namespaces:
         self._nodes = [NodeId(name) for name in names]
         self._tag = ""
         for _ in range(TRIES):
-            self._net = f"10.{chance.randrange(64, 256)}.{chance.randrange(256)}"
+            self._net = f"10.{rng.randrange(64, 256)}.{rng.randrange(256)}"
             self._tag = "prm{:02x}{:02x}".format(*map(int, self._net.split(".")[1:]))
             if self._take():
                 break

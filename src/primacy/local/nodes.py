@@ -22,7 +22,7 @@ from types import MappingProxyType
 import tomlkit
 
 from primacy.clock import Clock
-from primacy.config import CONFIG_NAME, DEFAULT_ENGINE, SECRET_BYTES, Node, door_keys, load
+from primacy.config import CONFIG_NAME, DEFAULT_ENGINE, SECRET_BYTES, Node, load, port_keys
 from primacy.config.sections import PORTS_PER_NODE
 from primacy.errors import Unavailable
 from primacy.local.external_store import StoreRelayNetwork
@@ -137,7 +137,7 @@ class LocalCluster:
         self.nodes[NodeId(name)] = LocalNode(
             name=NodeId(name),
             host=node.host,
-            ports={key: getattr(node, key) for key in door_keys(engine, has_database=True)},
+            ports={key: getattr(node, key) for key in port_keys(engine, has_database=True)},
             state_dir=state_dir,
             is_witness=not node.database,
             upstream=node.upstream,

@@ -53,5 +53,5 @@ def _closed_ports(config: Config, name: NodeId) -> list[str]:
     node = config.node(name)
     addresses = [node.rw, node.ro]
     if config.api.enabled:
-        addresses.append(config.api_door(name))
+        addresses.append(config.api_address(name))
     return [f"{name} is not listening on {each}" for each in addresses if not is_listening(each)]

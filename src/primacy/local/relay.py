@@ -40,7 +40,7 @@ class RelayPort(msgspec.Struct, frozen=True):
 
 
 class Open(msgspec.Struct, frozen=True, tag=True):
-    doors: tuple[RelayPort, ...]
+    relay_ports: tuple[RelayPort, ...]
 
 
 class Cut(msgspec.Struct, frozen=True, tag=True):
@@ -153,11 +153,11 @@ class Side(asyncio.Protocol):
 class Pair:
     """One connection through the relay."""
 
-    def __init__(self, door: RelayPort, relay: "Relay") -> None:
-        self._door = door
+    def __init__(self, relay_port: RelayPort, relay: "Relay") -> None:
+        self._relay_port = relay_port
         self._relay = relay
-        self.client = Side(self, door.client)
-        self.server = Side(self, door.server)
+        self.client = Side(self, relay_port.client)
+        self.server = Side(self, relay_port.server)
         self._connecting: asyncio.Task[None] | None = None
         relay.pairs.add(self)
 
@@ -178,7 +178,7 @@ class Pair:
             self._relay.pairs.discard(self)
 
     def _connect(self) -> None:
-        one, other, port = self._door.client, self._door.server, self._door.port
+        one, other, port = self._relay_port.client, self._relay_port.server, self._relay_port.port
         hold = self._relay.cuts.hold
         is_cut = hold(one, other, port) or hold(other, one, port)
         if self.client.is_lost or (is_cut and self.client.has_ended):
@@ -193,9 +193,9 @@ class Pair:
             async with asyncio.timeout(CONNECT_WITHIN_S):
                 await loop.create_connection(
                     lambda: self.server,
-                    self._door.target,
-                    self._door.port,
-                    local_addr=(self._door.source, 0),
+                    self._relay_port.target,
+                    self._relay_port.port,
+                    local_addr=(self._relay_port.source, 0),
                 )
         except (OSError, TimeoutError):
             self._forget()
@@ -207,7 +207,7 @@ class Pair:
         self._relay.pairs.discard(self)
 
     def _pass_on(self, side: Side, other: Side) -> None:
-        hold, port = self._relay.cuts.hold, self._door.port
+        hold, port = self._relay.cuts.hold, self._relay_port.port
         if not hold(other.name, side.name, port):
             side.unheard = 0
         elif side.held:
@@ -244,7 +244,7 @@ class Relay:
     async def obey(self, order: Order) -> Done:
         match order:
             case Open():
-                return await self._open(order.doors)
+                return await self._open(order.relay_ports)
             case Cut():
                 self.cuts.standing.append(order)
             case Delay():
@@ -255,18 +255,18 @@ class Relay:
                     pair.pass_on()
         return Done()
 
-    async def _open(self, doors: tuple[RelayPort, ...]) -> Done:
+    async def _open(self, relay_ports: tuple[RelayPort, ...]) -> Done:
         loop = asyncio.get_running_loop()
-        for door in doors:
+        for relay_port in relay_ports:
             try:
                 await loop.create_server(
-                    lambda door=door: Pair(door, self).client,  # type: ignore[misc]  # mypy and a lambda's default.
-                    door.listen,
-                    door.port,
+                    lambda relay_port=relay_port: Pair(relay_port, self).client,  # type: ignore[misc]  # mypy and a lambda's default.
+                    relay_port.listen,
+                    relay_port.port,
                     backlog=BACKLOG,
                 )
             except OSError as error:
-                return Done(f"{door.listen}:{door.port}: {error.strerror or error}")
+                return Done(f"{relay_port.listen}:{relay_port.port}: {error.strerror or error}")
         return Done()
 
 

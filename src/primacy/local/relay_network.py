@@ -34,11 +34,11 @@ class RelayNetwork:
 
     clients_host = LOOPBACK
 
-    def __init__(self, names: Sequence[str], chance: random.Random) -> None:
+    def __init__(self, names: Sequence[str], rng: random.Random) -> None:
         if len(names) > NODES_MAX:
             raise Unavailable(f"{len(names)} nodes in one relay", hint=f"At most {NODES_MAX}.")
         self._nodes = [NodeId(name) for name in names]
-        self._net = f"127.{chance.randrange(64, 256)}.{chance.randrange(1, 256)}"
+        self._net = f"127.{rng.randrange(64, 256)}.{rng.randrange(1, 256)}"
         self._process = subprocess.Popen(
             [sys.executable, "-m", "primacy.local.relay"],
             stdin=subprocess.PIPE,
@@ -61,7 +61,7 @@ class RelayNetwork:
         return list(argv)
 
     def open(self, ports: Mapping[NodeId, Collection[int]]) -> None:
-        doors = [
+        relay_ports = [
             RelayPort(
                 client=client,
                 server=server,
@@ -73,7 +73,7 @@ class RelayNetwork:
             for client, server in itertools.permutations(self._nodes, 2)
             for port in ports[server]
         ]
-        self._tell(Open(tuple(doors)))
+        self._tell(Open(tuple(relay_ports)))
 
     def cut(self, sender: NodeId, receiver: NodeId, *, ports: Collection[int] = ()) -> None:
         self._tell(Cut(sender, receiver, tuple(sorted(ports))))
@@ -132,12 +132,12 @@ def why_no_cuts() -> str:
 
 
 def cuttable(
-    names: Sequence[str], chance: random.Random, *, is_relayed: bool
+    names: Sequence[str], rng: random.Random, *, is_relayed: bool
 ) -> tuple[CuttableNetwork, str]:
     """The best that this machine allows, or the relay; and what there is to say of it."""
     missing = "a relay was asked for" if is_relayed else why_no_namespaces()
     if not missing:
-        return Namespaces(names, chance), ""
+        return Namespaces(names, rng), ""
     return RelayNetwork(
-        names, chance
+        names, rng
     ), f"partitioning with a relay instead of network namespaces ({missing})"

@@ -22,7 +22,7 @@ class Ends:
     """The numeric addresses of the client and of the port that it connected to."""
 
     client: tuple[str, int]
-    door: tuple[str, int]
+    server: tuple[str, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,10 +34,10 @@ class ProxyHeader:
 
 
 def encode_header(ends: Ends, fields: Mapping[int, bytes]) -> bytes:
-    client, door = _address(ends.client[0]), _address(ends.door[0])
-    if client.version != door.version:
-        client, door = _as_v6(client), _as_v6(door)
-    body = client.packed + door.packed + struct.pack("!HH", ends.client[1], ends.door[1])
+    client, server = _address(ends.client[0]), _address(ends.server[0])
+    if client.version != server.version:
+        client, server = _as_v6(client), _as_v6(server)
+    body = client.packed + server.packed + struct.pack("!HH", ends.client[1], ends.server[1])
     body += b"".join(_FIELD.pack(kind, len(value)) + value for kind, value in fields.items())
     family = _TCP4 if client.version == 4 else _TCP6
     return _HEAD.pack(SIGNATURE, _PROXY_COMMAND, family, len(body)) + body
@@ -62,12 +62,14 @@ def decode_header(data: bytes) -> ProxyHeader | None:
     layout = struct.Struct("!4s4sHH" if family == _TCP4 else "!16s16sHH")
     if size < layout.size:
         raise bad_header("its addresses are cut short")
-    client, door, client_port, door_port = layout.unpack_from(data, _HEAD.size)
+    client, server, client_port, listener_port = layout.unpack_from(data, _HEAD.size)
     fields, rest = {}, data[_HEAD.size + layout.size : end]
     while len(rest) >= _FIELD.size:
         kind, length = _FIELD.unpack_from(rest)
         fields[kind], rest = rest[_FIELD.size :][:length], rest[_FIELD.size + length :]
-    return ProxyHeader(Ends((_text(client), client_port), (_text(door), door_port)), fields, end)
+    return ProxyHeader(
+        Ends((_text(client), client_port), (_text(server), listener_port)), fields, end
+    )
 
 
 def header_in(data: bytes) -> tuple[str, int] | None:

@@ -28,13 +28,13 @@ from primacy.wire import FrameDecoder, encode_frame
 QUEUE_BYTES_MAX = 64 << 20
 """The send buffer per peer, beyond which messages are dropped. It exceeds Raft's window."""
 
-STRANGER_BYTES_MAX = 1024
+UNAUTHENTICATED_BYTES_MAX = 1024
 """How much a connection may buffer before it has identified itself."""
 
 CONNECTIONS_MAX = 64
 """The limit on incoming connections. Further ones are closed at once."""
 
-STRANGER_S = 5.0
+UNAUTHENTICATED_TIMEOUT_S = 5.0
 """How long a connection may take to identify itself."""
 
 BACKOFF_MIN_S = 0.02
@@ -86,7 +86,7 @@ class TcpTransport:
         listen: Address,
         peers: Mapping[NodeId, Address],
         clock: Clock,
-        chance: random.Random,
+        rng: random.Random,
         sink: Sink = telemetry.ignore,
         network: Network = PLAIN,
     ) -> None:
@@ -95,7 +95,7 @@ class TcpTransport:
         self._cluster = cluster
         self._listen = listen
         self._clock = clock
-        self._chance = chance
+        self._rng = rng
         self._sink = sink
         self._peers = dict(peers)
         self._outgoing: dict[NodeId, _Outgoing] = {}
@@ -185,7 +185,7 @@ class TcpTransport:
                 await self._use(peer, link)
                 if self._clock.now_s() - began_s >= BACKOFF_MAX_S:  # A short one may be a refusal.
                     backoff_s = BACKOFF_MIN_S
-            await self._clock.sleep(backoff_s * (0.5 + self._chance.random()))
+            await self._clock.sleep(backoff_s * (0.5 + self._rng.random()))
             backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
 
     async def _use(self, peer: NodeId, link: "_Outgoing") -> None:
@@ -257,7 +257,7 @@ class _Outgoing(asyncio.Protocol):
     def __init__(self, counts: TransportCounts) -> None:
         self.closed = asyncio.Event()
         self._counts = counts
-        self._decoder = FrameDecoder(size_max=STRANGER_BYTES_MAX)
+        self._decoder = FrameDecoder(size_max=UNAUTHENTICATED_BYTES_MAX)
         self.version = VERSIONS.oldest
         self._transport: asyncio.Transport | None = None
 
@@ -299,7 +299,7 @@ class _Incoming(asyncio.Protocol):
         self._owner = owner
         self._decoder = FrameDecoder()
         self.sender: NodeId | None = None
-        self._patience: asyncio.TimerHandle | None = None
+        self._handshake_timer: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -310,11 +310,11 @@ class _Incoming(asyncio.Protocol):
             transport.abort()
             return
         loop = asyncio.get_running_loop()
-        self._patience = loop.call_later(STRANGER_S, self._on_silence)
+        self._handshake_timer = loop.call_later(UNAUTHENTICATED_TIMEOUT_S, self._on_silence)
 
     def connection_lost(self, _error: Exception | None) -> None:
-        if self._patience is not None:
-            self._patience.cancel()
+        if self._handshake_timer is not None:
+            self._handshake_timer.cancel()
         self._owner.lost(self)
 
     def data_received(self, data: bytes) -> None:
@@ -334,7 +334,7 @@ class _Incoming(asyncio.Protocol):
                 if self.sender is None:
                     self.close()
                     return
-        if self.sender is None and self._decoder.buffered_bytes > STRANGER_BYTES_MAX:
+        if self.sender is None and self._decoder.buffered_bytes > UNAUTHENTICATED_BYTES_MAX:
             self._owner.refuse("a first frame that is too long for a hello")
             self.close()
 

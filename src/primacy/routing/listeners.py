@@ -99,16 +99,16 @@ class Listeners:
             if is_rw_changed or not session.is_passing:
                 session.review()
 
-    async def open(self, door: PortKind, where: Address, stack: AsyncExitStack) -> Address:
+    async def open(self, port_kind: PortKind, where: Address, stack: AsyncExitStack) -> Address:
         """Listen and return the bound address.
 
         Port 0 picks a free port. Raises `Rejected` if the address cannot be bound.
         """
         server = await self._around.network.listen(
             where,
-            lambda: _Entrance(self, door).side,
-            name=door.value,
-            admit=Admit.NODES if door is PortKind.PEER else Admit.UNWRAPPED,
+            lambda: _Entrance(self, port_kind).side,
+            name=port_kind.value,
+            admit=Admit.NODES if port_kind is PortKind.PEER else Admit.UNWRAPPED,
             events=self._events,
         )
         stack.callback(server.close)
@@ -190,9 +190,9 @@ def _add(counts: Counts, session: Session) -> None:
 class _Entrance:
     """Handles an accepted socket until its session starts, reading any PROXY header."""
 
-    def __init__(self, doors: Listeners, door: PortKind) -> None:
-        self._doors = doors
-        self._door = door
+    def __init__(self, listeners: Listeners, port_kind: PortKind) -> None:
+        self._listeners = listeners
+        self._port_kind = port_kind
         self._session: Session | None = None
         self._is_done = False
         self._timer: asyncio.TimerHandle | None = None
@@ -208,8 +208,8 @@ class _Entrance:
 
     def _look(self) -> None:
         ends = ends_of(self.side)
-        if self._door is not PortKind.PEER:
-            self._enter(Arrival(Intent(self._door.value), ends, None))
+        if self._port_kind is not PortKind.PEER:
+            self._enter(Arrival(Intent(self._port_kind.value), ends, None))
             return
         if self._timer is None:
             loop = asyncio.get_running_loop()
@@ -231,7 +231,7 @@ class _Entrance:
         if header.forwarded is None:
             self._refuse("the header does not come from a router")
             return
-        if not self._doors.is_router(self.side, header):
+        if not self._listeners.is_router(self.side, header):
             self._refuse("the sender is not a router of this cluster")
             return
         del early[: header.byte_count]
@@ -239,11 +239,11 @@ class _Entrance:
 
     def _enter(self, arrival: Arrival) -> None:
         self._end()
-        self._session = self._doors.admit(self.side, arrival)
+        self._session = self._listeners.admit(self.side, arrival)
 
     def _refuse(self, why: str) -> None:
         self._end()
-        self._doors.distrust(self.side, why)
+        self._listeners.distrust(self.side, why)
 
     def _end(self) -> None:
         self._is_done = True
@@ -254,5 +254,5 @@ class _Entrance:
 def ends_of(side: ClientSide) -> Ends:
     """Return the socket's two addresses, without the IPv6 scope and flow fields."""
     client = side.transport.get_extra_info("peername") or ("0.0.0.0", 0)
-    door = side.transport.get_extra_info("sockname") or ("0.0.0.0", 0)
-    return Ends((client[0], client[1]), (door[0], door[1]))
+    port_kind = side.transport.get_extra_info("sockname") or ("0.0.0.0", 0)
+    return Ends((client[0], client[1]), (port_kind[0], port_kind[1]))

@@ -40,7 +40,7 @@ async def _probe(context: SessionContext) -> str:
     if primary is None or primary.node == context.here:
         return ""
     problem = f"{context.here}: its router cannot reach the primary {primary.node}"
-    if (address := context.peer_doors.get(primary.node)) is None:
+    if (address := context.peer_addresses.get(primary.node)) is None:
         return f"{problem}, which is not in its configuration"
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):

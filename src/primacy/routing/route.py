@@ -32,7 +32,7 @@ FAILOVER_TTLS = 2.0
 Until then they wait for the failover, because the elected node disconnects its readers.
 """
 
-NOBODY: frozenset[NodeId] = frozenset()
+NO_NODES: frozenset[NodeId] = frozenset()
 
 
 class Intent(Enum):
@@ -73,7 +73,7 @@ class Question:
     """The epoch that the sending router knew."""
     turn: int = 0
     """A counter for choosing replicas in round-robin order."""
-    avoid: Set[NodeId] = NOBODY
+    avoid: Set[NodeId] = NO_NODES
     """Nodes that failed to answer this connection. They are retried only as a last resort."""
 
 
@@ -170,7 +170,7 @@ def waiting_primary(view: RouterView, policy: RoutePolicy, *, now_s: float) -> N
 def standing_still(view: RouterView, policy: RoutePolicy, *, now_s: float) -> Set[NodeId]:
     """Return the replicas that have stopped replicating, if their readers can go elsewhere."""
     if view.open_epoch is None:
-        return NOBODY
+        return NO_NODES
     found = frozenset(
         node
         for node, seen in view.nodes.items()
@@ -179,10 +179,10 @@ def standing_still(view: RouterView, policy: RoutePolicy, *, now_s: float) -> Se
         and not _has_newest_heartbeat(seen, view, policy, now_s=now_s)
     )
     if not found:
-        return NOBODY
+        return NO_NODES
     question = Question(here=min(found), intent=Intent.RO)
     is_held = isinstance(_to_replica(question, view, policy, now_s=now_s), Hold)
-    return NOBODY if is_held else found
+    return NO_NODES if is_held else found
 
 
 def is_confirmed(view: RouterView, policy: RoutePolicy, *, now_s: float) -> bool:

@@ -46,7 +46,7 @@ class RouterSettings:
     node: NodeId
     databases: Mapping[NodeId, Address]
     """The database address of every data node. The router connects only to the local one."""
-    peer_doors: Mapping[NodeId, Address]
+    peer_addresses: Mapping[NodeId, Address]
     """The peer port of every router, including this one."""
     rw: Address
     ro: Address
@@ -101,9 +101,9 @@ class Router:
         self._events = events
         self._view = RouterView()
         self._turn = 0
-        self._doors: Listeners | None = None
+        self._listeners: Listeners | None = None
         self._peer_hosts: dict[NodeId, frozenset[str]] = {}
-        self._stranger_came = asyncio.Event()
+        self._unknown_peer_connected = asyncio.Event()
         self._page_awaited = asyncio.Event()
         self._was_rw_open = False
         self._rw: tuple[object, ...] = ()
@@ -119,7 +119,7 @@ class Router:
         """Serve until cancelled, which ends all sessions. Raises `Rejected` if it cannot listen."""
         await self._resolve_peers()
         async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
-            doors = Listeners(
+            listeners = Listeners(
                 self._surroundings(),
                 self._settings.limits,
                 is_peer=self._is_peer,
@@ -131,20 +131,20 @@ class Router:
                 PortKind.RO: self._settings.ro,
                 PortKind.PEER: self._settings.peer,
             }
-            for door, where in wanted.items():
-                self.addresses[door] = await doors.open(door, where, stack)
-            self._doors = doors
+            for port_kind, where in wanted.items():
+                self.addresses[port_kind] = await listeners.open(port_kind, where, stack)
+            self._listeners = listeners
             tasks.create_task(self._follow())
             tasks.create_task(self._confirm())
-            tasks.create_task(self._know_strangers())
+            tasks.create_task(self._learn_unknown_peers())
             tasks.create_task(self._look_at_page())
             tasks.create_task(watch_primary(self._surroundings(), self._store))
             self.listening.set()
             await asyncio.Event().wait()
 
     def status(self) -> RouterStatus:
-        view, now_s, doors = self._view, self._clock.boottime_s(), self._doors
-        counts = doors.counts_now if doors is not None else None
+        view, now_s, listeners = self._view, self._clock.boottime_s(), self._listeners
+        counts = listeners.counts_now if listeners is not None else None
         age_s = now_s - view.confirmed_at_s
         return RouterStatus(
             node=self._settings.node,
@@ -152,8 +152,8 @@ class Router:
             primary=view.primary.node if view.primary is not None else None,
             epoch=view.primary.epoch if view.primary is not None else 0,
             confirmed_age_s=age_s if age_s != float("inf") else None,
-            open_connections=doors.open_count if doors is not None else 0,
-            held_connections=doors.held_count if doors is not None else 0,
+            open_connections=listeners.open_count if listeners is not None else 0,
+            held_connections=listeners.held_count if listeners is not None else 0,
             opened=counts.opened if counts else 0,
             held=counts.held if counts else 0,
             refused=counts.refused if counts else 0,
@@ -174,7 +174,7 @@ class Router:
             network=settings.network,
             secret=settings.secret,
             databases=settings.databases,
-            peer_doors=settings.peer_doors,
+            peer_addresses=settings.peer_addresses,
             permits=self._permits,
             await_page=self._page_awaited.set,
             clock=self._clock,
@@ -194,8 +194,8 @@ class Router:
             self._page_awaited.clear()
             while self._is_opening_here():
                 await self._clock.sleep(PAGE_LOOK_S)
-            if self._doors is not None:
-                self._doors.review(is_rw_changed=False)
+            if self._listeners is not None:
+                self._listeners.review(is_rw_changed=False)
 
     def _is_opening_here(self) -> bool:
         """Whether the store shows this node as a ready primary, but its page is not open yet."""
@@ -205,23 +205,25 @@ class Router:
         return not self._permits.permits(epoch)
 
     def _is_peer(self, host: str) -> bool:
-        is_known = any(host in self._peer_hosts.get(each, ()) for each in self._settings.peer_doors)
+        is_known = any(
+            host in self._peer_hosts.get(each, ()) for each in self._settings.peer_addresses
+        )
         if not is_known:
-            self._stranger_came.set()
+            self._unknown_peer_connected.set()
         return is_known
 
-    async def _know_strangers(self) -> None:
+    async def _learn_unknown_peers(self) -> None:
         """Resolve the peers again when an unknown address connects, in case a host has moved."""
         while True:
-            await self._stranger_came.wait()
-            self._stranger_came.clear()
+            await self._unknown_peer_connected.wait()
+            self._unknown_peer_connected.clear()
             await self._resolve_peers()
             await self._clock.sleep(RESOLVE_AGAIN_S)
 
     async def _resolve_peers(self) -> None:
         """Resolve the peers' host names. A failed lookup is logged and keeps the old addresses."""
         loop = asyncio.get_running_loop()
-        for node, address in list(self._settings.peer_doors.items()):
+        for node, address in list(self._settings.peer_addresses.items()):
             try:
                 entries = await loop.getaddrinfo(address.host, address.port)
             except OSError as error:
@@ -276,8 +278,8 @@ class Router:
         self._view = view = with_election_time(view, self._view, now_s=self._clock.boottime_s())
         rw = state_of_rw(view, self._settings.policy, now_s=self._clock.boottime_s())
         was_rw, self._rw = self._rw, rw
-        if self._doors is not None:
-            self._doors.review(is_rw_changed=rw != was_rw)
+        if self._listeners is not None:
+            self._listeners.review(is_rw_changed=rw != was_rw)
         is_rw_open = self._is_rw_open()
         if is_rw_open != self._was_rw_open:
             self._was_rw_open = is_rw_open

@@ -66,7 +66,7 @@ class SessionContext:
     network: Network
     secret: bytes = field(repr=False)
     databases: Mapping[NodeId, Address]
-    peer_doors: Mapping[NodeId, Address]
+    peer_addresses: Mapping[NodeId, Address]
     permits: Permits
     await_page: Callable[[], None]
     """Requests a review of the waiting sessions when the deadline page opens."""
@@ -261,7 +261,7 @@ class Session:
                 address = self._around.databases.get(node)
                 return None if address is None else self._around.network.local(address)
             case ToPeer(node, _):
-                return self._around.peer_doors.get(node)
+                return self._around.peer_addresses.get(node)
             case _:
                 assert_never(found)
 

@@ -26,8 +26,8 @@ EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 class PortBlocks:
     """Hands out free ports, from blocks that it holds until it is closed."""
 
-    def __init__(self, chance: random.Random) -> None:
-        self._chance = chance
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
         self._held: list[socket.socket] = []
         self._left: list[int] = []
 
@@ -71,7 +71,7 @@ class PortBlocks:
     def _another_block(self) -> list[int]:
         last = int(EPHEMERAL_RANGE.read_text().split()[0]) - BLOCK_PORTS
         starts = list(range(FIRST_PORT, last + 1, BLOCK_PORTS))
-        self._chance.shuffle(starts)
+        self._rng.shuffle(starts)
         for start in starts:
             holder = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
             try:

@@ -136,8 +136,8 @@ class Node:
             self.agent_process.clock.restart(self._world.now_s)
         self._has_booted = True
         self._world.start(self.router_process)
-        chance = self._world.stream(f"boot/{self.name}")
-        delay_s = LATE_START_S * chance.random() if chance.random() < 0.5 else 0.0
+        rng = self._world.stream(f"boot/{self.name}")
+        delay_s = LATE_START_S * rng.random() if rng.random() < 0.5 else 0.0
         self._world.after(delay_s, None, self._restart_agent)
 
     def crash(self) -> None:
@@ -212,7 +212,7 @@ class Node:
             history=self._witness.store,
             on_asked=self._witness.on_asked,
             on_watched=self._witness.on_watched,
-            patience_s=self._setup.store_patience_s,
+            timeout_s=self._setup.store_patience_s,
         )
 
         def tell(event: Event) -> None:

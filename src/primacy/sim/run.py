@@ -43,7 +43,7 @@ from primacy.sim.store.member_host import StoreParts
 from primacy.sim.store.store_client import SimStore
 from primacy.sim.workload import CLIENT_HOST, DirectWriter, Uids, Writer, write_in_order, write_once
 
-CALM_SHARE = 0.75
+FAULT_SHARE = 0.75
 """The fraction of a run during which faults are injected."""
 
 CONVERGE_WITHIN_S = 150.0
@@ -155,7 +155,7 @@ class Run:
             self.network,
             self.nodes,
             ttl_s=self.setup.policy.lease_ttl_s,
-            patience_s=self.setup.store_patience_s,
+            timeout_s=self.setup.store_patience_s,
             offer_s=self.setup.policy.handover_timeout_s,
             primary=self._primary,
             ask_switchover=self._ask_switchover,
@@ -165,10 +165,10 @@ class Run:
         )
 
     def _clocks(self) -> dict[NodeId, NodeClock]:
-        setup, chance = self.setup, self.world.stream("clocks")
+        setup, rng = self.setup, self.world.stream("clocks")
         return {
             name: NodeClock(
-                offset_s=100.0 + 1000.0 * chance.random(), rate=rate, wall_rate=setup.wall_rate
+                offset_s=100.0 + 1000.0 * rng.random(), rate=rate, wall_rate=setup.wall_rate
             )
             for name, rate in zip(setup.nodes, setup.clock_rates, strict=True)
         }
@@ -215,7 +215,7 @@ class Run:
         """Run both phases, or stop at `until_s`. Replayed choices override `duration_s`."""
         told = self._chooser.told
         duration_s = duration_s if told is None else told.duration_s
-        heal_at_s = duration_s * CALM_SHARE if told is None else told.heal_at_s
+        heal_at_s = duration_s * FAULT_SHARE if told is None else told.heal_at_s
         end_s = duration_s if until_s is None else min(duration_s, until_s)
         try:
             self._start()
@@ -288,7 +288,7 @@ class Run:
             history=self.invariants.store,
             on_asked=self.invariants.on_asked,
             on_watched=self.invariants.on_watched,
-            patience_s=self.setup.store_patience_s,
+            timeout_s=self.setup.store_patience_s,
         )
 
     def _start_numbers(self) -> None:
@@ -349,10 +349,10 @@ class Run:
     def _write(self, op: Op) -> None:
         if self._operator is None:
             self._operator = asyncio.Queue()
-            store, wishes = self._new_store(NodeId(CLIENT_HOST), self.client), self._operator
+            store, requests = self._new_store(NodeId(CLIENT_HOST), self.client), self._operator
             self._loop.run_inside(
                 lambda: self._loop.create_task(
-                    write_in_order(store, SimClock(self.world, self.client), wishes)
+                    write_in_order(store, SimClock(self.world, self.client), requests)
                 ).add_done_callback(self._client_ended)
             )
         self._loop.run_inside(partial(self._operator.put_nowait, op))

@@ -81,13 +81,13 @@ LATE_MOMENTS: Kinds = (
 FOLLOW_S = (0.05, 0.6)
 """The range of `Setup.follow_s` in those seeds. In the others it is 0."""
 
-LATE_PATIENCE_S = 0.5
+LATE_TIMEOUT_S = 0.5
 """The store timeout in those seeds, which is shorter than the delay of many requests."""
 
-WISHES_EVERY, WISHES_PLACE = 72, 54
+REQUESTS_EVERY, REQUESTS_PLACE = 72, 54
 """One seed in 72 makes frequent operator requests."""
 
-WISHES: Kinds = (("operator", {"degrade_failover": "refuse"}),)
+REQUESTS: Kinds = (("operator", {"degrade_failover": "refuse"}),)
 
 MEMBERSHIP_EVERY, MEMBERSHIP_PLACE = 36, 23
 """One Raft seed in 36 changes the members all the time."""
@@ -118,8 +118,8 @@ def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft
         setup = _of_one_moment(setup, SERVER_MOMENTS[engine])
     if seed % LATE_EVERY == 0:
         setup = _of_late_knowledge(setup)
-    if seed % WISHES_EVERY == WISHES_PLACE:
-        setup = _of_one_moment(setup, WISHES, every=WISHES_EVERY)
+    if seed % REQUESTS_EVERY == REQUESTS_PLACE:
+        setup = _of_one_moment(setup, REQUESTS, every=REQUESTS_EVERY)
     if (
         seed % MEMBERSHIP_EVERY == MEMBERSHIP_PLACE
         and consensus == "raft"
@@ -135,16 +135,16 @@ def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft
 def _with_sites(setup: Setup) -> Setup:
     """Spread five nodes over two or three sites. A reserved node models a purpose replica or a
     disaster-recovery site; its delay is modelled in the planner only."""
-    chance = random.Random(f"{setup.seed}/sites")
-    nodes = chance.sample(setup.data_nodes, len(setup.data_nodes))
-    reserved = frozenset(nodes[-1:] if chance.random() < 0.7 else ())
+    rng = random.Random(f"{setup.seed}/sites")
+    nodes = rng.sample(setup.data_nodes, len(setup.data_nodes))
+    reserved = frozenset(nodes[-1:] if rng.random() < 0.7 else ())
     policy = replace(
         setup.policy,
         acks=min(setup.policy.acks, 2),
-        ack_sites=dict(zip(nodes, chance.choice(["xxyyz", "xxyzz", "xxyyy"]), strict=True)),
+        ack_sites=dict(zip(nodes, rng.choice(["xxyyz", "xxyzz", "xxyyy"]), strict=True)),
         passive=reserved,
         never_promote=reserved,
-        delayed=reserved if chance.random() < 0.5 else frozenset(),
+        delayed=reserved if rng.random() < 0.5 else frozenset(),
         preferred=setup.policy.preferred - reserved,
         upstreams={},
     )
@@ -153,11 +153,11 @@ def _with_sites(setup: Setup) -> Setup:
 
 def _with_own_log(setup: Setup, engine: EngineName) -> Setup:
     """Draw the features that the MariaDB model lacks: `applied`, more `acks` and cascades."""
-    chance = random.Random(f"{setup.seed}/{engine}")
-    ack_on: AckOn = "applied" if chance.random() < APPLIED_SHARE else "received"
+    rng = random.Random(f"{setup.seed}/{engine}")
+    ack_on: AckOn = "applied" if rng.random() < APPLIED_SHARE else "received"
     policy = setup.policy
-    if policy.acks and chance.random() < MORE_ACKS_SHARE:
-        policy = replace(policy, acks=chance.randint(1, len(setup.data_nodes) - 1))
+    if policy.acks and rng.random() < MORE_ACKS_SHARE:
+        policy = replace(policy, acks=rng.randint(1, len(setup.data_nodes) - 1))
     upstreams = _cascade(setup.seed, setup.data_nodes)
     policy = replace(policy, ack_on=ack_on, upstreams=upstreams)
     return replace(setup, engine=engine, policy=policy)
@@ -165,12 +165,12 @@ def _with_own_log(setup: Setup, engine: EngineName) -> Setup:
 
 def _cascade(seed: int, data_nodes: tuple[NodeId, ...]) -> Mapping[NodeId, NodeId]:
     """Sometimes cascade one node of three, or two of five in a chain or side by side."""
-    chance = random.Random(f"{seed}/cascade")
-    if len(data_nodes) < CASCADE_NODES_MIN or chance.random() >= CASCADE_SHARE:
+    rng = random.Random(f"{seed}/cascade")
+    if len(data_nodes) < CASCADE_NODES_MIN or rng.random() >= CASCADE_SHARE:
         return {}
-    order = chance.sample(data_nodes, len(data_nodes))
+    order = rng.sample(data_nodes, len(data_nodes))
     below = order[2:3] if len(data_nodes) == CASCADE_NODES_MIN else order[3:]
-    return {node: chance.choice(order[1 : order.index(node)]) for node in below}
+    return {node: rng.choice(order[1 : order.index(node)]) for node in below}
 
 
 def _drawn(seed: int) -> Setup:
@@ -186,7 +186,7 @@ def _of_late_knowledge(setup: Setup) -> Setup:
     follow_s = random.Random(f"{setup.seed}/follow").uniform(*FOLLOW_S)
     setup = _of_one_moment(setup, LATE_MOMENTS, every=LATE_EVERY)
     return replace(
-        setup, follow_s=follow_s, are_requests_bound=True, store_patience_s=LATE_PATIENCE_S
+        setup, follow_s=follow_s, are_requests_bound=True, store_patience_s=LATE_TIMEOUT_S
     )
 
 
@@ -207,58 +207,56 @@ def _of_the_store(setup: Setup) -> Setup:
     Short logs make members restart from snapshots and send them, and small messages keep several in
     flight.
     """
-    chance = random.Random(f"{setup.seed}/store")
-    weights = (
-        (name, weight * chance.choice(SWARM_FACTORS)) for name, weight in STORE_FAULTS.items()
-    )
+    rng = random.Random(f"{setup.seed}/store")
+    weights = ((name, weight * rng.choice(SWARM_FACTORS)) for name, weight in STORE_FAULTS.items())
     return replace(
         setup,
         limits=Limits(
-            trailing_entries=chance.choice([1, 3, 10]),
-            append_entries_max=chance.choice([1, 3, 1024]),
-            inflight_messages_max=chance.choice([2, 4, 64]),
+            trailing_entries=rng.choice([1, 3, 10]),
+            append_entries_max=rng.choice([1, 3, 1024]),
+            inflight_messages_max=rng.choice([2, 4, 64]),
         ),
-        member_limits=MemberLimits(snapshot_entries=chance.choice([8, 25])),
+        member_limits=MemberLimits(snapshot_entries=rng.choice([8, 25])),
         faults=tuple(weights),
-        fault_every_s=setup.policy.lease_ttl_s * chance.choice([0.7, 1.5, 3.0]),
+        fault_every_s=setup.policy.lease_ttl_s * rng.choice([0.7, 1.5, 3.0]),
     )
 
 
 def _mixed(seed: int) -> Setup:
-    chance = random.Random(f"{seed}/setup")
-    shape = chance.choices(["three", "witness", "five"], [6, 2, 2])[0]
+    rng = random.Random(f"{seed}/setup")
+    shape = rng.choices(["three", "witness", "five"], [6, 2, 2])[0]
     shape = "five" if seed in REGION_SEEDS else shape
     count = 5 if shape == "five" else 3
     nodes = tuple(NodeId(name) for name in "abcde"[:count])
     data_nodes = nodes[:2] if shape == "witness" else nodes
-    ttl_s = chance.choice([1.0, 1.0, 3.0])
+    ttl_s = rng.choice([1.0, 1.0, 3.0])
     return Setup(
         seed=seed,
         nodes=nodes,
         data_nodes=data_nodes,
-        policy=_policy(chance, data_nodes, ttl_s, seed=seed),
+        policy=_policy(rng, data_nodes, ttl_s, seed=seed),
         timing=Timing.for_lease(ttl_s),
-        limits=Limits(trailing_entries=chance.choice([20, 200, 5000])),
-        member_limits=MemberLimits(snapshot_entries=chance.choice([100, 400, 10_000])),
+        limits=Limits(trailing_entries=rng.choice([20, 200, 5000])),
+        member_limits=MemberLimits(snapshot_entries=rng.choice([100, 400, 10_000])),
         network=NetworkRates(
-            delay_s=chance.choice([0.0003, 0.0003, 0.002, 0.006]),
-            spike=chance.choice([0.0, 0.0, 0.001, 0.01]),
-            loss=chance.choice([0.0, 0.0, 0.002, 0.02]),
-            repeat=chance.choice([0.0, 0.0, 0.002, 0.02]),
+            delay_s=rng.choice([0.0003, 0.0003, 0.002, 0.006]),
+            spike=rng.choice([0.0, 0.0, 0.001, 0.01]),
+            loss=rng.choice([0.0, 0.0, 0.002, 0.02]),
+            repeat=rng.choice([0.0, 0.0, 0.002, 0.02]),
         ),
         disk=DiskRates(
-            fsync_s=chance.choice([0.0003, 0.001, 0.004]),
-            stall=chance.choice([0.0, 0.0, 0.0005]),
+            fsync_s=rng.choice([0.0003, 0.001, 0.004]),
+            stall=rng.choice([0.0, 0.0, 0.0005]),
         ),
-        clock_rates=tuple(1.0 + chance.uniform(-CLOCK_SKEW_MAX, CLOCK_SKEW_MAX) for _ in nodes),
+        clock_rates=tuple(1.0 + rng.uniform(-CLOCK_SKEW_MAX, CLOCK_SKEW_MAX) for _ in nodes),
         faults=_focused(
             seed,
-            tuple((name, weight * chance.choice(SWARM_FACTORS)) for name, weight in FAULTS.items()),
+            tuple((name, weight * rng.choice(SWARM_FACTORS)) for name, weight in FAULTS.items()),
         ),
-        fault_every_s=ttl_s * chance.choice(FAULT_EVERY_TTLS),
-        wall_rate=chance.choice([1.0, 30.0, 30.0]),
-        write_every_s=chance.choice([0.1, 0.15, 0.3]),
-        store_patience_s=chance.choice([0.7, 1.5, 3.0]),
+        fault_every_s=ttl_s * rng.choice(FAULT_EVERY_TTLS),
+        wall_rate=rng.choice([1.0, 30.0, 30.0]),
+        write_every_s=rng.choice([0.1, 0.15, 0.3]),
+        store_patience_s=rng.choice([0.7, 1.5, 3.0]),
     )
 
 
@@ -275,11 +273,11 @@ def _focused(seed: int, faults: tuple[tuple[str, float], ...]) -> tuple[tuple[st
 
 
 def _policy(
-    chance: random.Random, data_nodes: tuple[NodeId, ...], ttl_s: float, *, seed: int
+    rng: random.Random, data_nodes: tuple[NodeId, ...], ttl_s: float, *, seed: int
 ) -> Policy:
-    acks = chance.choices([1, 0, 2], [8, 1, 1 if len(data_nodes) > 3 else 0])[0]
-    on_timeout: Literal["block", "degrade"] = chance.choice(["block", "degrade"])
-    degrade_failover: Literal["refuse", "lossy"] = chance.choice(["refuse", "refuse", "lossy"])
+    acks = rng.choices([1, 0, 2], [8, 1, 1 if len(data_nodes) > 3 else 0])[0]
+    on_timeout: Literal["block", "degrade"] = rng.choice(["block", "degrade"])
+    degrade_failover: Literal["refuse", "lossy"] = rng.choice(["refuse", "refuse", "lossy"])
     never, preferred = _preferences(seed, data_nodes)
     return Policy(
         data_nodes=data_nodes,
@@ -289,7 +287,7 @@ def _policy(
         return_calm_s=5.0,
         acks=acks,
         on_timeout=on_timeout,
-        timeout_s=chance.choice([1.0, 2.0]),
+        timeout_s=rng.choice([1.0, 2.0]),
         degrade_failover=degrade_failover,
         lease_ttl_s=ttl_s,
         lossy_wait_s=ttl_s,
@@ -300,12 +298,12 @@ def _preferences(
     seed: int, data_nodes: tuple[NodeId, ...]
 ) -> tuple[frozenset[NodeId], frozenset[NodeId]]:
     """Draw the never-promoted and the preferred nodes, usually none, from a separate stream."""
-    chance = random.Random(f"{seed}/preferences")
+    rng = random.Random(f"{seed}/preferences")
     never: set[NodeId] = set()
-    if len(data_nodes) > 2 and chance.random() < 0.2:
-        never = {chance.choice(data_nodes)}
+    if len(data_nodes) > 2 and rng.random() < 0.2:
+        never = {rng.choice(data_nodes)}
     able = [node for node in data_nodes if node not in never]
-    preferred = {chance.choice(able)} if chance.random() < 0.3 else set()
+    preferred = {rng.choice(able)} if rng.random() < 0.3 else set()
     return frozenset(never), frozenset(preferred)
 
 

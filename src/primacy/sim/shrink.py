@@ -311,8 +311,8 @@ def plainer(choices: Choices, place: int) -> Iterator[Choices]:
     """Yield candidates with all draws of the fault at `place` set to 0, then each in turn."""
     strike = choices.strikes[place]
     drawn = [each for each, value in enumerate(strike.draws) if value]
-    wishes = [set(drawn)] if len(drawn) == 1 else [set(drawn), *({each} for each in drawn)]
-    for zeros in wishes if drawn else ():
+    requests = [set(drawn)] if len(drawn) == 1 else [set(drawn), *({each} for each in drawn)]
+    for zeros in requests if drawn else ():
         draws = tuple(0.0 if each in zeros else value for each, value in enumerate(strike.draws))
         plain = msgspec.structs.replace(strike, draws=draws)
         strikes = (*choices.strikes[:place], plain, *choices.strikes[place + 1 :])

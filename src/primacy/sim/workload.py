@@ -109,13 +109,13 @@ class Writer:
         self._routers = routers
         self._uids = uids
         self._every_s = every_s
-        self._chance: random.Random = world.stream(f"load/{name}")
+        self._rng: random.Random = world.stream(f"load/{name}")
         self._place = 0
         self._waiting = 0
 
     def start_s(self) -> float:
         """Draw a random start time."""
-        return self._chance.random() * self._every_s
+        return self._rng.random() * self._every_s
 
     def start(self, at_s: float) -> None:
         self._world.at(at_s, self._client, self._send)
@@ -146,7 +146,7 @@ class Writer:
         self._world.after(GIVE_UP_S, self._client, give_up)
 
     def _again(self) -> None:
-        delay_s = self._every_s * (0.5 + self._chance.random())
+        delay_s = self._every_s * (0.5 + self._rng.random())
         self._world.after(delay_s, self._client, self._send)
 
 
@@ -170,18 +170,18 @@ class DirectWriter:
         self._engine = engine
         self._uids = uids
         self._every_s = every_s
-        self._chance: random.Random = world.stream(f"load/{name}")
+        self._rng: random.Random = world.stream(f"load/{name}")
         self._waiting = 0
 
     def start_s(self) -> float:
         """Draw a random start time."""
-        return self._chance.random() * self._every_s
+        return self._rng.random() * self._every_s
 
     def start(self, at_s: float) -> None:
         self._world.at(at_s, self._client, self._send)
 
     def _send(self) -> None:
-        delay_s = self._every_s * (0.5 + self._chance.random())
+        delay_s = self._every_s * (0.5 + self._rng.random())
         self._world.after(delay_s, self._client, self._send)
         if not self._engine.process.is_running or self._waiting:
             return
@@ -216,13 +216,13 @@ async def write_once(store: SimStore, clock: SimClock, name: str, every_s: float
         await clock.sleep(every_s)
 
 
-async def write_in_order(store: SimStore, clock: SimClock, wishes: "asyncio.Queue[Op]") -> None:
+async def write_in_order(store: SimStore, clock: SimClock, requests: "asyncio.Queue[Op]") -> None:
     """Apply queued writes in order, retrying each until it succeeds, as an operator would.
 
     The store refuses an abandoned attempt once a later write has been applied.
     """
     while True:
-        op = await wishes.get()
+        op = await requests.get()
         while True:
             try:
                 await store.txn(Txn(then=(op,)))

@@ -24,7 +24,7 @@ from primacy.cluster.control.history import (
 )
 from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.control.status import answer_of
-from primacy.cluster.control.status_reader import read_picture
+from primacy.cluster.control.status_reader import read_snapshot
 from primacy.coordination.api import Store
 from primacy.engines.api import Capabilities
 from primacy.errors import PrimacyError
@@ -183,8 +183,8 @@ class Api:
 
     async def status(self, _request: Request) -> Response:
         desk = self._desk
-        picture = await read_picture(desk.roster, desk.store, self._singles, clock=desk.clock)
-        return as_response(answer_of(picture))
+        snapshot = await read_snapshot(desk.roster, desk.store, self._singles, clock=desk.clock)
+        return as_response(answer_of(snapshot))
 
     async def history(self, request: Request) -> Response:
         limit = count_of(request, "limit", default=HISTORY_DEFAULT, most=HISTORY_MAX)

@@ -40,7 +40,7 @@ class LimitedProtocol(H11Protocol):
     ) -> None:
         super().connection_made(transport)
         self.quiet_since_s = self.loop.time()
-        if len(self.connections) > CONNECTIONS_MAX and not self._make_room():
+        if len(self.connections) > CONNECTIONS_MAX and not self._free_slot():
             transport.close()
             return
         # Whatever the kernel does not take at once starts the clock: also for a connection that is
@@ -48,7 +48,7 @@ class LimitedProtocol(H11Protocol):
         transport.set_write_buffer_limits(high=0)
         self._arm()
 
-    def _make_room(self) -> bool:
+    def _free_slot(self) -> bool:
         others = (each for each in self.connections if isinstance(each, LimitedProtocol))
         quiet = [each for each in others if each is not self and each.is_quiet]
         if quiet:

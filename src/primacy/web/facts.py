@@ -100,8 +100,8 @@ class Facts:
     @property
     def is_fresh(self) -> bool:
         """The agent's loop goes round: its view can be relied upon. A primary's must be newer."""
-        patience_s = self.lease_ttl_s if self.role is Role.PRIMARY else 2 * self.lease_ttl_s
-        return self.shown is not None and self.shown_age_s <= patience_s
+        timeout_s = self.lease_ttl_s if self.role is Role.PRIMARY else 2 * self.lease_ttl_s
+        return self.shown is not None and self.shown_age_s <= timeout_s
 
     @property
     def is_running(self) -> bool:

@@ -97,7 +97,7 @@ class Operations:
 
     async def set_policy(self, request: Request) -> Response:
         body = await self.body(request, DurabilityBody)
-        wish = PolicyChange(
+        requested = PolicyChange(
             acks=body.acks,
             ack_on=body.ack_on,
             on_timeout=body.on_timeout,
@@ -105,7 +105,9 @@ class Operations:
             degrade_failover=body.degrade_failover,
         )
         return as_response(
-            await durability.set_policy(self.desk, wish, self.capabilities, within_s=body.within_s)
+            await durability.set_policy(
+                self.desk, requested, self.capabilities, within_s=body.within_s
+            )
         )
 
     async def reset_policy(self, request: Request) -> Response:

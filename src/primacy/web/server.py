@@ -68,11 +68,11 @@ class ApiServer:
     async def run(self) -> None:
         """Until cancelled."""
         while True:
-            reason = await self._one_life()
+            reason = await self._serve_once()
             self._events(Event("api-stopped", {"listen": str(self._listen), "reason": reason}))
             await self._clock.sleep(AGAIN_AFTER_S)
 
-    async def _one_life(self) -> str:
+    async def _serve_once(self) -> str:
         loop = asyncio.get_running_loop()
         ended: asyncio.Future[str] = loop.create_future()
 
@@ -80,11 +80,11 @@ class ApiServer:
             if not ended.done():
                 ended.set_result(reason)
 
-        life = _Life(
+        instance = _ServerInstance(
             self._listen, self._build, clock=self._clock, events=self._events, network=self._network
         )
         thread = threading.Thread(
-            target=lambda: life.live(lambda reason: loop.call_soon_threadsafe(tell, reason)),
+            target=lambda: instance.live(lambda reason: loop.call_soon_threadsafe(tell, reason)),
             name="http",
             daemon=True,  # It holds nothing that must be saved.
         )
@@ -92,11 +92,11 @@ class ApiServer:
         try:
             return await ended
         finally:
-            life.stop()
+            instance.stop()
             await asyncio.to_thread(thread.join, STOP_WITHIN_S)
 
 
-class _Life:
+class _ServerInstance:
     """One server, from opening the door to its end. `live` blocks its thread."""
 
     def __init__(
@@ -135,13 +135,13 @@ class _Life:
         return self._accept()
 
     async def _serve(self) -> None:
-        with _listening(self._listen) as door:
+        with _listening(self._listen) as listener:
             async with self._build() as app:
                 self._server = _Server(_settings(Paced(app, self._clock)))
                 self._server.config.http = cast(type[asyncio.Protocol], self._protocol)
                 self._server.should_exit = self._is_stopped
                 self._events(Event("api-open", {"listen": str(self._listen)}))
-                await self._server.serve(sockets=[door])
+                await self._server.serve(sockets=[listener])
 
 
 class _Server(uvicorn.Server):
@@ -269,12 +269,12 @@ def _listening(address: Address) -> socket.socket:
         address.host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )
     family, kind, protocol, _, place = found[0]
-    door = socket.socket(family, kind, protocol)
+    listener = socket.socket(family, kind, protocol)
     try:
-        door.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        door.bind(place)
-        door.listen(BACKLOG_MAX)  # Whoever comes before the server has begun waits for it.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind(place)
+        listener.listen(BACKLOG_MAX)  # Whoever comes before the server has begun waits for it.
     except BaseException:
-        door.close()
+        listener.close()
         raise
-    return door
+    return listener

@@ -40,9 +40,9 @@ GIVES_UP_S = 2.0
 class Breaker:
     """One cluster, from its first epoch to the comparison at the end."""
 
-    def __init__(self, stage: Stage, chance: random.Random) -> None:
+    def __init__(self, stage: Stage, rng: random.Random) -> None:
         self._stage = stage
-        self._chance = chance
+        self._rng = rng
         self.acked: set[int] = set()
         self.refused: set[int] = set()
         self.unknown_count = 0
@@ -66,8 +66,8 @@ class Breaker:
         """To whoever leads, or to any node: what is acknowledged must last."""
         while not self._is_over:
             node = self._primary
-            if node is None or self._chance.random() < 0.1:
-                node = self._sleeper or self._chance.choice(MEMBERS)
+            if node is None or self._rng.random() < 0.1:
+                node = self._sleeper or self._rng.choice(MEMBERS)
             row = self._stage.row()
             answer = await self._stage.harness.write(node, row, within_s=GIVES_UP_S)
             if answer is Answer.ACKNOWLEDGED:
@@ -110,24 +110,24 @@ class Breaker:
 
     async def _round(self) -> None:
         """One agent calls at a time: it acts, something happens, and it goes on or gives up."""
-        act = self._chance.choice(
+        act = self._rng.choice(
             [self._whole, self._whole, self._switch_over, self._rejoin_all, self._leave]
         )
-        happens = self._chance.choice([self._crash, self._crash, self._freeze, self._nothing])
-        delay_s = self._chance.choice([0.0, 0.01, 0.05, 0.2, 0.5])
+        happens = self._rng.choice([self._crash, self._crash, self._freeze, self._nothing])
+        delay_s = self._rng.choice([0.0, 0.01, 0.05, 0.2, 0.5])
         self._note(f"{act.__name__} and, after {delay_s} s, {happens.__name__}")
         acting = asyncio.create_task(self._tried(act()))
         await asyncio.sleep(delay_s)
         await happens()
-        does_agent_die = self._chance.random() < 0.3
-        if does_agent_die or self._chance.random() < 0.3:
+        does_agent_die = self._rng.random() < 0.3
+        if does_agent_die or self._rng.random() < 0.3:
             acting.cancel()
         await asyncio.wait([acting])
         if not acting.cancelled():
             acting.result()
         if does_agent_die:
             await self._new_agents()
-        if self._chance.random() < 0.2:
+        if self._rng.random() < 0.2:
             await self._stale()
         await self._until_led()
 
@@ -143,23 +143,23 @@ class Breaker:
     # -- troubles
 
     async def _crash(self) -> None:
-        for node in self._chance.sample(MEMBERS, self._chance.choice([1, 1, 1, 2, 3])):
+        for node in self._rng.sample(MEMBERS, self._rng.choice([1, 1, 1, 2, 3])):
             if self._stage[node].guardian is not None:
                 self._note(f"  kill -9 {node}")
                 with suppress(ProcessLookupError):  # The act has just stopped it.
                     await self._stage.crash(node)
 
     async def _freeze(self) -> None:
-        node = self._chance.choice(MEMBERS)
+        node = self._rng.choice(MEMBERS)
         if self._stage[node].guardian is not None:
             self._note(f"  freeze {node}")
-            for_s = self._chance.choice([0.05, 0.2, 1.5])
+            for_s = self._rng.choice([0.05, 0.2, 1.5])
             with suppress(ProcessLookupError):  # The act has just stopped it.
                 async with self._stage.frozen(node):
                     await asyncio.sleep(for_s)
 
     async def _new_agents(self) -> None:
-        for node in self._chance.sample(MEMBERS, self._chance.choice([1, 3])):
+        for node in self._rng.sample(MEMBERS, self._rng.choice([1, 3])):
             self._note(f"  another agent of {node}")
             await patiently_a_while(partial(self._stage.new_agent, node))
 
@@ -184,7 +184,7 @@ class Breaker:
         primary = self._primary
         if primary is None or len(self._members) < 2:
             return
-        node = self._chance.choice(sorted(self._members))
+        node = self._rng.choice(sorted(self._members))
         self._note(f"  {node} leaves the record")
         await self._take_out(primary, node)
 
@@ -223,7 +223,7 @@ class Breaker:
         stage, self._primary = self._stage, None  # Its lease has ended, whatever it still does.
         epoch = stage.next_epoch()
         found: dict[NodeId, Position] = {}
-        for node in self._chance.sample(MEMBERS, len(MEMBERS)):
+        for node in self._rng.sample(MEMBERS, len(MEMBERS)):
             if node != but:
                 position = await self._seal(node)
                 if position is not None:
@@ -237,7 +237,7 @@ class Breaker:
         self._note(f"  epoch {epoch}: sealed {found}, of the record {sorted(named)}")
         if not candidates:
             return
-        winner = self._chance.choice(candidates)
+        winner = self._rng.choice(candidates)
         self._note(f"  {winner} wins epoch {epoch}")
         await stage.up(winner)
         first = await self._twice(lambda: stage.begin(winner))
@@ -260,9 +260,9 @@ class Breaker:
 
     async def _twice(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:  # Any: asyncio's own.
         """Sometimes its caller loses patience first, and asks again."""
-        if self._chance.random() < 0.3:
+        if self._rng.random() < 0.3:
             task = asyncio.create_task(call())
-            await asyncio.wait([task], timeout=self._chance.choice([0.0, 0.01, 0.05]))
+            await asyncio.wait([task], timeout=self._rng.choice([0.0, 0.01, 0.05]))
             task.cancel()
             await asyncio.wait([task])
             if not task.cancelled():
@@ -318,7 +318,7 @@ class Breaker:
 
     async def _switch_over(self) -> None:
         primary, stage = self._led(), self._stage
-        target = self._chance.choice(sorted(self._members))
+        target = self._rng.choice(sorted(self._members))
         self._note(f"  switchover from {primary} to {target}")
         await stage.step_down(primary)
         self._primary = None
@@ -345,7 +345,7 @@ class Breaker:
     async def _rejoin_all(self) -> None:
         """Who does not follow, does so again, without acknowledging. Whoever is kept out cannot:
         `_take_in` lets him in first."""
-        for node in self._chance.sample(MEMBERS, len(MEMBERS)):
+        for node in self._rng.sample(MEMBERS, len(MEMBERS)):
             kept_out = (await self._stage.seen(self._led())).sending.excluded
             if node == self._primary or node in kept_out:
                 continue

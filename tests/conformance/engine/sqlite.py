@@ -20,7 +20,7 @@ from primacy.engines.sqlite.settings import SqliteSettings
 from primacy.model import NodeId, Position
 
 TABLE = "t"
-TIMING = replace(PATIENT, close_doors_s=3.0)
+TIMING = replace(PATIENT, disable_writes_s=3.0)
 """A test waits for doors that cannot be closed."""
 IMPATIENT = replace(TIMING, health_s=1.0)
 

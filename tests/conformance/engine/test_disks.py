@@ -17,7 +17,7 @@ Run = Callable[[Scene], None]
 LOOKS_FOR_SPACE_S = 80.0
 """A thread of MariaDB that found none sleeps for a minute, whatever the others do meanwhile."""
 
-WHY_NOT = why_no_disk(bears_room=False)
+WHY_NOT = why_no_disk(supports_user_namespace=False)
 pytestmark = pytest.mark.skipif(WHY_NOT != "", reason=f"no disk can be mounted: {WHY_NOT}")
 
 

@@ -57,7 +57,7 @@ async def embedded(
                 consensus=consensus,
                 ttl_min_s=TTL_MIN_S,
             )
-            server = StoreServer(settings, clock=clock, chance=random.Random(node), events=ignore)
+            server = StoreServer(settings, clock=clock, rng=random.Random(node), events=ignore)
             running.append(tasks.create_task(server.run()))
         async with StoreClient(doors, clock, random.Random(1), within_s=20.0) as client:
             yield client

@@ -80,7 +80,7 @@ def until(condition):
 
 
 def fetch(cluster, path):
-    with urllib.request.urlopen(f"http://{cluster.config.api_door('a')}{path}") as response:
+    with urllib.request.urlopen(f"http://{cluster.config.api_address('a')}{path}") as response:
         return response.read().decode()
 
 

@@ -51,7 +51,7 @@ class Shop:
         self.config = folder / "primacy.toml"
         numbers = iter(free_ports(2 * len(NODES)))
         self.peers = {NodeId(name): Address("127.0.0.1", next(numbers)) for name in NODES}
-        self.doors = {NodeId(name): Address("127.0.0.1", next(numbers)) for name in NODES}
+        self.addresses = {NodeId(name): Address("127.0.0.1", next(numbers)) for name in NODES}
         self._stops: dict[NodeId, Stop] = {}
         self._write_files()
 
@@ -62,7 +62,7 @@ class Shop:
             lines += [f"[nodes.{name}]", f'host = "{host}"']
             lines += [
                 f"peer_port = {self.peers[name].port}",
-                f"store_port = {self.doors[name].port}",
+                f"store_port = {self.addresses[name].port}",
             ]
         self.config.write_text("\n".join(lines))
         secret = self.folder / "primacy.secret"
@@ -75,7 +75,7 @@ class Shop:
             cluster="shop",
             node=node,
             members=self.peers,
-            door=Address(f"127.0.0.{place}", self.doors[node].port),
+            door=Address(f"127.0.0.{place}", self.addresses[node].port),
             directory=self.folder / node,
             timing=Timing.for_lease(LEASE_S),
         )
@@ -97,8 +97,8 @@ class Shop:
 
     def client(self) -> StoreClient:
         places = {
-            name: Address(f"127.0.0.{place + 1}", self.doors[name].port)
-            for place, name in enumerate(self.doors)
+            name: Address(f"127.0.0.{place + 1}", self.addresses[name].port)
+            for place, name in enumerate(self.addresses)
         }
         return StoreClient(places, SystemClock(), random.Random(1), within_s=READY_WITHIN_S)
 
@@ -149,7 +149,7 @@ class Stop:
 
 async def serve(settings: StoreSettings, stop: Stop) -> None:
     server = StoreServer(
-        settings, clock=SystemClock(), chance=random.Random(settings.node), events=ignore
+        settings, clock=SystemClock(), rng=random.Random(settings.node), events=ignore
     )
     stop.loop, stop.task = asyncio.get_running_loop(), asyncio.current_task()
     stop.ready.set()
@@ -163,7 +163,7 @@ async def serve(settings: StoreSettings, stop: Stop) -> None:
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     """Three members that have elected a leader."""
     made = Shop(tmp_path_factory.mktemp("shop"))
-    for node in made.doors:
+    for node in made.addresses:
         made.start(node)
     try:
         yield made

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from primacy.clock import SystemClock
-from primacy.local.disks import ROOM, SmallDisk, why_no_disk
+from primacy.local.disks import UNSHARE, SmallDisk, why_no_disk
 from primacy.local.programs import tried
 
-WHY_NOT = why_no_disk(bears_room=False)
-WHY_NO_ROOM = tried([*ROOM, "mount", "-t", "tmpfs", "tmpfs", "/mnt"]).stderr.strip()
+WHY_NOT = why_no_disk(supports_user_namespace=False)
+WHY_NO_NAMESPACE = tried([*UNSHARE, "mount", "-t", "tmpfs", "tmpfs", "/mnt"]).stderr.strip()
 
 pytestmark = pytest.mark.integration
 can_mount = pytest.mark.skipif(WHY_NOT != "", reason=f"no disk can be mounted: {WHY_NOT}")
@@ -34,7 +34,7 @@ def test_a_full_disk_takes_nothing_until_it_has_space_again(tmp_path: Path) -> N
     assert not os.path.ismount(tmp_path)
 
 
-@pytest.mark.skipif(WHY_NO_ROOM != "", reason=f"nobody can mount here: {WHY_NO_ROOM}")
+@pytest.mark.skipif(WHY_NO_NAMESPACE != "", reason=f"nobody can mount here: {WHY_NO_NAMESPACE}")
 def test_in_a_room_of_its_own_a_process_has_a_small_disk_that_nobody_else_sees(
     tmp_path: Path,
 ) -> None:
@@ -52,7 +52,7 @@ try:
 except OSError as error:
     print(error.strerror)
 """
-    room = [*ROOM, sys.executable, "-c", script]
+    room = [*UNSHARE, sys.executable, "-c", script]
     done = subprocess.run(room, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (0, "No space left on device\n"), done.stderr
     assert list(tmp_path.iterdir()) == []

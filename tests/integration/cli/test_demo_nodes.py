@@ -89,9 +89,9 @@ def test_who_was_just_starting_ends_with_the_cluster_and_a_reader_of_its_files_d
 def test_invalid_configuration_ends_the_demo_and_names_the_key(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    chance = random.Random(1)
-    plan = programme("crash", engine="sqlite", rounds=1, chance=chance)
-    demo = Demo(DemoOptions(acks=7), plan, chance)
+    rng = random.Random(1)
+    plan = programme("crash", engine="sqlite", rounds=1, rng=rng)
+    demo = Demo(DemoOptions(acks=7), plan, rng)
     assert asyncio.run(demo.run(tmp_path)) == 1
     said = " ".join(capsys.readouterr().out.split())
     assert "durability.acks = 7" in said

@@ -31,7 +31,7 @@ class Wire:
     """b's door, and a relay through which a reaches it."""
 
     network: RelayNetwork
-    door: socket.socket
+    listener: socket.socket
     port: int
     """Of b's door."""
     kept: ExitStack
@@ -43,8 +43,8 @@ class Wire:
 
     def accept(self) -> tuple[socket.socket, str]:
         """As b: the connection, and whom it seems to come from."""
-        assert hears(self.door), "nobody calls"
-        line, (host, _) = self.door.accept()
+        assert hears(self.listener), "nobody calls"
+        line, (host, _) = self.listener.accept()
         line.settimeout(WITHIN_S)
         return self.kept.enter_context(line), host
 
@@ -80,8 +80,8 @@ def wire() -> Iterator[Wire]:
         network = RelayNetwork((A, B), random.Random())
         kept.callback(network.close)
         network.open({A: (unused,), B: (port, unused)})
-        door = kept.enter_context(socket.create_server((network.host(B), port)))
-        yield Wire(network, door, port, kept)
+        listener = kept.enter_context(socket.create_server((network.host(B), port)))
+        yield Wire(network, listener, port, kept)
 
 
 def test_each_seems_to_be_where_the_other_finds_it(wire: Wire) -> None:
@@ -160,7 +160,7 @@ def test_a_call_while_either_direction_is_cut_is_heard_of_later(
     wire.network.cut(sender, receiver)
     near = wire.call()
     near.sendall(b"anybody?")
-    assert is_silent(wire.door)
+    assert is_silent(wire.listener)
     wire.network.heal()
     far, _ = wire.accept()
     assert far.recv(100) == b"anybody?"
@@ -177,7 +177,7 @@ def test_a_call_that_was_given_up_behind_a_cut_is_never_heard_of(wire: Wire) -> 
     near.sendall(b"me")
     far, _ = wire.accept()
     assert far.recv(100) == b"me"
-    assert is_silent(wire.door)
+    assert is_silent(wire.listener)
 
 
 def test_a_cut_of_other_doors_is_none_of_this_one(wire: Wire) -> None:
@@ -191,7 +191,7 @@ def test_a_cut_of_other_doors_is_none_of_this_one(wire: Wire) -> None:
 
 
 def test_whom_nobody_answers_is_told_so(wire: Wire) -> None:
-    wire.door.close()
+    wire.listener.close()
     assert is_over(wire.call())
 
 

@@ -30,7 +30,7 @@ class Cluster:
         self.directory = directory
         self.consensus = "raft"
         self.peers = dict(zip(self.nodes, free_addresses(3), strict=True))
-        self.doors = dict(zip(self.nodes, free_addresses(3), strict=True))
+        self.addresses = dict(zip(self.nodes, free_addresses(3), strict=True))
         self.events: list[tuple[NodeId, Event]] = []
         self.followed: dict[NodeId, NodeId] = {}
         """Whom each member was last heard to follow."""
@@ -52,7 +52,7 @@ class Cluster:
             cluster="integration",
             node=node,
             members=self.peers,
-            door=self.doors[node],
+            door=self.addresses[node],
             directory=self.directory / node,
             timing=TIMING,
             limits=self.limits,
@@ -62,7 +62,7 @@ class Cluster:
         server = StoreServer(
             settings,
             clock=CLOCK,
-            chance=random.Random(node),
+            rng=random.Random(node),
             events=lambda event: self.events.append((node, event)),
             on_leader=lambda leader: self.followed.update({node: leader}),
         )
@@ -86,8 +86,10 @@ class Cluster:
     def client(
         self, *nodes: NodeId, within_s: float = 20.0, attempt_s: float = ATTEMPT_S
     ) -> StoreClient:
-        doors = {node: self.doors[node] for node in nodes or self.nodes}
-        return StoreClient(doors, CLOCK, random.Random(1), within_s=within_s, attempt_s=attempt_s)
+        addresses = {node: self.addresses[node] for node in nodes or self.nodes}
+        return StoreClient(
+            addresses, CLOCK, random.Random(1), within_s=within_s, attempt_s=attempt_s
+        )
 
 
 @pytest.fixture

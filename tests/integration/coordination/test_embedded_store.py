@@ -176,10 +176,10 @@ def test_who_waits_for_a_silent_member_is_answered_by_the_leader_that_another_na
             loop = asyncio.get_running_loop()
             door = await loop.create_server(lambda: Silent(asked), "127.0.0.1", 0)
             # All members', for another one may lead by the time that this one is asked.
-            doors = {silent: Address("127.0.0.1", door.sockets[0].getsockname()[1])}
-            doors |= cluster.doors
+            addresses = {silent: Address("127.0.0.1", door.sockets[0].getsockname()[1])}
+            addresses |= cluster.addresses
             patient = StoreClient(
-                doors, SystemClock(), random.Random(1), within_s=WITHIN_S, attempt_s=WITHIN_S
+                addresses, SystemClock(), random.Random(1), within_s=WITHIN_S, attempt_s=WITHIN_S
             )
             async with door, patient:
                 patient.led_by(silent)
@@ -232,7 +232,7 @@ def test_a_write_whose_session_is_gone_and_was_never_sent_before_gets_a_new_one(
 def test_a_client_that_does_not_speak_the_protocol_is_cut_and_others_go_on(cluster: Any) -> None:
     async def scenario() -> None:
         async with cluster.running(), cluster.client() as client:
-            door = cluster.doors[cluster.nodes[0]]
+            door = cluster.addresses[cluster.nodes[0]]
             reader, writer = await asyncio.open_connection(door.host, door.port)
             writer.write(b"GET / HTTP/1.1\r\n\r\n" * 10)
             with contextlib.suppress(ConnectionError):  # Reset, or closed: either is a cut.
@@ -246,7 +246,7 @@ def test_a_client_that_does_not_speak_the_protocol_is_cut_and_others_go_on(clust
 def test_a_client_that_ends_before_it_has_read_all_is_no_news(cluster: Any) -> None:
     async def scenario() -> None:
         async with cluster.running():
-            door = cluster.doors[cluster.nodes[0]]
+            door = cluster.addresses[cluster.nodes[0]]
             _, writer = await asyncio.open_connection(door.host, door.port)
             at_once = struct.pack("ii", 1, 0)
             writer.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_LINGER, at_once)
@@ -270,7 +270,7 @@ def test_a_watch_that_is_not_read_is_cut_and_loses_nothing_but_its_connection(
 
     async def scenario() -> None:
         async with cluster.running(), cluster.client() as client:
-            door = cluster.doors[await cluster.leader()]
+            door = cluster.addresses[await cluster.leader()]
             reader, writer = await asyncio.open_connection(door.host, door.port, limit=1024)
             asked = Request(1, WatchKeys("w/", is_prefix=True, from_revision=Revision(1)))
             writer.write(encode_frame(payload_of(asked)))
@@ -299,7 +299,7 @@ def test_a_client_that_does_not_read_its_answers_is_cut_before_they_fill_the_mem
     async def scenario() -> None:
         async with cluster.running(), cluster.client() as client:
             await client.txn(put("k", b"v" * (1 << 20)))
-            door = cluster.doors[await cluster.leader()]
+            door = cluster.addresses[await cluster.leader()]
             _, writer = await asyncio.open_connection(door.host, door.port, limit=1024)
             read = Read(Range("k"), is_serializable=True)  # Answered whoever leads by then.
             for number in range(100):
@@ -326,6 +326,6 @@ def test_a_taken_port_is_said_clearly(tmp_path: Any) -> None:
             directory=tmp_path,
             timing=Timing.for_lease(3.0),
         )
-        server = StoreServer(settings, clock=SystemClock(), chance=random.Random(1), events=ignore)
+        server = StoreServer(settings, clock=SystemClock(), rng=random.Random(1), events=ignore)
         with pytest.raises(Rejected, match=str(port)):
             run(server.run())

@@ -69,7 +69,7 @@ def test_writes_stop_while_the_store_is_down_and_resume_afterwards(services, nam
         write(cluster, "CREATE TABLE t (id INTEGER PRIMARY KEY)")
         write(cluster, "INSERT INTO t VALUES (1)")
         assert status(cluster, capsys)["problems"] == []
-        replica = cluster.config.node(cluster.replicas[0]).database_door
+        replica = cluster.config.node(cluster.replicas[0]).database_address
         service.kill()
         time.sleep(cluster.config.lease_ttl_s)
         with pytest.raises(primacy.Error):

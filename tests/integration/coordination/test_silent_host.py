@@ -42,8 +42,8 @@ def test_callers_turn_to_the_leader_together_and_not_one_after_the_other(
     async def scenario() -> None:
         async with cluster.running():
             await cluster.leader()
-            doors = {SILENT: silent, **cluster.doors}  # Another one may lead by then.
-            async with StoreClient(doors, CLOCK, random.Random(1), within_s=20.0) as store:
+            addresses = {SILENT: silent, **cluster.addresses}  # Another one may lead by then.
+            async with StoreClient(addresses, CLOCK, random.Random(1), within_s=20.0) as store:
                 store.led_by(SILENT)
                 async with asyncio.timeout(CALLERS * CONNECT_S / 2), asyncio.TaskGroup() as tasks:
                     for _ in range(CALLERS):

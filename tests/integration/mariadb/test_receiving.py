@@ -368,7 +368,7 @@ def test_a_receiver_that_freezes_or_dies_makes_room_for_another(trio: Trio) -> N
             donor.restart_agent()
             await trio.up()
             ends = Ends(cluster="test", node=C, secret=SECRET, peer_s=5.0, silence_s=5.0)
-            door = donor.settings.clone_doors[A]
+            door = donor.settings.clone_addresses[A]
 
             def is_told(name: str) -> bool:
                 return any(event.name == name for event in donor.events)
@@ -412,7 +412,7 @@ def test_a_clone_door_gives_nothing_to_a_stranger(trio: Trio) -> None:
             await trio[A].engine.start(as_primary=True)
             stranger = Trio(trio[B].settings.state_dir / "x", trio[B].settings.state_dir)[B]
             settings = trio[B].settings
-            object.__setattr__(stranger.settings, "clone_doors", settings.clone_doors)
+            object.__setattr__(stranger.settings, "clone_addresses", settings.clone_addresses)
             object.__setattr__(stranger.settings, "cluster_secret", b"another")
             async with trio[A].engine.serve():
                 with pytest.raises((Unavailable, Rejected)):

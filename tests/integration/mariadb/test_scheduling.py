@@ -23,7 +23,7 @@ async def has_beaten(primary: Node) -> None:
             await asyncio.sleep(0.05)
 
 
-async def mended(node: Node) -> None:
+async def repair(node: Node) -> None:
     """A look that finds the table locked leaves it to the next one: an applier says what it has
     applied a moment before it lets go of it."""
     async with asyncio.timeout(60):
@@ -91,7 +91,7 @@ def test_events_run_after_a_dump_has_made_their_table_anew(trio: Trio) -> None:
             await trio[A].sql("ALTER TABLE mysql.event ENGINE = InnoDB")
             await trio.caught_up(A, B, C)
             for node in trio.nodes.values():
-                await mended(node)
+                await repair(node)
             await trio[A].sql("ALTER EVENT shop.`100% sure` DISABLE")
             await trio.caught_up(A, B, C)
 

@@ -40,7 +40,7 @@ def test_add_a_node_remove_the_primary_and_recover_from_one_node(hosts):
         assert f"node {primary} was removed" in hosts.last_words(primary)
     assert roles(hosts) == dict.fromkeys([survivor, other, "d"], "voter")
     assert pid_files(hosts, survivor) == before
-    with urlopen(f"http://{hosts.config.api_door(survivor)}/status") as response:
+    with urlopen(f"http://{hosts.config.api_address(survivor)}/status") as response:
         assert len(json.load(response)["nodes"]) == 3
 
     hosts.wait_until_healthy()

@@ -129,7 +129,7 @@ def test_ring_routes_around_a_dead_site_and_takes_it_back(fault, repair):
         write(one, "INSERT INTO t(v) VALUES (1)")
         wait_for(lambda: rows(three, VALUES), [(1,)])
         wait_for(lambda: links(three), {"site1": "running", "site2": "unreachable"})
-        with urlopen(f"http://{three.config.api_door('a')}/metrics") as metrics:
+        with urlopen(f"http://{three.config.api_address('a')}/metrics") as metrics:
             assert b'link="site2",node="a",state="unreachable"} 1.0' in metrics.read()
 
         getattr(two, repair)()

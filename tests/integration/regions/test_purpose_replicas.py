@@ -24,7 +24,7 @@ def rows_if_any(url):
 
 def get(cluster, node, path):
     try:
-        with urlopen(f"http://{cluster.config.api_door(node)}{path}") as response:
+        with urlopen(f"http://{cluster.config.api_address(node)}{path}") as response:
             return response.status, response.read().decode()
     except HTTPError as error:
         with error:

@@ -23,7 +23,7 @@ def with_dr_node(name, **nodes):
 
 def write_and_replicate(cluster, node):
     query(cluster.url, "CREATE TABLE t AS SELECT 1 AS id")
-    url = f"primacy://{cluster.config.node(node).database_door}/db?target=replica"
+    url = f"primacy://{cluster.config.node(node).database_address}/db?target=replica"
     until(lambda: "t" in query(url, "SELECT name FROM sqlite_schema"))
 
 

@@ -21,12 +21,12 @@ async def receive(node: Node, port: int, epoch: int) -> None:
 
 
 async def write_for_ever(node: Node, epoch: int) -> None:
-    chance = random.Random(epoch)
+    rng = random.Random(epoch)
     node.lead(epoch)
     sys.stdout.write(f"ready\n{node.address.port}\n")
     sys.stdout.flush()
     while True:
-        node.write(epoch, *(chance.randbytes(chance.randrange(3000)) for _ in range(20)))
+        node.write(epoch, *(rng.randbytes(rng.randrange(3000)) for _ in range(20)))
         await asyncio.sleep(0)
 
 

@@ -21,15 +21,15 @@ def payload_of(index: int) -> bytes:
 
 
 def main() -> None:
-    directory, chance = Path(sys.argv[1]), random.Random(int(sys.argv[2]))
+    directory, rng = Path(sys.argv[1]), random.Random(int(sys.argv[2]))
     log = Log.open(directory, limits=LogLimits(file_bytes=FILE_BYTES), events=ignore)
-    node = NodeId(f"n{chance.randrange(3)}")
+    node = NodeId(f"n{rng.randrange(3)}")
     epoch = Epoch(log.end.epoch + 1)
     log.append([epoch_entry(node, schema_hash=0, commit_time_us=0)], epoch=epoch, source=node)
     while True:
-        for _ in range(chance.randrange(4)):
+        for _ in range(rng.randrange(4)):
             first = log.end.index + 1
-            indexes = range(first, first + chance.randrange(1, 20))
+            indexes = range(first, first + rng.randrange(1, 20))
             log.append(
                 [Entry(Kind.ROWS, payload_of(index), 0, 0) for index in indexes],
                 epoch=epoch,

@@ -70,7 +70,7 @@ class Node:
             cluster=CLUSTER, node=self.name, secret=SECRET, log_version=VERSION
         )
         self.log = self.open_log()
-        self.door: PullServer
+        self.pull_server: PullServer
         self.receiver: Receiver
 
     def open_log(self) -> Log:
@@ -80,7 +80,7 @@ class Node:
     async def running(self) -> AsyncIterator["Node"]:
         async with AsyncExitStack() as parts:
             parts.callback(self.log.close)
-            self.door = await parts.enter_async_context(
+            self.pull_server = await parts.enter_async_context(
                 PullServer(
                     self.identity,
                     self.log,
@@ -95,10 +95,10 @@ class Node:
                 Receiver(
                     self.log,
                     clock=self.clock,
-                    chance=random.Random(7),
-                    growth=self.door,
+                    rng=random.Random(7),
+                    growth=self.pull_server,
                     on_durable=self.durable.append,
-                    on_reign=lambda reign: self.door.serve(reign),
+                    on_reign=lambda reign: self.pull_server.serve(reign),
                     events=self.events.append,
                     limits=self.limits,
                 )
@@ -115,7 +115,7 @@ class Node:
 
     def lead(self, epoch: int) -> None:
         """Begin an epoch and serve it."""
-        self.door.serve(SourceEpoch(Epoch(epoch), (Hop(self.name),)))
+        self.pull_server.serve(SourceEpoch(Epoch(epoch), (Hop(self.name),)))
         start = epoch_entry(self.name, schema_hash=0, commit_time_us=0)
         self.append_entries([start], epoch)
 
@@ -126,7 +126,7 @@ class Node:
     def append_entries(self, entries: list[Entry], epoch: int) -> Point:
         after = self.log.end.index
         data = self.log.append(entries, epoch=Epoch(epoch), source=self.name)
-        self.door.offer(data, after=after, end=self.log.end)
+        self.pull_server.offer(data, after=after, end=self.log.end)
         return self.log.sync()
 
     # ---- as a replica ------------------------------------------------------------------------

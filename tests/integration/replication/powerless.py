@@ -14,7 +14,7 @@ _CHECKPOINTED_OFFSETS = (96, 128)
 """In SQLite's index of its WAL: how many frames are in the database file, or may be in part."""
 
 
-def lose_log_tail(directory: Path, durable: int, chance: random.Random) -> None:
+def lose_log_tail(directory: Path, durable: int, rng: random.Random) -> None:
     """What no sync covered reached the disk in part, or not at all."""
     last = inspection.verify(directory).files[-1]
     path = directory / last.file
@@ -23,8 +23,8 @@ def lose_log_tail(directory: Path, durable: int, chance: random.Random) -> None:
     if found.file == last.file:
         begin = max(begin, found.offset + found.header.length)
     data = bytearray(path.read_bytes())
-    lost = chance.randrange(begin, max(last.end_offset, begin) + 1)
-    match chance.randrange(3):
+    lost = rng.randrange(begin, max(last.end_offset, begin) + 1)
+    match rng.randrange(3):
         case 0:
             del data[lost:]
         case 1:
@@ -34,7 +34,7 @@ def lose_log_tail(directory: Path, durable: int, chance: random.Random) -> None:
     path.write_bytes(data)
 
 
-def lose_wal_tail(database: Path, chance: random.Random) -> int:
+def lose_wal_tail(database: Path, rng: random.Random) -> int:
     """Cut at a random byte behind what a checkpoint has synced. Returns how many bytes went."""
     wal = database.with_name(database.name + "-wal")
     size_bytes = wal.stat().st_size if wal.exists() else 0
@@ -48,6 +48,6 @@ def lose_wal_tail(database: Path, chance: random.Random) -> int:
     with wal.open("r+b") as file:
         (page_bytes,) = struct.unpack(">I", file.read(12)[8:12])
         durable = WAL_HEAD_BYTES + frames * (FRAME_HEAD_BYTES + page_bytes) if frames else 0
-        kept = chance.randrange(min(durable, size_bytes), size_bytes + 1)
+        kept = rng.randrange(min(durable, size_bytes), size_bytes + 1)
         file.truncate(kept)
     return size_bytes - kept

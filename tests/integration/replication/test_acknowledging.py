@@ -27,10 +27,12 @@ class Primary:
 
     def __init__(self, node: Node, requirement: Requirement) -> None:
         self.node = node
-        self.leading = LogSender(EPOCH, durable=node.log.durable.index, door=node.door)
+        self.leading = LogSender(
+            EPOCH, durable=node.log.durable.index, pull_server=node.pull_server
+        )
         self.leading.require(requirement, may_release=False)
         node.on_report = self.leading.report
-        node.door.serve(SourceEpoch(EPOCH, (Hop(node.name),)))
+        node.pull_server.serve(SourceEpoch(EPOCH, (Hop(node.name),)))
 
     async def append(self, *entries: Entry) -> Point:
         log = self.node.log
@@ -156,11 +158,11 @@ def test_a_reign_that_ends_says_so_and_releases_nobody(tmp_path: Path) -> None:
             end = await primary.write(b"nobody has it")
             waiting = asyncio.ensure_future(primary.acknowledged(end))
             await until(lambda: primary.leading.waits_at == end.index)
-            a.door.withdraw()
+            a.pull_server.withdraw()
             primary.leading.close("the test ends it")
             with pytest.raises(Conflict, match="the test ends it"):
                 await waiting
-            assert a.door.receivers == []
+            assert a.pull_server.receivers == []
             report = Report(received=end, applied=end, size_bytes=0, acknowledges=True)
             primary.leading.report(Member(b.name, b.incarnation), EPOCH, report)
             with pytest.raises(Conflict, match="closed"):

@@ -20,8 +20,8 @@ PLACES = {"in its length": 1, "in its payload": 100}
 
 def serve_again(node: Node) -> None:
     """What was appended last is not at hand any more."""
-    node.door.withdraw()
-    node.door.serve(SourceEpoch(Epoch(1), (Hop(node.name),)))
+    node.pull_server.withdraw()
+    node.pull_server.serve(SourceEpoch(Epoch(1), (Hop(node.name),)))
 
 
 async def with_damage(tmp_path: Path, byte: int) -> None:
@@ -53,7 +53,7 @@ def test_a_replica_that_needs_a_damaged_record_is_told_to_look_elsewhere(
             await b.follow(a, 1)
             await until(lambda: b.state is ReceiverState.PURGED)
             assert "log-000000000001.bin, offset " in b.receiver.status.reason
-            assert a.door.counts.damage in b.receiver.status.reason
+            assert a.pull_server.counts.damage in b.receiver.status.reason
             assert b.log.end.index in (0, DAMAGED - 1)  # By where in a batch the damage was met.
 
     asyncio.run(story())

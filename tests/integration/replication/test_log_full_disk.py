@@ -15,7 +15,7 @@ from primacy.replication.log.record import Entry, Kind, epoch_entry
 from primacy.runtime.files import DiskFull
 from primacy.telemetry import ignore
 
-WHY_NOT = why_no_disk(bears_room=False)
+WHY_NOT = why_no_disk(supports_user_namespace=False)
 
 pytestmark = [
     pytest.mark.integration,

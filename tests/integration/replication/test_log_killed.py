@@ -22,14 +22,14 @@ DEADLINE_S = 30.0
 WRITER = Path(__file__).with_name("log_writer.py")
 
 
-def killed_writer(directory: Path, seed: int, chance: random.Random) -> int:
+def killed_writer(directory: Path, seed: int, rng: random.Random) -> int:
     """Lets one write for some syncs; returns the last index that it called durable."""
     with subprocess.Popen(
         [sys.executable, str(WRITER), str(directory), str(seed)], stdout=subprocess.PIPE, text=True
     ) as writer:
         assert writer.stdout is not None
         durable = 0
-        for _ in range(chance.randrange(1, 60)):
+        for _ in range(rng.randrange(1, 60)):
             line = writer.stdout.readline()
             assert line, "the writer ended by itself"
             durable = int(line)
@@ -58,13 +58,13 @@ def check(log: Log) -> None:
 def test_every_durable_record_survives_a_kill_and_nothing_is_invented(
     tmp_path: Path, seed: int
 ) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     directory = tmp_path / "log"
     before = 0
     for life in range(KILLS):
-        durable = killed_writer(directory, seed * 1_000 + life, chance)
+        durable = killed_writer(directory, seed * 1_000 + life, rng)
         if life % 2:
-            lose_log_tail(directory, durable, chance)
+            lose_log_tail(directory, durable, rng)
         told: list[Event] = []
         with Log.open(directory, limits=LogLimits(), events=told.append) as log:
             assert log.end.index >= durable >= before

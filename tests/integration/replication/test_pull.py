@@ -24,7 +24,7 @@ pytestmark = pytest.mark.integration
 STREAMING = ReceiverState.STREAMING
 
 
-def reign_of(node: Node, epoch: int) -> SourceEpoch:
+def source_epoch_of(node: Node, epoch: int) -> SourceEpoch:
     return SourceEpoch(Epoch(epoch), (Hop(node.name),))
 
 
@@ -46,8 +46,8 @@ def test_a_replica_gets_the_log_byte_for_byte_and_acknowledges(tmp_path: Path) -
             await until(lambda: b.receiver.status.source_end == end)
             assert b.receiver.status.lag.transactions == 0
             b.receiver.applied(end)
-            await until(lambda: a.door.receivers[0].applied == end)
-            [view] = a.door.receivers
+            await until(lambda: a.pull_server.receivers[0].applied == end)
+            [view] = a.pull_server.receivers
             assert (view.node, view.received, view.lag.size_bytes) == ("b", end, 0)
             assert {each[1] for each in a.acks} == {1}
 
@@ -68,7 +68,7 @@ def test_a_replica_that_comes_back_for_many_small_writes_gets_them_all(tmp_path:
             await b.follow(a, 1)
             await until(lambda: a.last_ack(b) == a.log.end.index)
             assert logs_are_equal(a, b)
-            assert a.door.counts.reads > 0  # In batches: a frame for each would be slower.
+            assert a.pull_server.counts.reads > 0  # In batches: a frame for each would be slower.
 
     asyncio.run(story())
 
@@ -79,15 +79,17 @@ def test_a_switch_decides_whether_what_is_received_is_an_acknowledgement(tmp_pat
             a.lead(1)
             await b.follow(a, 1, acknowledge=False)
             end = a.write(1, b"one")
-            await until(lambda: a.door.receivers and a.door.receivers[0].received == end)
+            await until(
+                lambda: a.pull_server.receivers and a.pull_server.receivers[0].received == end
+            )
             assert a.acks == []
             b.receiver.acknowledge(wanted=True)
             await until(lambda: a.last_ack(b) == end.index)
             b.receiver.acknowledge(wanted=False)
-            await until(lambda: not a.door.receivers[0].acknowledges)
+            await until(lambda: not a.pull_server.receivers[0].acknowledges)
             count = len(a.acks)
             end = a.write(1, b"two")
-            await until(lambda: a.door.receivers[0].received == end)
+            await until(lambda: a.pull_server.receivers[0].received == end)
             assert len(a.acks) == count
 
     asyncio.run(story())
@@ -102,13 +104,13 @@ def test_an_excluded_node_is_cut_off_and_acknowledges_nothing_until_it_is_admitt
             await b.follow(a, 1)
             await until(lambda: a.last_ack(b) == 1)
             a.write(1, b"its acknowledgement is on the way")
-            a.door.exclude(NodeId("b"))
+            a.pull_server.exclude(NodeId("b"))
             count = len(a.acks)
-            assert a.door.receivers == []
+            assert a.pull_server.receivers == []
             await until(lambda: b.receiver.status.refusal is Refusal.EXCLUDED)
             end = a.write(1, b"later")
             assert len(a.acks) == count
-            a.door.admit(NodeId("b"))
+            a.pull_server.admit(NodeId("b"))
             await until(lambda: a.last_ack(b) == end.index)
             assert logs_are_equal(a, b)
 
@@ -117,20 +119,20 @@ def test_an_excluded_node_is_cut_off_and_acknowledges_nothing_until_it_is_admitt
 
 def test_when_stop_returns_nothing_more_is_written_or_acknowledged(tmp_path: Path) -> None:
     async def story() -> None:
-        chance = random.Random(3)
+        rng = random.Random(3)
         async with Node("a", tmp_path).running() as a, Node("b", tmp_path).running() as b:
             a.lead(1)
             for _ in range(20):
                 await b.follow(a, 1)
                 await until(lambda: b.state is STREAMING)
-                for _ in range(chance.randrange(30)):
-                    a.write(1, chance.randbytes(2000))
+                for _ in range(rng.randrange(30)):
+                    a.write(1, rng.randbytes(2000))
                     await asyncio.sleep(0)
                 durable = await b.receiver.stop()
                 assert b.log.durable == durable
                 assert b.state is ReceiverState.STOPPED
                 a.write(1, b"too late")
-                await until(lambda: not a.door.receivers)
+                await until(lambda: not a.pull_server.receivers)
                 assert a.last_ack(b) <= durable.index
                 assert b.log.durable == durable
             with pytest.raises(Conflict, match="over"):
@@ -154,7 +156,7 @@ def test_wrong_secret_other_cluster_newer_version_and_wrong_epochs_are_refused(
                 await until(lambda: b.receiver.status.refusal is refusal)
                 assert b.state is ReceiverState.REJECTED
                 assert b.receiver.status.reason
-                assert a.door.receivers == []
+                assert a.pull_server.receivers == []
                 await b.receiver.stop()
 
             await b.follow(a, 2)
@@ -183,10 +185,10 @@ def test_noise_at_the_door_harms_nobody(tmp_path: Path) -> None:
         async with Node("a", tmp_path).running() as a, Node("b", tmp_path).running() as b:
             a.lead(1)
             await b.follow(a, 1)
-            chance = random.Random(5)
+            rng = random.Random(5)
             for size in (1, 9, 10, 100, 5000, 200_000):
                 reader, writer = await asyncio.open_connection(a.address.host, a.address.port)
-                writer.write(chance.randbytes(size))
+                writer.write(rng.randbytes(size))
                 with contextlib.suppress(ConnectionResetError):  # What it had sent was not read.
                     async with asyncio.timeout(10):
                         assert await reader.read() == b""
@@ -246,9 +248,9 @@ def test_a_replica_ahead_of_a_primary_that_lost_its_tail_waits_and_then_knows(
             held = a.write(1, b"durable on both")
             ahead = a.write(1, b"sent, and not synced at a before the power went")
             await until(lambda: a.last_ack(b) == ahead.index)
-            a.door.withdraw()
+            a.pull_server.withdraw()
             a.log.cut(held.index)
-            a.door.serve(reign_of(a, 2))
+            a.pull_server.serve(source_epoch_of(a, 2))
             await b.follow(a, 2)
             await until(lambda: "it waits" in b.receiver.status.reason)
             assert b.log.end == ahead
@@ -319,7 +321,7 @@ def test_a_replica_that_is_gone_for_good_does_not_keep_the_log(tmp_path: Path) -
             assert "receiver b" in a.log.holds  # It is here.
             await b.receiver.stop()
             await until(lambda: not a.log.holds)
-            assert not a.door.receivers
+            assert not a.pull_server.receivers
 
     asyncio.run(story())
 
@@ -340,11 +342,11 @@ def test_a_cascade_never_takes_the_log_for_newer_than_its_middle_does(tmp_path: 
             status = c.receiver.status
             assert [hop.node for hop in status.path] == ["a", "b", "c"]
             await until(lambda: c.receiver.status.as_of_s > status.as_of_s)
-            a.door.exclude(b.name)
+            a.pull_server.exclude(b.name)
             a.write(1, b"two")
             await until(lambda: b.state is not STREAMING)
             heard_s = b.receiver.status.as_of_s
-            beats = c.receiver.status.source_end, len(b.door.receivers)
+            beats = c.receiver.status.source_end, len(b.pull_server.receivers)
             clock = SystemClock()
             await until(lambda: clock.now_s() - c.receiver.status.as_of_s > 10 * LIMITS.heartbeat_s)
             assert c.state is STREAMING, "it hears b all the while"
@@ -380,7 +382,7 @@ def test_a_door_that_serves_as_many_as_it_can_says_so_and_lets_the_next_one_in(
 
 def test_connections_cut_at_random_bytes_lose_and_repeat_nothing(tmp_path: Path) -> None:
     async def story() -> None:
-        chance = random.Random(11)
+        rng = random.Random(11)
         async with (
             Node("a", tmp_path).running() as a,
             Node("b", tmp_path).running() as b,
@@ -389,8 +391,8 @@ def test_connections_cut_at_random_bytes_lose_and_repeat_nothing(tmp_path: Path)
             a.lead(1)
             await b.follow(a, 1, address=wire.address)
             for _ in range(60):
-                wire.cut_after = chance.choice([1, 50, 300, 2000, 60_000])
-                a.write(1, *(chance.randbytes(chance.randrange(4000)) for _ in range(20)))
+                wire.cut_after = rng.choice([1, 50, 300, 2000, 60_000])
+                a.write(1, *(rng.randbytes(rng.randrange(4000)) for _ in range(20)))
                 await until(lambda: wire.cut_after is None)
             await until(lambda: a.last_ack(b) == a.log.end.index)
             assert logs_are_equal(a, b)
@@ -417,7 +419,7 @@ def test_a_slow_replica_holds_up_neither_the_source_nor_the_others(tmp_path: Pat
                 a.write(1, b"x" * 20_000)
                 await asyncio.sleep(0)
             await until(lambda: a.last_ack(b) == a.log.end.index)
-            slow = next(each for each in a.door.receivers if each.node == "c")
+            slow = next(each for each in a.pull_server.receivers if each.node == "c")
             assert slow.lag.transactions >= 150
             assert slow.lag.size_bytes >= 150 * 20_000
             behind = sum(1 for each in a.events if each.name == "pull-detached")
@@ -522,7 +524,7 @@ def test_a_new_epoch_ends_the_sessions_of_the_old_one_on_every_hop(tmp_path: Pat
             b.lead(2)
             await until(lambda: c.receiver.status.refusal is Refusal.NEW_EPOCH)
             with pytest.raises(Conflict, match="is over"):
-                b.door.serve(reign_of(b, 1))
+                b.pull_server.serve(source_epoch_of(b, 1))
             await c.follow(b, 2)
             await until(lambda: b.last_ack(c) == b.log.end.index)
             assert {each[1] for each in b.acks if each[0].node == "c"} == {1, 2}
@@ -543,10 +545,10 @@ def test_damaged_records_of_a_source_are_not_written(tmp_path: Path) -> None:
                 a.log.append([Entry(Kind.ROWS, b"payload", 1, 2)], epoch=Epoch(1), source=a.name)
             )
             good[-1] ^= 1
-            a.door.offer(bytes(good), after=1, end=a.log.end)
+            a.pull_server.offer(bytes(good), after=1, end=a.log.end)
             await until(lambda: b.receiver.status.refusal is Refusal.BROKEN)
-            a.door.withdraw()
-            a.door.serve(reign_of(a, 1))
+            a.pull_server.withdraw()
+            a.pull_server.serve(source_epoch_of(a, 1))
             await until(lambda: b.log.durable == a.log.end)
             assert logs_are_equal(a, b)
 
@@ -564,10 +566,10 @@ def test_a_record_that_cannot_be_read_is_shown_where_it_is(
             a.lead(1)
             a.write(1, b"payload")
             monkeypatch.setattr(a.log, "read", damaged)
-            a.door.withdraw()  # What was appended last is not at hand any more.
-            a.door.serve(reign_of(a, 1))
+            a.pull_server.withdraw()  # What was appended last is not at hand any more.
+            a.pull_server.serve(source_epoch_of(a, 1))
             await b.follow(a, 1)
-            await until(lambda: a.door.counts.damage.startswith("file 1, behind 0"))
+            await until(lambda: a.pull_server.counts.damage.startswith("file 1, behind 0"))
             assert b.log.end.index == 0
 
     asyncio.run(story())
@@ -585,7 +587,7 @@ def test_what_a_disk_finishes_after_its_connection_was_lost_is_told(
             monkeypatch.setattr(b.log, "sync", lambda: may_sync.wait(10) and sync())
             end = a.write(1, b"last words")
             await until(lambda: b.log.end == end)
-            a.door.withdraw()  # And nobody else leads for a while.
+            a.pull_server.withdraw()  # And nobody else leads for a while.
             await until(lambda: b.state is not STREAMING)
             may_sync.set()
             await until(lambda: b.log.durable == end)

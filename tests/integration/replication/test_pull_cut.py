@@ -86,7 +86,7 @@ def test_what_was_offered_before_a_cut_and_comes_after_it_is_nobodys(tmp_path: P
             data = a.log.append([entry], epoch=a.log.end.epoch, source=a.name)
             end = a.log.end
             a.log.cut(1)
-            a.door.offer(data, after=1, end=end)
+            a.pull_server.offer(data, after=1, end=end)
             end = a.write(1, b"new")
             await until(lambda: a.last_ack(b) == end.index)
             assert logs_are_equal(a, b)

@@ -47,14 +47,14 @@ def test_a_receiver_that_is_killed_in_mid_batch_keeps_all_that_it_acknowledged(
     tmp_path: Path,
 ) -> None:
     async def story() -> None:
-        chance = random.Random(2)
+        rng = random.Random(2)
         async with Node("a", tmp_path).running() as a:
             a.lead(1)
             for _ in range(KILLS):
                 async with process("receiver", tmp_path, a.address.port, 1):
-                    goal = a.last_ack("b") + chance.randrange(1, 400)
+                    goal = a.last_ack("b") + rng.randrange(1, 400)
                     while a.last_ack("b") < goal:
-                        a.write(1, *(chance.randbytes(chance.randrange(3000)) for _ in range(20)))
+                        a.write(1, *(rng.randbytes(rng.randrange(3000)) for _ in range(20)))
                         await asyncio.sleep(0)
                         await until(lambda: a.log.end.index < a.last_ack("b") + 2000)
                 acknowledged = a.last_ack("b")
@@ -74,14 +74,14 @@ def test_a_source_that_is_killed_in_mid_batch_leaves_prefixes_only(tmp_path: Pat
     """It comes back each time with a new epoch, as rule 5(a) lets it; nobody else has written."""
 
     async def story() -> None:
-        chance = random.Random(4)
+        rng = random.Random(4)
         async with Node("b", tmp_path).running() as b:
             for epoch in range(1, KILLS + 1):
                 before = b.log.end.index
                 async with process("source", tmp_path, 0, epoch) as child:
                     port = int(await line_of(child))
                     await b.follow_at("a", Address(LOOPBACK, port), epoch)
-                    goal = before + chance.randrange(1, 2000)
+                    goal = before + rng.randrange(1, 2000)
                     await until(partial(goes_to, b, goal))
                 await until(lambda: b.state is ReceiverState.CONNECTING)
                 await b.receiver.stop()

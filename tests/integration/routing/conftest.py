@@ -212,7 +212,7 @@ class World:
         self.databases = {node: ToyDatabase(node) for node in (A, B, C)}
         self.routers: dict[NodeId, Router] = {}
         self.events: list[Event] = []
-        self._peer_doors: dict[NodeId, Address] = {}
+        self._peer_addresses: dict[NodeId, Address] = {}
         self._stack = contextlib.AsyncExitStack()
         self._tasks: asyncio.TaskGroup | None = None
         self._running: list[asyncio.Task[None]] = []
@@ -245,7 +245,7 @@ class World:
             settings = RouterSettings(
                 node=node,
                 databases={each: db.address for each, db in self.databases.items()},
-                peer_doors=self._peer_doors,
+                peer_addresses=self._peer_addresses,
                 rw=ANY,
                 ro=ANY,
                 peer=ANY,
@@ -261,11 +261,11 @@ class World:
                 permits=self.pages[node],
                 events=self.events.append,
             )
-            self._peer_doors.setdefault(node, ANY)
+            self._peer_addresses.setdefault(node, ANY)
             assert self._tasks is not None
             self._running.append(self._tasks.create_task(router.run()))
             await asyncio.wait_for(router.listening.wait(), WITHIN_S)
-            self._peer_doors[node] = router.addresses[PortKind.PEER]
+            self._peer_addresses[node] = router.addresses[PortKind.PEER]
             self.routers[node] = router
 
     async def lead(self, node: NodeId, epoch: int) -> None:

@@ -33,7 +33,7 @@ def test_a_router_comes_to_know_hosts_that_had_no_address_when_it_began() -> Non
         async with asyncio.timeout(WITHIN_S), world:
             await world.lead(A, 1)
             doors = {node: Address(f"{node}.example", 1) for node in (A, B)}
-            await world.start(A, peer_doors=doors)
+            await world.start(A, peer_addresses=doors)
             await world.start(B)
             client = await world.connect(B)
             await world.until(lambda: "router-stranger" in world.names(), "nobody knows b")

@@ -59,16 +59,16 @@ class Front:
     tasks: asyncio.TaskGroup
     routers: dict[NodeId, Router] = field(default_factory=dict)
     events: list[Event] = field(default_factory=list)
-    peer_doors: dict[NodeId, Address] = field(default_factory=dict)
+    peer_addresses: dict[NodeId, Address] = field(default_factory=dict)
     running: list[asyncio.Task[None]] = field(default_factory=list)
 
     async def start(self, **changes: object) -> None:
-        self.peer_doors.update(dict.fromkeys(NODES, ANY))
+        self.peer_addresses.update(dict.fromkeys(NODES, ANY))
         for node in NODES:
             settings = RouterSettings(
                 node=node,
-                databases=dict(self.trio[node].settings.doors),
-                peer_doors=self.peer_doors,
+                databases=dict(self.trio[node].settings.addresses),
+                peer_addresses=self.peer_addresses,
                 rw=ANY,
                 ro=ANY,
                 peer=ANY,
@@ -84,7 +84,7 @@ class Front:
             )
             self.running.append(self.tasks.create_task(router.run()))
             await asyncio.wait_for(router.listening.wait(), 10)
-            self.peer_doors[node] = router.addresses[PortKind.PEER]
+            self.peer_addresses[node] = router.addresses[PortKind.PEER]
             self.routers[node] = router
 
     async def connect(self, door: PortKind, *nodes: NodeId, options: str = "") -> AsyncConnection:

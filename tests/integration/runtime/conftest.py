@@ -112,7 +112,7 @@ class Members:
 
     async def _run(self, node: NodeId, ready: asyncio.Future[None]) -> None:
         self._seed += 1
-        chance = random.Random(self._seed)
+        rng = random.Random(self._seed)
         clock = SystemClock()
         peers = {peer: self._addresses[peer] for peer in NODES if peer != node}
         with MemberStorage.open(
@@ -127,7 +127,7 @@ class Members:
                 timing=TIMING,
                 limits=self._limits,
                 restored=storage.restored,
-                chance=chance.random,
+                rng=rng.random,
                 now_s=clock.now_s(),
             )
             transport = TcpTransport(
@@ -136,7 +136,7 @@ class Members:
                 listen=self._addresses[node],
                 peers=peers,
                 clock=clock,
-                chance=chance,
+                rng=rng,
             )
             effects: list[Running] = []
             host: MachineHost[Message, Tick, Effect[Message]] = MachineHost(

@@ -12,7 +12,7 @@ from primacy.model import LogIndex, NodeId, Term
 from primacy.runtime.files import DiskFull
 from primacy.runtime.member.storage import MemberStorage
 
-WHY_NOT = why_no_disk(bears_room=False)
+WHY_NOT = why_no_disk(supports_user_namespace=False)
 
 pytestmark = [
     pytest.mark.integration,

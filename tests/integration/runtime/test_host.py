@@ -75,7 +75,7 @@ class Stage:
             listen=Address("127.0.0.1", 0),
             peers={},
             clock=self.clock,
-            chance=random.Random(1),
+            rng=random.Random(1),
         )
         self.host: MachineHost[bytes, Do, object] = MachineHost(
             self.recorder,

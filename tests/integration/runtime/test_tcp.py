@@ -32,7 +32,7 @@ def transport_of(
         listen=addresses[node],
         peers={peer: where for peer, where in addresses.items() if peer != node},
         clock=SystemClock(),
-        chance=random.Random(7),
+        rng=random.Random(7),
     )
 
 

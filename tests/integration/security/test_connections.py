@@ -57,12 +57,12 @@ def test_a_client_refuses_the_wrong_server(tmp_path, server, client, reason):
 
 
 def test_records_survive_any_segmentation(tmp_path):
-    tls, chance = files(tmp_path), random.Random(1)
+    tls, rng = files(tmp_path), random.Random(1)
     client, server = handshake(tls, tls)
     for _ in range(100):
-        parts = [chance.randbytes(chance.choice((1, 100, 16384, 40000))) for _ in range(3)]
+        parts = [rng.randbytes(rng.choice((1, 100, 16384, 40000))) for _ in range(3)]
         data = b"".join(map(client.encrypt, parts))
-        cut = chance.choice((chance.randrange(len(data)), -1))
+        cut = rng.choice((rng.randrange(len(data)), -1))
         assert server.decrypt(data[:cut]) + server.decrypt(data[cut:]) == b"".join(parts)
 
 
@@ -105,7 +105,7 @@ def test_routers_recognise_each_other_by_the_secret_from_any_source_address():
     async def story():
         async with asyncio.timeout(WITHIN_S), (world := World()):
             await world.lead("a", 1)
-            await world.start("a", peer_doors={"b": Address("127.0.9.2", 1)}, secret=b"right")
+            await world.start("a", peer_addresses={"b": Address("127.0.9.2", 1)}, secret=b"right")
             await world.start("b", secret=b"right")
             assert await (await world.connect("b")).line() == b"i am a\n"
             await world.start("c", secret=b"wrong")

@@ -275,7 +275,7 @@ def test_a_store_user_is_limited_to_its_prefixes_and_its_own_leases(cluster):
 
 
 def test_history_names_who_changed_the_cluster(cluster):
-    api, token = f"https://{cluster.config.api_door('a')}", cluster.directory / "primacy.token"
+    api, token = f"https://{cluster.config.api_address('a')}", cluster.directory / "primacy.token"
     cli(cluster, "pause")
     cli(cluster, "resume", "--api", api, "--token-file", token)
     pause, resume = cli(cluster, "history", "--changes")[-2:]

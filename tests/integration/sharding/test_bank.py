@@ -18,7 +18,7 @@ from primacy.sharding.transactions.resolver import Resolver
 
 pytestmark = pytest.mark.integration
 SERVERS, SOAK = pytest.mark.servers, pytest.mark.soak
-PATIENCE_S = 240
+TIMEOUT_S = 240
 
 
 class Run:
@@ -28,7 +28,7 @@ class Run:
         self.group, self._stack = group, stack
         self._journal, self._errors = directory / "journal", directory / "errors"
         self._mover_log = directory / "mover"
-        self.db = stack.enter_context(closing(primacy.connect(group.url, timeout_s=PATIENCE_S)))
+        self.db = stack.enter_context(closing(primacy.connect(group.url, timeout_s=TIMEOUT_S)))
         resolver = Resolver(self.db.shard_map, ShardedUrl.parse(group.url))
         self.resolver = stack.enter_context(closing(resolver))
         self.clients = [self.start_client() for _ in range(3)]
@@ -47,7 +47,7 @@ class Run:
         arguments = ["-m", "primacy.cli.main", "shard", *command, "--url", self.group.url]
         version = self.latest_map().version
         mover = self._start(arguments, self._mover_log, self._mover_log)
-        until(lambda: self.latest_map().version > version or mover.poll(), PATIENCE_S)
+        until(lambda: self.latest_map().version > version or mover.poll(), TIMEOUT_S)
         assert not mover.poll(), self._mover_log.read_text()
         return mover
 
@@ -60,7 +60,7 @@ class Run:
             now = self.latest_map()
             return not now.job and now.keyspaces != before.keyspaces
 
-        until(is_moved, PATIENCE_S)
+        until(is_moved, TIMEOUT_S)
 
     def told(self, outcome):
         assert not self._errors.read_text()
@@ -69,7 +69,7 @@ class Run:
 
     def wait_for_transfers(self, count=15):
         wanted = len(self.told("committed")) + count
-        until(lambda: len(self.told("committed")) >= wanted, PATIENCE_S)
+        until(lambda: len(self.told("committed")) >= wanted, TIMEOUT_S)
 
     def signal_clients(self, number):
         for each in self.clients:
@@ -82,7 +82,7 @@ class Run:
             self.signal_clients(signal.SIGSTOP)
             return self.resolver.report().transactions
 
-        until(attempt, PATIENCE_S)
+        until(attempt, TIMEOUT_S)
 
     def audit(self):
         self.wait_for_transfers()
@@ -96,7 +96,7 @@ class Run:
                     self.resolver.sessions[name].raise_fence(version)
                 return True
 
-        until(drain, PATIENCE_S)
+        until(drain, TIMEOUT_S)
         balances = self.db.execute("SELECT id, balance FROM accounts ORDER BY id").fetchall()
         assert sum(balance for _, balance in balances) == bank.ACCOUNTS * bank.BALANCE
         expected, halves = dict.fromkeys(range(bank.ACCOUNTS), bank.BALANCE), Counter()

@@ -235,14 +235,14 @@ def test_a_mover_that_paused_with_the_source_closed_cannot_swap(db):
 
 def test_rebalance_and_merge_lose_no_concurrent_write(db):
     db.create("busy", 2200)
-    stop, chance = threading.Event(), random.Random(1)
+    stop, rng = threading.Event(), random.Random(1)
 
     def write():
         count = 0
         with contextlib.closing(db.connect()) as connection:
             while not stop.wait(0.02):
                 connection.execute(
-                    f"UPDATE busy SET v = v + 1 WHERE busy_id = {chance.randrange(2200)}"
+                    f"UPDATE busy SET v = v + 1 WHERE busy_id = {rng.randrange(2200)}"
                 )
                 count += 1
                 totals = connection.execute("SELECT count(*), sum(v) FROM busy").fetchall()

@@ -30,14 +30,16 @@ SECRET = b"0123456789abcdef0123456789abcdef"
 WITHIN_S = 30.0
 
 
-def settings_of(node: NodeId, root: Path, clone_doors: Mapping[NodeId, Address]) -> SqliteSettings:
-    doors = {each: Address(LOOPBACK, 1) for each in clone_doors}
+def settings_of(
+    node: NodeId, root: Path, clone_addresses: Mapping[NodeId, Address]
+) -> SqliteSettings:
+    addresses = {each: Address(LOOPBACK, 1) for each in clone_addresses}
     return SqliteSettings(
         cluster="shop",
         node=node,
-        doors=doors,
-        pull_doors=doors,
-        clone_doors=clone_doors,
+        addresses=addresses,
+        pull_addresses=addresses,
+        clone_addresses=clone_addresses,
         state_dir=root,
         cluster_secret=SECRET,
         timing=Timing(peer_s=WITHIN_S),  # Both ends may stand still: they are one process.

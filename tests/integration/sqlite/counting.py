@@ -138,15 +138,15 @@ class Counted:
 
 
 class Client:
-    """`chance` says when it hangs up; None: never."""
+    """`rng` says when it hangs up; None: never."""
 
     def __init__(
-        self, url: str, tally: Tally, clock: SystemClock, *, chance: random.Random | None
+        self, url: str, tally: Tally, clock: SystemClock, *, rng: random.Random | None
     ) -> None:
         self._url = url
         self._tally = tally
         self._clock = clock
-        self._chance = chance
+        self._rng = rng
         self._connection: AsyncConnection | None = None
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -181,16 +181,16 @@ class Client:
                 return
 
     async def _attempt(self, connection: AsyncConnection, key: str) -> int:
-        chance, within_s = self._chance, None
-        if chance is not None and chance.random() < HANG_UP_SHARE:
-            within_s = chance.uniform(0, HANG_UP_MAX_S)
+        rng, within_s = self._rng, None
+        if rng is not None and rng.random() < HANG_UP_SHARE:
+            within_s = rng.uniform(0, HANG_UP_MAX_S)
         try:
             async with asyncio.timeout(within_s):
                 cursor = await connection.execute(INCREMENT, idempotency_key=key)
                 (number,) = await cursor.fetchone()
         except TimeoutError:
-            assert chance is not None
-            raise HungUp(chance.uniform(0, AWAY_MAX_S)) from None
+            assert rng is not None
+            raise HungUp(rng.uniform(0, AWAY_MAX_S)) from None
         return int(number)
 
     async def _connected(self) -> AsyncConnection:
@@ -198,7 +198,7 @@ class Client:
             self._connection = await primacy.connect_async(
                 self._url,
                 isolation_level=None,
-                timeout_s=PATIENT_S if self._chance is None else IMPATIENT_S,
+                timeout_s=PATIENT_S if self._rng is None else IMPATIENT_S,
             )
         return self._connection
 
@@ -245,9 +245,9 @@ class Counting:
         before = stage.epoch
         async with asyncio.TaskGroup() as tasks:
             for number in range(CLIENTS):
-                chance = random.Random(f"{stage.chance.random()} {number}") if number % 2 else None
+                rng = random.Random(f"{stage.rng.random()} {number}") if number % 2 else None
                 url = self._url("rw_port", first=number)
-                client = Client(url, tally, self._clock, chance=chance)
+                client = Client(url, tally, self._clock, rng=rng)
                 tasks.create_task(client.run(stop))
             outages = [
                 (fault, await self._lose(FAULTS[fault]))
@@ -337,14 +337,14 @@ async def staged(
         cluster.start_all()
         what = "a primary and two replicas"
         await scene.wait_until(lambda: not scene.ailments(), what, READY_WITHIN_S)
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         yield (
             FaultContext(
                 cluster=cluster,
                 scene=scene,
                 database=database,
                 clock=clock,
-                chance=chance,
+                rng=rng,
                 say=say,
             ),
             database,

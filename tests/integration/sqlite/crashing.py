@@ -136,9 +136,7 @@ class Clients:
             thread.join(PARKED_S)
         self.check()
 
-    def _run(
-        self, work: Callable[[Connection, random.Random], None], chance: random.Random
-    ) -> None:
+    def _run(self, work: Callable[[Connection, random.Random], None], rng: random.Random) -> None:
         try:
             with closing(self._connect()) as connection:
                 while not self._is_over:
@@ -147,7 +145,7 @@ class Clients:
                         self._busy += 1
                     try:
                         if self._gate.is_set() and not self._is_over:
-                            work(connection, chance)
+                            work(connection, rng)
                     finally:
                         with self._parked:
                             self._busy -= 1
@@ -155,8 +153,8 @@ class Clients:
         except BaseException as error:  # noqa: BLE001 - told by the test's own thread.
             self._troubles.append(error)
 
-    def _plain(self, connection: Connection, chance: random.Random) -> None:
-        numbers = [next(self._numbers) for _ in range(chance.choice([1, 1, 3]))]
+    def _plain(self, connection: Connection, rng: random.Random) -> None:
+        numbers = [next(self._numbers) for _ in range(rng.choice([1, 1, 3]))]
         values = ", ".join("(?)" for _ in numbers)
         try:
             connection.execute(f"INSERT INTO plain (n) VALUES {values}", numbers)
@@ -167,14 +165,14 @@ class Clients:
             return
         self.ledger.acknowledged += numbers
 
-    def _keyed(self, connection: Connection, _chance: random.Random) -> None:
+    def _keyed(self, connection: Connection, _rng: random.Random) -> None:
         key = db.idempotency_key()
         connection.execute("UPDATE counter SET c = c + 1", idempotency_key=key)
         self.ledger.increments.append(1)
 
-    def _transfer(self, connection: Connection, chance: random.Random) -> None:
-        number, amount = next(self._numbers), chance.randrange(5)
-        source, sink = chance.sample(range(ACCOUNTS), 2)
+    def _transfer(self, connection: Connection, rng: random.Random) -> None:
+        number, amount = next(self._numbers), rng.randrange(5)
+        source, sink = rng.sample(range(ACCOUNTS), 2)
         move = "UPDATE account SET wealth = wealth + ? WHERE id = ?"
         note = "INSERT INTO transfer VALUES (?, ?, ?, ?)"
         try:
@@ -182,7 +180,7 @@ class Clients:
             connection.execute(move, (-amount, source))
             connection.execute("SAVEPOINT half")
             connection.execute(move, (amount, sink))
-            if chance.random() < 0.2:
+            if rng.random() < 0.2:
                 connection.execute("ROLLBACK TO half")
                 connection.execute(move, (amount, sink))
             connection.execute(note, (number, source, sink, amount))
@@ -196,27 +194,27 @@ class Clients:
             return
         self.ledger.transfers.append(number)
 
-    def _mixed(self, connection: Connection, chance: random.Random) -> None:
+    def _mixed(self, connection: Connection, rng: random.Random) -> None:
         """Nobody counts these: the log says what they did."""
         size = LARGE_BYTES if self.is_large else BLOB_BYTES
-        sql, values = chance.choice(
+        sql, values = rng.choice(
             [
                 (
                     "INSERT OR REPLACE INTO heap VALUES (?, randomblob(?))",
-                    (chance.randrange(30), size),
+                    (rng.randrange(30), size),
                 ),
                 (
                     "INSERT OR REPLACE INTO heap VALUES (?, zeroblob(?))",
-                    (chance.randrange(30), size),
+                    (rng.randrange(30), size),
                 ),
-                ("DELETE FROM heap WHERE tag = ?", (chance.randrange(30),)),
+                ("DELETE FROM heap WHERE tag = ?", (rng.randrange(30),)),
                 ("DELETE FROM heap WHERE rowid < (SELECT max(rowid) - 20 FROM heap)", ()),
                 ("UPDATE heap SET tag = tag + 100 WHERE tag < 100 AND tag % 7 = ?", (3,)),
-                (f"CREATE TABLE IF NOT EXISTS made_{chance.randrange(4)} (a, b)", ()),
-                (f"CREATE INDEX IF NOT EXISTS by_tag_{chance.randrange(2)} ON heap (tag)", ()),
-                (f"DROP TABLE IF EXISTS made_{chance.randrange(4)}", ()),
-                (f"ALTER TABLE made_{chance.randrange(4)} ADD COLUMN c{chance.randrange(3)}", ()),
-                (f"INSERT INTO made_{chance.randrange(4)} (a) VALUES (random())", ()),
+                (f"CREATE TABLE IF NOT EXISTS made_{rng.randrange(4)} (a, b)", ()),
+                (f"CREATE INDEX IF NOT EXISTS by_tag_{rng.randrange(2)} ON heap (tag)", ()),
+                (f"DROP TABLE IF EXISTS made_{rng.randrange(4)}", ()),
+                (f"ALTER TABLE made_{rng.randrange(4)} ADD COLUMN c{rng.randrange(3)}", ()),
+                (f"INSERT INTO made_{rng.randrange(4)} (a) VALUES (random())", ()),
                 ("ANALYZE", ()),
             ]
         )
@@ -240,7 +238,7 @@ class Crashes:
     def __init__(self, folder: Path, *, seed: int, logging: Logging) -> None:
         self.counts: Counter[str] = Counter()
         self._folder = folder
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._server = Served(folder, logging=logging.value)
         self._database = folder / "data" / "db.sqlite"
         self._log = folder / "data" / "log"
@@ -266,23 +264,23 @@ class Crashes:
 
     def crash(self) -> None:
         """A kill in the middle of the load, perhaps one more while it recovers; then the check."""
-        chance, clients = self._chance, self._clients
-        clients.is_large = chance.random() < 0.15
-        enough = clients.ledger.count + chance.randrange(1, 60)
+        rng, clients = self._rng, self._clients
+        clients.is_large = rng.random() < 0.15
+        enough = clients.ledger.count + rng.randrange(1, 60)
         clients.open_gate()
         deadline_s = time.monotonic() + PARKED_S
         while clients.ledger.count < enough:
             clients.check()
             assert time.monotonic() < deadline_s, f"no progress: {self._server.events[-2000:]}"
             time.sleep(0.001)
-        time.sleep(chance.random() * 0.01)  # A random point: nothing is waited for.
+        time.sleep(rng.random() * 0.01)  # A random point: nothing is waited for.
         self._kill("kills")
         clients.close_gate()
-        if chance.random() < 0.2:
+        if rng.random() < 0.2:
             self._server.spawn()
-            time.sleep(chance.random() * 0.4)  # As before.
+            time.sleep(rng.random() * 0.4)  # As before.
             self._kill("kills while it started")
-        if chance.random() < 0.5:
+        if rng.random() < 0.5:
             self._server.spec["epoch"] += 1
         self._server.start()
         clients.park()
@@ -292,7 +290,7 @@ class Crashes:
         self._server.kill()
         self.counts[what] += 1
         self._durable = max(self._durable, committed_in(self._database))
-        match self._chance.randrange(4):
+        match self._rng.randrange(4):
             case 0:
                 pass
             case 1:
@@ -306,13 +304,13 @@ class Crashes:
     def _lose_log(self) -> None:
         """Behind what was durable: what the database ever had, as no COMMIT comes before that."""
         before = inspection.verify(self._log).records
-        lose_log_tail(self._log, self._durable.index, self._chance)
+        lose_log_tail(self._log, self._durable.index, self._rng)
         lost = before - inspection.verify(self._log).records
         self.counts["logs damaged"] += 1
         self.counts["records lost"] += lost
 
     def _lose_wal(self) -> None:
-        lost_bytes = lose_wal_tail(self._database, self._chance)
+        lost_bytes = lose_wal_tail(self._database, self._rng)
         self.counts["WALs cut"] += lost_bytes > 0
         self.counts["WAL bytes cut"] += lost_bytes
 

@@ -30,7 +30,7 @@ from primacy.replication.pull.receiver import Following
 
 pytestmark = pytest.mark.integration
 
-WHY_NO_DISK = why_no_disk(bears_room=False)
+WHY_NO_DISK = why_no_disk(supports_user_namespace=False)
 
 MALFORMED = [
     "SELEC 1",
@@ -153,7 +153,7 @@ def test_a_replica_of_another_cluster_or_without_the_secret_gets_nothing_and_har
                 assert replica.receiver.status.reason
                 await writer.execute("INSERT INTO t VALUES ('b acknowledges')")
                 assert roles.log.end.index == 0
-            door = nodes.servers["a"].roles.pull_door
+            door = nodes.servers["a"].roles.pull_server
             assert door is not None
             await until(lambda: [each.node for each in door.receivers] == ["b"])
             await roles.follow(ours, Address(LOOPBACK, pull.port), acknowledge=True)

@@ -277,7 +277,7 @@ def test_neither_end_speaks_to_one_without_the_secret(tmp_path: Path) -> None:
                 await at.fetch(wrong_secret(at.receiver))
             await until(lambda: at.told("clone-refused"))
             assert at.server.copies == 0
-            stranger = settings_of(A, tmp_path / "x", at.receiver.clone_doors)
+            stranger = settings_of(A, tmp_path / "x", at.receiver.clone_addresses)
             with pytest.raises(Rejected, match="a cannot be a donor for a"):
                 await at.fetch(stranger)
             request = Request(cluster="shop", node="z", nonce="00")
@@ -295,7 +295,7 @@ def test_one_copy_at_a_time_and_the_other_is_told(tmp_path: Path) -> None:
             at.relay.cuts = [MB, *[0] * 1000]  # The first one cannot end before the other asks.
             first = asyncio.create_task(at.fetch())
             await until(lambda: at.told("clone-cut"))
-            other = settings_of(C, tmp_path / "c", at.donor.clone_doors)
+            other = settings_of(C, tmp_path / "c", at.donor.clone_addresses)
             with pytest.raises(Declined, match="another clone is under way, for b"):
                 await at.fetch(other)
             at.relay.cuts.clear()

@@ -98,16 +98,16 @@ def outcome(connection, sql):
 
 @pytest.mark.parametrize("seed", range(6))
 def test_two_clients_match_sqlite3(seed, connect, tmp_path):
-    chance, levels = random.Random(seed), (None, "")
+    rng, levels = random.Random(seed), (None, "")
     ours = [connect(level) for level in levels]
     theirs = [sqlite3.connect(tmp_path / "db", isolation_level=level) for level in levels]
     for each in theirs:
         each.executescript("PRAGMA journal_mode = WAL; PRAGMA foreign_keys = ON")
     theirs[0].executescript(SCHEMA)
     for step in range(400):
-        who = chance.randrange(2)
+        who = rng.randrange(2)
         choices = READS if theirs[1 - who].in_transaction else READS + 2 * WRITES
-        sql = chance.choice(choices).format(n=chance.randint(1, 6))
+        sql = rng.choice(choices).format(n=rng.randint(1, 6))
         assert outcome(ours[who], sql) == outcome(theirs[who], sql), (step, who, sql)
     for each in theirs:
         each.close()

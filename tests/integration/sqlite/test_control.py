@@ -21,7 +21,6 @@ from primacy.engines.sqlite.control import (
     Cut,
     Demote,
     Done,
-    Doors,
     Drain,
     Exclude,
     Failed,
@@ -41,6 +40,7 @@ from primacy.engines.sqlite.control import (
     Snapshot,
     Sums,
     TableSums,
+    WriteAccess,
     Writes,
 )
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
@@ -148,7 +148,7 @@ def test_doors_close_open_again_and_a_handover_loses_nothing(tmp_path: Path) -> 
         open_transaction.execute(INSERT, (7,))
         assert a.do(CloseDoors(within_s=WAIT_S)) == 2
         assert a.do(CloseDoors(within_s=WAIT_S)) == 2
-        assert a.shown().doors is Doors.CLOSED
+        assert a.shown().doors is WriteAccess.CLOSED
         assert insert(a, 1, within_s=0.3) is not None
         with pytest.raises(Conflict, match="writes are disabled"):
             a.do(Beat())
@@ -186,7 +186,7 @@ def test_doors_that_cannot_close_in_time_stay_open(tmp_path: Path) -> None:
             numbers = a.line.send_at_once(*orders)
             closing, seen, asked_again, opening = (a.line.receive(each) for each in numbers)
             assert isinstance(seen, Shown)
-            assert seen.doors is Doors.CLOSING
+            assert seen.doors is WriteAccess.CLOSING
             for failed, why in (
                 (closing, "record 3 waits for acknowledgements"),
                 (asked_again, "record 3 waits for acknowledgements"),
@@ -194,7 +194,7 @@ def test_doors_that_cannot_close_in_time_stay_open(tmp_path: Path) -> None:
             ):
                 assert isinstance(failed, Failed)
                 assert why in failed.what
-            assert a.shown().doors is Doors.OPEN
+            assert a.shown().doors is WriteAccess.OPEN
             with pytest.raises(Conflict, match="1 commits wait for 1"):
                 a.do(SetAcks(acks=0))
             assert a.do(Marker()) == 3
@@ -372,7 +372,7 @@ def test_an_agent_that_goes_takes_nothing_back(tmp_path: Path) -> None:
         line.send(Reign(epoch=Epoch(1)))
         line.close()
         until(lambda: a.shown().row == 1)
-        assert a.shown().role is RoleNow.REIGNING
+        assert a.shown().role is RoleNow.PRIMARY
 
 
 def test_a_disk_that_fails_is_told_and_ends_the_process(tmp_path: Path) -> None:
@@ -440,7 +440,7 @@ def test_an_observation_is_answered_while_the_role_changes(tmp_path: Path) -> No
             reigning = Background(b, Reign(epoch=Epoch(2)))
             until(lambda: b.shown().under_way == "reign")
             seen = [b.shown()]
-        while seen[-1].role is not RoleNow.REIGNING:
+        while seen[-1].role is not RoleNow.PRIMARY:
             seen.append(b.shown())
         assert isinstance(reigning.answer(), Done)
         applied = [each.applied.index for each in seen]

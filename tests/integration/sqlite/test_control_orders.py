@@ -49,14 +49,14 @@ class Chaos:
 
     def __init__(self, pair: list[Controlled], seed: int) -> None:
         self.pair = pair
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.epoch = 1
         self.answers: Counter[str] = Counter()
         self.under_way: list[tuple[Line, int, Request]] = []
 
     def order(self) -> None:
-        node = self.chance.choice(self.pair)
-        request = self.chance.choice(self.orders())(node)
+        node = self.rng.choice(self.pair)
+        request = self.rng.choice(self.orders())(node)
         line = Line(node.control)
         self.under_way.append((line, line.send(request), request))
         line.socket.settimeout(BLOCKED_S)
@@ -79,20 +79,20 @@ class Chaos:
         return not left
 
     def orders(self) -> list[Callable[[Controlled], Request]]:
-        chance, index = self.chance, self.chance.randint(0, 12)
+        rng, index = self.rng, self.rng.randint(0, 12)
         return [
             self.follow,
             self.follow,
-            lambda _: Acknowledge(wanted=chance.random() < 0.5),
+            lambda _: Acknowledge(wanted=rng.random() < 0.5),
             lambda _: Rest(),
             lambda _: Rest(),
-            lambda _: Drain(within_s=chance.choice((0.0, 1.0))),
+            lambda _: Drain(within_s=rng.choice((0.0, 1.0))),
             self.reign,
             self.reign,
-            lambda _: SetAcks(acks=chance.choice((0, 0, 1)), ack_on=chance.choice(get_args(AckOn))),
+            lambda _: SetAcks(acks=rng.choice((0, 0, 1)), ack_on=rng.choice(get_args(AckOn))),
             lambda _: SetAcks(acks=0, may_release=True),
             lambda _: OpenDoors(),
-            lambda _: CloseDoors(within_s=chance.choice((0.0, 0.2))),
+            lambda _: CloseDoors(within_s=rng.choice((0.0, 0.2))),
             lambda node: Demote(index=node.shown().end.index),
             lambda _: Demote(index=index),
             lambda _: Marker(),
@@ -104,14 +104,14 @@ class Chaos:
             lambda _: Rewind(to=index),
             lambda node: Snapshot(name="copy", path=str(node.folder / "copy")),
             lambda _: Release(name="copy"),
-            lambda _: TableSums(tables=("t",), at=chance.choice((0, index))),
+            lambda _: TableSums(tables=("t",), at=rng.choice((0, index))),
         ]
 
     def other(self, node: Controlled) -> Controlled:
         return self.pair[1 - self.pair.index(node)]
 
     def reign(self, _node: Controlled) -> Request:
-        self.epoch += self.chance.randint(-1, 1)
+        self.epoch += self.rng.randint(-1, 1)
         return Reign(epoch=Epoch(max(1, self.epoch)))
 
     def follow(self, node: Controlled) -> Request:
@@ -120,8 +120,8 @@ class Chaos:
             upstream_door=f"{LOOPBACK}:{self.other(node).pull_port}",
             epoch=Epoch(max(1, self.epoch)),
             incarnation=Incarnation(f"life-{node.name}"),
-            acknowledge=self.chance.random() < 0.8,
-            apply_until=self.chance.choice((0, 0, 0, 3)),
+            acknowledge=self.rng.random() < 0.8,
+            apply_until=self.rng.choice((0, 0, 0, 3)),
         )
 
 

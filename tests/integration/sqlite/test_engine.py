@@ -69,7 +69,7 @@ def test_a_server_is_made_started_attached_to_by_the_next_agent_and_stopped(trio
 def test_a_server_that_cannot_start_says_why(trio: Trio) -> None:
     async def story() -> None:
         async with trio:
-            door = trio[A].settings.doors[A]
+            door = trio[A].settings.addresses[A]
             await trio[A].engine.initialise()
             blocker = await asyncio.start_server(lambda _r, w: w.close(), door.host, door.port)
             async with blocker:
@@ -288,13 +288,13 @@ def test_an_agent_that_died_behind_a_copy_does_not_take_it_for_blank(trio: Trio)
             await trio[A].write("CREATE TABLE t (id)")
             node = trio[B]
             await node.engine.clone(A, lambda _: None)
-            stands_at = (await node.engine.observe()).received
-            assert stands_at == (await trio[A].engine.observe()).received
+            current_position = (await node.engine.observe()).received
+            assert current_position == (await trio[A].engine.observe()).received
             notes = node.settings.layout.notes / "replication.json"
             notes.unlink()  # As of a crash before they were bound.
             node.restart_agent()
             assert not await node.engine.attach()
-            assert (await node.engine.observe()).received == stands_at
+            assert (await node.engine.observe()).received == current_position
 
     run(story())
 
@@ -422,7 +422,7 @@ def test_who_is_excluded_can_acknowledge_nothing_until_it_is_let_in(trio: Trio) 
             assert await trio[A].count() == 0
             with pytest.raises(Conflict):
                 await trio[A].engine.set_acks(0)
-            await trio[A].next_agent(close_doors_s=1.0)
+            await trio[A].next_agent(disable_writes_s=1.0)
             with pytest.raises(Unavailable):
                 await trio[A].engine.close_doors()
             await trio[A].engine.admit(B)

@@ -32,8 +32,8 @@ class Traffic:
     """Writers that find the primary by themselves, until they are told to stop."""
 
     def __init__(self, trio: Trio) -> None:
-        doors = trio[A].settings.doors
-        hosts = ",".join(str(doors[node]) for node in NODES)
+        addresses = trio[A].settings.addresses
+        hosts = ",".join(str(addresses[node]) for node in NODES)
         self.url = f"primacy://{hosts}/db"
         self.answered: set[int] = set()
         self.is_over = asyncio.Event()

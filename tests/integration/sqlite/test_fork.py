@@ -80,9 +80,9 @@ class Cluster:
             await self.replicas[name].roles.rest()
             durable = self.committed()
             if self.end_of(name).index > durable.index:
-                chance = random.Random(durable.index)
+                rng = random.Random(durable.index)
                 while inspection.verify(self.data / "log").records > durable.index:
-                    lose_log_tail(self.data / "log", durable.index, chance)
+                    lose_log_tail(self.data / "log", durable.index, rng)
                 return durable
             self.primary.spec["epoch"] += 1
             self.primary.start()
@@ -141,9 +141,9 @@ def settings_of(name: str, folder: Path) -> SqliteSettings:
     return SqliteSettings(
         cluster="shop",
         node=NodeId(name),
-        doors=nowhere,
-        pull_doors=nowhere,
-        clone_doors=nowhere,
+        addresses=nowhere,
+        pull_addresses=nowhere,
+        clone_addresses=nowhere,
         state_dir=folder,
         cluster_secret=SECRET,
     )

@@ -28,7 +28,7 @@ class Powerless:
         self.losses = 0
         self.diverged_count = 0
         self.lost_records = 0
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         hosts = ",".join(f"{LOOPBACK}:{each.port}" for each in members)
         self.connect = partial(
             primacy.connect,
@@ -48,19 +48,19 @@ class Powerless:
         clients.open_gate()
         until(lambda: leader.shown().waiting_commits)
         leader.kill()
-        lose_wal_tail(database_of(leader), self._chance)
+        lose_wal_tail(database_of(leader), self._rng)
 
     def lose_power(self, victim: Controlled) -> None:
         """Nothing comes back that was not synced: of it any part may have reached the disk."""
         victim.kill()
         database, log = database_of(victim), victim.folder / "data" / "log"
         durable = committed_in(database).index
-        if durable and self._chance.random() < 0.7:
+        if durable and self._rng.random() < 0.7:
             before = inspection.verify(log).records
-            lose_log_tail(log, durable, self._chance)
+            lose_log_tail(log, durable, self._rng)
             self.lost_records += before - inspection.verify(log).records
-        if self._chance.random() < 0.7:
-            lose_wal_tail(database, self._chance)
+        if self._rng.random() < 0.7:
+            lose_wal_tail(database, self._rng)
 
     def fail_over(self) -> None:
         """The most advanced of the sealed ones: all that was acknowledged is with one of them."""
@@ -106,7 +106,7 @@ def state_of(node: Controlled) -> Receiving | None:
 def lose_often(folder: Path, *, losses: int, losses_max: int, seed: int) -> Powerless:
     """Raises where something was lost, doubled or made up, or two nodes differ. More than `losses`
     times where no record was caught between write and sync by then: that is a matter of luck."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     with nodes(folder) as members:
         cluster = Powerless(members, seed)
         members[0].lead(1, *members[1:], acks=1)
@@ -118,12 +118,12 @@ def lose_often(folder: Path, *, losses: int, losses_max: int, seed: int) -> Powe
                 if loss >= losses and cluster.lost_records:
                     break
                 cluster.losses += 1
-                enough = clients.ledger.count + chance.randrange(30, 90)
+                enough = clients.ledger.count + rng.randrange(30, 90)
                 clients.open_gate()
                 until(lambda: clients.ledger.count >= enough)  # noqa: B023 - at once.
                 is_leader = loss % 2 == 0
                 others = [each for each in members if each is not cluster.leader]
-                victim = cluster.leader if is_leader else chance.choice(others)
+                victim = cluster.leader if is_leader else rng.choice(others)
                 if loss % 4 == 0:
                     cluster.lose_leader_alone(clients)
                 else:

@@ -20,7 +20,7 @@ from primacy.replication.pull.messages import Refusal
 
 pytestmark = pytest.mark.integration
 
-WHY_NO_DISK = why_no_disk(bears_room=False)
+WHY_NO_DISK = why_no_disk(supports_user_namespace=False)
 
 
 def replica_of(nodes: Trio, name: str) -> Replica:

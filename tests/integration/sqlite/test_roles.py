@@ -409,7 +409,7 @@ def test_a_reign_that_nobody_waits_for_any_more_has_its_end_and_no_second_writer
             with pytest.raises(Conflict, match="is busy: reign"):
                 await roles.reign(Epoch(2))
             may_go_on.set()
-            await until(lambda: roles.now is RoleNow.REIGNING and not roles.under_way)
+            await until(lambda: roles.now is RoleNow.PRIMARY and not roles.under_way)
             assert await roles.reign(Epoch(2)) == 4
             assert await count(nodes.url_of("b"), "") == 1
 
@@ -504,7 +504,7 @@ def test_a_reign_that_ended_by_itself_is_ended_once(tmp_path: Path) -> None:
                 await writer.execute("CREATE TABLE t (n)")
             await writer.close()
             await until(lambda: reigning.why)
-            assert (reigning.writes, roles.now) == (Writes.IN_DOUBT, RoleNow.REIGNING)
+            assert (reigning.writes, roles.now) == (Writes.IN_DOUBT, RoleNow.PRIMARY)
             for refused in (roles.open_doors, reigning.marker, reigning.beat):
                 with pytest.raises(Conflict, match="epoch 1 has ended: records up to"):
                     await asyncio.ensure_future(as_awaitable(refused))

@@ -30,7 +30,7 @@ LEASE_S = 3600.0
 """Of the deadline page: no test outlives it."""
 STORY_S = 120.0
 PATIENT = Timing(
-    health_s=20.0, command_s=30.0, drain_s=30.0, close_doors_s=20.0, stop_s=30.0, peer_s=20.0
+    health_s=20.0, command_s=30.0, drain_s=30.0, disable_writes_s=20.0, stop_s=30.0, peer_s=20.0
 )
 """A server, a disk or this process that stands still for seconds is no hung server."""
 
@@ -58,7 +58,7 @@ class Node:
 
     @property
     def url(self) -> str:
-        door = self.settings.doors[self.settings.node]
+        door = self.settings.addresses[self.settings.node]
         return f"primacy://{LOOPBACK}:{door.port}/db"
 
     @property
@@ -118,7 +118,7 @@ class Trio:
     def __init__(
         self, root: Path, names: Sequence[NodeId] = NODES, *, timing: Timing = PATIENT
     ) -> None:
-        doors, pull, clone = (
+        addresses, pull, clone = (
             dict(zip(names, free_addresses(len(names)), strict=True)) for _ in range(3)
         )
         self.branches: list[Branch] = []
@@ -129,9 +129,9 @@ class Trio:
                 SqliteSettings(
                     cluster="test",
                     node=node,
-                    doors=doors,
-                    pull_doors=pull,
-                    clone_doors=clone,
+                    addresses=addresses,
+                    pull_addresses=pull,
+                    clone_addresses=clone,
                     state_dir=root / node,
                     cluster_secret=SECRET,
                     timing=timing,

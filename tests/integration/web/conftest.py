@@ -69,7 +69,7 @@ class Said:
 class Served:
     """One API, and what it stands on."""
 
-    door: Address
+    address: Address
     page: Path
     window: SnapshotSlot
     store: MemoryStore
@@ -86,7 +86,7 @@ class Served:
 
     @property
     def url(self) -> str:
-        return f"http://{self.door}"
+        return f"http://{self.address}"
 
     def ask(
         self,
@@ -114,7 +114,7 @@ class Served:
         return self.ask(path, method="POST", body=body, headers=headers)
 
     def connect(self) -> socket.socket:
-        return socket.create_connection((self.door.host, self.door.port), timeout=WITHIN_S)
+        return socket.create_connection((self.address.host, self.address.port), timeout=WITHIN_S)
 
 
 @contextmanager
@@ -123,7 +123,7 @@ def serving(
     *,
     token: str | None = None,
     is_loopback: bool = True,
-    door: Address | None = None,
+    address: Address | None = None,
     is_awaited: bool = True,
     member: MemoryStore | None = None,
 ) -> Iterator[Served]:
@@ -131,7 +131,7 @@ def serving(
     `member`: another store for this node's own."""
     clock = SystemClock()
     served = Served(
-        door=door or Address("127.0.0.1", free_ports(1)[0]),
+        address=address or Address("127.0.0.1", free_ports(1)[0]),
         page=folder / "page",
         window=SnapshotSlot(),
         store=MemoryStore(clock),
@@ -168,7 +168,7 @@ def serving(
         async with background(served.store, clock) as state:
             yield api.application(Dashboard(api.operations, state, {}).routes())
 
-    server = ApiServer(served.door, build, clock=clock, events=served.note)
+    server = ApiServer(served.address, build, clock=clock, events=served.note)
     with _agent_loop(server):
         if is_awaited:
             assert served.opened.wait(WITHIN_S), served.events

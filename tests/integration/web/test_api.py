@@ -314,7 +314,7 @@ def test_whoever_reads_nothing_is_cut(served: Served) -> None:
         _, own_port = line.getsockname()
         with pytest.raises(OSError):  # noqa: PT011 - full for a second, or cut: either is right.
             _ask_for_ever(line)
-        until(lambda: not is_connected(served.door.port, own_port), "the server has let it go")
+        until(lambda: not is_connected(served.address.port, own_port), "the server has let it go")
 
 
 def _ask_for_ever(line: socket.socket) -> None:
@@ -395,8 +395,8 @@ def test_a_taken_port_is_told_and_tried_again(tmp_path: Path) -> None:
     with serving(tmp_path, is_awaited=False) as served:
         until(lambda: "api-open" in served.names(), "it opens")
     with (
-        socket.create_server((served.door.host, served.door.port)) as taken,
-        serving(tmp_path, door=served.door, is_awaited=False) as late,
+        socket.create_server((served.address.host, served.address.port)) as taken,
+        serving(tmp_path, address=served.address, is_awaited=False) as late,
     ):
         until(lambda: "api-stopped" in late.names(), "it says that the port is taken")
         taken.close()

@@ -54,7 +54,7 @@ def test_paxos_cluster_serves_the_lab_and_fails_over():
         first = cluster.primary
         identity = cluster.config.state_dir(first) / "store" / "identity.json"
         assert json.loads(identity.read_text())["algorithm"] == "paxos"
-        status, recording = post(f"http://{cluster.config.api_door(first)}/lab/", b"{}")
+        status, recording = post(f"http://{cluster.config.api_address(first)}/lab/", b"{}")
         assert status == 200
         assert sum(node["can_act"] for node in recording["states"][-1]) == 1
         with closing(primacy.connect(cluster.url, isolation_level=None)) as connection:

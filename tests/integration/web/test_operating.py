@@ -15,7 +15,7 @@ from tests.integration.web.test_remote import by_http, by_store, ticking
 from primacy.cli.access import ClusterAccess, RestartOptions
 from primacy.cluster.control.diverged import READABLE_NAME
 from primacy.cluster.control.durability import PolicyChange
-from primacy.cluster.control.requests import tell_nobody
+from primacy.cluster.control.requests import ignore_progress
 from primacy.cluster.control.rolling_restart import Progress
 from primacy.cluster.transactions import diverged_txn
 from primacy.errors import Conflict, NotFound, OutcomeUnknown, Rejected, Unavailable
@@ -64,13 +64,13 @@ def test_a_policy_is_set_shown_and_reset_by_either_way(served: Served) -> None:
                 way.set_policy(
                     PolicyChange(on_timeout="degrade", timeout_s=2.5),
                     within_s=WITHIN_S,
-                    tell=tell_nobody,
+                    tell=ignore_progress,
                 )
             )
             assert (done.on_timeout, done.timeout_s, done.is_in_force) == ("degrade", 2.5, True)
             shown = [told(each.policy()) for each in ways]
             assert shown[0] == shown[1] == done
-            reset = told(way.reset_policy(within_s=WITHIN_S, tell=tell_nobody))
+            reset = told(way.reset_policy(within_s=WITHIN_S, tell=ignore_progress))
             assert (reset.source, reset.is_in_force) == ("configuration", True)
 
 
@@ -78,7 +78,7 @@ def test_a_policy_that_is_not_in_force_in_time_stays_recorded(served: Served) ->
     """Nobody is primary here."""
     for way in (by_http(served), by_store(served)):
         with pytest.raises(OutcomeUnknown, match="did not take effect within 3 s"):
-            told(way.set_policy(PolicyChange(acks=0), within_s=3.0, tell=tell_nobody))
+            told(way.set_policy(PolicyChange(acks=0), within_s=3.0, tell=ignore_progress))
         assert told(way.policy()).acks == 0
 
 
@@ -116,13 +116,19 @@ def test_a_copy_is_made_where_it_is_wanted_by_either_way(served: Served) -> None
     with both(served) as (ways, taken):
         for way in ways:
             with pytest.raises(Rejected, match="the data of b would be replaced"):
-                told(way.reinit("b", is_data_given_up=False, timeout_s=WITHIN_S, tell=tell_nobody))
+                told(
+                    way.reinit(
+                        "b", is_data_given_up=False, timeout_s=WITHIN_S, tell=ignore_progress
+                    )
+                )
             done = told(
-                way.reinit("b", is_data_given_up=True, timeout_s=WITHIN_S, tell=tell_nobody)
+                way.reinit("b", is_data_given_up=True, timeout_s=WITHIN_S, tell=ignore_progress)
             )
             assert done.is_done
             with pytest.raises(Rejected, match="a is the primary"):
-                told(way.reinit("a", is_data_given_up=True, timeout_s=WITHIN_S, tell=tell_nobody))
+                told(
+                    way.reinit("a", is_data_given_up=True, timeout_s=WITHIN_S, tell=ignore_progress)
+                )
     assert [(each.node, each.kind) for each in tasks_of(taken)] == [("b", "reinit")] * 2
 
 
@@ -136,9 +142,9 @@ def test_a_rolling_restart_says_what_it_did(served: Served, *, is_http: bool) ->
         way = ways[0] if is_http else ways[1]
         wish = RestartOptions(node=None, databases=True, agents=False, timeout_s=WITHIN_S)
         with pytest.raises(Conflict, match="but only 0 replica"):
-            told(way.restart(wish, Progress(), tell_nobody))
-        told(way.set_policy(PolicyChange(acks=0), within_s=WITHIN_S, tell=tell_nobody))
-        done = told(way.restart(wish, Progress(), tell_nobody))
+            told(way.restart(wish, Progress(), ignore_progress))
+        told(way.set_policy(PolicyChange(acks=0), within_s=WITHIN_S, tell=ignore_progress))
+        done = told(way.restart(wish, Progress(), ignore_progress))
     assert [(each.node, each.parts) for each in done.restarted] == [
         ("b", ["restart-database"]),
         ("a", ["restart-database"]),
@@ -153,10 +159,10 @@ def test_an_agent_does_not_restart_itself_on_the_way(served: Served) -> None:
         for node in (None, "a"):
             wish = RestartOptions(node=node, databases=False, agents=True, timeout_s=WITHIN_S)
             with pytest.raises(Rejected, match="a cannot restart itself"):
-                told(ways[0].restart(wish, Progress(), tell_nobody))
+                told(ways[0].restart(wish, Progress(), ignore_progress))
         for node in ("b", "w"):
             wish = RestartOptions(node=node, databases=False, agents=True, timeout_s=WITHIN_S)
-            assert told(ways[0].restart(wish, Progress(), tell_nobody)).is_done
+            assert told(ways[0].restart(wish, Progress(), ignore_progress)).is_done
     assert [(each.node, each.kind) for each in tasks_of(taken)] == [
         ("b", "restart-agent"),
         ("w", "restart-agent"),
@@ -170,6 +176,8 @@ def test_a_cluster_that_nobody_has_heard_of_is_left_alone(served: Served) -> Non
     assert said.json()["error"] == "cannot start the restart: no primary accepts writes"
     wish = RestartOptions(node="z", databases=True, agents=False, timeout_s=1.0)
     with pytest.raises(NotFound):
-        told(by_store(served).restart(wish, Progress(), tell_nobody))
+        told(by_store(served).restart(wish, Progress(), ignore_progress))
     with pytest.raises(Unavailable, match="b has not reported yet"):
-        told(by_http(served).reinit("b", is_data_given_up=True, timeout_s=1.0, tell=tell_nobody))
+        told(
+            by_http(served).reinit("b", is_data_given_up=True, timeout_s=1.0, tell=ignore_progress)
+        )

@@ -23,7 +23,7 @@ from primacy.cli.access import ClusterAccess, HttpAccess, StoreAccess
 from primacy.cli.main import exit_code_of
 from primacy.cli.remote import ApiClient
 from primacy.clock import SystemClock
-from primacy.cluster.control.requests import ControlContext, tell_nobody
+from primacy.cluster.control.requests import ControlContext, ignore_progress
 from primacy.coordination.api import Put, Txn
 from primacy.errors import (
     Conflict,
@@ -91,10 +91,10 @@ def test_both_ways_give_the_same_answers(served: Served) -> None:
         with cluster_that_obeys(served.store):
             async with ticking():
                 for way in ways:
-                    done = await way.switchover(to="b", timeout_s=20.0, tell=tell_nobody)
+                    done = await way.switchover(to="b", timeout_s=20.0, tell=ignore_progress)
                     assert done.detail == "b is primary of epoch 6"
                     done = await way.failover(
-                        nodes=["a"], is_loss_accepted=True, timeout_s=20.0, tell=tell_nobody
+                        nodes=["a"], is_loss_accepted=True, timeout_s=20.0, tell=ignore_progress
                     )
                     assert done.is_done
 
@@ -121,13 +121,13 @@ def test_both_ways_refuse_alike(served: Served) -> None:
         await served.store.txn(Txn(then=(Put(SWITCHOVER_KEY, b"another"),)))
         for way in (by_http(served), by_store(served)):
             with pytest.raises(Rejected, match="no node 'z'"):
-                await way.switchover(to="z", timeout_s=5.0, tell=tell_nobody)
+                await way.switchover(to="z", timeout_s=5.0, tell=ignore_progress)
             with pytest.raises(Rejected, match="may exist only on a"):
                 await way.failover(
-                    nodes=["a"], is_loss_accepted=False, timeout_s=5.0, tell=tell_nobody
+                    nodes=["a"], is_loss_accepted=False, timeout_s=5.0, tell=ignore_progress
                 )
             with pytest.raises(Conflict, match="under way"):
-                await way.switchover(to=None, timeout_s=5.0, tell=tell_nobody)
+                await way.switchover(to=None, timeout_s=5.0, tell=ignore_progress)
         with pytest.raises(NotFound):
             await by_store(served).decisions(last=1, node="z")
 

@@ -88,12 +88,12 @@ def primary(archive):
 
 @pytest.mark.parametrize("seed", range(12))
 def test_restores_follow_the_newest_history_whatever_deposed_primaries_do(archive, primary, seed):
-    chance, primaries = random.Random(seed), [primary]
+    rng, primaries = random.Random(seed), [primary]
     for _ in range(40):
-        actor = chance.choice(primaries[-3:])
-        match chance.randrange(7):
+        actor = rng.choice(primaries[-3:])
+        match rng.randrange(7):
             case 0:
-                kept = actor.log[: max(1, len(actor.log) - chance.randrange(6))]
+                kept = actor.log[: max(1, len(actor.log) - rng.randrange(6))]
                 primaries.append(Primary(archive, len(primaries) + 1, kept))
             case 1:
                 actor.backup()
@@ -102,7 +102,7 @@ def test_restores_follow_the_newest_history_whatever_deposed_primaries_do(archiv
             case 3:
                 retention.prune(archive, archive.catalog(), 0, time.time() + 100)
             case _:
-                actor.write(chance.randint(1, 4))
+                actor.write(rng.randint(1, 4))
     primaries[-1].write(1)
     log, catalog = primaries[-1].log, archive.catalog()
     assert (len(catalog.ranges), catalog.problems) == (1, [])

@@ -80,10 +80,10 @@ def test_directories():
 
 
 def test_mangled_input_is_parsed_or_refused():
-    chance = random.Random(1)
+    rng = random.Random(1)
     for _ in range(1000):
-        letters = list(chance.choice([*TIMES, *URLS, "b@3:42"]))
-        letters[chance.randrange(len(letters))] = chance.choice([*"09:/ -+[\0²٣", "", "9" * 30])
+        letters = list(rng.choice([*TIMES, *URLS, "b@3:42"]))
+        letters[rng.randrange(len(letters))] = rng.choice([*"09:/ -+[\0²٣", "", "9" * 30])
         text = "".join(letters)
         with suppress(Rejected):
             at_s = parse_time(text, NOW_S).timestamp()

@@ -26,8 +26,8 @@ def test_new_member_starts_at_the_floor_without_being_admitted(algorithm, machin
     with MemberStorage.open(
         tmp_path / "a/store", cluster="x", node="a", algorithm=algorithm
     ) as disk:
-        chance = random.Random(1).random
-        member = machine("a", config.members, Timing.for_lease(3), disk.restored, chance, 0.0)
+        rng = random.Random(1).random
+        member = machine("a", config.members, Timing.for_lease(3), disk.restored, rng, 0.0)
     assert (member.commit_index, member.is_admitted) == (500, False)
 
 

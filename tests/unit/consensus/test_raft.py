@@ -84,9 +84,9 @@ class Lab:
     """A group under the test's thumb: nothing arrives, no write is synced and no time passes
     unasked. Each public method is a command and yields the lines that it adds to a script."""
 
-    def __init__(self, chance: Callable[[], float] | None = None) -> None:
+    def __init__(self, rng: Callable[[], float] | None = None) -> None:
         self.now_s = 0.0
-        self.chance = chance
+        self.rng = rng
         self.voters: tuple[NodeId, ...] = ()
         self.members: dict[NodeId, Raft] = {}
         self.disks: dict[NodeId, Disk] = {}
@@ -237,8 +237,8 @@ class Lab:
         disk = self.disks[node]
         restored = Restored(disk.hard, tuple(disk.entries), disk.snapshot, disk.life)
         fixed = self.voters.index(node) / len(self.voters)
-        chance = self.chance or (lambda: fixed)
-        member = Raft(node, self.voters, TIMING, restored, chance, self.now_s, limits=LIMITS)
+        rng = self.rng or (lambda: fixed)
+        member = Raft(node, self.voters, TIMING, restored, rng, self.now_s, limits=LIMITS)
         self.members[node] = member
         self.history.started(member)
 

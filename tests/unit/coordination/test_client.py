@@ -31,10 +31,10 @@ def test_url_is_parsed_and_shown_without_secrets():
 
 
 def test_mutated_url_is_rejected_or_round_trips():
-    chance, accepted = random.Random(1), []
+    rng, accepted = random.Random(1), []
     for _ in range(2000):
-        at = chance.randrange(len(URL))
-        text = URL[:at] + chance.choice(":/@[],=&?#% \0é9\udcff") + URL[at + chance.randrange(3) :]
+        at = rng.randrange(len(URL))
+        text = URL[:at] + rng.choice(":/@[],=&?#% \0é9\udcff") + URL[at + rng.randrange(3) :]
         with suppress(Rejected):
             accepted.append(parse_url(text))
     assert 0 < len(accepted) < 2000

@@ -21,8 +21,8 @@ from primacy.telemetry import ignore
 class Told(Connection):
     """It keeps what it was to send."""
 
-    def __init__(self, door: StoreListener) -> None:
-        super().__init__(door)
+    def __init__(self, listener: StoreListener) -> None:
+        super().__init__(listener)
         self.revisions: list[int] = []
 
     def send(self, response: Response) -> None:
@@ -37,12 +37,12 @@ def test_a_watch_that_begins_on_a_full_connection_misses_nothing(log: Any) -> No
         log.apply(Write(session, n, n, Commit(Txn(then=(Put("k", b"v"),)))))
     member: Any = SimpleNamespace(kv=log.kv)
     nothing: Any = None
-    door = StoreListener(member, nothing, nothing, post=nothing, events=ignore)
-    connection = Told(door)
-    assert door.admit(connection)
+    listener = StoreListener(member, nothing, nothing, post=nothing, events=ignore)
+    connection = Told(listener)
+    assert listener.admit(connection)
     connection.pause_writing()
     asked = WatchKeys("k", is_prefix=False, from_revision=Revision(2))
-    door.on_request(connection, Request(7, asked))
+    listener.on_request(connection, Request(7, asked))
     assert connection.revisions == [1]
     connection.resume_writing()
     assert connection.revisions == [1, 2, 3]
@@ -58,23 +58,23 @@ def test_a_full_door_lets_a_newcomer_in_for_whoever_was_idle_for_longest(log: An
     member: Any = SimpleNamespace(kv=log.kv)
     nothing: Any = None
     events: list[str] = []
-    door = StoreListener(
+    listener = StoreListener(
         member,
         nothing,
         nothing,
         post=lambda _: True,
         events=lambda event: events.append(event.name),
     )
-    busy, asked_last, *others = clients = [Cut(door) for _ in range(CONNECTIONS_MAX)]
-    assert all(door.admit(each) for each in clients)
-    door.on_request(busy, Request(1, ReadStatus()))  # Its answer is still to come.
-    door.on_request(asked_last, Request(1, CancelWatch(7)))
-    newcomers = [Cut(door) for _ in others]
+    busy, asked_last, *others = clients = [Cut(listener) for _ in range(CONNECTIONS_MAX)]
+    assert all(listener.admit(each) for each in clients)
+    listener.on_request(busy, Request(1, ReadStatus()))  # Its answer is still to come.
+    listener.on_request(asked_last, Request(1, CancelWatch(7)))
+    newcomers = [Cut(listener) for _ in others]
     for newcomer in newcomers:
-        assert door.admit(newcomer)
-        door.on_request(newcomer, Request(1, ReadStatus()))
+        assert listener.admit(newcomer)
+        listener.on_request(newcomer, Request(1, ReadStatus()))
     assert [each for each in clients if not each.is_cut] == [busy, asked_last]
-    assert door.admit(Cut(door))
+    assert listener.admit(Cut(listener))
     assert asked_last.is_cut
     assert not busy.is_cut
     assert not events

@@ -89,7 +89,7 @@ class World:
     def __init__(self, *, snapshot_entries: int = 10_000) -> None:
         self.now_s = 100.0
         self.limits = MemberLimits(snapshot_entries=snapshot_entries)
-        self.chance = random.Random(7)
+        self.rng = random.Random(7)
         self.disks = {name: Disk() for name in NAMES}
         self.members: dict[NodeId, StoreMember] = {}
         self.cut: set[NodeId] = set()
@@ -109,7 +109,7 @@ class World:
             NAMES,
             TIMING,
             restored,
-            self.chance.random,
+            self.rng.random,
             self.now_s,
             limits=Limits(trailing_entries=5),
         )

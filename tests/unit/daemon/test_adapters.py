@@ -115,9 +115,9 @@ def test_the_file_becomes_the_engines_settings(tmp_path: Path) -> None:
         A,
     )
     assert (found.database, found.logging) == ("orders", Logging.MIXED)
-    assert found.doors[A] == Address("10.1.2.3", 3306)
-    assert found.pull_doors[B] == Address("fd00::4", 7105)
-    assert found.clone_doors[B] == Address("fd00::4", 7103)
+    assert found.addresses[A] == Address("10.1.2.3", 3306)
+    assert found.pull_addresses[B] == Address("fd00::4", 7105)
+    assert found.clone_addresses[B] == Address("fd00::4", 7103)
     assert found.users_path == tmp_path / "users"
     assert found.state_dir == tmp_path / "s/a"
     limits = found.limits

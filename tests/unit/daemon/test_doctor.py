@@ -40,7 +40,7 @@ def reports(**of_b):
     }
 
 
-def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=NOW_S, **picture):
+def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=NOW_S, **snapshot):
     tree = {
         "cluster": {"name": "shop", "engine": "sqlite"},
         "tls": {"mode": "require"},
@@ -65,7 +65,7 @@ def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=N
     )
     return Evidence(
         config=config,
-        status=replace(healthy, **picture),
+        status=replace(healthy, **snapshot),
         vitals=[good, changed(good, node=B, **dict(vitals))],
         drills=[drill],
         backup=BackupState(current_at_s=archived_s, last_verified_s=verified_s),

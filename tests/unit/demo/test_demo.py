@@ -38,13 +38,13 @@ def test_what_this_machine_cannot_do_is_left_out_with_the_reason(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(catalogue, "NEEDS", NOT_ROOT)
-    found = programme("all", engine="mariadb", rounds=2, chance=random.Random(1))
+    found = programme("all", engine="mariadb", rounds=2, rng=random.Random(1))
     able = [name for name, fault in FAULTS.items() if not fault.need]
     assert [named(each) for each in found.rounds] == able * 2
     assert set(found.skipped) == set(FAULTS) - set(able)
     assert set(found.skipped.values()) == {"mariadb needs root"}
     with pytest.raises(Rejected, match=r"partition is not possible .*: mariadb needs root"):
-        programme("crash,partition", engine="mariadb", rounds=1, chance=random.Random(1))
+        programme("crash,partition", engine="mariadb", rounds=1, rng=random.Random(1))
 
 
 def test_random_faults_come_from_their_seed_alone_or_in_pairs(
@@ -52,11 +52,8 @@ def test_random_faults_come_from_their_seed_alone_or_in_pairs(
 ) -> None:
     monkeypatch.setattr(catalogue, "NEEDS", NOTHING_MISSING)
     first, again, other = (
-        [
-            named(each)
-            for each in programme("random", engine="sqlite", rounds=200, chance=chance).rounds
-        ]
-        for chance in (random.Random(7), random.Random(7), random.Random(8))
+        [named(each) for each in programme("random", engine="sqlite", rounds=200, rng=rng).rounds]
+        for rng in (random.Random(7), random.Random(7), random.Random(8))
     )
     assert first == again != other
     pairs = [each.split("+") for each in first if "+" in each]
@@ -68,7 +65,7 @@ def test_random_faults_come_from_their_seed_alone_or_in_pairs(
 
 def test_an_unknown_fault_is_refused_with_the_known_ones() -> None:
     with pytest.raises(Rejected, match="crash, host, switchover"):
-        programme("crash,meteor", engine="sqlite", rounds=1, chance=random.Random(1))
+        programme("crash,meteor", engine="sqlite", rounds=1, rng=random.Random(1))
 
 
 @pytest.mark.parametrize(

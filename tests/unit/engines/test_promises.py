@@ -91,7 +91,7 @@ def test_a_rewind_that_has_not_ended_leaves_data_that_nobody_counts_on(tmp_path:
         with pytest.raises(Conflict, match="was interrupted"):
             refused(Epoch(3))
     node.stand_at(Position(Epoch(1), 7))
-    node.mended()
+    node.mark_repaired()
     kept = on_disk(tmp_path)
     assert (kept.is_cut, kept.is_torn, kept.led_epoch) == (True, False, 0)
     node.seal(Epoch(3))
@@ -112,9 +112,9 @@ def test_who_leads_notes_it_first_and_a_lost_answer_is_found_again(tmp_path: Pat
 
 def test_other_data_make_all_void_but_the_seal(tmp_path: Path) -> None:
     node = promises(tmp_path)
-    node.bind("one", stands_at=Position(Epoch(0), 0))
+    node.bind("one", current_position=Position(Epoch(0), 0))
     node.seal(Epoch(6))
     node.publish(Position(Epoch(5), 50))
-    node.bind("two", stands_at=Position(Epoch(5), 40))
+    node.bind("two", current_position=Position(Epoch(5), 40))
     kept = on_disk(tmp_path)
     assert (kept.sealed_epoch, kept.published) == (6, Position(Epoch(5), 40))

@@ -104,13 +104,13 @@ def test_every_way_up_ends_at_the_primary(replicas: list[Replica], policy: Topol
 
 @given(replica_sets, policies, policies, st.randoms(use_true_random=False))
 def test_no_order_of_moves_between_two_plans_closes_a_circle_and_all_of_them_end(
-    replicas: list[Replica], before: TopologyPolicy, after: TopologyPolicy, chance: object
+    replicas: list[Replica], before: TopologyPolicy, after: TopologyPolicy, rng: object
 ) -> None:
     """Each node moves by itself, when it pleases; a path that leads through it refuses it."""
     up = {node: each.upstream for node, each in plan(P, replicas, before).items()}
     goal = {node: each.upstream for node, each in plan(P, replicas, after).items()}
     order = sorted(goal)
-    chance.shuffle(order)  # type: ignore[attr-defined]  # Hypothesis hands in a random.Random.
+    rng.shuffle(order)  # type: ignore[attr-defined]  # Hypothesis hands in a random.Random.
     for _ in range(len(order) + 1):
         for node in order:
             path = [goal[node], *way_up(goal[node], up)]

@@ -91,8 +91,8 @@ def test_a_column_with_unknown_equality_is_refused(column):
 
 
 def test_numbers_keep_their_order():
-    chance = random.Random(1)
-    values = [Decimal(chance.randint(-999, 999)).scaleb(chance.randint(-4, 4)) for _ in range(2000)]
+    rng = random.Random(1)
+    values = [Decimal(rng.randint(-999, 999)).scaleb(rng.randint(-4, 4)) for _ in range(2000)]
     values += range(-120, 120)
     assert sorted(values, key=key_type("postgresql", "numeric", "").encode) == sorted(values)
 
@@ -114,9 +114,9 @@ def test_bounds_declared_before_the_table_prune_intervals():
 
 
 def test_assigning_a_span_changes_only_its_positions():
-    chance, keyspace, expected = random.Random(2), even_keyspace("a"), ["a"] * 40
+    rng, keyspace, expected = random.Random(2), even_keyspace("a"), ["a"] * 40
     for _ in range(200):
-        (start, end), shard = sorted(chance.sample(range(40), 2)), chance.choice("abc")
+        (start, end), shard = sorted(rng.sample(range(40), 2)), rng.choice("abc")
         keyspace = coalesce(assign(keyspace, Span(bytes([start]), bytes([end]), shard)))
         expected[start:end] = shard * (end - start)
         assert [keyspace.owner(bytes([n])) for n in range(40)] == expected
@@ -161,12 +161,12 @@ def test_the_map_holds_passwords_only_encrypted():
 
 
 def test_a_damaged_url_is_parsed_or_rejected():
-    chance, refused = random.Random(3), []
+    rng, refused = random.Random(3), []
     text = ShardedUrl("sqlite", "etcd://127.0.0.1", secret="hunter2").render()
     for _ in range(1000):
-        at = chance.randrange(len(text))
+        at = rng.randrange(len(text))
         try:
-            ShardedUrl.parse(text[:at] + chance.choice("@:/?&=% \0é") + text[at + 1 :])
+            ShardedUrl.parse(text[:at] + rng.choice("@:/?&=% \0é") + text[at + 1 :])
         except Rejected as error:
             refused.append(str(error))
     assert refused

@@ -33,15 +33,15 @@ CHOICES = Choices(
 )
 
 
-def drawn_by(chance: random.Random) -> list[object]:
+def drawn_by(rng: random.Random) -> list[object]:
     order = [1, 2, 3, 4]
-    chance.shuffle(order)
+    rng.shuffle(order)
     return [
-        chance.random(),
-        chance.choice("abc"),
-        chance.randrange(10),
-        chance.expovariate(1.0),
-        chance.choices(["x", "y"], [1, 3])[0],
+        rng.random(),
+        rng.choice("abc"),
+        rng.randrange(10),
+        rng.expovariate(1.0),
+        rng.choices(["x", "y"], [1, 3])[0],
         order,
     ]
 
@@ -55,9 +55,9 @@ def test_draws_that_are_told_again_are_the_same_by_every_way_to_draw() -> None:
 
 
 def test_past_what_is_told_the_stream_goes_on() -> None:
-    chance = Draws("stream", (0.5,))
-    assert chance.random() == 0.5
-    assert chance.random() == Draws("stream").random()
+    rng = Draws("stream", (0.5,))
+    assert rng.random() == 0.5
+    assert rng.random() == Draws("stream").random()
 
 
 def test_strikes_that_are_told_come_as_they_are_and_then_none() -> None:
@@ -69,7 +69,7 @@ def test_strikes_that_are_told_come_as_they_are_and_then_none() -> None:
         None,
     ]
     assert seen[0] is not None
-    assert seen[0].chance.random() == 0.1
+    assert seen[0].rng.random() == 0.1
 
 
 def test_a_strike_keeps_its_stream_when_others_before_it_are_gone() -> None:
@@ -83,12 +83,12 @@ def test_a_strike_keeps_its_stream_when_others_before_it_are_gone() -> None:
     alone = msgspec.structs.replace(CHOICES, strikes=(third.record,))
     told = Chooser(7, alone).next_strike(0.0, 1.0, named)
     assert told is not None
-    assert told.chance.random() == third.chance.random()
+    assert told.rng.random() == third.rng.random()
 
 
 def test_mishaps_are_on_record_and_told_again_whatever_the_rate_says() -> None:
-    drawn, chance = Luck(), random.Random(1)
-    seen = [drawn.strikes("loss", chance, 0.3) for _ in range(50)]
+    drawn, rng = Luck(), random.Random(1)
+    seen = [drawn.strikes("loss", rng, 0.3) for _ in range(50)]
     assert 5 < sum(seen) < 25
     assert drawn.record == (
         Mishaps(kind="loss", numbers=tuple(n for n, is_so in enumerate(seen, 1) if is_so)),
@@ -100,11 +100,11 @@ def test_mishaps_are_on_record_and_told_again_whatever_the_rate_says() -> None:
 
 
 def test_what_is_told_is_drawn_all_the_same() -> None:
-    told, chance = Luck(()), random.Random(1)
-    told.strikes("loss", chance, 0.5)
+    told, rng = Luck(()), random.Random(1)
+    told.strikes("loss", rng, 0.5)
     reference = random.Random(1)
     reference.random()
-    assert chance.random() == reference.random()
+    assert rng.random() == reference.random()
 
 
 def test_a_client_that_is_not_told_does_not_start() -> None:

@@ -159,22 +159,22 @@ def test_it_says_what_trying_every_order_says(kind: str) -> None:
 
 @settings(max_examples=150)
 @given(st.randoms(use_true_random=False), st.integers(2, 6), st.booleans())
-def test_it_says_the_same_of_the_store(chance: random.Random, count: int, is_spoilt: bool) -> None:  # noqa: FBT001 - drawn
-    history = made.stretched(chance, made.store(chance, count))
+def test_it_says_the_same_of_the_store(rng: random.Random, count: int, is_spoilt: bool) -> None:  # noqa: FBT001 - drawn
+    history = made.stretched(rng, made.store(rng, count))
     for place, each in enumerate(history):
-        if chance.random() < 0.2:
+        if rng.random() < 0.2:
             history[place] = replace(each, answered_s=inf)
-    place = chance.randrange(count)
+    place = rng.randrange(count)
     if is_spoilt and not history[place].is_open:
-        history[place] = replace(history[place], answer=spoilt(chance, history[place].answer))
+        history[place] = replace(history[place], answer=spoilt(rng, history[place].answer))
     model = StoreModel()
     assert check(history, model).is_linearizable == is_linearizable_by_force(history, model)
 
 
-def spoilt(chance: random.Random, answer: RangeResult | TxnResult) -> RangeResult | TxnResult:
-    revision = Revision(max(0, answer.revision + chance.choice([-2, -1, 1, 2])))
+def spoilt(rng: random.Random, answer: RangeResult | TxnResult) -> RangeResult | TxnResult:
+    revision = Revision(max(0, answer.revision + rng.choice([-2, -1, 1, 2])))
     if isinstance(answer, RangeResult):
-        return RangeResult(answer.items if chance.random() < 0.5 else (), revision)
+        return RangeResult(answer.items if rng.random() < 0.5 else (), revision)
     return TxnResult(is_success=answer.is_success, revision=revision, results=answer.results)
 
 
@@ -188,16 +188,16 @@ REGISTER: Model[Any, Any, Any] = Register()
 @settings(max_examples=40)
 @given(st.integers(0, 10**9), st.integers(1, 80), st.sampled_from([0.0, 0.05]))
 def test_what_happened_in_an_order_is_accepted(seed: int, count: int, open_share: float) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     cases = (
-        (made.register(chance, count, values=3), REGISTER),
-        (made.register(chance, count, values=10**6), REGISTER),
-        (made.store(chance, count), STORE),
+        (made.register(rng, count, values=3), REGISTER),
+        (made.register(rng, count, values=10**6), REGISTER),
+        (made.store(rng, count), STORE),
     )
     for told, model in cases:
-        history = made.stretched(chance, told)
+        history = made.stretched(rng, told)
         lost = [
-            replace(each, answered_s=inf, answer=None) if chance.random() < open_share else each
+            replace(each, answered_s=inf, answer=None) if rng.random() < open_share else each
             for each in history
         ]
         assert check(lost, model).is_linearizable
@@ -209,9 +209,9 @@ def test_what_happened_in_an_order_is_accepted(seed: int, count: int, open_share
 def test_two_thousand_operations_of_sixteen_clients(
     model: Model[Any, Any, Any], values: int
 ) -> None:
-    chance = random.Random(3)
-    told = made.register(chance, 2000, values=values) if values else made.store(chance, 2000)
-    history = made.stretched(chance, told)
+    rng = random.Random(3)
+    told = made.register(rng, 2000, values=values) if values else made.store(rng, 2000)
+    history = made.stretched(rng, told)
     assert len({each.client for each in history}) == 16
     finding = check(history, model)
     assert finding.is_linearizable
@@ -227,9 +227,9 @@ def test_two_thousand_operations_of_sixteen_clients(
 def test_one_false_answer_of_many_is_found(
     model: Model[Any, Any, Any], values: int, count: int
 ) -> None:
-    chance = random.Random(3)
-    told = made.register(chance, count, values=values) if values else made.store(chance, count)
-    history = made.spoilt(made.stretched(chance, told), made.old)
+    rng = random.Random(3)
+    told = made.register(rng, count, values=values) if values else made.store(rng, count)
+    history = made.spoilt(made.stretched(rng, told), made.old)
     assert not check(history, model).is_linearizable
 
 

@@ -11,10 +11,10 @@ from primacy.replication.pull.acks import AckOn
 from primacy.sim.settings import (
     LATE_EVERY,
     LATE_MOMENTS,
+    REQUESTS_EVERY,
+    REQUESTS_PLACE,
     SERVER_PLACE,
     SPECIAL_EVERY,
-    WISHES_EVERY,
-    WISHES_PLACE,
     Setup,
     draw,
 )
@@ -64,5 +64,5 @@ def test_what_is_known_late_and_what_people_ask_for_have_seeds_of_their_own() ->
     assert [setup.faults for setup in late] == [((name, 1.0),) for name, _ in LATE_MOMENTS]
     assert all(setup.follow_s > 0.0 for setup in late)
     asked = {seed for seed in range(1000) if draw(seed).faults == (("operator", 1.0),)}
-    assert asked == set(range(WISHES_PLACE, 1000, WISHES_EVERY))
+    assert asked == set(range(REQUESTS_PLACE, 1000, REQUESTS_EVERY))
     assert not asked & {seed for seed in range(1000) if draw(seed).follow_s}

@@ -25,7 +25,7 @@ from primacy.cli.options import (
 from primacy.clock import Clock, SystemClock
 from primacy.cluster.control import rolling_restart, tasks
 from primacy.cluster.control.answers import as_json
-from primacy.cluster.control.requests import ControlContext, Tell, tell_nobody
+from primacy.cluster.control.requests import ControlContext, Tell, ignore_progress
 from primacy.cluster.control.rolling_restart import Progress
 from primacy.config import Config, ConfigRejected, Problem, path_of, warnings
 from primacy.config.changes import (
@@ -112,7 +112,7 @@ def apply(
     if problems:
         raise ConfigRejected(str(file), tuple(problems))
     shown = [str(each) for each in changed]
-    progress, tell = Progress(), tell_nobody if is_json else _line
+    progress, tell = Progress(), ignore_progress if is_json else _line
     for each in shown:
         tell(each)
     try:
@@ -176,7 +176,7 @@ async def distribute(
     change: ConfigChange,
     clock: Clock,
     *,
-    tell: Tell = tell_nobody,
+    tell: Tell = ignore_progress,
     within_s: float = WRITTEN_WITHIN_S,
 ) -> None:
     """Write it into the store and wait until every host's file is the new one. `Conflict`: a host
@@ -268,7 +268,7 @@ async def _unfinished(config: Config, path: Path, own: str, tell: Tell) -> Parts
 
 
 async def unfinished(
-    store: Store, config: Config, path: Path, own: str, *, tell: Tell = tell_nobody
+    store: Store, config: Config, path: Path, own: str, *, tell: Tell = ignore_progress
 ) -> Parts:
     """What is still to be restarted where the file, whose digest is `own`, stands already: an
     `apply` before was interrupted, or ended at a node that was not well. `Conflict` as in

@@ -18,7 +18,7 @@ from primacy.cli.options import (
 )
 from primacy.cluster.control.answers import PolicyAnswer, as_json
 from primacy.cluster.control.durability import WITHIN_S, PolicyChange, policy_line
-from primacy.cluster.control.requests import Tell, tell_nobody
+from primacy.cluster.control.requests import Tell, ignore_progress
 from primacy.cluster.policy import AcksWord
 from primacy.errors import Rejected
 
@@ -101,19 +101,19 @@ def set_command(  # noqa: PLR0913 - one parameter per option is typer's way.
     Omitted settings keep their values. The policy overrides the configuration file on every node
     until `primacy durability reset`.
     """
-    wish = PolicyChange(
-        acks=None if acks is None else acks_wished(acks),
+    requested = PolicyChange(
+        acks=None if acks is None else requested_acks(acks),
         ack_on=ack_on,
         on_timeout=on_timeout,
         timeout_s=timeout_s,
         degrade_failover=degrade_failover,
     )
-    if wish == PolicyChange():
+    if requested == PolicyChange():
         raise Rejected("nothing to set", hint="Name at least one of --acks, --on-timeout, ...")
     tell = _tell(is_json=is_json)
 
     async def change(way: ClusterAccess) -> PolicyAnswer:
-        return await way.set_policy(wish, within_s=within_s, tell=tell)
+        return await way.set_policy(requested, within_s=within_s, tell=tell)
 
     _report(_Asked(config, api, token_file), change, is_json=is_json)
 
@@ -136,7 +136,7 @@ def reset_command(
     _report(_Asked(config, api, token_file), change, is_json=is_json)
 
 
-def acks_wished(text: str) -> int | AcksWord:
+def requested_acks(text: str) -> int | AcksWord:
     """Of a command line. `Rejected` where it is neither a number nor a word for one."""
     for word in get_args(AcksWord):
         if text == word:
@@ -163,4 +163,4 @@ def _report(
 
 
 def _tell(*, is_json: bool) -> Tell:
-    return tell_nobody if is_json else lambda line: say(f"  {line}")
+    return ignore_progress if is_json else lambda line: say(f"  {line}")

@@ -35,10 +35,10 @@ from primacy.config import (
     ConfigRejected,
     Node,
     Problem,
-    door_keys,
     is_loopback,
     parse,
     path_of,
+    port_keys,
     warnings,
 )
 from primacy.config.presets import PRESETS, PresetName
@@ -180,7 +180,7 @@ def _node_tables(wish: InitOptions) -> Iterator[tuple[str, dict[str, object]]]:
 
 def base_ports(engine: str, *, has_database: bool = True) -> dict[str, int]:
     """Key -> port, of the first node on a host."""
-    keys = door_keys(engine, has_database=has_database)
+    keys = port_keys(engine, has_database=has_database)
     return {key: int(Node.model_fields[key].default) for key in keys}
 
 

@@ -15,7 +15,7 @@ from primacy.cli.options import (
 )
 from primacy.cluster.control import tasks
 from primacy.cluster.control.answers import DoneAnswer, as_json
-from primacy.cluster.control.requests import tell_nobody
+from primacy.cluster.control.requests import ignore_progress
 
 
 def reinit(  # noqa: PLR0913 - one parameter per option is typer's way.
@@ -39,7 +39,7 @@ def reinit(  # noqa: PLR0913 - one parameter per option is typer's way.
 
     async def ask() -> DoneAnswer:
         async with way_of(config, api, token_file) as way:
-            tell = tell_nobody if is_json else lambda line: say(f"  {line}")
+            tell = ignore_progress if is_json else lambda line: say(f"  {line}")
             return await way.reinit(node, is_data_given_up=yes, timeout_s=timeout_s, tell=tell)
 
     answer = run_to_end(ask())

@@ -31,7 +31,7 @@ from primacy.cluster.control.history import (
     read_history,
 )
 from primacy.cluster.control.status import answer_of
-from primacy.cluster.control.status_reader import READ_WITHIN_S, read_picture
+from primacy.cluster.control.status_reader import READ_WITHIN_S, read_snapshot
 from primacy.config import Config, path_of
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.programs import said_by
@@ -132,9 +132,9 @@ async def of_cluster(config: Config) -> list[Piece]:
     """Status, history and decisions, each or the reason why it is not there."""
     who = roster(config)
     async with store_of(config) as store, singles_of(config) as singles:
-        picture = await read_picture(who, store, singles, clock=SystemClock())
-        pieces = [_shown("status.json", answer_of(picture))]
-        if not picture.has_majority:
+        snapshot = await read_snapshot(who, store, singles, clock=SystemClock())
+        pieces = [_shown("status.json", answer_of(snapshot))]
+        if not snapshot.has_majority:
             return [*pieces, Piece("history.txt", "the store has no majority: nothing to read")]
         try:
             past = await read_history(store, limit=EPOCHS_MAX)

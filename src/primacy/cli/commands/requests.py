@@ -18,7 +18,7 @@ from primacy.cluster.control.requests import (
     FAILOVER_WITHIN_S,
     SWITCHOVER_WITHIN_S,
     Tell,
-    tell_nobody,
+    ignore_progress,
 )
 
 TimeoutOption = Annotated[float, typer.Option("--timeout", help="Seconds to wait for completion.")]
@@ -110,7 +110,7 @@ def resume(
 
 
 def _tell(*, is_json: bool) -> Tell:
-    return tell_nobody if is_json else lambda line: say(f"  {line}")
+    return ignore_progress if is_json else lambda line: say(f"  {line}")
 
 
 def _report(answer: DoneAnswer, *, is_json: bool) -> None:

@@ -16,7 +16,7 @@ from primacy.cli.options import (
 )
 from primacy.cluster.control import tasks
 from primacy.cluster.control.answers import RestartAnswer, as_json
-from primacy.cluster.control.requests import tell_nobody
+from primacy.cluster.control.requests import ignore_progress
 from primacy.cluster.control.rolling_restart import Progress
 from primacy.errors import PrimacyError, Rejected
 
@@ -52,13 +52,13 @@ def restart(  # noqa: PLR0913 - one parameter per option is typer's way.
             "exactly one of --rolling and --node is required",
             hint="Use --rolling for all nodes, or --node for one.",
         )
-    wish = RestartOptions(node=node, databases=databases, agents=agents, timeout_s=timeout_s)
+    requested = RestartOptions(node=node, databases=databases, agents=agents, timeout_s=timeout_s)
     progress = Progress()
 
     async def ask() -> RestartAnswer:
         async with way_of(config, api, token_file) as way:
-            tell = tell_nobody if is_json else lambda line: say(f"  {line}")
-            return await way.restart(wish, progress, tell)
+            tell = ignore_progress if is_json else lambda line: say(f"  {line}")
+            return await way.restart(requested, progress, tell)
 
     try:
         answer = run_to_end(ask())

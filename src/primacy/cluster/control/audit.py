@@ -68,8 +68,8 @@ class _AuditedStore:
     async def txn(self, txn: Txn) -> TxnResult:
         call = _CALL.get()
         is_change = any(op.key.startswith(PREFIX) for op in txn.then if not isinstance(op, Range))
-        room = TXN_PARTS_MAX - len(txn.compares) - len(txn.then) - len(txn.otherwise)
-        if call is None or call.is_recorded or not is_change or room < 3:
+        remaining = TXN_PARTS_MAX - len(txn.compares) - len(txn.then) - len(txn.otherwise)
+        if call is None or call.is_recorded or not is_change or remaining < 3:
             return await self._store.txn(txn)
         entry = ChangeAnswer(at_s=self._clock.wall_s(), who=call.who, action=call.action)
         items = (await self._store.range(AUDIT_PREFIX, is_prefix=True)).items

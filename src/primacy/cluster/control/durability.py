@@ -16,7 +16,7 @@ import msgspec
 
 from primacy.cluster.control.answers import PolicyAnswer
 from primacy.cluster.control.display import when
-from primacy.cluster.control.requests import ControlContext, Tell, tell_nobody
+from primacy.cluster.control.requests import ControlContext, Tell, ignore_progress
 from primacy.cluster.policy import AcksWord, acks_of
 from primacy.coordination.api import Delete, Put, Store, Txn, unchanged
 from primacy.engines.api import Capabilities
@@ -79,20 +79,20 @@ async def show(desk: ControlContext) -> PolicyAnswer:
 
 async def set_policy(
     desk: ControlContext,
-    wish: PolicyChange,
+    requested: PolicyChange,
     capabilities: Capabilities,
     *,
     within_s: float = WITHIN_S,
-    tell: Tell = tell_nobody,
+    tell: Tell = ignore_progress,
 ) -> PolicyAnswer:
     """Save the requested settings and wait until they take effect."""
-    if wish == PolicyChange():
+    if requested == PolicyChange():
         raise Rejected(
             "nothing to set", hint="Name acks, ack_on, on_timeout, timeout_s or degrade_failover."
         )
-    wish = resolved(wish, capabilities, desk.roster.voting_data_nodes)
+    requested = resolved(requested, capabilities, desk.roster.voting_data_nodes)
     standing, configured = await read_standing(desk.store), _configured(desk)
-    record = merged(standing.policy or configured, wish, wall_s=desk.clock.wall_s())
+    record = merged(standing.policy or configured, requested, wall_s=desk.clock.wall_s())
     problems = policy_problems(record, capabilities, desk.roster.voting_data_nodes)
     if record.acks == 0 and await _is_site_with_replicas(desk):
         problems.append(_SITE_NEEDS_ACKS)
@@ -109,7 +109,7 @@ async def _is_site_with_replicas(desk: ControlContext) -> bool:
 
 
 async def reset_policy(
-    desk: ControlContext, *, within_s: float = WITHIN_S, tell: Tell = tell_nobody
+    desk: ControlContext, *, within_s: float = WITHIN_S, tell: Tell = ignore_progress
 ) -> PolicyAnswer:
     """Return to the configured policy and wait until it takes effect."""
     standing = await read_standing(desk.store)
@@ -165,20 +165,20 @@ def _say(answer: PolicyAnswer, said: list[str], tell: Tell) -> None:
 
 
 def resolved(
-    wish: PolicyChange, capabilities: Capabilities, data_nodes: tuple[NodeId, ...]
+    requested: PolicyChange, capabilities: Capabilities, data_nodes: tuple[NodeId, ...]
 ) -> PolicyChange:
     """Convert a named `acks` value to a number. Raises `Rejected` if the engine lacks support."""
-    if wish.acks is None or isinstance(wish.acks, int):
-        return wish
-    why = capabilities.acks_problem(wish.acks, replica_count=len(data_nodes) - 1)
+    if requested.acks is None or isinstance(requested.acks, int):
+        return requested
+    why = capabilities.acks_problem(requested.acks, replica_count=len(data_nodes) - 1)
     if why:
-        raise Rejected(f"acks = {wish.acks}: {why}", hint="Nothing was changed.")
-    return replace(wish, acks=acks_of(wish.acks, data_node_count=len(data_nodes)))
+        raise Rejected(f"acks = {requested.acks}: {why}", hint="Nothing was changed.")
+    return replace(requested, acks=acks_of(requested.acks, data_node_count=len(data_nodes)))
 
 
-def merged(base: DurabilityPolicy, wish: PolicyChange, *, wall_s: float) -> DurabilityPolicy:
+def merged(base: DurabilityPolicy, requested: PolicyChange, *, wall_s: float) -> DurabilityPolicy:
     """Apply the requested settings to `base`. Validate the result with `policy_problems`."""
-    changes = {name: value for name in SETTINGS if (value := getattr(wish, name)) is not None}
+    changes = {name: value for name in SETTINGS if (value := getattr(requested, name)) is not None}
     return msgspec.structs.replace(base, request_id=secrets.token_hex(8), wall_s=wall_s, **changes)
 
 

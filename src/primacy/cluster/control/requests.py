@@ -84,12 +84,12 @@ class ControlContext:
     """A connection to each individual store member, for rolling restarts."""
 
 
-def tell_nobody(_line: str) -> None:
+def ignore_progress(_line: str) -> None:
     """Discard a progress message."""
 
 
 async def switchover(
-    desk: ControlContext, *, to: str | None, timeout_s: float, tell: Tell = tell_nobody
+    desk: ControlContext, *, to: str | None, timeout_s: float, tell: Tell = ignore_progress
 ) -> RequestOutcome:
     """Move the primary to `to`, or to the best replica. Returns once that is done."""
     request = SwitchoverRequest(
@@ -106,7 +106,7 @@ async def failover(
     nodes: Sequence[str],
     is_loss_accepted: bool,
     timeout_s: float,
-    tell: Tell = tell_nobody,
+    tell: Tell = ignore_progress,
 ) -> RequestOutcome:
     """Promote a replica, accepting the loss of writes that exist only on the failed `nodes`."""
     recorded = await _recorded(desk.store)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from primacy.cluster.control import requests, tasks
 from primacy.cluster.control.answers import RestartAnswer, RestartedAnswer
 from primacy.cluster.control.health import health_problems, who_belongs
-from primacy.cluster.control.requests import ControlContext, Tell, tell_nobody
+from primacy.cluster.control.requests import ControlContext, Tell, ignore_progress
 from primacy.cluster.control.status_reader import read_statuses
 from primacy.cluster.view import StoreView
 from primacy.cluster.view_builder import Records
@@ -73,7 +73,7 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
     progress: Progress,
     only: NodeId | None = None,
     timeout_s: float = tasks.RESTART_WITHIN_S,
-    tell: Tell = tell_nobody,
+    tell: Tell = ignore_progress,
     in_place: bool = False,
 ) -> None:
     """Replicas first, the primary last by a switchover; or `only` one of them. `progress` says how
@@ -181,7 +181,9 @@ class _Roll:
             if part == "restart-agent":
                 await self.store_goes_on_without(node)
             self.tell(f"{node}: {part}")
-            await tasks.perform(self.desk, node, part, timeout_s=self.timeout_s, tell=tell_nobody)
+            await tasks.perform(
+                self.desk, node, part, timeout_s=self.timeout_s, tell=ignore_progress
+            )
             await self.all_well()
         took_s = round(self.desk.clock.now_s() - began_s, 3)
         self.progress.done.append(Restarted(node, self.parts, took_s))
@@ -208,14 +210,14 @@ class _Roll:
         self.tell(f"{primary} is the primary: switching over")
         try:
             await requests.switchover(
-                self.desk, to=None, timeout_s=self.timeout_s, tell=tell_nobody
+                self.desk, to=None, timeout_s=self.timeout_s, tell=ignore_progress
             )
         except Conflict:  # The replica restarted last can still drop out of the sync set briefly.
             await self.all_well()
             if await tasks.primary_of(self.desk) != primary:
                 raise
             await requests.switchover(
-                self.desk, to=None, timeout_s=self.timeout_s, tell=tell_nobody
+                self.desk, to=None, timeout_s=self.timeout_s, tell=ignore_progress
             )
         new = await tasks.primary_of(self.desk)
         self.progress.switched_to = new

@@ -43,188 +43,188 @@ STALE_AFTER_S = 15.0
 """The wall-clock age at which a status is stale. Agents publish every few seconds."""
 
 
-def role(picture: ClusterStatus, node: NodeId) -> Role:
-    if node in picture.witnesses:
+def role(snapshot: ClusterStatus, node: NodeId) -> Role:
+    if node in snapshot.witnesses:
         return Role.WITNESS
-    is_primary = picture.primary is not None and picture.primary.node == node
+    is_primary = snapshot.primary is not None and snapshot.primary.node == node
     return Role.PRIMARY if is_primary else Role.REPLICA
 
 
-def is_in_sync_set(picture: ClusterStatus, node: NodeId) -> bool:
-    status = picture.nodes.get(node)
-    record = picture.durability
+def is_in_sync_set(snapshot: ClusterStatus, node: NodeId) -> bool:
+    status = snapshot.nodes.get(node)
+    record = snapshot.durability
     return record is not None and status is not None and record.names(node, status.incarnation)
 
 
-def behind(picture: ClusterStatus, node: NodeId) -> int | None:
+def behind(snapshot: ClusterStatus, node: NodeId) -> int | None:
     """How much of the primary's log is not applied, in position units. None if unknown."""
-    if picture.primary is None or role(picture, node) is not Role.REPLICA:
+    if snapshot.primary is None or role(snapshot, node) is not Role.REPLICA:
         return None
-    own, primary = picture.nodes.get(node), picture.nodes.get(picture.primary.node)
+    own, primary = snapshot.nodes.get(node), snapshot.nodes.get(snapshot.primary.node)
     if own is None or primary is None or own.is_diverged:
         return None
     return max(0, primary.received.sequence - own.applied.sequence)
 
 
-def suspicion(picture: ClusterStatus, node: NodeId) -> dict[str, float]:
+def suspicion(snapshot: ClusterStatus, node: NodeId) -> dict[str, float]:
     """Return the phi of `node` according to each node that is still reporting.
 
     A phi of 8 means that a live node stays silent this long once in 10^8 times.
     """
     return {
         each.node: each.suspicion[node]
-        for each in picture.nodes.values()
-        if node in each.suspicion and picture.read_at_s - each.wall_s <= STALE_AFTER_S
+        for each in snapshot.nodes.values()
+        if node in each.suspicion and snapshot.read_at_s - each.wall_s <= STALE_AFTER_S
     }
 
 
-def health(picture: ClusterStatus, node: NodeId) -> str:
+def health(snapshot: ClusterStatus, node: NodeId) -> str:
     """Return `ok` or a description of the node's problem."""
-    kind, status, store = role(picture, node), picture.nodes.get(node), picture.stores.get(node)
+    kind, status, store = role(snapshot, node), snapshot.nodes.get(node), snapshot.stores.get(node)
     if store is None:
-        return _why_silent(picture, node)
+        return _why_silent(snapshot, node)
     if store.excluded_reason is not None:
         return f"may not vote: {store.excluded_reason}"
     if kind is Role.WITNESS:
         return "ok"
     if status is None:
         return "its agent has not reported yet"
-    age_s = picture.read_at_s - status.wall_s
-    if age_s > STALE_AFTER_S and not _is_heard(picture, node):
+    age_s = snapshot.read_at_s - status.wall_s
+    if age_s > STALE_AFTER_S and not _is_heard(snapshot, node):
         return f"has not reported for {age_s:.0f} s (last state: {status.state})"
     if status.state != "running":
         return status.state
     if kind is Role.PRIMARY:
-        return _primary_health(picture, status)
-    return _replica_health(status, picture.placements.get(node, Placement()).delay_s)
+        return _primary_health(snapshot, status)
+    return _replica_health(status, snapshot.placements.get(node, Placement()).delay_s)
 
 
-def _why_silent(picture: ClusterStatus, node: NodeId) -> str:
-    if node in picture.untrusted:
+def _why_silent(snapshot: ClusterStatus, node: NodeId) -> str:
+    if node in snapshot.untrusted:
         return "its certificate is not trusted"
-    return "its disk is full" if is_reporting(picture, node) else "its agent does not answer"
+    return "its disk is full" if is_reporting(snapshot, node) else "its agent does not answer"
 
 
-def is_reporting(picture: ClusterStatus, node: NodeId) -> bool:
+def is_reporting(snapshot: ClusterStatus, node: NodeId) -> bool:
     """Whether the node's last published status can be presented as its current state."""
-    status = picture.nodes.get(node)
+    status = snapshot.nodes.get(node)
     if status is None:
         return False
-    if node not in picture.stores:  # A full disk stops the store member, but not the agent.
-        return status.is_disk_full and _is_heard(picture, node)
-    return picture.read_at_s - status.wall_s <= STALE_AFTER_S or _is_heard(picture, node)
+    if node not in snapshot.stores:  # A full disk stops the store member, but not the agent.
+        return status.is_disk_full and _is_heard(snapshot, node)
+    return snapshot.read_at_s - status.wall_s <= STALE_AFTER_S or _is_heard(snapshot, node)
 
 
-def _is_heard(picture: ClusterStatus, node: NodeId) -> bool:
+def _is_heard(snapshot: ClusterStatus, node: NodeId) -> bool:
     """Whether a reachable peer considers `node` alive, so an old timestamp is just clock skew."""
-    return picture.has_majority and any(
+    return snapshot.has_majority and any(
         each.suspicion.get(node, CERTAIN_PHI) < CERTAIN_PHI
-        for each in picture.nodes.values()
-        if each.node != node and each.node in picture.stores
+        for each in snapshot.nodes.values()
+        if each.node != node and each.node in snapshot.stores
     )
 
 
-def objectives(picture: ClusterStatus) -> list[ObjectiveAnswer]:
+def objectives(snapshot: ClusterStatus) -> list[ObjectiveAnswer]:
     """Measure the configured recovery objectives."""
     silent_for_s = {
-        node: picture.read_at_s - status.wall_s
-        for node, status in picture.nodes.items()
-        if not _is_heard(picture, node)
+        node: snapshot.read_at_s - status.wall_s
+        for node, status in snapshot.nodes.items()
+        if not _is_heard(snapshot, node)
     }
     store = StoreView(
-        primary=picture.primary,
-        durability=picture.durability,
-        nodes=picture.nodes,
+        primary=snapshot.primary,
+        durability=snapshot.durability,
+        nodes=snapshot.nodes,
         silent_for_s=silent_for_s,
     )
-    return measure(picture.objectives, store, picture.history)
+    return measure(snapshot.objectives, store, snapshot.history)
 
 
-def problems(picture: ClusterStatus) -> list[str]:
+def problems(snapshot: ClusterStatus) -> list[str]:
     """List the cluster's problems, most urgent first."""
     said: list[str] = []
-    if not picture.has_majority:
-        said.append(_no_majority(picture))
-    elif picture.primary is None and set(picture.members) - picture.witnesses:
-        said.append(_no_primary(picture))
-    if picture.pause is not None:
-        why = f" ({picture.pause.reason})" if picture.pause.reason else ""
-        said.append(f"paused since {when(picture.pause.wall_s)}{why}: no failover until `resume`")
-    if picture.durability is not None and picture.durability.is_degraded:
+    if not snapshot.has_majority:
+        said.append(_no_majority(snapshot))
+    elif snapshot.primary is None and set(snapshot.members) - snapshot.witnesses:
+        said.append(_no_primary(snapshot))
+    if snapshot.pause is not None:
+        why = f" ({snapshot.pause.reason})" if snapshot.pause.reason else ""
+        said.append(f"paused since {when(snapshot.pause.wall_s)}{why}: no failover until `resume`")
+    if snapshot.durability is not None and snapshot.durability.is_degraded:
         said.append("degraded: no replica acknowledges, so new writes exist only on the primary")
-    said += [f"{node}: {health(picture, node)}" for node in _unwell(picture)]
+    said += [f"{node}: {health(snapshot, node)}" for node in _unwell(snapshot)]
     if (
-        picture.last is not None
-        and picture.last.may_have_lost
-        and not _is_settled(picture, picture.last.epoch)
+        snapshot.last is not None
+        and snapshot.last.may_have_lost
+        and not _is_settled(snapshot, snapshot.last.epoch)
     ):
         said.append(
-            f"epoch {picture.last.epoch} may lack acknowledged writes, as the policy allows:"
-            f" {picture.last.may_have_lost}"
+            f"epoch {snapshot.last.epoch} may lack acknowledged writes, as the policy allows:"
+            f" {snapshot.last.may_have_lost}"
         )
     # A missed RTO is either in the past or an outage that is already listed.
-    said += [describe(o) for o in objectives(picture) if o.name == "rpo" and not o.is_met]
-    said += picture.router_problems
-    said += [diverged_line(diverged_answer(each)) for each in picture.diverged]
+    said += [describe(o) for o in objectives(snapshot) if o.name == "rpo" and not o.is_met]
+    said += snapshot.router_problems
+    said += [diverged_line(diverged_answer(each)) for each in snapshot.diverged]
     said += [
         f"{each.node}: {_names(each.unexpected_clients)} acknowledged without being in the sync"
         " set and was disconnected. Binary log readers must not set rpl_semi_sync_slave_enabled;"
         " see docs/guides/unexpected-acknowledgers.md"
-        for each in picture.nodes.values()
+        for each in snapshot.nodes.values()
         if each.unexpected_clients
     ]
-    if picture.switchover is not None:
-        target = picture.switchover.target or "the best replica"
+    if snapshot.switchover is not None:
+        target = snapshot.switchover.target or "the best replica"
         said.append(f"a switchover to {target} is under way")
-    if picture.failover is not None:
-        said.append(f"a failover that accepts the loss of {_names(picture.failover.accept_loss)}")
+    if snapshot.failover is not None:
+        said.append(f"a failover that accepts the loss of {_names(snapshot.failover.accept_loss)}")
     return said
 
 
-def _is_settled(picture: ClusterStatus, epoch: Epoch) -> bool:
+def _is_settled(snapshot: ClusterStatus, epoch: Epoch) -> bool:
     """Whether the former primary has rejoined.
 
     By then its diverged transactions have been saved, and are reported separately.
     """
-    former = None if picture.former is None else picture.nodes.get(picture.former)
+    former = None if snapshot.former is None else snapshot.nodes.get(snapshot.former)
     return former is not None and former.following_epoch >= epoch
 
 
-def notes(picture: ClusterStatus) -> list[str]:
+def notes(snapshot: ClusterStatus) -> list[str]:
     """List consequences of the chosen configuration that an operator might not expect."""
-    policy = picture.policy or picture.configured
+    policy = snapshot.policy or snapshot.configured
     if policy is None:
         return []
-    reserved = sum(bool(each.purpose or each.is_dr) for each in picture.placements.values())
-    data_nodes = len(picture.members) - len(picture.witnesses) - reserved
+    reserved = sum(bool(each.purpose or each.is_dr) for each in snapshot.placements.values())
+    data_nodes = len(snapshot.members) - len(snapshot.witnesses) - reserved
     note = layout_note(data_nodes, acks=policy.acks, on_timeout=policy.on_timeout)
     return [note] if note and data_nodes else []
 
 
-def _no_majority(picture: ClusterStatus) -> str:
-    if picture.external_store:
-        return f"{picture.external_store} does not answer. Writes stop when the lease expires"
-    if picture.untrusted and not picture.stores:
-        return f"the state of the cluster is unknown: {min(picture.untrusted.values())}"
-    missing = _names(node for node in picture.members if node not in picture.stores)
-    count = f"{len(picture.stores)} of {len(picture.members)} members answer"
-    if missing and picture.stores and not any(each.term for each in picture.stores.values()):
+def _no_majority(snapshot: ClusterStatus) -> str:
+    if snapshot.external_store:
+        return f"{snapshot.external_store} does not answer. Writes stop when the lease expires"
+    if snapshot.untrusted and not snapshot.stores:
+        return f"the state of the cluster is unknown: {min(snapshot.untrusted.values())}"
+    missing = _names(node for node in snapshot.members if node not in snapshot.stores)
+    count = f"{len(snapshot.stores)} of {len(snapshot.members)} members answer"
+    if missing and snapshot.stores and not any(each.term for each in snapshot.stores.values()):
         return f"a first start needs all nodes; waiting for {missing}"
-    if len(picture.stores) > len(picture.members) // 2:
+    if len(snapshot.stores) > len(snapshot.members) // 2:
         cause = f"the store has no working leader, although {count}. Check the network between them"
     else:
         cause = f"the store has no majority: {count}. Start or reconnect {missing}"
-    source = f". The status is from {picture.source} and may be stale" if picture.source else ""
+    source = f". The status is from {snapshot.source} and may be stale" if snapshot.source else ""
     return cause + source
 
 
-def _no_primary(picture: ClusterStatus) -> str:
-    record = picture.durability
+def _no_primary(snapshot: ClusterStatus) -> str:
+    record = snapshot.durability
     why = "`primacy why` shows what each node is waiting for"
     waiting = {
         each.doing: each.node
-        for each in picture.nodes.values()
-        if each.doing and is_reporting(picture, each.node)
+        for each in snapshot.nodes.values()
+        if each.doing and is_reporting(snapshot, each.node)
     }
     why = "".join(f"{node}: {doing}. " for doing, node in waiting.items()) + why
     if record is None or not record.is_degraded:
@@ -235,56 +235,56 @@ def _no_primary(picture: ClusterStatus) -> str:
     )
 
 
-def _policy_answer(picture: ClusterStatus) -> PolicyAnswer | None:
-    if picture.configured is None or picture.witnesses.issuperset(picture.members):
+def _policy_answer(snapshot: ClusterStatus) -> PolicyAnswer | None:
+    if snapshot.configured is None or snapshot.witnesses.issuperset(snapshot.members):
         return None
-    primary = picture.primary
+    primary = snapshot.primary
     standing = EffectivePolicy(
-        policy=picture.policy,
-        policy_mod=picture.policy_mod,
+        policy=snapshot.policy,
+        policy_mod=snapshot.policy_mod,
         primary=primary,
-        durability=picture.durability,
-        primary_status=None if primary is None else picture.nodes.get(primary.node),
+        durability=snapshot.durability,
+        primary_status=None if primary is None else snapshot.nodes.get(primary.node),
     )
-    return policy_answer(standing, picture.configured)
+    return policy_answer(standing, snapshot.configured)
 
 
-def answer_of(picture: ClusterStatus) -> ClusterAnswer:
+def answer_of(snapshot: ClusterStatus) -> ClusterAnswer:
     """Build the status response from a snapshot."""
-    record, primary, last = picture.durability, picture.primary, picture.last
+    record, primary, last = snapshot.durability, snapshot.primary, snapshot.last
     return ClusterAnswer(
-        cluster=picture.cluster,
-        epoch=picture.epoch,
+        cluster=snapshot.cluster,
+        epoch=snapshot.epoch,
         primary=None if primary is None else primary.node,
-        lease_left_s=picture.lease_left_s,
+        lease_left_s=snapshot.lease_left_s,
         durability=None if record is None else _durability_answer(record),
-        policy=_policy_answer(picture),
-        diverged=[diverged_answer(each) for each in picture.diverged],
+        policy=_policy_answer(snapshot),
+        diverged=[diverged_answer(each) for each in snapshot.diverged],
         store=StoreAnswer(
-            external=picture.external_store or None,
-            has_majority=picture.has_majority,
-            leader=picture.leader,
-            members=[_member_answer(picture, node) for node in picture.members],
+            external=snapshot.external_store or None,
+            has_majority=snapshot.has_majority,
+            leader=snapshot.leader,
+            members=[_member_answer(snapshot, node) for node in snapshot.members],
         ),
-        source=picture.source,
-        is_paused=picture.pause is not None,
-        switchover=None if picture.switchover is None else picture.switchover.request_id,
-        failover=None if picture.failover is None else picture.failover.request_id,
-        last_change=None if last is None else epoch_answer(last, picture.cause),
-        problems=problems(picture),
-        objectives=objectives(picture),
+        source=snapshot.source,
+        is_paused=snapshot.pause is not None,
+        switchover=None if snapshot.switchover is None else snapshot.switchover.request_id,
+        failover=None if snapshot.failover is None else snapshot.failover.request_id,
+        last_change=None if last is None else epoch_answer(last, snapshot.cause),
+        problems=problems(snapshot),
+        objectives=objectives(snapshot),
         notes=[
-            *notes(picture),
-            *(f"{each.node}: {text}" for each in picture.nodes.values() for text in each.warnings),
+            *notes(snapshot),
+            *(f"{each.node}: {text}" for each in snapshot.nodes.values() for text in each.warnings),
         ],
-        nodes=[_node_answer(picture, node) for node in picture.members],
+        nodes=[_node_answer(snapshot, node) for node in snapshot.members],
     )
 
 
-def _node_answer(picture: ClusterStatus, node: NodeId) -> NodeAnswer:
-    status, said = picture.nodes.get(node), health(picture, node)
-    distance, in_bytes = behind(picture, node), picture.position_unit == "bytes"
-    placement = picture.placements.get(node, Placement())
+def _node_answer(snapshot: ClusterStatus, node: NodeId) -> NodeAnswer:
+    status, said = snapshot.nodes.get(node), health(snapshot, node)
+    distance, in_bytes = behind(snapshot, node), snapshot.position_unit == "bytes"
+    placement = snapshot.placements.get(node, Placement())
     shown = NodeAnswer(
         node=node,
         site=placement.site,
@@ -292,13 +292,13 @@ def _node_answer(picture: ClusterStatus, node: NodeId) -> NodeAnswer:
         purpose=placement.purpose,
         delay_s=placement.delay_s,
         tag_address=placement.address if placement.purpose else None,
-        role=role(picture, node).value,
+        role=role(snapshot, node).value,
         health=said,
-        state=None if node in picture.stores else "unreachable",
+        state=None if node in snapshot.stores else "unreachable",
         is_healthy=said == "ok",
         behind_transactions=None if in_bytes else distance,
-        is_in_sync_set=is_in_sync_set(picture, node),
-        suspicion=suspicion(picture, node),
+        is_in_sync_set=is_in_sync_set(snapshot, node),
+        suspicion=suspicion(snapshot, node),
     )
     if status is None:
         return shown
@@ -308,11 +308,11 @@ def _node_answer(picture: ClusterStatus, node: NodeId) -> NodeAnswer:
         position=status.position_text or str(status.received),
         received=str(status.received),
         applied=str(status.applied),
-        diverged_count=sum(each.count for each in picture.diverged if each.node == node),
-        diverged_path=next((each.path for each in picture.diverged if each.node == node), ""),
+        diverged_count=sum(each.count for each in snapshot.diverged if each.node == node),
+        diverged_path=next((each.path for each in snapshot.diverged if each.node == node), ""),
         reported_at_s=status.wall_s,
     )
-    if not is_reporting(picture, node):
+    if not is_reporting(snapshot, node):
         return msgspec.structs.replace(
             shown, state=shown.state or "unknown", behind_transactions=None
         )
@@ -324,7 +324,7 @@ def _node_answer(picture: ClusterStatus, node: NodeId) -> NodeAnswer:
         sql_thread=status.is_applying,
         acknowledges=status.acknowledges,
         behind_bytes=distance if in_bytes or distance is None else status.lag_bytes,
-        behind_s=status.lag_s if shown.role == Role.REPLICA.value and picture.primary else None,
+        behind_s=status.lag_s if shown.role == Role.REPLICA.value and snapshot.primary else None,
         upstream=status.upstream,
         path=[_hop_answer(each) for each in status.path],
         error=status.error,
@@ -357,8 +357,8 @@ def _durability_answer(record: DurabilityRecord) -> DurabilityAnswer:
     )
 
 
-def _member_answer(picture: ClusterStatus, node: NodeId) -> MemberAnswer:
-    store = picture.stores.get(node)
+def _member_answer(snapshot: ClusterStatus, node: NodeId) -> MemberAnswer:
+    store = snapshot.stores.get(node)
     if store is None:
         return MemberAnswer(node=node, is_reachable=False)
     return MemberAnswer(
@@ -373,28 +373,28 @@ def _member_answer(picture: ClusterStatus, node: NodeId) -> MemberAnswer:
     )
 
 
-def _primary_health(picture: ClusterStatus, status: NodeStatus) -> str:
+def _primary_health(snapshot: ClusterStatus, status: NodeStatus) -> str:
     if status.waiting_commits:
         waiting = _names(status.blocked_on) or "an acknowledgement"
         return f"blocked: {status.waiting_commits} writes wait for {waiting}"
     if status.is_disk_full:
         return "its disk is full"
     blocker = f": {status.doing}" if status.doing else ""
-    if status.is_read_only or picture.durability is None:
+    if status.is_read_only or snapshot.durability is None:
         return f"writes are disabled{blocker}"
-    if picture.durability.epoch != picture.epoch:
+    if snapshot.durability.epoch != snapshot.epoch:
         return f"writes are not enabled yet{blocker}"
-    silent_s = _heartbeat_age_s(picture, status)
+    silent_s = _heartbeat_age_s(snapshot, status)
     if silent_s >= NO_HEARTBEAT_AFTER_S:
         return f"has written no heartbeat for {silent_s:.0f} s: does a session lock its tables?"
     return "ok"
 
 
-def _heartbeat_age_s(picture: ClusterStatus, primary: NodeStatus) -> float:
+def _heartbeat_age_s(snapshot: ClusterStatus, primary: NodeStatus) -> float:
     """Return the heartbeat's age as seen by fully caught-up replicas, or 0 if there are none."""
     ages = [
         each.heartbeat_age_s
-        for each in picture.nodes.values()
+        for each in snapshot.nodes.values()
         if each.node != primary.node
         and each.is_healthy_replica
         and each.applied == primary.received
@@ -419,8 +419,8 @@ def _replica_health(status: NodeStatus, delay_s: int) -> str:
     return "ok"
 
 
-def _unwell(picture: ClusterStatus) -> list[NodeId]:
-    return [node for node in picture.members if health(picture, node) != "ok"]
+def _unwell(snapshot: ClusterStatus) -> list[NodeId]:
+    return [node for node in snapshot.members if health(snapshot, node) != "ok"]
 
 
 def _names(nodes: Iterable[str]) -> str:

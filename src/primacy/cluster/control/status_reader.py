@@ -7,7 +7,7 @@ from dataclasses import replace
 from primacy.clock import Clock
 from primacy.cluster.causes import CAUSES_PREFIX
 from primacy.cluster.control.roster import Roster
-from primacy.cluster.control.status_snapshot import ClusterStatus, picture_of
+from primacy.cluster.control.status_snapshot import ClusterStatus, snapshot_of
 from primacy.coordination.api import KeyValue, RangeResult, Store, StoreStatus
 from primacy.coordination.pagination import read_all
 from primacy.errors import OutcomeUnknown, Unavailable, Untrusted
@@ -56,7 +56,7 @@ async def read_items(store: Store, *, is_serializable: bool = False) -> list[Key
     return items
 
 
-async def read_picture(
+async def read_snapshot(
     roster: Roster, store: Store, singles: Mapping[NodeId, Store], *, clock: Clock
 ) -> ClusterStatus:
     """Read the cluster's status. Unreachable members are reported in it and raise no error.
@@ -81,7 +81,7 @@ async def read_picture(
         return replace(base, has_majority=False)
     try:
         async with asyncio.timeout(READ_WITHIN_S):
-            return picture_of(base, await read_items(store))
+            return snapshot_of(base, await read_items(store))
     except (Unavailable, OutcomeUnknown, TimeoutError):
         return await _remembered(base, singles)
 
@@ -123,5 +123,5 @@ async def _remembered(base: ClusterStatus, singles: Mapping[NodeId, Store]) -> C
                 items = await read_items(singles[status.node], is_serializable=True)
         except (Unavailable, OutcomeUnknown, TimeoutError):
             continue
-        return replace(picture_of(base, items), has_majority=False, source=status.node)
+        return replace(snapshot_of(base, items), has_majority=False, source=status.node)
     return replace(base, has_majority=False)

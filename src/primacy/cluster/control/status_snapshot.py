@@ -102,7 +102,7 @@ class ClusterStatus:
         return None if status is None else status.lease_left_s
 
 
-def picture_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus:
+def snapshot_of(base: ClusterStatus, items: Sequence[KeyValue]) -> ClusterStatus:
     """Add the decoded records to `base`, ignoring unrelated keys."""
     at = {item.key: item for item in items}
     nodes = [_read(NodeStatus, item) for key, item in at.items() if key.startswith(NODES_PREFIX)]

@@ -7,7 +7,7 @@ already running continues.
 import secrets
 from typing import Literal
 
-from primacy.cluster.control.requests import ControlContext, Tell, ask, tell_nobody
+from primacy.cluster.control.requests import ControlContext, Tell, ask, ignore_progress
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import NodeId
 from primacy.replication.records import (
@@ -38,7 +38,7 @@ async def reinit(
     *,
     is_data_given_up: bool,
     timeout_s: float = REINIT_WITHIN_S,
-    tell: Tell = tell_nobody,
+    tell: Tell = ignore_progress,
 ) -> RequestOutcome:
     """Replace the node's data with a new copy.
 
@@ -61,20 +61,25 @@ async def reinit(
 
 
 async def perform(
-    desk: ControlContext, node: NodeId, kind: Kind, *, timeout_s: float, tell: Tell = tell_nobody
+    desk: ControlContext,
+    node: NodeId,
+    kind: Kind,
+    *,
+    timeout_s: float,
+    tell: Tell = ignore_progress,
 ) -> RequestOutcome:
     """Submit a task for the node's current instance and wait for the outcome."""
-    of = await _life(desk, node, kind)
+    of = await _instance(desk, node, kind)
     task = NodeTask(
         request_id=secrets.token_hex(8), node=node, kind=kind, of=of, wall_s=desk.clock.wall_s()
     )
     return await ask(desk.store, node_key(TASKS_PREFIX, node), task, timeout_s, tell)
 
 
-async def _life(desk: ControlContext, node: NodeId, kind: Kind) -> str:
+async def _instance(desk: ControlContext, node: NodeId, kind: Kind) -> str:
     """Identify the data or process that the task replaces. Raises `Conflict` if there is none."""
     if node in desk.roster.witnesses:
-        return await _witness_life(desk, node)
+        return await _witness_instance(desk, node)
     status = await status_of(desk, node)
     of = {
         "reinit": status.incarnation or "",
@@ -89,7 +94,7 @@ async def _life(desk: ControlContext, node: NodeId, kind: Kind) -> str:
     return of
 
 
-async def _witness_life(desk: ControlContext, node: NodeId) -> str:
+async def _witness_instance(desk: ControlContext, node: NodeId) -> str:
     found = (await desk.store.range(node_key(CONFIG_SEEN_PREFIX, node))).items
     if not found:
         raise Unavailable(

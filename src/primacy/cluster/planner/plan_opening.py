@@ -192,8 +192,8 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
             return act(
                 Admit(node=node, reason=f"{node} follows epoch {row.epoch} without acknowledging")
             )
-    is_patience_over = policy.on_timeout == "degrade" and view.blocked_for_s >= policy.timeout_s
-    if len(holders) >= policy.acks or is_patience_over:
+    has_timed_out = policy.on_timeout == "degrade" and view.blocked_for_s >= policy.timeout_s
+    if len(holders) >= policy.acks or has_timed_out:
         loud = may_acknowledge(view, policy, row.epoch, set(holders))
         if loud is not None:
             return act(
@@ -219,7 +219,7 @@ def _record_own_durability(view: View, policy: Policy, row: Position) -> Plan:
                 reason=f"the epoch row {row} is held by {', '.join(holders) or 'this node'}",
             )
         )
-    if is_patience_over:
+    if has_timed_out:
         degraded = DurabilityRecord(
             epoch=row.epoch, primary=own, acks=0, members=(), is_degraded=True
         )

@@ -143,13 +143,13 @@ def _begin_handover(view: View, policy: Policy, record: DurabilityRecord) -> Pla
         )
     behind = view.engine.received.sequence - view.store.nodes[target].applied.sequence
     if behind > policy.handover_lag_max:
-        if view.store.switchover_for_s < policy.handover_patience_s:
+        if view.store.switchover_for_s < policy.handover_catch_up_s:
             return wait(
                 f"{target} is {behind} {policy.position_unit} behind: it catches up first", 0.05
             )
         why = (
             f"{target} is still {behind} {policy.position_unit} behind after "
-            f"{policy.handover_patience_s:.0f} s: writes were not interrupted"
+            f"{policy.handover_catch_up_s:.0f} s: writes were not interrupted"
         )
         return _end_switchover(view, request, why)
     return act(

@@ -131,10 +131,10 @@ def _is_repair_due(view: View, policy: Policy, record: PrimaryRecord) -> bool:
     Without a durability record for this epoch the wait is longer. It is still bounded, because the
     primary may need this node in order to store that record.
     """
-    patience_s = ERROR_CONFIRMED_AFTER_S
+    timeout_s = ERROR_CONFIRMED_AFTER_S
     if not is_settled(view, record):
-        patience_s += CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s
-    return view.error_for_s >= patience_s
+        timeout_s += CUT_NAMED_AFTER_TTLS * policy.lease_ttl_s
+    return view.error_for_s >= timeout_s
 
 
 def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
@@ -187,7 +187,7 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
 
 def _at_rest(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     """Plan for a healthy replica that is following the primary."""
-    strangers = _strangers(view, policy, record)
+    strangers = _unknown_clients(view, policy, record)
     if strangers:
         return act(
             CutStrangers(
@@ -201,7 +201,7 @@ def _at_rest(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     return wait(f"follows {record.node} in epoch {record.epoch}{way}")
 
 
-def _strangers(view: View, policy: Policy, record: PrimaryRecord) -> tuple[str, ...]:
+def _unknown_clients(view: View, policy: Policy, record: PrimaryRecord) -> tuple[str, ...]:
     """Return the unknown clients that the primary reported and this node has not yet blocked."""
     leading = view.store.nodes.get(record.node)
     if leading is None:

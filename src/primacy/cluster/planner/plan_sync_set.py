@@ -60,9 +60,9 @@ class Goal:
 
 def steer(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
     """The next change that the sync set needs, or none."""
-    stranger = _unexpected(view, policy, record)
-    if stranger is not None:
-        return stranger
+    unexpected = _unexpected(view, policy, record)
+    if unexpected is not None:
+        return unexpected
     goal = _goal(view, policy, record)
     if goal is not None:
         return _toward(view, policy, record, goal)

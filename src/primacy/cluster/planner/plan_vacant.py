@@ -94,11 +94,11 @@ def _epoch_above_all(view: View, statuses: Mapping[NodeId, NodeStatus]) -> Epoch
 
 def _return(view: View, policy: Policy, record: DurabilityRecord, returning: Verdict) -> Plan:
     """Re-elect the previous primary, which has every write, unless a replica claims first."""
-    able, patience_s = _who_may_go_first(view, policy, record)
-    left_s = patience_s - view.store.vacant_for_s
+    able, timeout_s = _who_may_go_first(view, policy, record)
+    left_s = timeout_s - view.store.vacant_for_s
     if able and left_s > 0:
         return wait(
-            f"{', '.join(able)} may go first for {patience_s:.1f} s; then {view.node}"
+            f"{', '.join(able)} may go first for {timeout_s:.1f} s; then {view.node}"
             " returns as the recorded primary",
             look_again_s=left_s,
         )
@@ -114,14 +114,14 @@ def _who_may_go_first(
     With `acks` = 0, it defers and risks a loss only if its own server fails to start.
     """
     others = [member.node for member in record.members]
-    needed, patience_s = seals_needed(len(record.members), record.acks), policy.return_after_s
+    needed, timeout_s = seals_needed(len(record.members), record.acks), policy.return_after_s
     if record.acks == 0:
         has_failed = view.failures.get(Start.__name__, 0) >= STARTS_PER_CLAIM
         is_failing = has_failed and _may_lose(policy, record)
         others = [node for node in policy.data_nodes if node != view.node and is_failing]
-        needed, patience_s = 1, patience_s + policy.lossy_wait_s
+        needed, timeout_s = 1, timeout_s + policy.lossy_wait_s
     able = [node for node in others if not is_silent(view, policy, node, unheard_s=math.inf)]
-    return (able if len(able) >= needed else []), patience_s
+    return (able if len(able) >= needed else []), timeout_s
 
 
 # ---- rules 5(b), 6 and 7
@@ -208,8 +208,8 @@ def _leaves_to_another_s(view: View, policy: Policy, own: SealNote, verdict: Ver
     is_first_gone = verdict.goes_first is not None and is_silent(view, policy, verdict.goes_first)
     if not verdict.is_tie or is_first_gone:
         return 0.0
-    patience_s = ERRANT_WAIT_TTLS * policy.lease_ttl_s if own.is_errant else policy.tie_wait_s
-    return max(0.0, patience_s - view.store.vacant_for_s)
+    timeout_s = ERRANT_WAIT_TTLS * policy.lease_ttl_s if own.is_errant else policy.tie_wait_s
+    return max(0.0, timeout_s - view.store.vacant_for_s)
 
 
 def _advice(view: View, policy: Policy, verdict: Verdict) -> str:
@@ -276,11 +276,11 @@ def _can_lead(view: View, policy: Policy, note: SealNote) -> bool:
     if note.node == view.node:
         return True
     status = view.store.nodes.get(note.node)
-    is_life_over = status is None or (
+    has_exited = status is None or (
         status.state == "absent" or status.incarnation not in (None, note.incarnation)
     )
     is_able = note.node not in policy.never_promote and not note.is_broken
-    return is_able and not is_life_over and not is_silent(view, policy, note.node)
+    return is_able and not has_exited and not is_silent(view, policy, note.node)
 
 
 def _nodes_to_be_sealed(view: View, policy: Policy) -> tuple[NodeId, ...]:

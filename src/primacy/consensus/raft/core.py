@@ -66,7 +66,7 @@ class Core:
         timing: Timing,
         limits: Limits,
         restored: Restored,
-        chance: Callable[[], float],
+        rng: Callable[[], float],
         now_s: float,
     ) -> None:
         self.node = node
@@ -74,7 +74,7 @@ class Core:
         self._initial = Membership() if self.is_joined else initial
         self.timing = timing
         self.limits = limits
-        self.chance = chance
+        self.rng = rng
         self.now_s = now_s
         self.incarnation = restored.incarnation
 
@@ -174,7 +174,7 @@ class Core:
 
     def draw_election_timeout(self) -> None:
         low, high = self.timing.election_timeout_min_s, self.timing.election_timeout_max_s
-        self.election_timeout_s = low + (high - low) * self.chance()
+        self.election_timeout_s = low + (high - low) * self.rng()
         self.election_due_s = self.now_s + self.election_timeout_s
 
     # ---- the configuration --------------------------------------------------------------

@@ -66,13 +66,13 @@ class Raft:
         voters: Collection[NodeId],
         timing: Timing,
         restored: Restored,
-        chance: Callable[[], float],
+        rng: Callable[[], float],
         now_s: float,
         *,
         limits: Limits | None = None,
         learners: Collection[NodeId] = (),
     ) -> None:
-        """`chance` draws from [0, 1). `voters` and `learners` are the initial configuration, which
+        """`rng` draws from [0, 1). `voters` and `learners` are the initial configuration, which
         applies only while the log and the snapshot hold none."""
         if node not in voters and node not in learners:
             raise ValueError(f"{node} is not among the voters {sorted(voters)}")
@@ -82,7 +82,7 @@ class Raft:
             timing=timing,
             limits=limits or Limits(),
             restored=restored,
-            chance=chance,
+            rng=rng,
             now_s=now_s,
         )
         self._admission = Admission(self._core)

@@ -146,7 +146,7 @@ class StoreClient:
         self._addresses = addresses  # Not copied: the members may change.
         self._cluster_id = cluster_id
         self._clock = clock
-        self._chance = chance
+        self._rng = chance
         self._within_s = within_s
         self._attempt_s = attempt_s
         self._near = near
@@ -359,7 +359,7 @@ class StoreClient:
     async def _batches(self, asked: WatchKeys) -> AsyncGenerator[WatchBatch, None]:
         next_revision = asked.from_revision
         delays = self._delays_s()
-        node = self._near or self._chance.choice(self._nodes)
+        node = self._near or self._rng.choice(self._nodes)
         is_shared = True
         while True:
             asked = WatchKeys(asked.key, asked.is_prefix, next_revision)
@@ -437,7 +437,7 @@ class StoreClient:
     def _delays_s(self) -> Iterator[float]:
         delay_s = RETRY_MIN_S
         while True:
-            yield delay_s * (0.5 + 0.5 * self._chance.random())
+            yield delay_s * (0.5 + 0.5 * self._rng.random())
             delay_s = min(RETRY_MAX_S, delay_s * 2)
 
     def _gave_up(self, last: PrimacyError | None) -> Unavailable:

@@ -218,7 +218,7 @@ class Kv:
         for lease, keys in of_lease.items():
             if self.leases.get(lease) is None:
                 return _lease_lost(lease)
-            if not self.leases.has_room_for(lease, dict.fromkeys(keys)):
+            if not self.leases.has_capacity_for(lease, dict.fromkeys(keys)):
                 return rejected(f"lease {lease} has too many keys", "Spread them over leases.")
         if len(self._keys) + len(puts) > KEYS_MAX:
             return rejected(f"the store holds {KEYS_MAX} keys", "Delete some first.")

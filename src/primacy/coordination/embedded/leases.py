@@ -72,7 +72,7 @@ class LeaseTable:
     def detach(self, lease: LeaseId, key: str) -> None:
         self._keys[lease].pop(key, None)
 
-    def has_room_for(self, lease: LeaseId, keys: Iterable[str]) -> bool:
+    def has_capacity_for(self, lease: LeaseId, keys: Iterable[str]) -> bool:
         held = self._keys[lease]
         return len(held) + sum(1 for key in keys if key not in held) <= LEASE_KEYS_MAX
 

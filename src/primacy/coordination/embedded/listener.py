@@ -88,8 +88,8 @@ class _Watch:
 class Connection(asyncio.Protocol):
     """One client's connection, with its requests and watches."""
 
-    def __init__(self, door: "StoreListener") -> None:
-        self._door = door
+    def __init__(self, listener: "StoreListener") -> None:
+        self._listener = listener
         self._transport: asyncio.Transport | None = None
         self._writer: BatchWriter
         self._reader = FrameDecoder()
@@ -111,27 +111,27 @@ class Connection(asyncio.Protocol):
         set_options(transport)
         holder = identity_of(transport)
         if holder is not None and holder.kind is Kind.USER:
-            self.user = self._door.access_of(holder.name)
-        if holder is None and self._door.network.requires_tls:
+            self.user = self._listener.access_of(holder.name)
+        if holder is None and self._listener.network.requires_tls:
             transport.set_protocol(_Anonymous(transport))
-        elif not self._door.admit(self):
+        elif not self._listener.admit(self):
             transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.watches.clear()
         self._transport = None
-        self._door.forget(self, exc)
+        self._listener.forget(self, exc)
 
     def data_received(self, data: bytes) -> None:
         try:
             for payload in self._reader.feed(data):
                 match request_in(payload):
                     case Request() as request:
-                        self._door.on_request(self, request)
+                        self._listener.on_request(self, request)
                     case refusal:
                         self.send(refusal)
         except Corrupt as error:
-            self._door.tell("store-client-corrupt", error.what)
+            self._listener.tell("store-client-corrupt", error.what)
             self.cut()
 
     def pause_writing(self) -> None:
@@ -139,7 +139,7 @@ class Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self.is_writable = True
-        self._door.catch_up(self)
+        self._listener.catch_up(self)
 
     def send(self, response: Response) -> None:
         if self._transport is None or self._transport.is_closing():
@@ -147,7 +147,7 @@ class Connection(asyncio.Protocol):
         self._writer.write(encode_frame(payload_of(response)))
         unread_bytes = self._transport.get_write_buffer_size()
         if unread_bytes > UNREAD_BYTES_MAX:
-            self._door.tell("store-client-lost", f"{unread_bytes} bytes were not read")
+            self._listener.tell("store-client-lost", f"{unread_bytes} bytes were not read")
             self.cut()
 
     def cut(self) -> None:

@@ -90,23 +90,23 @@ class StoreServer:
         settings: StoreSettings,
         *,
         clock: Clock,
-        chance: random.Random,
+        rng: random.Random,
         events: Sink,
         on_leader: Callable[[NodeId], None] = ignore_leader,
     ) -> None:
         """Create the server.
 
-        `chance` randomises election and reconnect delays, and does not affect safety. `on_leader`
+        `rng` randomises election and reconnect delays, and does not affect safety. `on_leader`
         is called with each new leader, which may be this member.
         """
         self._settings = settings
         self._on_leader = on_leader
         self._clock = clock
-        self._chance = chance
+        self._rng = rng
         self._events = events
         self._member: StoreMember | None = None
         self._host: MachineHost[Message, ClientRequest, MemberEffect] | None = None
-        self._door: StoreListener | None = None
+        self._listener: StoreListener | None = None
         self._snapshots: SnapshotStore | None = None
         self._installs: asyncio.Queue[SnapshotMeta] = asyncio.Queue()
         self._transport: TcpTransport | None = None
@@ -169,7 +169,7 @@ class StoreServer:
                 peers=self._peers(),
                 network=settings.network,
                 clock=self._clock,
-                chance=self._chance,
+                rng=self._rng,
                 sink=self._events,
             )
             member = self._assembled(storage.restored, kv)
@@ -193,7 +193,7 @@ class StoreServer:
                 secret=settings.secret,
                 events=self._events,
             )
-            self._member, self._host, self._door = member, host, door
+            self._member, self._host, self._listener = member, host, door
             async with door, transport, asyncio.TaskGroup() as tasks:
                 tasks.create_task(host.run(), name="store-host")
                 tasks.create_task(door.run(), name="store-door")
@@ -232,7 +232,7 @@ class StoreServer:
             tuple(name for name in settings.members if name not in settings.non_voters),
             settings.timing,
             replace(restored, membership=kv.membership),
-            self._chance.random,
+            self._rng.random,
             now_s,
         )
         return StoreMember(
@@ -250,11 +250,11 @@ class StoreServer:
     def _on_effect(self, effect: MemberEffect) -> None:
         match effect:
             case Reply():
-                self._opened_door.on_reply(effect)
+                self._open_listener.on_reply(effect)
             case Changes():
-                self._opened_door.on_changes(effect.batch)
+                self._open_listener.on_changes(effect.batch)
             case Replaced():
-                self._opened_door.on_replaced()
+                self._open_listener.on_replaced()
             case LeaderChanged(leader, term):
                 self._events(Event("store-leader", {"leader": leader, "term": term}))
                 if leader is not None:
@@ -290,7 +290,7 @@ class StoreServer:
                 )
 
     @property
-    def _opened_door(self) -> StoreListener:
-        if self._door is None:
+    def _open_listener(self) -> StoreListener:
+        if self._listener is None:
             raise TypeError("the member replied before its listener existed")
-        return self._door
+        return self._listener

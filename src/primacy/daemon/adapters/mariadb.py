@@ -72,11 +72,11 @@ class MariaDbAdapter:
             yield engine
 
     def url(self, config: Config, *, user: str, is_read: bool) -> str:
-        door = config.node(config.members[0]).rw
+        address = config.node(config.members[0]).rw
         name = config.cluster.engine
         raise Rejected(
             f"`primacy sql` works with the SQLite engine, and this cluster runs {name}",
-            hint=f"Use its own client: {name} -h {door.host} -P {door.port}. To create the"
+            hint=f"Use its own client: {name} -h {address.host} -P {address.port}. To create the"
             f" first user, run `{name} --socket STATE_DIR/run/db.sock` on the primary's host.",
         )
 
@@ -167,13 +167,13 @@ def _settings(
     own = config.node(node)
     data_nodes = config.data_nodes
     mariadb, network = adapter.section(config), config.network(node)
-    router = network.local(own.database_door).host
+    router = network.local(own.database_address).host
     return adapter.settings_class(
         cluster=config.cluster.name,
         node=node,
         server_id=data_nodes.index(node) + 1,
-        peers=NodeMap(config, lambda each: each.database_door, data_only=True),
-        clone_doors=NodeMap(config, lambda each: each.clone, data_only=True),
+        peers=NodeMap(config, lambda each: each.database_address, data_only=True),
+        clone_addresses=NodeMap(config, lambda each: each.clone, data_only=True),
         state_dir=config.state_dir(node),
         seed=config.seed_path,
         bind_host="*" if own.listen == "::" else own.listen or own.host,

@@ -141,7 +141,7 @@ def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
     return PostgresSettings(
         cluster=config.cluster.name,
         node=node,
-        peers=NodeMap(config, lambda each: each.database_door, data_only=True),
+        peers=NodeMap(config, lambda each: each.database_address, data_only=True),
         upstreams=NodeMap(config, lambda each: each.upstream, data_only=True),
         delays_s=NodeMap(config, lambda each: each.delay_s, data_only=True),
         state_dir=config.state_dir(node),

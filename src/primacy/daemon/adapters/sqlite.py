@@ -75,7 +75,7 @@ class SqliteAdapter:
 
     def url(self, config: Config, *, user: str, is_read: bool) -> str:
         nodes = [config.node(name) for name in config.members]
-        doors = ",".join(str(each.ro if is_read else each.rw) for each in nodes)
+        addresses = ",".join(str(each.ro if is_read else each.rw) for each in nodes)
         login = f"{quote(user, safe='')}@" if user else ""
         options = {"target": "replica" if is_read else ""}
         if (tls := config.admin_tls()) is not None:
@@ -83,7 +83,7 @@ class SqliteAdapter:
             options |= {} if user else {"tls_cert": tls.cert_file, "tls_key": tls.key_file}
         query = urlencode({key: value for key, value in options.items() if value}, safe="/")
         target = f"?{query}" if query else ""
-        return f"{SCHEME}://{login}{doors}/{config.sqlite.database}{target}"
+        return f"{SCHEME}://{login}{addresses}/{config.sqlite.database}{target}"
 
     def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
         from primacy.engines.sqlite.storage.importing import import_file
@@ -149,9 +149,9 @@ def _settings(config: Config, node: NodeId, *, secret: bytes) -> SqliteSettings:
     return SqliteSettings(
         cluster=config.cluster.name,
         node=node,
-        doors=NodeMap(config, lambda each: each.database_door, data_only=True),
-        pull_doors=NodeMap(config, lambda each: each.pull, data_only=True),
-        clone_doors=NodeMap(config, lambda each: each.clone, data_only=True),
+        addresses=NodeMap(config, lambda each: each.database_address, data_only=True),
+        pull_addresses=NodeMap(config, lambda each: each.pull, data_only=True),
+        clone_addresses=NodeMap(config, lambda each: each.clone, data_only=True),
         state_dir=config.state_dir(node),
         seed=config.seed_path,
         cluster_secret=secret,

@@ -88,5 +88,5 @@ async def _install(replica: Replica, layout: Layout) -> None:
     """The seal tells the planner that the data is not blank, so it is not replaced by a clone."""
     incarnation = await replica.install()
     seals = Seals(NodeStateFile(layout.notes))
-    seals.bind(incarnation, stands_at=ORIGIN)
+    seals.bind(incarnation, current_position=ORIGIN)
     seals.seal(Epoch(1))

@@ -62,14 +62,14 @@ def _verdict(problems: list[str], severity: Severity, otherwise: str) -> Result:
 
 
 def _availability(evidence: Evidence) -> Result:
-    picture = evidence.status
-    primary = picture.primary
-    is_writable = primary is not None and status.health(picture, primary.node) == "ok"
-    if not picture.has_majority or not (is_writable or evidence.config.store.only):
-        return "critical", status.problems(picture)[0]
-    health = {node: status.health(picture, node) for node in picture.members}
+    snapshot = evidence.status
+    primary = snapshot.primary
+    is_writable = primary is not None and status.health(snapshot, primary.node) == "ok"
+    if not snapshot.has_majority or not (is_writable or evidence.config.store.only):
+        return "critical", status.problems(snapshot)[0]
+    health = {node: status.health(snapshot, node) for node in snapshot.members}
     problems = [f"{node}: {text}" for node, text in health.items() if text != "ok"]
-    problems += ["failovers are paused"] if picture.pause else []
+    problems += ["failovers are paused"] if snapshot.pause else []
     return _verdict(problems, "warning", "all nodes are healthy")
 
 
@@ -140,13 +140,13 @@ def _clock_skew(evidence: Evidence) -> Result:
 
 
 def _lag(evidence: Evidence) -> Result:
-    picture, problems = evidence.status, []
-    if picture.primary is None:
+    snapshot, problems = evidence.status, []
+    if snapshot.primary is None:
         return "unknown", "there is no primary"
     for name in evidence.config.data_nodes:
-        node = picture.nodes.get(name)
+        node = snapshot.nodes.get(name)
         limit_s = evidence.config.nodes[name].delay_s + status.LAGGING_AFTER_S
-        if node is None or not status.is_reporting(picture, name):
+        if node is None or not status.is_reporting(snapshot, name):
             problems.append(f"{name} does not report its position")
         elif node.lag_s is not None and node.lag_s >= limit_s:
             problems.append(f"{name} is {node.lag_s:.0f} s behind")
@@ -212,9 +212,9 @@ def _drill(evidence: Evidence) -> Result:
 
 
 def _disk_space(evidence: Evidence) -> Result:
-    picture = evidence.status
+    snapshot = evidence.status
     # A full disk stops the node's store member, so its measurements are not among the vitals.
-    if full := [name for name, node in picture.nodes.items() if node.is_disk_full]:
+    if full := [name for name, node in snapshot.nodes.items() if node.is_disk_full]:
         return "critical", f"the disk of {', '.join(full)} is full"
     low = [v for v in evidence.vitals if v.free_bytes < max(GIB, FREE_SHARE_MIN * v.total_bytes)]
     problems = [

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from primacy.backup.state import BackupState, read_state
 from primacy.clock import Clock
-from primacy.cluster.control.status_reader import read_picture
+from primacy.cluster.control.status_reader import read_snapshot
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.diagnostics import VITALS_PREFIX, Drill, Vitals, read_drills
 from primacy.config import Config
@@ -27,7 +27,7 @@ class Evidence:
 async def read_evidence(config: Config, store: Store, clock: Clock) -> Evidence:
     """Without a majority, only the configuration and the last known status are returned."""
     async with singles_of(config) as singles:
-        status = await read_picture(roster(config), store, singles, clock=clock)
+        status = await read_snapshot(roster(config), store, singles, clock=clock)
     if not status.has_majority:
         return Evidence(config=config, status=status)
     items = (await store.range(VITALS_PREFIX, is_prefix=True)).items

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from primacy.cluster.control import diverged, requests, status
 from primacy.cluster.control.objectives import Objectives
 from primacy.cluster.control.requests import ControlContext, Tell
-from primacy.cluster.control.status_reader import read_picture
+from primacy.cluster.control.status_reader import read_snapshot
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.diagnostics import (
     DRILL_REQUEST_KEY,
@@ -60,14 +60,16 @@ async def check_ready(config: Config, context: ControlContext, fault: DrillFault
     clock = context.clock
     deadline_s = clock.now_s() + SETTLE_S
     while True:
-        picture = await read_picture(context.roster, context.store, context.singles, clock=clock)
-        problems = status.problems(picture) or _missing_members(config, picture)
-        if not problems and picture.primary is not None:
+        snapshot = await read_snapshot(context.roster, context.store, context.singles, clock=clock)
+        problems = status.problems(snapshot) or _missing_members(config, snapshot)
+        if not problems and snapshot.primary is not None:
             await require_level(context.store, Level.V3, "a drill")
-            policy = picture.policy or configured_durability(config)
-            check_policy(config, policy, picture.primary.node, fault)
-            return picture.primary
-        is_lasting = picture.pause or picture.diverged or len(picture.stores) < len(picture.members)
+            policy = snapshot.policy or configured_durability(config)
+            check_policy(config, policy, snapshot.primary.node, fault)
+            return snapshot.primary
+        is_lasting = (
+            snapshot.pause or snapshot.diverged or len(snapshot.stores) < len(snapshot.members)
+        )
         if is_lasting or clock.now_s() > deadline_s:
             raise Conflict(
                 f"a drill needs a healthy cluster: {'; '.join(problems)}",
@@ -94,15 +96,15 @@ def check_policy(
         )
 
 
-def _missing_members(config: Config, picture: ClusterStatus) -> list[str]:
-    record = picture.durability
+def _missing_members(config: Config, snapshot: ClusterStatus) -> list[str]:
+    record = snapshot.durability
     if record is None or not record.acks:
         return []
     expected = acknowledgers(config, record.primary.node).intersection(config.candidates)
     return [
         f"{node} is not in the sync set yet"
         for node in sorted(expected - config.upstreams.keys())
-        if not status.is_in_sync_set(picture, node)
+        if not status.is_in_sync_set(snapshot, node)
     ]
 
 

@@ -51,10 +51,14 @@ class NodeFollower:
     """Keeps one agent in step with the cluster's node list."""
 
     def __init__(
-        self, parts: Components, life: ProcessLifecycle, store: Store, server: StoreServer | None
+        self,
+        parts: Components,
+        instance: ProcessLifecycle,
+        store: Store,
+        server: StoreServer | None,
     ) -> None:
         self._parts = parts
-        self._life = life
+        self._instance = instance
         self._store = store
         self._server = server
         self._is_reconciled = False
@@ -79,7 +83,7 @@ class NodeFollower:
     async def _adopt(self, newer: Config) -> None:
         config = self._parts.config
         if is_moved(config, newer, self._parts.node):
-            await self._leave(self._life.begin_again)
+            await self._leave(self._instance.begin_again)
         adopt_nodes(config, newer)
         self._parts.events(Event("nodes-changed", {"nodes": ",".join(config.members)}))
         for callback in self.on_change:
@@ -89,12 +93,12 @@ class NodeFollower:
         path = removal_file(self._parts.config, self._parts.node)
         path.parent.mkdir(mode=0o700, exist_ok=True)
         replace_file(path, [reason.encode()])
-        await self._leave(self._life.end)
+        await self._leave(self._instance.end)
 
     async def _leave(self, end: Callable[[], None]) -> None:
         """End the agent. This never returns: the calling task is cancelled with the others."""
-        if not self._life.is_leaving:
-            self._life.is_leaving = True
+        if not self._instance.is_leaving:
+            self._instance.is_leaving = True
             end()
         await asyncio.Event().wait()
 

@@ -13,8 +13,8 @@ import tomlkit
 from primacy.cluster.control import requests
 from primacy.cluster.control.display import when
 from primacy.cluster.control.requests import ControlContext, Tell
-from primacy.cluster.control.status_reader import read_picture
-from primacy.cluster.control.status_snapshot import ClusterStatus, picture_of
+from primacy.cluster.control.status_reader import read_snapshot
+from primacy.cluster.control.status_snapshot import ClusterStatus, snapshot_of
 from primacy.config import Config
 from primacy.config.changes import changes, digest
 from primacy.coordination.api import Delete, Put, Txn, absent, unchanged
@@ -60,22 +60,22 @@ class Promotion(msgspec.Struct, frozen=True, kw_only=True):
 
 async def plan_promotion(config: Config, text: str, context: ControlContext) -> Promotion:
     """Choose the node and the method, and work out the loss. Changes nothing."""
-    picture = await _settled_picture(config, context)
-    if picture.untrusted:
-        node, reason = min(picture.untrusted.items())
+    snapshot = await _settled_snapshot(config, context)
+    if snapshot.untrusted:
+        node, reason = min(snapshot.untrusted.items())
         raise Conflict(f"{node} is running, but {reason}", hint="Nothing was changed.")
-    if picture.has_majority:
-        if picture.pause is not None:
+    if snapshot.has_majority:
+        if snapshot.pause is not None:
             raise Conflict("the cluster is paused", hint="Run `primacy resume` first.")
-        nodes = [name for name in config.dr_nodes if name in picture.stores]
+        nodes = [name for name in config.dr_nodes if name in snapshot.stores]
     else:
-        nodes = _recoverable_nodes(config, picture)
-        if not picture.nodes:
+        nodes = _recoverable_nodes(config, snapshot)
+        if not snapshot.nodes:
             with stopped_store(
                 config.state_dir(nodes[0]) / "store", cluster=config.cluster.name, node=nodes[0]
             ) as kv:
-                picture = picture_of(picture, list(all_keys(kv)))
-    reports = [picture.nodes[name] for name in nodes if name in picture.nodes]
+                snapshot = snapshot_of(snapshot, list(all_keys(kv)))
+    reports = [snapshot.nodes[name] for name in nodes if name in snapshot.nodes]
     best = max(reports, key=lambda each: each.received, default=None)
     if best is None or best.incarnation is None:
         raise Unavailable(
@@ -87,10 +87,10 @@ async def plan_promotion(config: Config, text: str, context: ControlContext) -> 
         node=best.node,
         method="switchover",
         loss=["Nothing: the primary is running and hands over its whole log."],
-        unit=picture.position_unit,
+        unit=snapshot.position_unit,
     )
-    if not picture.has_majority or picture.primary is None:
-        plan = _with_loss(plan, config, picture)
+    if not snapshot.has_majority or snapshot.primary is None:
+        plan = _with_loss(plan, config, snapshot)
     if plan.method == "recover":
         changed = [f"{plan.node} becomes a cluster of one, with a new cluster id and acks = 0"]
     else:
@@ -99,27 +99,27 @@ async def plan_promotion(config: Config, text: str, context: ControlContext) -> 
     return msgspec.structs.replace(plan, changes=changed)
 
 
-async def _settled_picture(config: Config, context: ControlContext) -> ClusterStatus:
+async def _settled_snapshot(config: Config, context: ControlContext) -> ClusterStatus:
     """Wait out the lease of a primary that does not answer."""
     clock = context.clock
     deadline_s = clock.now_s() + 2 * config.lease_ttl_s
     while True:
-        picture = await read_picture(context.roster, context.store, context.singles, clock=clock)
-        is_silent = picture.primary is not None and picture.primary.node not in picture.stores
-        if picture.has_majority:
+        snapshot = await read_snapshot(context.roster, context.store, context.singles, clock=clock)
+        is_silent = snapshot.primary is not None and snapshot.primary.node not in snapshot.stores
+        if snapshot.has_majority:
             is_settled = not is_silent
         else:  # If most voters answer, the store is only holding an election.
-            is_settled = 2 * len(picture.stores.keys() & config.voters) <= len(config.voters)
+            is_settled = 2 * len(snapshot.stores.keys() & config.voters) <= len(config.voters)
         if is_settled or clock.now_s() > deadline_s:
-            return picture
+            return snapshot
         await clock.sleep(POLL_S)
 
 
-def _recoverable_nodes(config: Config, picture: ClusterStatus) -> list[NodeId]:
+def _recoverable_nodes(config: Config, snapshot: ClusterStatus) -> list[NodeId]:
     if config.store.url:
         raise Unavailable("the external store does not answer", hint="Restore it first.")
     require_raft(config)
-    if running := sorted(picture.stores.keys() & config.active_nodes):
+    if running := sorted(snapshot.stores.keys() & config.active_nodes):
         raise Conflict(
             f"the store has no majority, but {', '.join(running)} may have newer data",
             hint="Use `primacy recover` there, or stop the main site and run this command again.",
@@ -131,20 +131,20 @@ def _recoverable_nodes(config: Config, picture: ClusterStatus) -> list[NodeId]:
     return nodes
 
 
-def _with_loss(plan: Promotion, config: Config, picture: ClusterStatus) -> Promotion:
-    own = picture.nodes[plan.node]
-    others = [each for each in picture.nodes.values() if each is not own]
+def _with_loss(plan: Promotion, config: Config, snapshot: ClusterStatus) -> Promotion:
+    own = snapshot.nodes[plan.node]
+    others = [each for each in snapshot.nodes.values() if each is not own]
     newest = max(others, key=lambda each: (each.received, not each.is_read_only), default=own)
     behind = max(0, newest.received.sequence - own.received.sequence)
-    record = picture.durability
-    until_s = (picture.nodes.get(record.primary.node, newest) if record else newest).wall_s
+    record = snapshot.durability
+    until_s = (snapshot.nodes.get(record.primary.node, newest) if record else newest).wall_s
     loss = [
         f"{behind} {plan.unit} by the last reports: {newest.node} was at {newest.received},"
         f" {own.node} at {own.received}.",
         f"Any write that did not reach {own.node} after the primary's last report, at"
-        f" {when(until_s)} UTC ({max(0, picture.read_at_s - until_s):.0f} s ago).",
+        f" {when(until_s)} UTC ({max(0, snapshot.read_at_s - until_s):.0f} s ago).",
     ]
-    if not picture.has_majority:
+    if not snapshot.has_majority:
         loss.append("Store keys changed since then. All locks and leases end.")
         loss += [
             f"Less if you run this on the host of {each.node}, which is at {each.received}."
@@ -153,8 +153,8 @@ def _with_loss(plan: Promotion, config: Config, picture: ClusterStatus) -> Promo
         ]
     return msgspec.structs.replace(
         plan,
-        method="failover" if picture.has_majority else "recover",
-        lost_nodes=[n for n in config.data_nodes if n not in picture.stores and n != plan.node],
+        method="failover" if snapshot.has_majority else "recover",
+        lost_nodes=[n for n in config.data_nodes if n not in snapshot.stores and n != plan.node],
         behind=behind,
         reported_at_s=until_s,
         loss=loss,

@@ -15,7 +15,9 @@ NETWORK = "network"
 DISK = "disk"
 NEEDS: Mapping[str, Callable[[str], str]] = {
     NETWORK: lambda _engine: why_no_cuts(),
-    DISK: lambda engine: why_no_disk(bears_room=database_of(engine).bears_room),
+    DISK: lambda engine: why_no_disk(
+        supports_user_namespace=database_of(engine).supports_user_namespace
+    ),
 }
 """For each requirement, a function of the engine that says why it cannot be met here, if so."""
 
@@ -82,7 +84,7 @@ class FaultSchedule:
         return any(fault.need == need for round_ in self.rounds for fault in round_)
 
 
-def programme(asked: str, *, engine: str, rounds: int, chance: random.Random) -> FaultSchedule:
+def programme(asked: str, *, engine: str, rounds: int, rng: random.Random) -> FaultSchedule:
     """Build the schedule for `all`, `random` or a comma-separated list of faults.
 
     Raises `Rejected` for a listed fault that is unknown or impossible on this machine.
@@ -95,7 +97,7 @@ def programme(asked: str, *, engine: str, rounds: int, chance: random.Random) ->
         able = [each for each in FAULTS.values() if each.name not in skipped]
         if asked == ALL:
             return FaultSchedule(tuple((each,) for each in able) * rounds, skipped)
-        return FaultSchedule(tuple(_drawn(able, chance) for _ in range(rounds)), skipped)
+        return FaultSchedule(tuple(_drawn(able, rng) for _ in range(rounds)), skipped)
     names = asked.split(",")
     if REGION.name in names:
         if asked != REGION.name:
@@ -115,8 +117,8 @@ def programme(asked: str, *, engine: str, rounds: int, chance: random.Random) ->
     return FaultSchedule(tuple((FAULTS[name],) for name in names) * rounds, {})
 
 
-def _drawn(able: Sequence[Fault], chance: random.Random) -> Round:
+def _drawn(able: Sequence[Fault], rng: random.Random) -> Round:
     pairable = [each for each in able if each.is_pairable]
-    if len(pairable) > 1 and chance.random() < PAIR_SHARE:
-        return tuple(chance.sample(pairable, 2))
-    return (chance.choice(able),)
+    if len(pairable) > 1 and rng.random() < PAIR_SHARE:
+        return tuple(rng.sample(pairable, 2))
+    return (rng.choice(able),)

@@ -23,7 +23,7 @@ async def power(stage: FaultContext, primary: NodeId) -> None:
 async def _dark(stage: FaultContext, *, lost: NodeId | None) -> None:
     epoch = stage.epoch
     order = list(stage.scene.nodes)
-    stage.chance.shuffle(order)
+    stage.rng.shuffle(order)
     try:
         for node in stage.scene.nodes:
             stage.cluster.kill_host(node)
@@ -34,7 +34,7 @@ async def _dark(stage: FaultContext, *, lost: NodeId | None) -> None:
         for node in order:
             stage.start(node)
             if node != order[-1]:
-                await stage.pause(stage.chance.uniform(0, BETWEEN_STARTS_MAX_S))
+                await stage.pause(stage.rng.uniform(0, BETWEEN_STARTS_MAX_S))
     await stage.replaced(epoch)
 
 

@@ -33,7 +33,7 @@ class FaultContext:
     scene: ClusterObserver
     database: DemoDatabase
     clock: Clock
-    chance: random.Random
+    rng: random.Random
     say: Say
     cut: CuttableNetwork | None = None
     """The cluster's network, if it can be partitioned."""
@@ -67,7 +67,7 @@ class FaultContext:
         return [node for node in self.scene.nodes if node != primary]
 
     def any_replica(self, primary: NodeId) -> NodeId:
-        return self.chance.choice(self.replicas(primary))
+        return self.rng.choice(self.replicas(primary))
 
     def winner_after(self, epoch: int) -> NodeId | None:
         """Return the node that holds a primary record of a later epoch, or None."""

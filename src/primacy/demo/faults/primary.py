@@ -40,7 +40,7 @@ async def switchover(stage: FaultContext, primary: NodeId) -> None:
     able = sorted(member.node for member in view.durability.members) if view.durability else []
     if not able:
         raise Unavailable(f"no replica can take over from {primary}", hint="See the sync set.")
-    await hand_over(stage, primary, stage.chance.choice(able))
+    await hand_over(stage, primary, stage.rng.choice(able))
 
 
 async def hand_over(stage: FaultContext, primary: NodeId, target: NodeId) -> None:

@@ -8,7 +8,7 @@ from primacy.coordination.api import Put, Txn
 from primacy.demo.faults.context import HOST_AWAY_S, FaultContext
 from primacy.demo.faults.primary import hand_over
 from primacy.demo.ledger import read_ledger
-from primacy.demo.writers import RW_DOOR
+from primacy.demo.writers import RW_ENDPOINT
 from primacy.errors import Unavailable
 from primacy.model import NodeId
 from primacy.replication.records import FAILOVER_KEY, FailoverRequest, encoded
@@ -177,7 +177,7 @@ async def broken_replica(stage: FaultContext, primary: NodeId) -> None:
     replica = stage.any_replica(primary)
     before = stage.scene.view().nodes[replica].incarnation
     lines = await asyncio.to_thread(read_ledger, stage.cluster.root / "ledger")
-    newest = max(line.row for line in lines if line.door == RW_DOOR)
+    newest = max(line.row for line in lines if line.door == RW_ENDPOINT)
     rows = range(newest + ROWS_AHEAD, newest + ROWS_AHEAD + ROWS_IN_THE_WAY)
     stage.say("demo", f"{replica}'s tables get rows that the primary does not have")
     await asyncio.to_thread(stage.database.put_in_the_way, replica, rows)

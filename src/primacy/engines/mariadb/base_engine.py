@@ -457,8 +457,8 @@ class BinlogEngine(ABC):
         """Bind the state to the data. Only a clone's tables have its epoch, so 0 is assumed."""
         mark = self._directory.mark()
         if mark is not None:
-            stands_at = Position(Epoch(0), self._sequence_of_copy(mark.pending_gtid))
-            self._seals.bind(mark.incarnation, stands_at=stands_at)
+            current_position = Position(Epoch(0), self._sequence_of_copy(mark.pending_gtid))
+            self._seals.bind(mark.incarnation, current_position=current_position)
 
     def _sequence_of_copy(self, position: str) -> int:
         return sequence_of(position)

@@ -82,7 +82,7 @@ class CloneServer:
     def open(self) -> AbstractAsyncContextManager[None]:
         """Return a context that serves the clone port. Raises `Rejected` if the port is in use."""
         node = self._settings.node
-        address = self._settings.clone_doors[node]
+        address = self._settings.clone_addresses[node]
         return clone_listener(
             address, self._give, node=node, events=self._events, network=self._settings.network
         )
@@ -193,14 +193,14 @@ async def download(
     command: Sequence[str],
 ) -> Path:
     """Pipe the donor's stream into `command`, which gets the returned folder as an argument."""
-    door = settings.clone_doors.get(donor)
-    if door is None or donor == settings.node:
+    address = settings.clone_addresses.get(donor)
+    if address is None or donor == settings.node:
         raise Rejected(
             f"{settings.node} cannot be cloned from {donor}", hint="Name another data node."
         )
     incoming = await to_its_end(directory.clear_incoming)
     timing = settings.timing
-    async with asking(door, ends_of(settings), _hello(settings)) as (reader, _, total_bytes):
+    async with asking(address, ends_of(settings), _hello(settings)) as (reader, _, total_bytes):
         argv = [*command, str(incoming)]
         async with running(argv, has_input=True) as unpack:
             done_bytes = 0
@@ -223,7 +223,7 @@ async def ask_checksums(
 ) -> Checksums:
     """Fetch the checksums of another node's tables, all taken at one log position."""
     hello = _hello(settings, compare=tuple(tables))
-    async with asking(settings.clone_doors[donor], ends_of(settings), hello) as (reader, _, _):
+    async with asking(settings.clone_addresses[donor], ends_of(settings), hello) as (reader, _, _):
         within_s = settings.timing.clone_silence_s + 1.0
         return await wire.receive(reader, Checksums, within_s=within_s)
 

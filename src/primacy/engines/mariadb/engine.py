@@ -61,11 +61,11 @@ class MariaDbEngine(BinlogEngine):
         rewind = await self._rewinder.prepare(found)
         self._seals.tear(epoch)
         await self._rewinder.reverse(rewind)
-        await to_its_end(self._directory.note_base, rewind.stands_at)
+        await to_its_end(self._directory.note_base, rewind.current_position)
         self._needs_salvage = False
-        self._seals.stand_at(rewind.stands_at)
+        self._seals.stand_at(rewind.current_position)
         await self._rewinder.compare(rewind, primary)
-        self._seals.mended()
+        self._seals.mark_repaired()
         self._tell("rewound", count=found.count, tables=len(rewind.tables))
 
     async def _health(self) -> tuple[Status, bool]:

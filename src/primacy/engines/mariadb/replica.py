@@ -24,13 +24,13 @@ from primacy.errors import Conflict, OutcomeUnknown, Unavailable
 from primacy.model import Address
 from primacy.telemetry import Event, Sink, Value
 
-STOP_PATIENCE_S = 0.01
+STOP_TIMEOUT_S = 0.01
 """How long to wait for the receiver to stop before killing its thread.
 
 It stops at once if it has data to read, but waits for its network timeout if the primary is idle or
 frozen.
 """
-FAREWELL_PATIENCE_S = 0.05
+FAREWELL_TIMEOUT_S = 0.05
 """How much longer to wait before shutting the receiver's sockets down.
 
 A semi-synchronous receiver opens a second connection to ask the primary to end the first. A live
@@ -86,9 +86,9 @@ class Receiver:
         if upstream.is_sql_stopped:
             await self._server.execute("START SLAVE SQL_THREAD")  # Keeps the relay log in use.
         stopping = self._server.begin(_stop_receiver)
-        if not await _ends(stopping, within_s=STOP_PATIENCE_S):
+        if not await _ends(stopping, within_s=STOP_TIMEOUT_S):
             await self._kill_receiver()
-            if not await _ends(stopping, within_s=FAREWELL_PATIENCE_S):
+            if not await _ends(stopping, within_s=FAREWELL_TIMEOUT_S):
                 await self._cut_receiver(stopping, Address(upstream.host, upstream.port))
         await self._server.end(stopping)
 

@@ -37,7 +37,7 @@ class Rewind:
     first_sequence: int
     shared_gtid: str
     """The last transaction that both histories have."""
-    stands_at: Position
+    current_position: Position
     tables: frozenset[str]
 
 
@@ -89,7 +89,7 @@ class Rewinder:
         return Rewind(
             first_sequence=found.parts_at,
             shared_gtid=str(shared[-1].gtid),
-            stands_at=status.position_of(found.parts_at - 1),
+            current_position=status.position_of(found.parts_at - 1),
             tables=tables,
         )
 

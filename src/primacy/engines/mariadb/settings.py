@@ -42,7 +42,7 @@ class Timing:
     """The timeout of one statement, which must allow for a slow disk."""
     drain_s: float = 30.0
     """The timeout for applying the relay log before changing the upstream. The caller retries."""
-    close_doors_s: float = 4.0
+    disable_writes_s: float = 4.0
     lock_wait_s: float = 1.0
     """A change of primary waits this long for a client's lock on a replica."""
     start_s: float = 600.0
@@ -109,7 +109,7 @@ class Layout(engine_layout.Layout):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MariaDbSettings:
-    """The settings of one node. `peers` and `clone_doors` list all data nodes, including it."""
+    """The settings of one node. `peers` and `clone_addresses` list all data nodes, including it."""
 
     dialect: ClassVar[Dialect] = MARIADB_DIALECT
 
@@ -118,7 +118,7 @@ class MariaDbSettings:
     server_id: int
     """The number of the node where neither its files nor a store have one: see `NodeNumber`."""
     peers: Mapping[NodeId, Address]
-    clone_doors: Mapping[NodeId, Address]
+    clone_addresses: Mapping[NodeId, Address]
     state_dir: Path
     bind_host: str
     port: int

@@ -35,7 +35,7 @@ GONE_WAIT_S = 5.0
 """How long to wait for a replica's killed connection to disappear."""
 ACKNOWLEDGER_WAIT_S = 1.0
 """How long to wait for a newly recorded replica to start acknowledging. The caller retries."""
-LOCK_PATIENCE_S = 1.0
+LOCK_TIMEOUT_S = 1.0
 """How long a session's locks may delay disabling writes before the session is killed."""
 RESTORED_AFTER_S = 2.0
 """The delay before missing tables are restored, as loading a dump briefly drops each table."""
@@ -61,7 +61,7 @@ class Source:
         self._scheduler = scheduler
         self._closed_at: int | None = None
         """The end of the log at the last `close_doors`. None while writes may be enabled."""
-        self._are_doors_closing = False
+        self._is_disabling_writes = False
         self._history: frozenset[EpochRow] | None = None
         """The epoch rows, which are constant during an epoch. None until this agent reads them."""
         self._lacks_tables_since_s: float | None = None
@@ -103,7 +103,7 @@ class Source:
             f"SET GLOBAL {self._settings.dialect.ack_switch} = 0",
         )
         self._closed_at = None
-        self._are_doors_closing = False
+        self._is_disabling_writes = False
 
     def _check_acks(self, acks: int) -> None:
         if not 0 <= acks <= ACKS_MAX:
@@ -138,13 +138,13 @@ class Source:
         A replica never acknowledges a commit that it received before it began to acknowledge, and
         that commit would block the log.
         """
-        await self._somebody_acknowledges()
+        await self._has_acknowledger()
         self._closed_at = None
-        self._are_doors_closing = False
+        self._is_disabling_writes = False
         await self._scheduler.start()
         await self._server.execute("SET GLOBAL read_only = 0")
 
-    async def _somebody_acknowledges(self) -> None:
+    async def _has_acknowledger(self) -> None:
         clock = self._server.clock
         deadline_s = clock.now_s() + ACKNOWLEDGER_WAIT_S
         while True:
@@ -158,27 +158,27 @@ class Source:
             await clock.sleep(POLL_S)
 
     async def close_doors(self) -> int:
-        """Disable writes, within `close_doors_s` plus the lock timeout of the last attempt."""
-        self._are_doors_closing = True
+        """Disable writes, within `disable_writes_s` plus the lock timeout of the last attempt."""
+        self._is_disabling_writes = True
         try:
-            end = await self._close_doors()
+            end = await self._disable_writes()
         except BaseException:
-            self._are_doors_closing = False
+            self._is_disabling_writes = False
             raise
         self._closed_at = end
         return end
 
-    async def _close_doors(self) -> int:
+    async def _disable_writes(self) -> int:
         await self._own_writes_end()
         clock = self._server.clock
-        deadline_s = clock.now_s() + self._settings.timing.close_doors_s
+        deadline_s = clock.now_s() + self._settings.timing.disable_writes_s
         had_events = await self._scheduler.stop()
         attempt = 0
         while True:
             attempt += 1
             try:
                 await self._server.execute(
-                    f"SET SESSION lock_wait_timeout = {LOCK_PATIENCE_S:.0f}",
+                    f"SET SESSION lock_wait_timeout = {LOCK_TIMEOUT_S:.0f}",
                     "SET GLOBAL read_only = 1",
                 )
                 return await self._quiet_end()
@@ -202,17 +202,17 @@ class Source:
         """
         clock = self._server.clock
         begun_s = clock.now_s()
-        patience_s = LOCK_PATIENCE_S
+        timeout_s = LOCK_TIMEOUT_S
         while self._server.beating.is_busy or self._server.marking.is_busy:
             waited_s = clock.now_s() - begun_s
-            if waited_s >= self._settings.timing.close_doors_s:
+            if waited_s >= self._settings.timing.disable_writes_s:
                 raise Unavailable(
                     "a heartbeat of this primary still waits for its acknowledgement",
                     hint="No replica acknowledges. Check the replicas in `primacy status`.",
                 )
-            if waited_s >= patience_s and await self._may_kill_blockers():
+            if waited_s >= timeout_s and await self._may_kill_blockers():
                 await self._server.aside(_kill_blockers)
-                patience_s += LOCK_PATIENCE_S
+                timeout_s += LOCK_TIMEOUT_S
             await clock.sleep(POLL_S)
 
     async def _quiet_end(self) -> int:
@@ -263,7 +263,7 @@ class Source:
         return await self._log_end()
 
     async def beat(self) -> None:
-        if self._are_doors_closing:
+        if self._is_disabling_writes:
             raise Conflict("writes are disabled", hint="Heartbeats resume with writes.")
         known = self._history
         now_s = self._server.clock.now_s()
@@ -325,17 +325,17 @@ class Source:
         for account in sorted(accounts):
             before = await self._server.run(_acknowledging_count)
             if not account.startswith(OWN_PREFIX):
-                await self._lock_stranger(account, "LOCK")
+                await self._lock_unknown_account(account, "LOCK")
             await self._end_sessions(account)
             after = await self._server.run(_acknowledging_count)
             (loud if after < before else quiet).add(account)
         if not loud:  # The acknowledging client may have been briefly away, so keep all locked.
             return frozenset(quiet)
         for account in sorted(quiet):
-            await self._lock_stranger(account, "UNLOCK")
+            await self._lock_unknown_account(account, "UNLOCK")
         return frozenset(loud)
 
-    async def _lock_stranger(self, account: str, lock: str) -> None:
+    async def _lock_unknown_account(self, account: str, lock: str) -> None:
         """Lock or unlock an account for all of its hosts, on this server only."""
         hosts = _HOSTS_OF.format(self._settings.dialect.accounts_table)
 

@@ -13,7 +13,7 @@ from primacy.engines.mariadb.observe import Status
 from primacy.model import Address, NodeId
 from primacy.telemetry import Event, Sink, Value
 
-PATIENCE_S = 2.0
+TIMEOUT_S = 2.0
 """Equal to `slave_net_timeout`, for which the receiver waits for a silent primary."""
 HANDLING = "Queueing master event to the relay log"
 """The receiver's state while it writes, syncs or acknowledges an event."""
@@ -45,7 +45,7 @@ class StalledReceiver:
             self._handling = ""
         elif upstream.read_to != self._handling:
             self._handling, self._since_s = upstream.read_to, now_s
-        elif now_s - self._since_s >= PATIENCE_S:
+        elif now_s - self._since_s >= TIMEOUT_S:
             self._since_s = now_s
             await self._cut(Address(upstream.host, upstream.port))
 

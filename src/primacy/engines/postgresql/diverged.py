@@ -173,4 +173,4 @@ async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch
         await server.kill()
         raise
     await to_its_end(seals.stand_at, server.wal.position(end))
-    await to_its_end(seals.mended)
+    await to_its_end(seals.mark_repaired)

@@ -83,7 +83,7 @@ class PostgresEngine:
         await to_its_end(self._directory.restore_old)
         mark = self._directory.mark()
         if mark is not None and self._directory.state()[0] is ServerState.STOPPED:
-            await to_its_end(self._seals.bind, mark.incarnation, stands_at=ORIGIN)
+            await to_its_end(self._seals.bind, mark.incarnation, current_position=ORIGIN)
         if not await self.server.attach():
             return False
         self._standby.resume()

@@ -114,4 +114,4 @@ class Provisioner:
         own.adopt(
             Mark(engine=own.engine, cluster=own.cluster, node=own.node, incarnation=incarnation)
         )
-        self._server.seals.bind(incarnation, stands_at=ORIGIN)
+        self._server.seals.bind(incarnation, current_position=ORIGIN)

@@ -57,7 +57,7 @@ class CloneServer:
     async def open(self) -> AsyncIterator[None]:
         """Listen on the clone port within the block. Raises `Rejected` if the port is in use."""
         node = self._settings.node
-        address = self._settings.clone_doors[node]
+        address = self._settings.clone_addresses[node]
         async with clone_listener(
             address, self._give, node=node, events=self._events, network=self._settings.network
         ):
@@ -71,7 +71,7 @@ class CloneServer:
     async def _give(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         ends = ends_of(self._settings)
         request, challenge = await admitted(reader, writer, ends, Request)
-        if request.node != EXPORTER and request.node not in self._settings.clone_doors:
+        if request.node != EXPORTER and request.node not in self._settings.clone_addresses:
             raise Rejected(f"{request.node!r} is not a data node", hint="Check its configuration.")
         total_bytes = await asyncio.to_thread(self._size_bytes)
         await wire.send(writer, header(ends, request, challenge, total_bytes=total_bytes))

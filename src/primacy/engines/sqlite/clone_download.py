@@ -78,7 +78,7 @@ async def fetch(
 
     Raises `Rejected` for an invalid donor, and `Unavailable` if no copy can be obtained now.
     """
-    if donor == settings.node or donor not in settings.clone_doors:
+    if donor == settings.node or donor not in settings.clone_addresses:
         raise Rejected(
             f"{donor} cannot be a donor for {settings.node}", hint="Name another data node."
         )
@@ -110,7 +110,11 @@ async def fetch(
 async def ask_sums(settings: SqliteSettings, donor: NodeId, tables: Sequence[str]) -> Sums:
     """Fetch the checksums of another node's tables, all taken at one log position."""
     request = _request(settings, compare=tuple(tables))
-    async with asking(settings.clone_doors[donor], ends_of(settings), request) as (reader, _, _):
+    async with asking(settings.clone_addresses[donor], ends_of(settings), request) as (
+        reader,
+        _,
+        _,
+    ):
         within_s = settings.timing.clone_silence_s + 1.0
         return await wire.receive(reader, Sums, within_s=within_s, limit=SUMS_BYTES_MAX)
 
@@ -121,8 +125,8 @@ async def receive_copy(
     """Receive the rest of the copy over one connection."""
     silence_s = settings.timing.clone_silence_s
     request = _request(settings, ticket=download.ticket, offset=download.done_bytes)
-    door = settings.clone_doors[donor]
-    async with asking(door, ends_of(settings), request) as (reader, writer, _):
+    address = settings.clone_addresses[donor]
+    async with asking(address, ends_of(settings), request) as (reader, writer, _):
         while True:
             status = await wire.receive(reader, Status, within_s=silence_s, limit=OFFER_BYTES_MAX)
             if status.words:

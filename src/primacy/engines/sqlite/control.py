@@ -32,11 +32,11 @@ class RoleNow(Enum):
     """The initial role. The server serves reads of applied data and does not replicate."""
     FOLLOWING = "following"
     """The server is a replica. Its status describes the connection to its upstream."""
-    REIGNING = "reigning"
+    PRIMARY = "reigning"
     """The server is the primary of an epoch, with writes enabled or not."""
 
 
-class Doors(Enum):
+class WriteAccess(Enum):
     """Whether clients may write."""
 
     CLOSED = "closed"
@@ -333,7 +333,7 @@ class Shown(msgspec.Struct, frozen=True, kw_only=True, tag="shown"):
     applied: Point
     position_text: str
     """The durable end as a GTID set, for display."""
-    doors: Doors = Doors.CLOSED
+    doors: WriteAccess = WriteAccess.CLOSED
     writes: Writes = Writes.NONE
     writes_reason: str = ""
     """While IN_DOUBT or BROKEN: why writes have stopped."""

@@ -78,10 +78,10 @@ class SqliteEngine:
         self._process = ServerProcess(
             settings.layout.guard,
             page=settings.page,
-            port=settings.doors[settings.node].port,
+            port=settings.addresses[settings.node].port,
             launcher=settings.launcher,
         )
-        self._life = Lifecycle(
+        self._lifecycle = Lifecycle(
             settings,
             directory=self._directory,
             promises=self._promises,
@@ -91,7 +91,7 @@ class SqliteEngine:
         )
         self._server = LocalServer(settings, self._client, self._incarnation)
         self._rewinder = Rewinder(settings, self._server, clock)
-        self._door = CloneServer(settings, self._server, clock=clock, events=events)
+        self._clone_server = CloneServer(settings, self._server, clock=clock, events=events)
         self._watching = LivenessTracker(clock, health_s=settings.timing.health_s)
         self._found: Diverged | None = None
         """The result of `save_diverged`, kept until the server starts."""
@@ -117,7 +117,7 @@ class SqliteEngine:
             ask=self._look,
             silent=self._silent,
             watching=self._watching,
-            is_starting=lambda: self._life.is_starting,
+            is_starting=lambda: self._lifecycle.is_starting,
         )
         # The server refuses writes below its reserve, so another node should then take over.
         full_bytes = max(FULL_BYTES, self._settings.limits.reserve_bytes)
@@ -141,14 +141,14 @@ class SqliteEngine:
         self._tell("database-initialised")
 
     async def start(self, *, as_primary: bool) -> None:
-        self._life.check_startable()
+        self._lifecycle.check_startable()
         was_alive = self._process.is_alive()
         if not was_alive:
             await self._bind_notes()
             found = self._found
             if found is not None and found.parts_at and not as_primary:
                 await self._cut(found)
-        await self._life.start()
+        await self._lifecycle.start()
         self._found = None  # Cleared last, so that a retried start truncates again.
         self._watching.heard()
         if not was_alive:
@@ -166,11 +166,11 @@ class SqliteEngine:
         self._tell("parted-tail-cut" if is_cut else "parted-tail-applied", parts_at=found.parts_at)
 
     async def stop(self) -> None:
-        await self._life.stop()
+        await self._lifecycle.stop()
         self._tell("database-stopped")
 
     async def kill(self) -> None:
-        await self._life.kill()
+        await self._lifecycle.kill()
         self._tell("database-killed")
 
     async def forget_old_data(self) -> None:
@@ -230,7 +230,7 @@ class SqliteEngine:
     async def drain(self) -> None:
         """Apply the whole log, which is authoritative since the caller holds the primary record."""
         role = (await self._server.shown()).role
-        if role is RoleNow.REIGNING:
+        if role is RoleNow.PRIMARY:
             return  # Promotion has already applied it.
         if role is RoleNow.FOLLOWING:
             await self._server.rest()
@@ -252,9 +252,9 @@ class SqliteEngine:
         rewind = await self._rewinder.prepare(found)
         self._promises.tear(epoch)
         await self._rewinder.reverse(rewind)
-        self._promises.stand_at(rewind.stands_at)
+        self._promises.stand_at(rewind.current_position)
         await self._rewinder.compare(rewind, primary, epoch)
-        self._promises.mended()
+        self._promises.mark_repaired()
         self._tell("rewound", count=found.count, tables=len(rewind.tables))
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
@@ -266,7 +266,7 @@ class SqliteEngine:
             clock=self._clock,
             events=self._events,
         )
-        await self._life.stop()
+        await self._lifecycle.stop()
         await to_its_end(self._directory.adopt_incoming)
         self._found = None
         await self._bind_notes()
@@ -275,7 +275,7 @@ class SqliteEngine:
     @asynccontextmanager
     async def serve(self) -> AsyncIterator[None]:
         """Serve clones within the block."""
-        async with self._door.open():
+        async with self._clone_server.open():
             yield
 
     # Primary operations
@@ -283,8 +283,8 @@ class SqliteEngine:
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
         self._promises.check_may_lead(epoch, primary, self._settings.node)
         shown = await self._server.shown()
-        if shown.role is RoleNow.REIGNING and shown.epoch == epoch:
-            sequence = await self._reign(epoch)
+        if shown.role is RoleNow.PRIMARY and shown.epoch == epoch:
+            sequence = await self._become_primary(epoch)
             self._promises.leads_already_from(epoch, sequence)
             return sequence
         if shown.durable.epoch >= epoch:
@@ -297,12 +297,12 @@ class SqliteEngine:
             await self._server.rest()
         self._promises.lead(epoch)
         self._closed_at = None
-        sequence = await self._reign(epoch)
+        sequence = await self._become_primary(epoch)
         self._promises.leads_from(sequence)
         self._tell("epoch-begun", epoch=epoch, first_sequence=sequence)
         return sequence
 
-    async def _reign(self, epoch: Epoch) -> int:
+    async def _become_primary(self, epoch: Epoch) -> int:
         """Promote the server, which first applies any records that were not drained."""
         with self._noting_what_does_not_fit():
             return await self._server.do(control.Reign(epoch=epoch), within_s=self._timing.drain_s)
@@ -320,7 +320,7 @@ class SqliteEngine:
             raise
 
     async def set_acks(self, acks: int, *, may_release: bool = False) -> None:
-        acks_max = len(self._settings.doors) - 1
+        acks_max = len(self._settings.addresses) - 1
         if not 0 <= acks <= acks_max:
             raise Rejected(
                 f"acks = {acks}: there are {acks_max} other data nodes", hint="Ask for fewer."
@@ -341,7 +341,7 @@ class SqliteEngine:
         await self._server.do(control.OpenDoors())
 
     async def close_doors(self) -> int:
-        within_s = self._timing.close_doors_s
+        within_s = self._timing.disable_writes_s
         self._closed_at = await self._server.do(
             control.CloseDoors(within_s=within_s), within_s=within_s
         )
@@ -383,15 +383,15 @@ class SqliteEngine:
         A primary is killed, so that commits in flight cannot proceed, and its position is read from
         disk.
         """
-        if self._life.is_starting:
+        if self._lifecycle.is_starting:
             raise Unavailable("the server is starting", hint="Try again.")
         if self._process.is_alive() and not await self._watching.answers(self._server.shown):
-            await self._life.kill()
+            await self._lifecycle.kill()
         if self._process.is_alive():
             shown = await self._server.shown()
             is_of_no_use = stuck(shown, health_s=self._timing.health_s)
-            if shown.role is RoleNow.REIGNING or is_of_no_use:
-                await self._life.kill()
+            if shown.role is RoleNow.PRIMARY or is_of_no_use:
+                await self._lifecycle.kill()
         if not self._process.is_alive():
             return await self._read_from_files()
         await self._server.rest()
@@ -399,7 +399,7 @@ class SqliteEngine:
 
     async def _read_from_files(self) -> Observation:
         """Read a stopped server's position from its files, without starting it."""
-        self._life.check_startable()
+        self._lifecycle.check_startable()
         found = await on_disk(self._settings)
         end, notes = found.end, self._promises.notes
         if end.index < notes.led_from and not notes.is_cut:
@@ -431,13 +431,13 @@ class SqliteEngine:
         incarnation = self._incarnation()
         if incarnation is None or incarnation == self._promises.notes.incarnation:
             return
-        stands_at = ORIGIN
+        current_position = ORIGIN
         if not self._process.is_alive():
             try:
-                stands_at = (await log_end(self._settings)).position
+                current_position = (await log_end(self._settings)).position
             except Rejected as error:  # Nothing depends on this data yet, so treat it as empty.
                 self._tell("log-unreadable", why=error.what)
-        self._promises.bind(incarnation, stands_at=stands_at)
+        self._promises.bind(incarnation, current_position=current_position)
 
     def _observation(self, shown: Shown) -> Observation:
         known = Known(

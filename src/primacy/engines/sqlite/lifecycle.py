@@ -163,7 +163,7 @@ def keep_short(path: Path, *, bytes_max: int = OUTPUT_BYTES_MAX) -> None:
 def spec_of(settings: SqliteSettings) -> Spec:
     """Build the startup settings of this node's server."""
     layout, node = settings.layout, settings.node
-    own, pull = settings.doors[node], settings.pull_doors[node]
+    own, pull = settings.addresses[node], settings.pull_addresses[node]
     return Spec(
         cluster=settings.cluster,
         node=node,

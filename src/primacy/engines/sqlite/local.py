@@ -53,8 +53,8 @@ class LocalServer:
         await self.do(
             control.Follow(
                 upstream=upstream or primary,
-                upstream_door=str(self._settings.pull_doors[upstream or primary]),
-                leader_door=str(self._settings.doors[primary]),
+                upstream_door=str(self._settings.pull_addresses[upstream or primary]),
+                leader_door=str(self._settings.addresses[primary]),
                 epoch=epoch,
                 incarnation=incarnation,
                 acknowledge=acknowledge,
@@ -70,7 +70,7 @@ class LocalServer:
         return (await self.shown()).applied
 
     async def is_primary(self) -> bool:
-        return (await self.shown()).role is RoleNow.REIGNING
+        return (await self.shown()).role is RoleNow.PRIMARY
 
     async def rewind(self, to: int) -> None:
         await self._client.do(control.Rewind(to=to), within_s=COPY_S)

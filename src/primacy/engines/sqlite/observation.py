@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from primacy.engines.api import Observation, Replication, Sending, ServerState
 from primacy.engines.node_state import NodeState
-from primacy.engines.sqlite.control import Doors, Receiving, RoleNow, Shown, Upstream, Writes
+from primacy.engines.sqlite.control import Receiving, RoleNow, Shown, Upstream, WriteAccess, Writes
 from primacy.model import ORIGIN, Incarnation, Position
 
 DIRECT_HOPS = 2
@@ -58,7 +58,7 @@ def observation(shown: Shown, known: Known) -> Observation:
     return Observation(
         state=ServerState.RUNNING,
         incarnation=known.incarnation,
-        is_read_only=shown.doors is Doors.CLOSED,
+        is_read_only=shown.doors is WriteAccess.CLOSED,
         received=shown.durable.position,
         applied=applied_as_far_as_known(
             known.notes, shown.durable.position, shown.applied.position

@@ -52,7 +52,7 @@ class RewindActions(Protocol):
 class Rewind:
     """The plan for a rewind."""
 
-    stands_at: Position
+    current_position: Position
     """The last position that both logs share."""
     tables: tuple[str, ...]
     """The tables to compare afterwards."""
@@ -61,16 +61,18 @@ class Rewind:
 class Rewinder:
     """Rewinds a running server that is not a primary, once its diverged tail has been saved."""
 
-    def __init__(self, settings: SqliteSettings, hands: RewindActions, clock: Clock) -> None:
+    def __init__(self, settings: SqliteSettings, actions: RewindActions, clock: Clock) -> None:
         self._settings = settings
-        self._hands = hands
+        self._actions = actions
         self._clock = clock
 
     async def prepare(self, found: Diverged) -> Rewind:
         """Stop replication and plan the rewind. Raises `Conflict` if it is not possible."""
-        await self._hands.rest()
+        await self._actions.rest()
         rewind = await asyncio.to_thread(self._read, found)
-        await self._hands.table_sums(rewind.tables)  # Fail early if they are too large to compare.
+        await self._actions.table_sums(
+            rewind.tables
+        )  # Fail early if they are too large to compare.
         return rewind
 
     async def reverse(self, rewind: Rewind) -> None:
@@ -78,7 +80,7 @@ class Rewinder:
 
         If a row does not match the log, raise `Conflict` or `Rejected` and change nothing.
         """
-        await self._hands.rewind(rewind.stands_at.sequence)
+        await self._actions.rewind(rewind.current_position.sequence)
 
     async def compare(self, rewind: Rewind, primary: NodeId, epoch: Epoch) -> None:
         """Compare the affected tables with the primary's, and raise `Conflict` if they differ.
@@ -86,18 +88,18 @@ class Rewinder:
         The node is left replicating without acknowledging.
         """
         if not rewind.tables:  # Only internal records were undone.
-            await self._hands.follow(primary, epoch)
+            await self._actions.follow(primary, epoch)
             return
         theirs = await ask_sums(self._settings, primary, rewind.tables)
         at = theirs.point.index
-        if at < rewind.stands_at.sequence:
+        if at < rewind.current_position.sequence:
             raise Conflict(
                 f"{primary} has applied {theirs.point.position}, less than what both have",
                 hint="Clone the node.",
             )
-        await self._hands.follow(primary, epoch, apply_until=at)
+        await self._actions.follow(primary, epoch, apply_until=at)
         await self._reach(at)
-        own = await self._hands.table_sums(rewind.tables, at)
+        own = await self._actions.table_sums(rewind.tables, at)
         here = {each.table: each for each in own.sums}
         different = [each.table for each in theirs.sums if here.get(each.table) != each]
         if own.point != theirs.point or different:
@@ -106,12 +108,12 @@ class Rewinder:
                 f" at {theirs.point.position}",
                 hint="Clone the node.",
             )
-        await self._hands.follow(primary, epoch)
+        await self._actions.follow(primary, epoch)
 
     async def _reach(self, at: int) -> None:
         deadline_s = self._clock.now_s() + COMPARE_S
         while True:
-            shown = await self._hands.shown()
+            shown = await self._actions.shown()
             upstream = shown.upstream
             if shown.applied.index >= at:
                 return
@@ -150,4 +152,4 @@ class Rewinder:
                 f"these transactions cannot be undone: {tally.obstacle}",
                 hint="Clone the node.",
             )
-        return Rewind(stands_at=point.position, tables=tuple(sorted(tally.touched)))
+        return Rewind(current_position=point.position, tables=tuple(sorted(tally.touched)))

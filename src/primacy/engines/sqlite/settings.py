@@ -36,7 +36,7 @@ class Timing:
     """The limit for one control request. It must allow for a slow but working disk."""
     drain_s: float = 30.0
     """The limit for one attempt to apply the received log. The caller then retries."""
-    close_doors_s: float = 4.0
+    disable_writes_s: float = 4.0
     start_s: float = 600.0
     """The limit for opening the log and the database, including crash recovery."""
     stop_s: float = 20.0
@@ -80,11 +80,11 @@ class SqliteSettings:
 
     cluster: str
     node: NodeId
-    doors: Mapping[NodeId, Address]
+    addresses: Mapping[NodeId, Address]
     """Where clients and routers reach each server."""
-    pull_doors: Mapping[NodeId, Address]
+    pull_addresses: Mapping[NodeId, Address]
     """Where each server serves its log."""
-    clone_doors: Mapping[NodeId, Address]
+    clone_addresses: Mapping[NodeId, Address]
     """Where each agent serves clones."""
     state_dir: Path
     cluster_secret: bytes = field(repr=False)
@@ -142,8 +142,8 @@ class SqliteSettings:
 
     def check_peer(self, node: NodeId) -> None:
         """Raise `Rejected` unless `node` is a data node."""
-        if node not in self.pull_doors:
+        if node not in self.pull_addresses:
             raise Rejected(
                 f"{node} is not a data node of {self.cluster}",
-                hint=f"The data nodes are {', '.join(sorted(self.pull_doors))}.",
+                hint=f"The data nodes are {', '.join(sorted(self.pull_addresses))}.",
             )

@@ -68,11 +68,11 @@ class TailCache:
             if chunk.first > until:
                 break
             begin = chunk.place_of(after + 1) if chunk.first <= after else 0
-            room_bytes = bytes_max - size_bytes
+            free_bytes = bytes_max - size_bytes
             piece = chunk.data[begin:] if begin else chunk.data
-            if len(piece) > room_bytes or chunk.last > until:
+            if len(piece) > free_bytes or chunk.last > until:
                 count = until - max(after, chunk.first - 1)
-                piece = _whole(piece, room_bytes, count, is_first=not pieces)
+                piece = _whole(piece, free_bytes, count, is_first=not pieces)
                 pieces.append(piece)
                 break
             pieces.append(piece)

@@ -99,7 +99,7 @@ class Receiver:
         log: ReceivedLog,
         *,
         clock: Clock,
-        chance: random.Random,
+        rng: random.Random,
         growth: Growth | None,
         on_durable: Callable[[Point], None],
         on_reign: Callable[[SourceEpoch], None],
@@ -115,7 +115,7 @@ class Receiver:
         self._log = log
         self._network = network
         self._clock = clock
-        self._chance = chance
+        self._rng = rng
         self._growth = growth
         self._on_durable = on_durable
         self._on_reign = on_reign
@@ -230,7 +230,7 @@ class Receiver:
                 pauses.streamed()
             if not self._goes_on(ending):
                 return
-            await self._clock.sleep(pauses.after(ending) * (0.5 + self._chance.random()))
+            await self._clock.sleep(pauses.after(ending) * (0.5 + self._rng.random()))
 
     def _goes_on(self, ending: Ending) -> bool:
         """Update the status after a session has ended, and return whether to retry."""

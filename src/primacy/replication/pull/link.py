@@ -9,7 +9,7 @@ from typing import Protocol, cast
 from primacy.errors import Corrupt
 from primacy.net.network import peer_address
 from primacy.net.tcp import set_options
-from primacy.replication.pull.messages import STRANGER_BYTES_MAX
+from primacy.replication.pull.messages import UNAUTHENTICATED_BYTES_MAX
 from primacy.wire import FrameDecoder
 
 
@@ -35,7 +35,7 @@ class Link(asyncio.Protocol):
     def __init__(self, owner: LinkOwner) -> None:
         self._owner = owner
         self.received_bytes = 0
-        self._decoder = FrameDecoder(size_max=STRANGER_BYTES_MAX)
+        self._decoder = FrameDecoder(size_max=UNAUTHENTICATED_BYTES_MAX)
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._is_over = False

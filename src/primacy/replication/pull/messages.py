@@ -25,7 +25,7 @@ MESSAGE, RECORDS = b"\x00", b"\x01"
 MESSAGE_BYTES_MAX = 64 * 1024
 """The size limit of a message other than records. A receiver that exceeds it is disconnected."""
 
-STRANGER_BYTES_MAX = 4096
+UNAUTHENTICATED_BYTES_MAX = 4096
 """The size limit of a message before both ends have authenticated."""
 
 PATH_MAX = 32

@@ -115,7 +115,7 @@ class PullServer:
         self._on_report = on_report
         self._events = events
         self._limits = limits or PullLimits()
-        self._reign: SourceEpoch | None = None
+        self._source_epoch: SourceEpoch | None = None
         self._excluded: set[NodeId] = set()
         self._clients: dict[Link, Client] = {}
         self._recent = FrameCache(self._limits.recent_bytes)
@@ -160,9 +160,9 @@ class PullServer:
 
     def serve(self, reign: SourceEpoch) -> None:
         """Serve an epoch. If it is already served, update only its path and freshness."""
-        known = self._reign
+        known = self._source_epoch
         if known is not None and known.epoch == reign.epoch:
-            self._reign = reign
+            self._source_epoch = reign
             return
         if known is not None and known.epoch > reign.epoch:
             raise Conflict(
@@ -171,12 +171,12 @@ class PullServer:
             )
         self.withdraw()
         self._begin_anew()
-        self._reign = reign
+        self._source_epoch = reign
         self._tell("pull-serving", epoch=reign.epoch, hops=len(reign.path) - 1)
 
     def withdraw(self) -> None:
         """Stop serving. On return, no receiver is attached and no further report is passed on."""
-        self._reign = None
+        self._source_epoch = None
         self._end_all(f"{self._identity.node} no longer serves this epoch")
         self._recent.clear()
 
@@ -256,7 +256,7 @@ class PullServer:
             return
         session = SourceSession(
             self._identity,
-            self._reign,
+            self._source_epoch,
             nonce=secrets.token_hex(NONCE_BYTES),
             excluded=self._excluded,
             limits=self._limits,
@@ -416,7 +416,7 @@ class PullServer:
         return fetched
 
     def _beat(self, client: Client) -> None:
-        reign = self._reign
+        reign = self._source_epoch
         if reign is None:
             return
         self._hold(client)
@@ -433,7 +433,7 @@ class PullServer:
         client.link.send(message_frame(beat))
 
     def _count(self, client: Client, report: Report) -> None:
-        member, reign = client.session.member, self._reign
+        member, reign = client.session.member, self._source_epoch
         if member is not None and reign is not None:
             self._on_report(member, reign.epoch, report)
 

@@ -195,7 +195,7 @@ class SourceSession:
         """The index of the last record that was handed to the connection."""
         self.sent_bytes = 0
         self._identity = identity
-        self._reign = reign
+        self._source_epoch = reign
         self._nonce = nonce
         self._excluded = excluded
         self._limits = limits
@@ -313,7 +313,7 @@ class SourceSession:
         return [Look((hello.point.index,))]
 
     def _refusal(self, hello: Hello) -> tuple[Refusal, str] | None:
-        own, reign = self._identity, self._reign
+        own, reign = self._identity, self._source_epoch
         if hello.log_version < own.log_version:
             reason = f"{hello.node} reads records up to version {hello.log_version}, this log has "
             return Refusal.VERSION, f"{reason}version {own.log_version}: upgrade {hello.node}"
@@ -337,7 +337,7 @@ class SourceSession:
     def _on_looked(self, now_s: float, looked: Looked) -> Sequence[SourceEffect]:
         if self.state is SourceState.COMPARING:
             return [Say(Points(points=looked.points))]
-        hello, reign = self.hello, self._reign
+        hello, reign = self.hello, self._source_epoch
         if self.state is not SourceState.LOOKING or hello is None or reign is None:
             return [self._close("the log was looked at out of turn")]
         self._end = max(self._end, looked.end.index)
@@ -361,12 +361,12 @@ class SourceSession:
     # Streaming
 
     def _fetch(self) -> Sequence[SourceEffect]:
-        room = self._limits.window_bytes - self.unreported_bytes
+        free_bytes = self._limits.window_bytes - self.unreported_bytes
         is_due = self.state is SourceState.STREAMING and not self._is_fetching
-        if not is_due or self.sent >= self._end or room <= 0:
+        if not is_due or self.sent >= self._end or free_bytes <= 0:
             return ()
         self._is_fetching = True
-        return [Fetch(self.sent, min(room, self._limits.batch_bytes))]
+        return [Fetch(self.sent, min(free_bytes, self._limits.batch_bytes))]
 
     def _on_report(self, report: Report) -> Sequence[SourceEffect]:
         last = self.last_report

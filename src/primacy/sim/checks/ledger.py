@@ -133,15 +133,15 @@ class Ledger:
             return True
         record = self.durability[max(self.durability)]
 
-        def stands(member: Member) -> bool:
+        def is_intact(member: Member) -> bool:
             files = self.engines[member.node].files
             is_there = member.node != node and not files.is_absent
             return is_there and files.incarnation == member.incarnation
 
         for holder in (record.primary, *record.heirs):
-            if stands(holder) and not self.engines[holder.node].files.is_cut:
+            if is_intact(holder) and not self.engines[holder.node].files.is_cut:
                 return True
-        standing = sum(stands(member) for member in record.members)
+        standing = sum(is_intact(member) for member in record.members)
         needed = seals_needed(len(record.members), record.acks)
         return record.is_lossy or (record.acks > 0 and standing >= needed)
 

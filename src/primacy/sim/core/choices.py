@@ -123,9 +123,9 @@ class Luck:
         self._asked: dict[str, int] = {}
         self._happened: dict[str, list[int]] = {}
 
-    def strikes(self, kind: str, chance: random.Random, rate: float) -> bool:
+    def strikes(self, kind: str, rng: random.Random, rate: float) -> bool:
         number = self._asked[kind] = self._asked.get(kind, 0) + 1
-        is_drawn = chance.random() < rate
+        is_drawn = rng.random() < rate
         is_so = is_drawn if self._told is None else number in self._told.get(kind, ())
         if is_so:
             self._happened.setdefault(kind, []).append(number)
@@ -149,7 +149,7 @@ class Striking:
     node: NodeId | None
     lot: random.Random
     """Chooses the time, the fault and the node. Only these results are recorded, not the draws."""
-    chance: Draws
+    rng: Draws
 
     @property
     def record(self) -> Strike:
@@ -158,7 +158,7 @@ class Striking:
             at_s=self.at_s,
             fault=self.fault,
             node=self.node,
-            draws=tuple(self.chance.drawn),
+            draws=tuple(self.rng.drawn),
         )
 
 

@@ -46,7 +46,7 @@ class Disk:
         self._world = world
         self._owner = owner
         self._rates = rates
-        self._chance: random.Random = world.stream("disk")
+        self._rng: random.Random = world.stream("disk")
         self._waiting: list[Write] = []
         self._syncing: list[Write] = []
 
@@ -73,7 +73,7 @@ class Disk:
     def _keep_some(self, unsynced: list[Write]) -> None:
         if not unsynced:
             return
-        kept = self._chance.randrange(len(unsynced) + 1)
+        kept = self._rng.randrange(len(unsynced) + 1)
         for write in unsynced[:kept]:
             write.commit()
         if kept < len(unsynced):
@@ -81,9 +81,9 @@ class Disk:
 
     def _sync(self) -> None:
         self._syncing, self._waiting = self._waiting, []
-        delay_s = self._rates.fsync_s * (0.5 + self._chance.expovariate(1.0)) * self.slowness
+        delay_s = self._rates.fsync_s * (0.5 + self._rng.expovariate(1.0)) * self.slowness
         stall = self._rates.stall
-        if stall and self._world.luck.strikes("stall", self._chance, stall):
+        if stall and self._world.luck.strikes("stall", self._rng, stall):
             delay_s *= 200.0
         self._world.after(delay_s, self._owner, self._synced)
 

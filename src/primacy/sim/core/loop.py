@@ -52,7 +52,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def __init__(self, world: World, process: Process) -> None:
         self._world = world
         self._process = process
-        self._life = process.life
+        self._generation = process.generation
         self._numbers = 0
         self.tasks: list[asyncio.Task[Any]] = []  # Any: the result types differ.
         """Keeps a dead process's tasks from being collected, which would run `finally` blocks."""
@@ -66,7 +66,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         context: Context | None = None,
     ) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)
-        if self._process.life == self._life:
+        if self._process.generation == self._generation:
             self._world.after(0.0, self._process, self._run, handle)
         return handle
 
@@ -88,7 +88,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         delay_s = max(RESOLUTION_S, self._process.clock.true_s(when) - self._world.now_s)
-        if self._process.life == self._life:
+        if self._process.generation == self._generation:
             self._world.after(delay_s, self._process, self._run, handle)
         return handle
 
@@ -114,7 +114,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:  # Any: asyncio's own type.
         error = context.get("exception")
-        if error is not None and self._life == self._process.life:
+        if error is not None and self._generation == self._process.generation:
             raise error
 
     def get_debug(self) -> bool:

@@ -47,7 +47,7 @@ class Network:
         self.lags_s: dict[tuple[str, str, str], float] = {}
         """The extra delay of each (source, target, flow)."""
         self._world = world
-        self._chance: random.Random = world.stream("network")
+        self._rng: random.Random = world.stream("network")
         self._last_arrival_s: dict[tuple[str, str, str], float] = {}
 
     def is_cut(self, source: str, target: str, flow: str = "") -> bool:
@@ -78,13 +78,13 @@ class Network:
         *arguments: object,
     ) -> None:
         """Send a message that runs `action` in `target`, unless it is lost or `target` is dead."""
-        world, chance, rates = self._world, self._chance, self.rates
+        world, rng, rates = self._world, self._rng, self.rates
         if source == target.host:
             world.after(LOCAL_DELAY_S, target, action, *arguments)
             return
         if self._is_severed(source, target.host, flow):
             return
-        if rates.loss and world.luck.strikes("loss", chance, rates.loss):
+        if rates.loss and world.luck.strikes("loss", rng, rates.loss):
             world.trace.sometimes("message lost")
             return
         key = (source, target.host, flow)
@@ -93,8 +93,8 @@ class Network:
         self._last_arrival_s[key] = arrival_s
         wait_s = arrival_s - world.now_s
         world.after(wait_s, target, self._arrive, source, target, flow, action, arguments)
-        if rates.repeat and world.luck.strikes("repeat", chance, rates.repeat):
-            late_s = wait_s + chance.random() * REPEAT_DELAY_MAX_S
+        if rates.repeat and world.luck.strikes("repeat", rng, rates.repeat):
+            late_s = wait_s + rng.random() * REPEAT_DELAY_MAX_S
             world.trace.sometimes("message repeated")
             world.after(late_s, target, self._arrive, source, target, flow, action, arguments)
 
@@ -107,7 +107,7 @@ class Network:
         *arguments: object,
     ) -> None:
         """Like `send`, but over a reliable connection, on which a loss becomes a delay."""
-        world, chance, rates = self._world, self._chance, self.rates
+        world, rng, rates = self._world, self._rng, self.rates
         if source == target.host:
             world.after(LOCAL_DELAY_S, target, action, *arguments)
             return
@@ -115,7 +115,7 @@ class Network:
             return
         key = (source, target.host, flow)
         delay_s = self._delay_s() + self._lag_s(key)
-        if rates.loss and world.luck.strikes("retransmit", chance, rates.loss):
+        if rates.loss and world.luck.strikes("retransmit", rng, rates.loss):
             delay_s += RETRANSMIT_S
         arrival_s = max(world.now_s + delay_s, self._last_arrival_s.get(key, 0.0))
         self._last_arrival_s[key] = arrival_s
@@ -150,8 +150,8 @@ class Network:
         return self.lags_s.get(key, 0.0) if self.lags_s else 0.0
 
     def _delay_s(self) -> float:
-        chance, rates = self._chance, self.rates
-        delay_s = rates.delay_s * (0.5 + chance.expovariate(1.0) * 0.7)
-        if rates.spike and self._world.luck.strikes("spike", chance, rates.spike):
+        rng, rates = self._rng, self.rates
+        delay_s = rates.delay_s * (0.5 + rng.expovariate(1.0) * 0.7)
+        if rates.spike and self._world.luck.strikes("spike", rng, rates.spike):
             delay_s *= 50.0
         return delay_s

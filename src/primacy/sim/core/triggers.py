@@ -36,7 +36,7 @@ class Trigger(Enum):
 SENT = frozenset({Trigger.CLAIM_SENT, Trigger.SWAP_SENT, Trigger.OFFER_SENT})
 """The triggers that fire just before their request is sent."""
 
-Deed = Callable[[NodeId], None]
+Callback = Callable[[NodeId], None]
 
 
 class Triggers:
@@ -47,14 +47,14 @@ class Triggers:
     """
 
     def __init__(self) -> None:
-        self._waiting: dict[Trigger, list[Deed]] = {}
+        self._waiting: dict[Trigger, list[Callback]] = {}
 
-    def at_next(self, moment: Trigger, deed: Deed) -> None:
-        self._waiting.setdefault(moment, []).append(deed)
+    def at_next(self, moment: Trigger, action: Callback) -> None:
+        self._waiting.setdefault(moment, []).append(action)
 
     def clear(self) -> None:
         self._waiting.clear()
 
     def has_come(self, moment: Trigger, node: NodeId) -> None:
-        for deed in self._waiting.pop(moment, ()):
-            deed(node)
+        for action in self._waiting.pop(moment, ()):
+            action(node)

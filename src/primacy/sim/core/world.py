@@ -59,14 +59,14 @@ class Process:
     Timers and messages belong to one instance of the process, and are dropped when it dies.
     """
 
-    __slots__ = ("backlog", "clock", "host", "is_paused", "is_up", "life", "name", "number")
+    __slots__ = ("backlog", "clock", "generation", "host", "is_paused", "is_up", "name", "number")
 
     def __init__(self, name: str, host: str, clock: NodeClock, number: int) -> None:
         self.name = name
         self.host = host
         self.clock = clock
         self.number = number
-        self.life = 0
+        self.generation = 0
         self.is_up = False
         self.is_paused = False
         self.backlog: list[Due] = []
@@ -110,14 +110,14 @@ class World:
         return Process(name, host, clock, self._processes)
 
     def start(self, process: Process) -> None:
-        process.life += 1
+        process.generation += 1
         process.is_up = True
         process.is_paused = False
         process.backlog.clear()
 
     def kill(self, process: Process) -> None:
         """Kill the process, which drops all of its pending events."""
-        process.life += 1
+        process.generation += 1
         process.is_up = False
         process.is_paused = False
         process.backlog.clear()
@@ -142,8 +142,8 @@ class World:
     ) -> None:
         """Run `action` after `delay_s` true seconds, unless its owner dies or restarts first."""
         self._number += 1
-        life = 0 if owner is None else owner.life
-        due = (self.now_s + delay_s, self._number, owner, life, action, arguments)
+        generation = 0 if owner is None else owner.generation
+        due = (self.now_s + delay_s, self._number, owner, generation, action, arguments)
         heapq.heappush(self._heap, due)
 
     def at(
@@ -151,8 +151,8 @@ class World:
     ) -> None:
         """Like `after`, but at an absolute time, so that a replay has no rounding error."""
         self._number += 1
-        life = 0 if owner is None else owner.life
-        due = (max(time_s, self.now_s), self._number, owner, life, action, arguments)
+        generation = 0 if owner is None else owner.generation
+        due = (max(time_s, self.now_s), self._number, owner, generation, action, arguments)
         heapq.heappush(self._heap, due)
 
     def run(self, *, until_s: float) -> None:
@@ -160,9 +160,9 @@ class World:
         heap, trace = self._heap, self.trace
         while heap and not self.is_stopped and heap[0][0] <= until_s:
             due = heapq.heappop(heap)
-            time_s, number, owner, life, action, arguments = due
+            time_s, number, owner, generation, action, arguments = due
             if owner is not None:
-                if owner.life != life or not owner.is_up:
+                if owner.generation != generation or not owner.is_up:
                     continue
                 if owner.is_paused:
                     owner.backlog.append(due)

@@ -78,7 +78,7 @@ class ModelServer:
         self._closed_at: int | None = None
         self._calls: list[asyncio.Future[None]] = []
         self._clock = SimClock(world, agent)
-        self._chance = world.stream(f"engine/{node}")
+        self._rng = world.stream(f"engine/{node}")
         self._copying = world.stream(f"copies/{node}")
         self._incarnations = 0
         self._is_apply_due = False
@@ -96,7 +96,7 @@ class ModelServer:
         self.world.kill(self.process)
         self.disk.crash()
         self.files.lose_unsynced()
-        self.files.forget_commits(self._chance.choice(COMMITS_FORGOTTEN))
+        self.files.forget_commits(self._rng.choice(COMMITS_FORGOTTEN))
         self.is_read_only = True
         self.epoch = Epoch(0)
         self.following_epoch = Epoch(0)

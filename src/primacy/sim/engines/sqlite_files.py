@@ -34,7 +34,7 @@ class SqliteFiles(Files):
     def last(self) -> Record | None:
         return self.log[-1] if self.log else None
 
-    def stands(self, record: Record | None) -> bool:
+    def contains(self, record: Record | None) -> bool:
         """Return whether the log has `record`, and so, by the hash chain, all records before it."""
         if record is None:
             return True

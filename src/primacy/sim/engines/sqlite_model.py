@@ -61,7 +61,7 @@ class SqliteModel(ModelEngine):
         return cast("SqliteFiles", self.files)
 
     @property
-    def door(self) -> PullSource:
+    def pull_source(self) -> PullSource:
         return cast("PullSource", self.sender)
 
     @property
@@ -83,7 +83,7 @@ class SqliteModel(ModelEngine):
         is_open = not self.is_read_only and self.process.is_up and self.pipeline is not None
         if not is_open or self.disk.is_full or not self.is_permitted():
             return False
-        self._reign().put(Job(Kind.WRITE, uid, reply))
+        self._run_primary().put(Job(Kind.WRITE, uid, reply))
         return True
 
     def is_permitted(self) -> bool:
@@ -105,12 +105,12 @@ class SqliteModel(ModelEngine):
             if commit.reply is not None:
                 commit.reply(record)
 
-    def end_reign(self, why: str) -> None:
+    def end_primary_role(self, why: str) -> None:
         """End the primary role and stop serving. Only a later epoch can begin afterwards."""
         self.world.note(self.node, "reign-ended", why)
         self.is_read_only = True
         pipeline, self.pipeline = self.pipeline, None
-        self.door.withdraw()
+        self.pull_source.withdraw()
         if pipeline is not None:
             pipeline.break_off()
         self.acks = 0
@@ -142,7 +142,7 @@ class SqliteModel(ModelEngine):
         """The server answers even while its writer waits. It counts as hung only when in doubt."""
         return self.is_in_doubt
 
-    def _reign(self) -> Pipeline:
+    def _run_primary(self) -> Pipeline:
         if self.pipeline is None:
             raise Conflict(f"{self.node} does not reign", hint="Win an epoch.")
         return self.pipeline
@@ -206,7 +206,7 @@ class SqliteModel(ModelEngine):
     async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:
         found = await super().save_diverged(branches)
         is_applied = found.count > 0 and self.files.applied >= found.parts_at
-        if is_applied and not found.obstacle and self._chance.random() < NO_INVERSE:
+        if is_applied and not found.obstacle and self._rng.random() < NO_INVERSE:
             found = replace(found, obstacle="a statement has no inverse")
         self.found = found
         return found
@@ -218,7 +218,7 @@ class SqliteModel(ModelEngine):
         self.receiver.stop()
         await self._note_cut()
         self.data.is_torn = True
-        self.door.withdraw()
+        self.pull_source.withdraw()
         await self._pass(REWIND_S)
         self._require_running()
         self.witnesses.on_cut(self)
@@ -236,7 +236,7 @@ class SqliteModel(ModelEngine):
 
     def received(self, records: tuple[Record, ...]) -> None:
         super().received(records)
-        self.door.ship_all()
+        self.pull_source.ship_all()
 
     def can_be_copied(self) -> bool:
         is_at_work = self.pipeline is not None or self.receiver.upstream is not None
@@ -266,8 +266,8 @@ class SqliteModel(ModelEngine):
     ) -> None:
         if self.pipeline is not None or self.data.is_torn or self.pull.trouble:
             raise Conflict(f"{self.node} reigns, or is of no use", hint="Demote or clone it.")
-        if self.door.serving != epoch:
-            self.door.withdraw()  # Until this log is known to be a prefix of the new history.
+        if self.pull_source.serving != epoch:
+            self.pull_source.withdraw()  # Until this log is verified against the new history.
         await super().follow(primary, epoch, acknowledge=acknowledge, upstream=upstream)
         self.files.excluded.clear()
 
@@ -303,7 +303,7 @@ class SqliteModel(ModelEngine):
             await self._note(epoch)
             self._require_running()
             await self.drain()
-            self._begin_reign(epoch)
+            self._begin_primary_role(epoch)
         elif self.epoch != epoch:
             raise Conflict(f"{self.node} reigns in epoch {self.epoch}", hint="Kill it first.")
         await self._synced()
@@ -315,7 +315,7 @@ class SqliteModel(ModelEngine):
         is_row = ((each.kind, each.epoch) == (Kind.EPOCH_ROW, epoch) for each in self.files.log)
         return 1 + list(is_row).index(True)
 
-    def _begin_reign(self, epoch: Epoch) -> None:
+    def _begin_primary_role(self, epoch: Epoch) -> None:
         files = self.files
         if self.disk.is_full:
             raise Unavailable("there is no space for an epoch's record", hint="Make space.")
@@ -323,24 +323,24 @@ class SqliteModel(ModelEngine):
         files.excluded.clear()
         self.is_begun = False
         self.pipeline = self.pipeline_type(self)
-        self.door.serve(epoch)
+        self.pull_source.serve(epoch)
         self.pipeline.append(Kind.EPOCH_ROW, -epoch)
 
     async def set_acks(self, acks: int, *, may_release: bool = False) -> None:
-        self._reign()
+        self._run_primary()
         await super().set_acks(acks, may_release=may_release)
 
     async def open_doors(self) -> None:
-        self._reign()
+        self._run_primary()
         await super().open_doors()
         if self.pipeline is None:  # The primary role ended meanwhile.
             self.is_read_only = True
-        pipeline = self._reign()
+        pipeline = self._run_primary()
         pipeline.is_open = True
         pipeline.go_on()
 
     async def close_doors(self) -> int:
-        pipeline = self._reign()
+        pipeline = self._run_primary()
         was_open, pipeline.is_open = pipeline.is_open, False
         try:
             last = await super().close_doors()
@@ -355,7 +355,7 @@ class SqliteModel(ModelEngine):
         self._require_running()
         await self._pass(POLL_S)
         self._require_running()
-        pipeline = self._reign()
+        pipeline = self._run_primary()
         if self.commits:
             return len(self.files.log)
         if self.disk.is_full:
@@ -366,11 +366,11 @@ class SqliteModel(ModelEngine):
         return record.sequence
 
     def _abdicate(self) -> None:
-        self.end_reign("demoted")
+        self.end_primary_role("demoted")
 
     async def beat(self) -> None:
         self._require_running()
-        pipeline = self._reign()
+        pipeline = self._run_primary()
         if self.is_read_only:
             raise Conflict("the doors are closed", hint="Open them first.")
         is_taken = self.is_permitted() and not self.disk.is_full

@@ -35,7 +35,7 @@ class WritingServer(ReplicatingServer, Protocol):
     def data(self) -> SqliteFiles: ...
     def is_permitted(self) -> bool: ...
     def has_committed(self, commit: Commit) -> None: ...
-    def end_reign(self, why: str) -> None: ...
+    def end_primary_role(self, why: str) -> None: ...
 
 
 class Pipeline:
@@ -87,7 +87,7 @@ class Pipeline:
         if self._waits and not engine.is_permitted():
             engine.world.trace.sometimes("group in doubt")
             engine.is_in_doubt = True
-            engine.end_reign("a group is in doubt: the page does not permit it")
+            engine.end_primary_role("a group is in doubt: the page does not permit it")
             return
         group = list(engine.commits)
         engine.commits.clear()

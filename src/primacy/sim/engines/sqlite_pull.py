@@ -138,7 +138,7 @@ class PullSource(Sender):
 
     def compares(self, end: Record | None) -> bool:
         """Return whether a log that ends with `end` is a prefix of this one."""
-        return cast(SqliteFiles, self._engine.files).stands(end)
+        return cast(SqliteFiles, self._engine.files).contains(end)
 
     def _shipped_end(self) -> int:
         """Also send unsynced records, so that the local and remote fsyncs overlap."""
@@ -264,7 +264,7 @@ class PullReceiver(Receiver):
             return
         files = cast(SqliteFiles, self._engine.files)
         is_unknown = source_end is not None and source_end.sequence <= files.first
-        if is_unknown or files.stands(source_end):
+        if is_unknown or files.contains(source_end):
             self._engine.world.trace.sometimes("ahead of its source")
             return
         self.on_diverged(connection)

@@ -22,7 +22,7 @@ SETTLED_TRIES = 64
 
 
 class FaultContext:
-    """The cluster as faults see it. `chance` is the random stream of the running fault."""
+    """The cluster as faults see it. `rng` is the random stream of the running fault."""
 
     def __init__(  # noqa: PLR0913  # One argument per dependency.
         self,
@@ -31,7 +31,7 @@ class FaultContext:
         nodes: "Mapping[NodeId, Node]",
         *,
         ttl_s: float,
-        patience_s: float,
+        timeout_s: float,
         offer_s: float,
         primary: Callable[[], NodeId | None],
         ask_switchover: Callable[[NodeId | None], None],
@@ -45,7 +45,7 @@ class FaultContext:
         self.names = sorted(nodes)
         self.data = [name for name in self.names if nodes[name].has_data]
         self.ttl_s = ttl_s
-        self.patience_s = patience_s
+        self.timeout_s = timeout_s
         """The request timeout of a store client."""
         self.offer_s = offer_s
         """How long a primary waits for the target of a handover."""
@@ -54,7 +54,7 @@ class FaultContext:
         self.write = write
         """Queues a store write. The writes run in order, and each is retried until it succeeds."""
         self.ledger = ledger
-        self.chance: random.Random = world.stream("faults")
+        self.rng: random.Random = world.stream("faults")
         self.spoiled: set[NodeId] = set()
         """The voters that have lost or will lose their store disk, always a minority."""
         self._moments = moments
@@ -63,25 +63,25 @@ class FaultContext:
     # ---- scheduling
 
     def within(self, lot: random.Random, action: Action, *arguments: object) -> None:
-        outer, self.chance = self.chance, lot
+        outer, self.rng = self.rng, lot
         try:
             action(*arguments)
         finally:
-            self.chance = outer
+            self.rng = outer
 
     def after(self, delay_s: float, action: Action, *arguments: object) -> None:
-        self.world.after(delay_s, None, self.within, self.chance, action, *arguments)
+        self.world.after(delay_s, None, self.within, self.rng, action, *arguments)
 
     def later(self, low_s: float, high_s: float, action: Action, *arguments: object) -> None:
         """Schedule `action` after a random delay that is biased towards `low_s`."""
-        share = self.chance.random() ** 2
+        share = self.rng.random() ** 2
         self.after(low_s + (high_s - low_s) * share, action, *arguments)
 
     def at_next(
         self, moment: Trigger, action: Callable[[NodeId], None], *, within_s: float
     ) -> None:
         """Run `action` within `within_s` of the next trigger. With 0, no time passes between."""
-        lot = self.chance
+        lot = self.rng
 
         def has_come(node: NodeId) -> None:
             self.world.trace.sometimes(f"struck when {moment.value}")
@@ -95,7 +95,7 @@ class FaultContext:
 
         `action` must not kill a process.
         """
-        lot = self.chance
+        lot = self.rng
 
         def has_come(node: NodeId) -> None:
             self.world.trace.sometimes(f"struck when {moment.value}")
@@ -141,10 +141,10 @@ class FaultContext:
 
     def a_replica(self) -> NodeId | None:
         replicas = self.replicas()
-        return self.chance.choice(replicas) if self.primary() and replicas else None
+        return self.rng.choice(replicas) if self.primary() and replicas else None
 
     def other_than(self, name: NodeId) -> NodeId:
-        return self.chance.choice([each for each in self.names if each != name])
+        return self.rng.choice([each for each in self.names if each != name])
 
     # ---- basic failures
 
@@ -186,22 +186,24 @@ class FaultContext:
         *,
         low_s: float = 0.05,
     ) -> None:
-        lives = [(each, each.life) for each in processes if each.is_running]
-        for each, _ in lives:
+        generations = [(each, each.generation) for each in processes if each.is_running]
+        for each, _ in generations:
             self.world.pause(each)
         begun_s = self.world.now_s
 
         def resume() -> None:
             if self.world.now_s - begun_s > self.ttl_s:
                 self.world.trace.sometimes("pause past the ttl")
-            self.resume(name, [each for each, life in lives if each.life == life])
+            self.resume(
+                name, [each for each, generation in generations if each.generation == generation]
+            )
 
         self.later(low_s, longest_s or 3 * self.ttl_s, resume)
 
     def resume(self, name: NodeId, processes: list[Process]) -> None:
         """Resume processes in a random order, as a real scheduler might."""
         order = list(processes)
-        self.chance.shuffle(order)
+        self.rng.shuffle(order)
         for each in order:
             self.world.resume(each)
         self.world.note(name, "resume")

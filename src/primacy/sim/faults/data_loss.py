@@ -19,7 +19,7 @@ from primacy.sim.faults.partitions import AHEAD_S, Partitions
 STARTED_AFTER_S = 0.6
 """A crashed server has restarted within this time."""
 
-STANDS_STILL = 8_000.0
+STALLED = 8_000.0
 """A slowdown factor with which the applier's first step takes several seconds."""
 
 RETURNS_AFTER_S = 2.0
@@ -168,7 +168,7 @@ class DataLossFaults:
         """
         scene = self._scene
         self._cuts.receive_nothing(scene.replicas(), of=name)
-        scene.nodes[name].engine.slowness = STANDS_STILL
+        scene.nodes[name].engine.slowness = STALLED
         scene.at_next(Trigger.COUNTED, partial(self._count_alone, name), within_s=0.0)
         scene.after(0.5 * AHEAD_S, scene.crash_engine, name)
 
@@ -192,14 +192,14 @@ class DataLossFaults:
         scene, holder = self._scene, self._scene.a_replica()
         if holder is None:
             return
-        if scene.chance.random() < 0.6:
+        if scene.rng.random() < 0.6:
             self._damage.slow_applier(holder)
         scene.after(BEHIND_S, self._receive_alone, name, holder)
 
     def _receive_alone(self, name: NodeId, holder: NodeId) -> None:
         scene = self._scene
         self._cuts.receive_nothing([each for each in scene.replicas() if each != holder], of=name)
-        scene.after(scene.chance.uniform(*FRESH_S), scene.crash_engine, name)
+        scene.after(scene.rng.uniform(*FRESH_S), scene.crash_engine, name)
 
     def _late_reader(self, name: NodeId) -> None:
         """Briefly drop a replica from the sync set while its store member has a slow disk.
@@ -210,14 +210,14 @@ class DataLossFaults:
         replicas = [each for each in scene.replicas() if each != scene.leader()]
         if not replicas:
             return
-        replica = scene.chance.choice(replicas)
+        replica = scene.rng.choice(replicas)
         disk = scene.nodes[replica].member.disk
-        disk.slowness = scene.chance.uniform(*READS_LATE)
+        disk.slowness = scene.rng.uniform(*READS_LATE)
         scene.after(3.0, setattr, disk, "slowness", 1.0)
-        if scene.chance.random() < 0.5:
+        if scene.rng.random() < 0.5:
             engine = scene.nodes[replica].engine
             engine.cannot_start = "another process holds its files"
-            scene.after(scene.chance.uniform(0.2, 0.8), setattr, engine, "cannot_start", None)
+            scene.after(scene.rng.uniform(0.2, 0.8), setattr, engine, "cannot_start", None)
             scene.crash_engine(replica)
             return
         links: list[tuple[str, str]] = [(name, replica), (replica, name)]
@@ -229,7 +229,7 @@ class DataLossFaults:
         if target is None:
             return
         link = (name, target, "log")
-        scene.network.lags_s[link] = scene.chance.uniform(0.1, 0.4)
+        scene.network.lags_s[link] = scene.rng.uniform(0.1, 0.4)
         scene.after(2 * scene.ttl_s, self._cuts.end_lag, link)
         scene.at_once(Trigger.OFFER_SENT, self._flights.outlive)
         scene.ask_switchover(target)
@@ -244,7 +244,7 @@ class DataLossFaults:
     def _answer_late(self, name: NodeId) -> None:
         """Delay responses from the agent's rewrite of the record on. Its lease check is next."""
         scene = self._scene
-        lag_s = scene.chance.uniform(*ANSWERS_LATE_S)
+        lag_s = scene.rng.uniform(*ANSWERS_LATE_S)
         others = [each for each in scene.names if each != name]
         for each in others:
             scene.network.lags_s[each, name, "store"] = lag_s
@@ -260,4 +260,4 @@ class DataLossFaults:
         if replica is not None:
             disk = self._scene.nodes[replica].engine.disk
             disk.is_full = True
-            self._scene.after(self._scene.chance.uniform(1.0, 3.0), disk.make_space)
+            self._scene.after(self._scene.rng.uniform(1.0, 3.0), disk.make_space)

@@ -52,19 +52,19 @@ class DelayedRequests:
         """Stall a node's store requests, so that they arrive after its later ones."""
         scene = self._scene
         scene.world.trace.sometimes("requests on their way for long")
-        stalled_s = scene.patience_s * scene.chance.uniform(*STALLED_SHARES)
+        stalled_s = scene.timeout_s * scene.rng.uniform(*STALLED_SHARES)
         stalled_s = min(stalled_s, STALLED_TTLS_MAX * scene.ttl_s)
-        later_s = scene.chance.uniform(*LATER_S)
-        if scene.chance.random() < 0.3:
-            later_s = scene.ttl_s * scene.chance.uniform(*MUCH_LATER_TTLS)
+        later_s = scene.rng.uniform(*LATER_S)
+        if scene.rng.random() < 0.3:
+            later_s = scene.ttl_s * scene.rng.uniform(*MUCH_LATER_TTLS)
         self._delay_requests(name, stalled_s + later_s)
         scene.after(stalled_s, self._connect_anew, name)
 
     def outlive(self, name: NodeId) -> None:
         """Delay a node's current request until just after the node has given up on it."""
         scene = self._scene
-        given_up_s = ATTEMPT_S * math.ceil(scene.patience_s / ATTEMPT_S)
-        self._delay_requests(name, given_up_s + scene.chance.uniform(*AFTERWARDS_S))
+        given_up_s = ATTEMPT_S * math.ceil(scene.timeout_s / ATTEMPT_S)
+        self._delay_requests(name, given_up_s + scene.rng.uniform(*AFTERWARDS_S))
         scene.after(given_up_s, self._connect_anew, name)
 
     def _delay_requests(self, name: NodeId, lag_s: float) -> None:
@@ -79,11 +79,11 @@ class DelayedRequests:
         """Randomly restart the agent before its request arrives, or crash its database so that it
         no longer wants the request, or do nothing.
         """
-        draw = self._scene.chance.random()
+        draw = self._scene.rng.random()
         if draw < 0.4:
-            self._scene.after(0.02 * self._scene.chance.random(), self._restart, name)
+            self._scene.after(0.02 * self._scene.rng.random(), self._restart, name)
         elif draw < 0.6:
-            self._scene.after(0.1 * self._scene.chance.random(), self._scene.crash_engine, name)
+            self._scene.after(0.1 * self._scene.rng.random(), self._scene.crash_engine, name)
 
     def _restart(self, name: NodeId) -> None:
         self._scene.crash_agent(name, 0.3 * self._scene.ttl_s)
@@ -107,14 +107,14 @@ class DelayedRequests:
         """
         scene = self._scene
         replicas = scene.replicas()
-        leaving = replicas if scene.chance.random() < 0.3 else [scene.chance.choice(replicas)]
+        leaving = replicas if scene.rng.random() < 0.3 else [scene.rng.choice(replicas)]
         links = [(name, each) for each in leaving] + [(each, name) for each in leaving]
         cut: Cut = [(one, other, flow) for one, other in links for flow in LOG_FLOWS]
         scene.network.flow_cuts.update(cut)
         scene.later(3.0, 5.0, scene.network.flow_cuts.difference_update, cut)
         staying = [each for each in replicas if each not in leaving]
         turn = partial(self._turn_round, cut, staying)
-        if staying and scene.chance.random() < 0.5:
+        if staying and scene.rng.random() < 0.5:
             turn = partial(self._swap_places, cut, leaving, staying)
         scene.at_once(Trigger.SWAP_SENT, turn)
 
@@ -124,7 +124,7 @@ class DelayedRequests:
         self._forget_or_die(name)
         scene.after(0.05, scene.network.flow_cuts.difference_update, cut)
         for each in staying:
-            scene.after(0.2 * scene.chance.random(), self._stop_replica, each)
+            scene.after(0.2 * scene.rng.random(), self._stop_replica, each)
 
     def _swap_places(
         self, cut: Cut, leaving: list[NodeId], staying: list[NodeId], name: NodeId
@@ -134,13 +134,13 @@ class DelayedRequests:
         Once it has been recorded, the leaving replicas fail again.
         """
         scene = self._scene
-        lag_s = scene.patience_s + scene.chance.uniform(*LATER_S)
+        lag_s = scene.timeout_s + scene.rng.uniform(*LATER_S)
         lag_s = min(lag_s, STALLED_TTLS_MAX * scene.ttl_s)
         self._delay_requests(name, lag_s)  # The primary's later requests queue behind it.
         scene.after(lag_s, scene.network.end_lags, name)
         scene.after(0.0, scene.network.flow_cuts.difference_update, cut)
         for each in staying:
-            scene.after(0.1 * scene.chance.random(), self._outages.no_restart, each, scene.ttl_s)
+            scene.after(0.1 * scene.rng.random(), self._outages.no_restart, each, scene.ttl_s)
         scene.at_next(Trigger.RECORDED, partial(self._lose_who_came_back, leaving), within_s=0.1)
 
     def _lose_who_came_back(self, leaving: list[NodeId], name: NodeId) -> None:
@@ -151,7 +151,7 @@ class DelayedRequests:
 
     def _stop_replica(self, name: NodeId) -> None:
         ttl_s = self._scene.ttl_s
-        if self._scene.chance.random() < 0.5:
+        if self._scene.rng.random() < 0.5:
             engine = self._scene.nodes[name].engine_process
             self._scene.pause(name, [engine], 3.0 * ttl_s, low_s=ttl_s)
         else:
@@ -165,7 +165,7 @@ class DelayedRequests:
     def _offer_in_flight(self, name: NodeId) -> None:
         """Request a switchover, and delay either the offer or the claim that accepts it."""
         del name
-        moment = self._scene.chance.choice([Trigger.OFFER_SENT, Trigger.CLAIM_SENT])
+        moment = self._scene.rng.choice([Trigger.OFFER_SENT, Trigger.CLAIM_SENT])
         self._scene.at_once(moment, self._stall)
         self._scene.ask_switchover(None)
 

@@ -93,7 +93,7 @@ class DiskFaults:
     def _store_fsync_fails(self, name: NodeId) -> None:
         """Fail the store's next fsync, and maybe crash the host to expose the lost write."""
         self._scene.nodes[name].member.disk.fails_next = True
-        if self._scene.chance.random() < 0.5:
+        if self._scene.rng.random() < 0.5:
             self._scene.later(0.2, self._scene.ttl_s, self._scene.crash_host, name)
 
     def _fill(self, disk: Disk) -> None:
@@ -153,7 +153,7 @@ class DiskFaults:
         self._scene.spoiled.add(name)
         node = self._scene.nodes[name]
         node.crash_agent()
-        where = node.member.files.rot(self._scene.chance)
+        where = node.member.files.rot(self._scene.rng)
         self._scene.world.note(name, "rot", where)
         self._scene.later(0.02, self._scene.ttl_s, self._scene.revive, name)
         self._scene.later(2.0, 6 * self._scene.ttl_s, self._replace_store_disk, name)

@@ -33,7 +33,7 @@ class ElectionFaults:
         The first member to grant a vote then crashes too, and restarts before the election ends,
         possibly with an empty disk.
         """
-        leader, slow = self._scene.leader() or name, self._scene.chance.choice(self._scene.names)
+        leader, slow = self._scene.leader() or name, self._scene.rng.choice(self._scene.names)
         disk = self._scene.nodes[slow].member.disk
         disk.slowness = 50.0
         self._scene.later(0.5, 2 * self._scene.ttl_s, setattr, disk, "slowness", 1.0)
@@ -45,13 +45,13 @@ class ElectionFaults:
         if not node.agent_process.is_running:
             return
         self._scene.world.trace.sometimes("crash after a vote")
-        if self._scene.chance.random() < 0.3 and self._damage.may_spoil(name):
+        if self._scene.rng.random() < 0.3 and self._damage.may_spoil(name):
             self._scene.spoiled.add(name)
             node.crash_agent()
             node.member.wipe()
         else:
             node.crash_agent()
-        self._scene.after(0.005 + 0.02 * self._scene.chance.random(), self._scene.revive, name)
+        self._scene.after(0.005 + 0.02 * self._scene.rng.random(), self._scene.revive, name)
 
     def _stale_candidate(self, name: NodeId) -> None:
         """Partition a member until the leader crashes, so it may campaign with a stale log."""
@@ -61,7 +61,7 @@ class ElectionFaults:
         links = scene.both_ways(stale)
         cut = [(one, other, flow) for one, other in links for flow in STORE_FLOWS]
         scene.network.flow_cuts.update(cut)
-        after_s = scene.ttl_s * scene.chance.uniform(0.3, 1.0)
+        after_s = scene.ttl_s * scene.rng.uniform(0.3, 1.0)
         scene.after(after_s, scene.network.flow_cuts.difference_update, cut)
         scene.after(after_s, scene.crash_agent, leader, 2 * scene.ttl_s, 0.5 * scene.ttl_s)
 
@@ -83,22 +83,22 @@ class ElectionFaults:
         scene = self._scene
         if name == before:
             return
-        after_s = scene.chance.uniform(0.005, 0.1)
+        after_s = scene.rng.uniform(0.005, 0.1)
         scene.after(after_s, scene.crash_agent, name, 2 * scene.ttl_s, scene.ttl_s)
         scene.after(after_s, scene.network.flow_cuts.difference_update, cut)
 
     def _late_peers(self, name: NodeId) -> None:
         """Reorder a member's votes, appends and acknowledgements, possibly past their term."""
         scene = self._scene
-        if scene.chance.random() < 0.5:
+        if scene.rng.random() < 0.5:
             name = scene.leader() or name
         links = [(name, each) for each in scene.names if each != name]
-        if scene.chance.random() < 0.5:
+        if scene.rng.random() < 0.5:
             links += [(each, name) for each in scene.names if each != name]
         late = [(one, other, "raft") for one, other in links]
-        lag_s = scene.ttl_s * scene.chance.uniform(0.2, 1.5)
+        lag_s = scene.ttl_s * scene.rng.uniform(0.2, 1.5)
         scene.network.lags_s.update(dict.fromkeys(late, lag_s))
-        scene.after(scene.ttl_s * scene.chance.uniform(0.02, 0.5), self._connect_anew, name, late)
+        scene.after(scene.ttl_s * scene.rng.uniform(0.02, 0.5), self._connect_anew, name, late)
 
     def _connect_anew(self, name: NodeId, late: Cut) -> None:
         for link in late:

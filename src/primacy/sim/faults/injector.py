@@ -117,7 +117,7 @@ class FaultInjector:
             Outages(scene),
             DiskFaults(scene, are_disks_returned=are_disks_returned),
         )
-        self._wishes = OperatorRequests(scene)
+        self._requests = OperatorRequests(scene)
         self._membership = MembershipFaults(scene)
         flights = DelayedRequests(scene, outages)
         ambushes = FaultSequences(
@@ -131,7 +131,7 @@ class FaultInjector:
             **ElectionFaults(scene, self._damage).kinds,
             **DataLossFaults(scene, cuts=cuts, damage=self._damage, flights=flights).kinds,
             **ambushes.kinds,
-            **self._wishes.kinds,
+            **self._requests.kinds,
             **self._membership.kinds,
         }
         self._check_told()
@@ -166,7 +166,7 @@ class FaultInjector:
         for name in scene.names:
             scene.resume(name, scene.nodes[name].processes)
         self._damage.heal()
-        self._wishes.heal()
+        self._requests.heal()
         self._membership.heal()
         for name in scene.names:
             scene.revive(name)
@@ -180,14 +180,14 @@ class FaultInjector:
             node = striking.node = self._target(striking.lot)
         scene.world.note(node, "FAULT", name)
         scene.world.trace.sometimes(f"fault {name}")
-        scene.within(striking.chance, self.kinds[name], node)
+        scene.within(striking.rng, self.kinds[name], node)
         self.start()
 
-    def _target(self, chance: random.Random) -> NodeId:
-        draw = chance.random()
+    def _target(self, rng: random.Random) -> NodeId:
+        draw = rng.random()
         primary = self._scene.primary()
         if draw < 0.4 and primary is not None:
             return primary
         if draw < 0.6:
-            return self._scene.leader() or chance.choice(self._scene.names)
-        return chance.choice(self._scene.names)
+            return self._scene.leader() or rng.choice(self._scene.names)
+        return rng.choice(self._scene.names)

@@ -53,10 +53,10 @@ class MembershipFaults:
             self._want(self._scene.names)
 
     def _change_voters(self, _name: NodeId) -> None:
-        names, chance = self._scene.names, self._scene.chance
+        names, rng = self._scene.names, self._scene.rng
         if not self._is_replacing:
-            voters = chance.sample(names, chance.randint(1, len(names)))
-            self._want(voters, [n for n in names if n not in voters and chance.random() < 0.7])
+            voters = rng.sample(names, rng.randint(1, len(names)))
+            self._want(voters, [n for n in names if n not in voters and rng.random() < 0.7])
 
     def _interrupt_change(self, name: NodeId) -> None:
         """Cut the leader off at about the moment when it appends a configuration."""
@@ -68,7 +68,7 @@ class MembershipFaults:
                 scene.cut(scene.both_ways(leader))
 
         self._change_voters(name)
-        delay_s = scene.chance.choice([0.0, scene.ttl_s / 5 * scene.chance.random()])
+        delay_s = scene.rng.choice([0.0, scene.ttl_s / 5 * scene.rng.random()])
         self._when(lambda _: True, lambda: scene.after(delay_s, cut))
 
     def _replace_voter(self, name: NodeId) -> None:

@@ -19,7 +19,7 @@ from primacy.replication.records import (
 )
 from primacy.sim.faults.context import FaultContext
 
-STANDS_TTLS = 8.0
+DURATION_TTLS = 8.0
 """How long a request to a node remains in the store, in lease TTLs."""
 
 
@@ -31,25 +31,25 @@ class OperatorRequests:
         self._count = 0
         self._keys: set[str] = set()
         """The keys of the requests that may be in the store."""
-        self._wishes: list[Callable[[NodeId], None]] = [
+        self._requests: list[Callable[[NodeId], None]] = [
             self._copy,
             self._restart_database,
             self._pause,
             self._other_policy,
             self._other_policy,
         ]
-        self.kinds: Mapping[str, Callable[[NodeId], None]] = {"operator": self._wish}
+        self.kinds: Mapping[str, Callable[[NodeId], None]] = {"operator": self._next_request}
 
     def heal(self) -> None:
         for key in sorted(self._keys):
             self._withdraw(key)
 
-    def _wish(self, name: NodeId) -> None:
+    def _next_request(self, name: NodeId) -> None:
         """Make a random request, and maybe crash the primary's host while it is carried out."""
         scene = self._scene
         self._count += 1
-        scene.chance.choice(self._wishes)(scene.chance.choice(scene.data))
-        if scene.chance.random() < 0.3:
+        scene.rng.choice(self._requests)(scene.rng.choice(scene.data))
+        if scene.rng.random() < 0.3:
             scene.later(0.0, scene.ttl_s, scene.crash_host, scene.primary() or name)
 
     def _ask(self, key: str, value: bytes, *, for_s: float) -> None:
@@ -74,7 +74,7 @@ class OperatorRequests:
         self._ask_of(name, task)
 
     def _ask_of(self, name: NodeId, task: NodeTask) -> None:
-        for_s = STANDS_TTLS * self._scene.ttl_s
+        for_s = DURATION_TTLS * self._scene.ttl_s
         self._ask(node_key(TASKS_PREFIX, name), encoded(task), for_s=for_s)
 
     def _pause(self, name: NodeId) -> None:
@@ -84,13 +84,13 @@ class OperatorRequests:
     def _other_policy(self, name: NodeId) -> None:
         """Set a random durability policy, which never allows a loss after degradation."""
         del name
-        chance = self._scene.chance
+        rng = self._scene.rng
         policy = DurabilityPolicy(
             request_id=f"o{self._count}",
-            acks=chance.choice([0, 1, 1, min(2, len(self._scene.data) - 1)]),
-            on_timeout=chance.choice(["block", "degrade"]),
+            acks=rng.choice([0, 1, 1, min(2, len(self._scene.data) - 1)]),
+            on_timeout=rng.choice(["block", "degrade"]),
             timeout_s=1.0,
             degrade_failover="refuse",
         )
-        for_s = self._scene.ttl_s * chance.uniform(1.0, STANDS_TTLS)
+        for_s = self._scene.ttl_s * rng.uniform(1.0, DURATION_TTLS)
         self._ask(POLICY_KEY, encoded(policy), for_s=for_s)

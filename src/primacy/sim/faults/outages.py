@@ -86,4 +86,4 @@ class Outages:
     def _wall_clock_jump(self, name: NodeId) -> None:
         """Step the wall clock, as an operator or a faulty time server might."""
         clock = self._scene.nodes[name].agent_process.clock
-        clock.wall_offset_s += self._scene.chance.choice([-7200.0, -60.0, 60.0, 7200.0])
+        clock.wall_offset_s += self._scene.rng.choice([-7200.0, -60.0, 60.0, 7200.0])

@@ -86,13 +86,13 @@ class Partitions:
         A node that timed its lease from the response would keep it for too long.
         """
         scene = self._scene
-        lag_s = scene.chance.uniform(0.1, 0.38)
+        lag_s = scene.rng.uniform(0.1, 0.38)
         for other in scene.names:
             if other != name:
                 scene.network.lags_s[other, name, "store"] = lag_s
                 scene.after(2.0 * scene.ttl_s, self.end_lag, (other, name, "store"))
         links: list[tuple[str, str]] = [(name, each) for each in scene.names if each != name]
-        at_s = scene.ttl_s * scene.chance.uniform(0.5, 1.5)
+        at_s = scene.ttl_s * scene.rng.uniform(0.5, 1.5)
         scene.after(at_s, self._go_silent, links)
 
     def end_lag(self, link: tuple[str, str, str]) -> None:
@@ -105,15 +105,15 @@ class Partitions:
     def _members_flap(self, name: NodeId) -> None:
         """Briefly disconnect one replica after another, so that the sync set keeps changing."""
         del name
-        primary, chance = self._scene.primary(), self._scene.chance
+        primary, rng = self._scene.primary(), self._scene.rng
         delay_s = 0.0
-        for _ in range(chance.randint(2, 5)):
+        for _ in range(rng.randint(2, 5)):
             replica = self._scene.a_replica()
             if primary is None or replica is None:
                 return
             links: list[tuple[str, str]] = [(primary, replica), (replica, primary)]
             self._scene.after(delay_s, self._flap, links)
-            delay_s += 2 * FLAP_S * chance.random()
+            delay_s += 2 * FLAP_S * rng.random()
 
     def _flap(self, links: list[tuple[str, str]]) -> None:
         self._scene.cut_flows(links, LOG_FLOWS, low_s=FLAP_S / 3, high_s=FLAP_S)
@@ -124,5 +124,5 @@ class Partitions:
         primary, scene = self._scene.primary(), self._scene
         if primary is not None:
             scene.cut_flows(scene.both_ways(primary), LOG_FLOWS, low_s=5.0, high_s=12.0)
-            if scene.chance.random() < 0.5:  # Crash it while it has unreplicated writes.
+            if scene.rng.random() < 0.5:  # Crash it while it has unreplicated writes.
                 scene.later(3.0, 6.0, scene.crash_host, primary, 6 * scene.ttl_s)

@@ -35,7 +35,7 @@ class FaultSequences:
         self._cuts = cuts
         self._flights = flights
         self._damage = damage
-        self._deeds: list[Callable[[NodeId], None]] = [
+        self._actions: list[Callable[[NodeId], None]] = [
             scene.crash_host,
             scene.crash_agent,
             scene.crash_engine,
@@ -76,7 +76,7 @@ class FaultSequences:
         replicas = [each for each in self._scene.data if each not in (primary, name)]
         if primary is None or not replicas:
             return
-        replica = self._scene.chance.choice(replicas)
+        replica = self._scene.rng.choice(replicas)
         self._scene.pause(replica, [self._scene.nodes[replica].engine_process])
         self._scene.after(0.7 * self._scene.ttl_s, self._scene.crash_host, primary)
 
@@ -93,7 +93,7 @@ class FaultSequences:
         self._damage.slow_applier(replica)
         ttl_s = self._scene.ttl_s
         self._scene.after(0.3 * ttl_s, self._scene.crash_engine, replica)
-        after_s = 0.3 * ttl_s + self._scene.chance.uniform(0.0, 1.0)
+        after_s = 0.3 * ttl_s + self._scene.rng.uniform(0.0, 1.0)
         self._scene.after(after_s, self._scene.crash_host, self._scene.primary() or name)
 
     def _replica_agent(self, name: NodeId) -> None:
@@ -114,7 +114,7 @@ class FaultSequences:
             return
         others = [each for each in scene.replicas() if each != holder]
         self._cuts.receive_nothing(others, of=primary)
-        deeds: list[Callable[[NodeId], None]] = [
+        actions: list[Callable[[NodeId], None]] = [
             self._damage.wipe_data,
             self._crash_agent_for_long,
             self._crash_host_for_long,
@@ -123,7 +123,7 @@ class FaultSequences:
             self._pause_engine,
         ]
         self._damage.slow_applier(holder)
-        scene.after(AHEAD_S, scene.chance.choice(deeds), holder)
+        scene.after(AHEAD_S, scene.rng.choice(actions), holder)
         scene.after(AHEAD_S, scene.crash_host, primary)
 
     def _crash_agent_for_long(self, name: NodeId) -> None:
@@ -148,7 +148,7 @@ class FaultSequences:
             return
         for each in heirs:
             self._damage.slow_data_disk(each)
-        if scene.chance.random() < 0.5:
+        if scene.rng.random() < 0.5:
             self._outages.no_restart(quick, low_s=2.0 * scene.ttl_s)
             scene.at_next(Trigger.RECORDED, partial(self._die_with, heirs), within_s=AT_ONCE_S)
         else:
@@ -168,8 +168,8 @@ class FaultSequences:
     def _late_adoption(self, name: NodeId) -> None:
         """Stop the primary's agent for most of its lease, and disrupt it again on its return."""
         scene, ttl_s = self._scene, self._scene.ttl_s
-        deed = scene.chance.choice([self._cuts.store_cut, self._cuts.mute, self._pause_agent])
-        scene.at_next(Trigger.RECORDED, deed, within_s=AT_ONCE_S)
+        action = scene.rng.choice([self._cuts.store_cut, self._cuts.mute, self._pause_agent])
+        scene.at_next(Trigger.RECORDED, action, within_s=AT_ONCE_S)
         scene.crash_agent(name, 0.9 * ttl_s, 0.4 * ttl_s)
 
     def _lonely_primary(self, name: NodeId) -> None:
@@ -178,7 +178,7 @@ class FaultSequences:
         Its agent is paused or killed, and the replicas can neither acknowledge nor take over.
         """
         scene, ttl_s = self._scene, self._scene.ttl_s
-        if scene.chance.random() < 0.5:
+        if scene.rng.random() < 0.5:
             for each in scene.replicas():
                 self._outages.no_restart(each, low_s=3.5 * ttl_s)
             scene.after(0.2, scene.crash_agent, name, 2.0 * ttl_s, 1.2 * ttl_s)
@@ -232,18 +232,18 @@ class FaultSequences:
         """
         del name
         scene = self._scene
-        moment = scene.chance.choice(list(Trigger))
-        if moment in SENT and scene.chance.random() < 0.5:
+        moment = scene.rng.choice(list(Trigger))
+        if moment in SENT and scene.rng.random() < 0.5:
             scene.at_once(moment, self._flights.late_requests)
-        scene.at_next(moment, scene.chance.choice(self._deeds), within_s=AT_ONCE_S)
-        if scene.chance.random() < 0.4:
-            deed = scene.chance.choice(self._deeds)
-            scene.at_next(moment, partial(self._to_somebody, deed), within_s=scene.ttl_s)
+        scene.at_next(moment, scene.rng.choice(self._actions), within_s=AT_ONCE_S)
+        if scene.rng.random() < 0.4:
+            action = scene.rng.choice(self._actions)
+            scene.at_next(moment, partial(self._on_some_node, action), within_s=scene.ttl_s)
 
-    def _to_somebody(self, deed: Callable[[NodeId], None], name: NodeId) -> None:
+    def _on_some_node(self, action: Callable[[NodeId], None], name: NodeId) -> None:
         scene = self._scene
         others = [scene.primary(), scene.a_replica(), scene.leader()]
-        deed(scene.chance.choice([name, *(each for each in others if each is not None)]))
+        action(scene.rng.choice([name, *(each for each in others if each is not None)]))
 
     def _restart_agent(self, name: NodeId) -> None:
         """Crash the agent and restart it quickly."""
@@ -269,11 +269,11 @@ class FaultSequences:
         del name
         scene = self._scene
         primary, target = scene.primary(), scene.a_replica()
-        if primary is None or target is None or scene.chance.random() < 0.4:
+        if primary is None or target is None or scene.rng.random() < 0.4:
             scene.ask_switchover(None)
             return
-        if scene.chance.random() < 0.6:
+        if scene.rng.random() < 0.6:
             link = (primary, target, "log")
-            scene.network.lags_s[link] = scene.chance.uniform(0.05, 0.4)
+            scene.network.lags_s[link] = scene.rng.uniform(0.05, 0.4)
             scene.after(2 * scene.ttl_s, self._cuts.end_lag, link)
         scene.ask_switchover(target)

@@ -40,7 +40,7 @@ BURST = 2
 SPREAD_S = 0.01
 """The clients start within this time of a tick, which is a few network delays."""
 
-PATIENCE_S = 6.0
+TIMEOUT_S = 6.0
 """Longer than the store client's own timeout, because a cancelled call has an unknown outcome."""
 
 OPENS_MAX = 3
@@ -55,11 +55,11 @@ class Contender:
     """One client, which makes random requests based on the values that it last read."""
 
     def __init__(
-        self, name: str, contest: "Contest", chance: random.Random, store: SimStore, clock: SimClock
+        self, name: str, contest: "Contest", rng: random.Random, store: SimStore, clock: SimClock
     ) -> None:
         self.name = name
         self._contest = contest
-        self._chance = chance
+        self._rng = rng
         self._store = store
         self._clock = clock
         self._seen: dict[str, KeyValue | None] = {}
@@ -68,18 +68,18 @@ class Contender:
     async def run(self, start_s: float) -> None:
         await self._clock.sleep(start_s)
         while True:
-            spread_s = SPREAD_S * self._chance.random()
+            spread_s = SPREAD_S * self._rng.random()
             await self._clock.sleep(EVERY_S - self._clock.now_s() % EVERY_S + spread_s)
             for _ in range(BURST):
-                kind = self._chance.choice(["solo", "pair"])
-                group = self._contest.group(self._chance, kind)
-                await self._ask(group, self._wish(group, is_pair=kind == "pair"))
+                kind = self._rng.choice(["solo", "pair"])
+                group = self._contest.group(self._rng, kind)
+                await self._ask(group, self._next_request(group, is_pair=kind == "pair"))
 
     async def _ask(self, group: str, request: StoreRequest) -> None:
         histories = self._contest.histories
         call = histories.call(group, self.name, request)
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 answer = await self._answer(request)
         except (OutcomeUnknown, TimeoutError):
             histories.lose(call)
@@ -104,23 +104,23 @@ class Contender:
 
     # ---- random requests
 
-    def _wish(self, group: str, *, is_pair: bool) -> StoreRequest:
+    def _next_request(self, group: str, *, is_pair: bool) -> StoreRequest:
         keys = [f"{group}/x", f"{group}/y"] if is_pair else [f"{group}/x"]
-        key = self._chance.choice(keys)
-        wishes: list[tuple[int, Callable[[str], StoreRequest]]] = [
+        key = self._rng.choice(keys)
+        requests: list[tuple[int, Callable[[str], StoreRequest]]] = [
             (6, Range),
             (3, lambda key: Txn(then=(self._put(key),))),
             (6, self._swap),
             (2, lambda key: Txn(then=(Delete(key),))),
         ]
         if is_pair:
-            wishes += [
+            requests += [
                 (3, lambda _: Range(f"{group}/", is_prefix=True)),
                 (3, lambda _: Txn(then=(self._put(keys[0]), self._put(keys[1])))),
                 (2, lambda _: self._move(keys)),
             ]
-        weights = [weight for weight, _ in wishes]
-        return self._chance.choices(wishes, weights)[0][1](key)
+        weights = [weight for weight, _ in requests]
+        return self._rng.choices(requests, weights)[0][1](key)
 
     def _put(self, key: str) -> Put:
         self._number += 1
@@ -134,7 +134,7 @@ class Contender:
         item = self._seen.get(key)
         if item is None:
             return absent(key)
-        return self._chance.choice(
+        return self._rng.choice(
             [
                 unchanged(key, item.mod),
                 holds_value(key, item.value),
@@ -177,8 +177,8 @@ class Contest:
     def start(self, start_of: Callable[[str, float], float | None]) -> None:
         """Start the clients for which `start_of` returns a time."""
         for host, name in zip(self._hosts, self.names, strict=True):
-            chance = self._world.stream(f"load/{name}")
-            start_s = start_of(name, chance.random() * EVERY_S)
+            rng = self._world.stream(f"load/{name}")
+            start_s = start_of(name, rng.random() * EVERY_S)
             if start_s is None:
                 continue
             process = self._world.process(name, host, NodeClock(offset_s=0.0, rate=1.0))
@@ -186,7 +186,7 @@ class Contest:
             loop = new_loop(self._world, process)
             self._loops.append(loop)
             store, clock = self._new_store(host, process), SimClock(self._world, process)
-            contender = Contender(name, self, chance, store, clock)
+            contender = Contender(name, self, rng, store, clock)
             loop.run_inside(partial(self._run, loop, contender, start_s))
 
     def _run(self, loop: SimLoop, contender: "Contender", start_s: float) -> None:
@@ -196,10 +196,10 @@ class Contest:
         for loop in self._loops:
             loop.abandon()
 
-    def group(self, chance: random.Random, kind: str) -> str:
+    def group(self, rng: random.Random, kind: str) -> str:
         """Return the current key group or, at times, the last one, where lost writes may land."""
         group = self.histories.group(f"contest/{self._round}/{kind}")
         if len(group.opens) >= OPENS_MAX or group.calls_count >= CALLS_MAX:
             self._round += 1
-        number = self._round - 1 if self._round and chance.random() < 0.1 else self._round
+        number = self._round - 1 if self._round and rng.random() < 0.1 else self._round
         return f"contest/{number}/{kind}"

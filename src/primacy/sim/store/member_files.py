@@ -65,10 +65,10 @@ class MemberFiles:
 
     # ---- damage and recovery
 
-    def rot(self, chance: random.Random) -> str:
+    def rot(self, rng: random.Random) -> str:
         """Corrupt a log entry or the newest snapshot, and describe which, if any."""
-        if self.entries and (not self.pieces or chance.random() < 0.7):
-            place = chance.randrange(len(self.entries))
+        if self.entries and (not self.pieces or rng.random() < 0.7):
+            place = rng.randrange(len(self.entries))
             entry = self.entries[place]
             self.entries[place] = Entry(entry.term, entry.index, entry.data + ROT)
             self.rotten.add(entry.index)

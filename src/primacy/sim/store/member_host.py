@@ -130,7 +130,7 @@ class MemberHost:
         self.files = parts.files(f"{node}-disk-1")
         self.member: StoreMember | None = None
         self.watchers: list[Watcher] = []
-        self.lives = 1
+        self.generations = 1
         """How many disks this member has had."""
         self._voters = tuple(voters)
         self._world = world
@@ -152,10 +152,10 @@ class MemberHost:
         restored = replace(restored, membership=kv.membership)
         kv.on_written = self._witness.on_written
         kv.on_expired = self._witness.on_expired
-        chance = self._world.stream(f"raft/{self.node}").random
+        rng = self._world.stream(f"raft/{self.node}").random
         now_s = self._now_s()
         raft = (SeenPaxos if parts.consensus == "paxos" else parts.raft)(
-            self.node, self._voters, parts.timing, restored, chance, now_s, limits=parts.limits
+            self.node, self._voters, parts.timing, restored, rng, now_s, limits=parts.limits
         )
         raft.witness = self._witness
         self._witness.on_boot(raft)
@@ -186,8 +186,8 @@ class MemberHost:
 
     def wipe(self) -> None:
         """Replace the disk with an empty one. The process must be down."""
-        self.lives += 1
-        self.files = self._parts.files(f"{self.node}-disk-{self.lives}")
+        self.generations += 1
+        self.files = self._parts.files(f"{self.node}-disk-{self.generations}")
         self._witness.on_disk_replaced(self.node)
 
     def crash(self) -> None:

@@ -72,7 +72,7 @@ class SimStore:
         history: StoreHistory,
         on_asked: Callable[[NodeId, Txn], None],
         on_watched: Callable[[NodeId, str, int, WatchBatch], None],
-        patience_s: float,
+        timeout_s: float,
     ) -> None:
         self._node = node
         self._world = world
@@ -83,7 +83,7 @@ class SimStore:
         self._history = history
         self._on_asked = on_asked
         self._on_watched = on_watched
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._clock = SimClock(world, process)
         self._target = node if node in members else self._order[0]
         self._session: SessionId | None = None
@@ -165,7 +165,7 @@ class SimStore:
                 key,
                 is_prefix=is_prefix,
                 from_revision=from_revision,
-                life=host.process.life,
+                generation=host.process.generation,
             )
             yield self._looked_at(batches, key, int(from_revision) - 1)
         finally:
@@ -203,7 +203,7 @@ class SimStore:
             self._network.stream(host.node, self._process, "watch", queue.put_nowait, batch)
 
     async def _next(
-        self, host: MemberHost, queue: "asyncio.Queue[WatchBatch | None]", life: int
+        self, host: MemberHost, queue: "asyncio.Queue[WatchBatch | None]", generation: int
     ) -> WatchBatch | None:
         """Wait for the next batch.
 
@@ -218,7 +218,7 @@ class SimStore:
                     return await queue.get()
             except TimeoutError:
                 is_own = host.node == self._node
-                is_fit = host.can_be_watched and host.process.life == life
+                is_fit = host.can_be_watched and host.process.generation == generation
                 if not is_fit or not (is_own or self._is_linked(host)):
                     raise Unavailable(f"{host.node} is silent", hint="Watch another.") from None
 
@@ -230,11 +230,11 @@ class SimStore:
         *,
         is_prefix: bool,
         from_revision: Revision,
-        life: int,
+        generation: int,
     ) -> AsyncIterator[WatchBatch]:
         next_revision = int(from_revision)
         while True:
-            batch = await self._next(host, queue, life)
+            batch = await self._next(host, queue, generation)
             if batch is None:
                 raise Compacted(asked=next_revision, oldest=next_revision)
             if batch.revision < next_revision:
@@ -276,7 +276,7 @@ class SimStore:
         """Retry until there is a final answer. Return None for a write of unknown outcome."""
         began_s = self._clock.now_s()
         is_sent = False
-        while self._clock.now_s() - began_s < self._patience_s:
+        while self._clock.now_s() - began_s < self._timeout_s:
             answer = await self._attempt(body)
             match answer:
                 case None:

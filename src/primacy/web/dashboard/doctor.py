@@ -3,7 +3,7 @@
 from primacy.cluster.control import status
 from primacy.cluster.control.display import seconds, when
 from primacy.cluster.control.requests import ControlContext
-from primacy.cluster.control.status_reader import read_picture
+from primacy.cluster.control.status_reader import read_snapshot
 from primacy.cluster.diagnostics import REPORT_KEY, Drill, Report, Severity, read_drills
 from primacy.replication.records import decoded
 from primacy.web.dashboard.panels import Badge, Cell, Panel, Prose, Table, Time, Tone
@@ -30,11 +30,11 @@ async def tables(context: ControlContext) -> list[Table]:
 
 
 async def _objectives(context: ControlContext) -> Table:
-    picture = await read_picture(
+    snapshot = await read_snapshot(
         context.roster, context.store, context.singles, clock=context.clock
     )
     rows: list[list[Cell]] = []
-    for each in status.objectives(picture):
+    for each in status.objectives(snapshot):
         state = Badge("not measured") if each.measured_s is None else Badge("met", "ok")
         state = state if each.is_met else Badge("missed", "bad")
         rows.append(

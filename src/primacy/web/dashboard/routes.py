@@ -16,7 +16,7 @@ from primacy.clock import Clock
 from primacy.cluster.control.answers import ClusterAnswer
 from primacy.cluster.control.history import read_history
 from primacy.cluster.control.status import answer_of
-from primacy.cluster.control.status_reader import read_picture
+from primacy.cluster.control.status_reader import read_snapshot
 from primacy.coordination.api import Store
 from primacy.errors import Rejected
 from primacy.web.dashboard import doctor
@@ -153,7 +153,7 @@ class Dashboard:
     async def _read_status(self) -> ClusterAnswer:
         context = self._context
         return answer_of(
-            await read_picture(context.roster, context.store, context.singles, clock=context.clock)
+            await read_snapshot(context.roster, context.store, context.singles, clock=context.clock)
         )
 
 

@@ -17,7 +17,7 @@ from primacy.cluster.control.status import (
     role,
     suspicion,
 )
-from primacy.cluster.control.status_snapshot import ClusterStatus, picture_of
+from primacy.cluster.control.status_snapshot import ClusterStatus, snapshot_of
 from primacy.coordination.api import KeyValue, LeaseId, StoreStatus
 from primacy.errors import Rejected
 from primacy.model import Epoch, Incarnation, Member, NodeId, Position, Revision, Role
@@ -77,7 +77,7 @@ def store(node: NodeId) -> StoreStatus:
 
 
 def well(**changes: Any) -> ClusterStatus:  # Any: as above.
-    picture = ClusterStatus(
+    snapshot = ClusterStatus(
         cluster="shop",
         members=(A, B, C),
         read_at_s=NOW_S,
@@ -90,7 +90,7 @@ def well(**changes: Any) -> ClusterStatus:  # Any: as above.
         nodes={A: primary(), B: replica(B), C: replica(C)},
         stores={node: store(node) for node in (A, B, C)},
     )
-    return replace(picture, **changes)
+    return replace(snapshot, **changes)
 
 
 def test_a_healthy_cluster_has_no_problems() -> None:
@@ -98,8 +98,8 @@ def test_a_healthy_cluster_has_no_problems() -> None:
 
 
 def test_roles_come_from_the_primary_record_and_the_file() -> None:
-    picture = well(witnesses=frozenset({C}))
-    assert [role(picture, node) for node in (A, B, C)] == [
+    snapshot = well(witnesses=frozenset({C}))
+    assert [role(snapshot, node) for node in (A, B, C)] == [
         Role.PRIMARY,
         Role.REPLICA,
         Role.WITNESS,
@@ -138,14 +138,14 @@ def test_health_of(status: NodeStatus, expected: str) -> None:
 
 
 def test_an_agent_that_never_answered_is_said_so() -> None:
-    picture = well(nodes={A: primary()}, stores={A: store(A), B: store(B)})
-    assert health(picture, B) == "its agent has not reported yet"
-    assert health(picture, C) == "its agent does not answer"
+    snapshot = well(nodes={A: primary()}, stores={A: store(A), B: store(B)})
+    assert health(snapshot, B) == "its agent has not reported yet"
+    assert health(snapshot, C) == "its agent does not answer"
 
 
 def test_a_blocked_primary_names_whom_its_writes_wait_for() -> None:
-    picture = well(nodes={A: primary(waiting_commits=3, blocked_on=(B,)), B: replica(B)})
-    assert health(picture, A) == "blocked: 3 writes wait for b"
+    snapshot = well(nodes={A: primary(waiting_commits=3, blocked_on=(B,)), B: replica(B)})
+    assert health(snapshot, A) == "blocked: 3 writes wait for b"
 
 
 def test_a_primary_that_writes_no_heartbeat_is_not_well() -> None:
@@ -158,8 +158,8 @@ def test_a_primary_that_writes_no_heartbeat_is_not_well() -> None:
 
 
 def test_a_primary_whose_record_is_of_an_older_epoch_has_not_opened() -> None:
-    picture = well(epoch=Epoch(5))
-    assert health(picture, A) == "writes are not enabled yet"
+    snapshot = well(epoch=Epoch(5))
+    assert health(snapshot, A) == "writes are not enabled yet"
 
 
 def test_the_lease_is_as_the_stores_leader_counts_it_and_else_as_its_holder() -> None:
@@ -168,11 +168,11 @@ def test_the_lease_is_as_the_stores_leader_counts_it_and_else_as_its_holder() ->
 
 
 def test_without_a_majority_the_picture_says_so_and_whose_memory_it_is() -> None:
-    picture = well(has_majority=False, source=A, stores={A: store(A)})
-    said = problems(picture)
+    snapshot = well(has_majority=False, source=A, stores={A: store(A)})
+    said = problems(snapshot)
     assert said[0].startswith("the store has no majority: 1 of 3 members answer")
     assert "from a and may be stale" in said[0]
-    assert as_json(answer_of(picture))["source"] == A
+    assert as_json(answer_of(snapshot))["source"] == A
 
 
 def test_a_row_says_what_its_column_promises() -> None:
@@ -215,9 +215,9 @@ def test_json_holds_what_the_table_shows() -> None:
 
 
 def test_a_lag_in_bytes_is_part_of_the_table_where_it_is_known() -> None:
-    picture = well()
-    told = msgspec.structs.replace(picture.nodes[B], lag_bytes=4096)
-    answer = answer_of(replace(picture, nodes={**picture.nodes, B: told}))
+    snapshot = well()
+    told = msgspec.structs.replace(snapshot.nodes[B], lag_bytes=4096)
+    answer = answer_of(replace(snapshot, nodes={**snapshot.nodes, B: told}))
     assert answer.nodes[1].behind_bytes == 4096
     assert "2, 4096 B" in rows(answer)[1]
 
@@ -231,7 +231,7 @@ def test_a_picture_is_read_from_the_keys_of_the_store() -> None:
     assert found.primary is not None
     assert found.durability is not None
     base = ClusterStatus(cluster="shop", members=(A, B, C), read_at_s=NOW_S)
-    picture = picture_of(
+    snapshot = snapshot_of(
         base,
         [
             item(EPOCH_KEY, encoded(Epoch(4))),
@@ -242,14 +242,14 @@ def test_a_picture_is_read_from_the_keys_of_the_store() -> None:
             item("cluster/something-newer", b"\x00"),
         ],
     )
-    assert (picture.epoch, picture.primary, picture.primary_lease) == (4, found.primary, 12)
-    assert picture.nodes == {B: replica(B)}
-    assert any("paused since 2027-01-15 08:00:00 (upgrade)" in each for each in problems(picture))
+    assert (snapshot.epoch, snapshot.primary, snapshot.primary_lease) == (4, found.primary, 12)
+    assert snapshot.nodes == {B: replica(B)}
+    assert any("paused since 2027-01-15 08:00:00 (upgrade)" in each for each in problems(snapshot))
 
 
 def test_a_record_of_another_version_is_refused_with_its_key() -> None:
     with pytest.raises(Rejected, match="cluster/primary holds no PrimaryRecord"):
-        picture_of(ClusterStatus(cluster="shop", members=(A,)), [item(PRIMARY_KEY, b"\xc1")])
+        snapshot_of(ClusterStatus(cluster="shop", members=(A,)), [item(PRIMARY_KEY, b"\xc1")])
 
 
 def test_a_node_that_others_hear_is_not_silent_whatever_the_clocks_say() -> None:
@@ -265,8 +265,8 @@ def test_a_node_that_others_hear_is_not_silent_whatever_the_clocks_say() -> None
 
 def test_a_silent_node_s_suspicions_are_old_and_left_out() -> None:
     long_ago = replica(C, suspicion={B: 90.0}, wall_s=NOW_S - 100)
-    picture = well(nodes={A: primary(suspicion={B: 0.4}), B: replica(B), C: long_ago})
-    assert suspicion(picture, B) == {A: 0.4}
+    snapshot = well(nodes={A: primary(suspicion={B: 0.4}), B: replica(B), C: long_ago})
+    assert suspicion(snapshot, B) == {A: 0.4}
 
 
 def test_the_position_shows_the_newest_epochs_only() -> None:

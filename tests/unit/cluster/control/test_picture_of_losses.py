@@ -15,7 +15,7 @@ from tests.unit.cluster.control.test_picture import (
 
 from primacy.cli.commands.status import headline
 from primacy.cluster.control.status import answer_of, problems
-from primacy.cluster.control.status_snapshot import picture_of
+from primacy.cluster.control.status_snapshot import snapshot_of
 from primacy.model import Epoch, Member, Revision
 from primacy.replication.records import (
     DIVERGED_PREFIX,
@@ -38,7 +38,7 @@ CONFIGURED = DurabilityPolicy(
 def test_saved_transactions_are_shown_until_somebody_dismisses_them() -> None:
     seen = msgspec.structs.replace(RECORD, ident="b-4-9", dismissed_wall_s=NOW_S)
     held = [item(f"{DIVERGED_PREFIX}{each.ident}", encoded(each)) for each in (RECORD, seen)]
-    assert picture_of(well(), held).diverged == (RECORD,)
+    assert snapshot_of(well(), held).diverged == (RECORD,)
     shown = well(diverged=(RECORD,))
     assert problems(shown) == [
         "b: 3 diverged transaction(s) saved in /x.sql."
@@ -96,7 +96,7 @@ def test_once_the_former_primary_follows_what_it_had_alone_is_known() -> None:
         for number, node in ((3, B), (4, A))
     ]
     held = [item(f"{HISTORY_PREFIX}{each.epoch}", encoded(each)) for each in past]
-    shown = picture_of(well(), held)
+    shown = snapshot_of(well(), held)
     back = {A: primary(), B: replica(B, following_epoch=Epoch(4)), C: replica(C)}
     assert shown.former == B
     assert problems(well(last=shown.last, former=B, nodes=back)) == []

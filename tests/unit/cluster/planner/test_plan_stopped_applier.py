@@ -52,10 +52,14 @@ def test_a_relay_log_that_could_not_be_applied_is_tried_again() -> None:
 
 def test_once_its_applier_goes_on_it_says_that_and_may_claim() -> None:
     seals = {**BOTH_SEALED, "seals": {B: broken_seal(), C: seal(C)}}
-    mended = seen(B, received=AHEAD, applied=AHEAD)
-    assert isinstance(plan(replace(vacant(B, **seals), engine=mended), POLICY).action, do.Seal)
+    mark_repaired = seen(B, received=AHEAD, applied=AHEAD)
+    assert isinstance(
+        plan(replace(vacant(B, **seals), engine=mark_repaired), POLICY).action, do.Seal
+    )
     sound = {**BOTH_SEALED, "seals": {B: seal(B, received=AHEAD), C: seal(C)}}
-    assert isinstance(plan(replace(vacant(B, **sound), engine=mended), POLICY).action, do.Claim)
+    assert isinstance(
+        plan(replace(vacant(B, **sound), engine=mark_repaired), POLICY).action, do.Claim
+    )
 
 
 def test_where_a_loss_is_allowed_it_is_passed_by() -> None:

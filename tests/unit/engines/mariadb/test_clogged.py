@@ -8,7 +8,7 @@ from tests.unit.engines.mariadb.test_observe import status
 
 from primacy.clock import SystemClock
 from primacy.engines.mariadb.observe import Status
-from primacy.engines.mariadb.stalled_receiver import HANDLING, PATIENCE_S, StalledReceiver
+from primacy.engines.mariadb.stalled_receiver import HANDLING, TIMEOUT_S, StalledReceiver
 from primacy.model import Address, NodeId
 from primacy.telemetry import Event
 
@@ -60,7 +60,7 @@ def looked_at(connections: Connections, *looks: Status, every_s: float) -> list[
 def test_one_that_stands_still_is_woken_once_in_a_while() -> None:
     connections = Connections(clogged_count=1)
     looks = [handling("binlog.000001:4096")] * 9
-    events = looked_at(connections, *looks, every_s=PATIENCE_S / 4)
+    events = looked_at(connections, *looks, every_s=TIMEOUT_S / 4)
     assert connections.cuts == [PRIMARY, PRIMARY]
     assert [event.name for event in events] == ["receiver-cut"] * 2
 
@@ -68,7 +68,7 @@ def test_one_that_stands_still_is_woken_once_in_a_while() -> None:
 def test_one_whose_words_arrive_is_not_said_to_be_cut() -> None:
     """It waits for its own disk."""
     connections = Connections(clogged_count=0)
-    assert not looked_at(connections, *[handling("f:1")] * 3, every_s=PATIENCE_S)
+    assert not looked_at(connections, *[handling("f:1")] * 3, every_s=TIMEOUT_S)
 
 
 OTHERS = {
@@ -82,5 +82,5 @@ OTHERS = {
 @pytest.mark.parametrize("looks", OTHERS.values(), ids=OTHERS.keys())
 def test_others_are_left_alone(looks: list[Status]) -> None:
     connections = Connections(clogged_count=1)
-    assert not looked_at(connections, *looks, every_s=PATIENCE_S)
+    assert not looked_at(connections, *looks, every_s=TIMEOUT_S)
     assert not connections.cuts

@@ -20,7 +20,7 @@ def settings(folder, node="a", peers="abc", **more):
         node=node,
         server_id=peers.index(node) + 1,
         peers=dict.fromkeys(peers),
-        clone_doors={},
+        clone_addresses={},
         state_dir=folder / node,
         bind_host="127.0.0.1",
         port=1,

@@ -171,6 +171,6 @@ def test_the_smallest_picture_is_one_of_a_server_that_rests() -> None:
         applied=ORIGIN_POINT,
         position_text="",
     )
-    assert (shown.doors, shown.writes) == (control.Doors.CLOSED, control.Writes.NONE)
+    assert (shown.doors, shown.writes) == (control.WriteAccess.CLOSED, control.Writes.NONE)
     assert (shown.upstream, shown.attached, shown.waits_at) == (None, (), 0)
     assert {Done, Copied, Sums} < set(get_args(Reply))

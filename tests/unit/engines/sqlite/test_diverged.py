@@ -30,13 +30,13 @@ class Old:
         self.root = root
         self.data = root / "data"
         self.data.mkdir()
-        doors = {node: Address("127.0.0.1", 1) for node in (A, B, C)}
+        addresses = {node: Address("127.0.0.1", 1) for node in (A, B, C)}
         self.settings = SqliteSettings(
             cluster="shop",
             node=A,
-            doors=doors,
-            pull_doors=doors,
-            clone_doors=doors,
+            addresses=addresses,
+            pull_addresses=addresses,
+            clone_addresses=addresses,
             state_dir=root,
             cluster_secret=bytes(32),
         )

@@ -17,7 +17,7 @@ from primacy.replication.log.record import ORIGIN_POINT, Entry, Kind, decode, ep
 from primacy.telemetry import ignore
 
 A = NodeId("a")
-DOORS = {A: Address("127.0.0.1", 7001)}
+ADDRESSES = {A: Address("127.0.0.1", 7001)}
 
 
 def made(root: Path, *, records: int, applied_records: int) -> SqliteSettings:
@@ -25,9 +25,9 @@ def made(root: Path, *, records: int, applied_records: int) -> SqliteSettings:
     settings = SqliteSettings(
         cluster="test",
         node=A,
-        doors=DOORS,
-        pull_doors=DOORS,
-        clone_doors=DOORS,
+        addresses=ADDRESSES,
+        pull_addresses=ADDRESSES,
+        clone_addresses=ADDRESSES,
         state_dir=root,
         cluster_secret=b"a secret for tests only, 32 bytes",
     )

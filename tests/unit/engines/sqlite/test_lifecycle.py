@@ -13,15 +13,15 @@ A, B = NodeId("a"), NodeId("b")
 
 
 def test_a_server_is_told_its_own_doors_and_files_and_understands_it(tmp_path: Path) -> None:
-    def doors(port: int) -> dict[NodeId, Address]:
+    def addresses(port: int) -> dict[NodeId, Address]:
         return {A: Address("10.0.0.1", port), B: Address("10.0.0.2", port)}
 
     settings = SqliteSettings(
         cluster="test",
         node=B,
-        doors=doors(7001),
-        pull_doors=doors(7105),
-        clone_doors=doors(7104),
+        addresses=addresses(7001),
+        pull_addresses=addresses(7105),
+        clone_addresses=addresses(7104),
         state_dir=tmp_path,
         cluster_secret=bytes(range(32)),
         users_path=tmp_path / "users",

@@ -7,11 +7,11 @@ from primacy.engines.api import Observation
 from primacy.engines.node_state import NodeState
 from primacy.engines.sqlite.control import (
     Attached,
-    Doors,
     Receiving,
     RoleNow,
     Shown,
     Upstream,
+    WriteAccess,
     Writes,
 )
 from primacy.engines.sqlite.observation import Known, observation, stuck, unfit
@@ -123,10 +123,10 @@ def test_data_that_could_not_be_led_with_hold_nobody_knows_what() -> None:
     assert seen.applied == ORIGIN < seen.received
 
 
-@pytest.mark.parametrize("doors", Doors)
-def test_doors_that_a_commit_is_still_behind_are_not_closed(doors: Doors) -> None:
-    shown = msgspec.structs.replace(BASE, role=RoleNow.REIGNING, doors=doors)
-    assert observation(shown, KNOWN).is_read_only == (doors is Doors.CLOSED)
+@pytest.mark.parametrize("doors", WriteAccess)
+def test_doors_that_a_commit_is_still_behind_are_not_closed(doors: WriteAccess) -> None:
+    shown = msgspec.structs.replace(BASE, role=RoleNow.PRIMARY, doors=doors)
+    assert observation(shown, KNOWN).is_read_only == (doors is WriteAccess.CLOSED)
 
 
 def test_connections_are_counted_by_node_and_acknowledgers_by_connection() -> None:
@@ -142,7 +142,7 @@ def test_connections_are_counted_by_node_and_acknowledgers_by_connection() -> No
 
     shown = msgspec.structs.replace(
         BASE,
-        role=RoleNow.REIGNING,
+        role=RoleNow.PRIMARY,
         acks=2,
         attached=(
             attached(A, acknowledges=True),

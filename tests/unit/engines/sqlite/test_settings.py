@@ -12,13 +12,13 @@ A, B = NodeId("a"), NodeId("b")
 
 
 def settings(folder: Path) -> SqliteSettings:
-    doors = {A: Address("127.0.0.1", 7001), B: Address("127.0.0.1", 7002)}
+    addresses = {A: Address("127.0.0.1", 7001), B: Address("127.0.0.1", 7002)}
     return SqliteSettings(
         cluster="test",
         node=A,
-        doors=doors,
-        pull_doors=doors,
-        clone_doors=doors,
+        addresses=addresses,
+        pull_addresses=addresses,
+        clone_addresses=addresses,
         state_dir=folder,
         cluster_secret=b"not for anybody's eyes, 32 bytes",
     )

@@ -38,9 +38,11 @@ def long_log(directory: Path, *, cache_bytes: int = 0) -> Log:
     return with_rows(directory, *range(60), file_bytes=SMALL, cache_bytes=cache_bytes)
 
 
-def meanwhile(monkeypatch: pytest.MonkeyPatch, deed: Callable[[], object], *, before: bool) -> None:
+def meanwhile(
+    monkeypatch: pytest.MonkeyPatch, action: Callable[[], object], *, before: bool
+) -> None:
     """Done once, right before or after the next piece of a file is read."""
-    left = [deed]
+    left = [action]
 
     def pread(fd: int, size: int, offset: int) -> bytes:
         if before and left:
@@ -213,21 +215,21 @@ def test_what_was_refused_for_lack_of_space_is_gone_from_the_disk_before_it_is_s
 ) -> None:
     """The first of two records fits, and a loss of power must not bring it back."""
     log = with_rows(tmp_path / "log", 1)
-    deeds: list[str] = []
+    actions: list[str] = []
     pwrite, ftruncate, fsync = os.pwrite, os.ftruncate, os.fsync
 
     def some(fd: int, data: memoryview, offset: int) -> int:
-        if deeds:
+        if actions:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        deeds.append("written in part")
+        actions.append("written in part")
         return pwrite(fd, data[:200], offset)
 
     def undo(fd: int, size: int) -> None:
-        deeds.append("undone")
+        actions.append("undone")
         ftruncate(fd, size)
 
     def sync(fd: int) -> None:
-        deeds.append("synced")
+        actions.append("synced")
         fsync(fd)
 
     with monkeypatch.context() as patch:
@@ -236,5 +238,5 @@ def test_what_was_refused_for_lack_of_space_is_gone_from_the_disk_before_it_is_s
         patch.setattr(os, "fsync", sync)
         with pytest.raises(DiskFull):
             log.append(rows(50, 300), epoch=ONE, source=A)
-    assert deeds == ["written in part", "undone", "synced"]
+    assert actions == ["written in part", "undone", "synced"]
     log.close()

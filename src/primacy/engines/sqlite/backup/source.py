@@ -74,7 +74,7 @@ class SqliteSource:
     def acknowledged(self) -> Position:
         """A primary commits a transaction to its file only once it is acknowledged."""
         status = self._status()
-        if status.role is not RoleNow.REIGNING or not status.row:
+        if status.role is not RoleNow.PRIMARY or not status.row:
             raise Unavailable(f"{status.node} is not the primary", hint="Archiving resumes.")
         return max(status.applied.position, Position(status.epoch, status.row))
 

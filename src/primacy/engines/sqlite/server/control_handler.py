@@ -35,7 +35,7 @@ from primacy.replication.log.record import VERSION
 from primacy.replication.pull.acks import Requirement
 from primacy.replication.pull.receiver import Following
 
-_OfReign: TypeAlias = (
+_PrimaryRequest: TypeAlias = (
     ask.Reign
     | ask.Demote
     | ask.SetAcks
@@ -135,7 +135,7 @@ class ControlHandler:
 
     # Primary requests
 
-    async def _lead(self, request: _OfReign) -> Done:
+    async def _lead(self, request: _PrimaryRequest) -> Done:
         roles = self._roles
         match request:
             case ask.Reign():
@@ -156,17 +156,17 @@ class ControlHandler:
 
     def _count(self, request: ask.SetAcks | ask.Exclude | ask.Admit) -> None:
         """Change which acknowledgements count, or how many are required."""
-        reigning = self._roles.lead()
+        primary_role = self._roles.lead()
         match request:
             case ask.SetAcks(acks=acks, ack_on=ack_on):
                 if acks < 0:
                     raise Rejected(f"acks = {acks} is negative", hint="Ask for 0 or more.")
                 asked = Requirement(acks=acks, ack_on=ack_on)
-                reigning.require(asked, may_release=request.may_release)
+                primary_role.require(asked, may_release=request.may_release)
             case ask.Exclude():
-                reigning.exclude(request.node)
+                primary_role.exclude(request.node)
             case ask.Admit():
-                reigning.admit(request.node)
+                primary_role.admit(request.node)
             case _:
                 assert_never(request)
 

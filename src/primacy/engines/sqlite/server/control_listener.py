@@ -32,18 +32,18 @@ REQUESTS_MAX = 64
 class _Line(asyncio.Protocol):
     """One connection from an agent."""
 
-    def __init__(self, door: "ControlListener") -> None:
-        self._door = door
+    def __init__(self, listener: "ControlListener") -> None:
+        self._listener = listener
         self._decoder = FrameDecoder(size_max=REQUEST_BYTES_MAX)
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass.
-        self._door.lines.add(self)
+        self._listener.lines.add(self)
 
     def connection_lost(self, _error: Exception | None) -> None:
         self._transport = None
-        self._door.lines.discard(self)
+        self._listener.lines.discard(self)
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -52,9 +52,9 @@ class _Line(asyncio.Protocol):
                 if isinstance(request, Failed):
                     self.reply(number, request)
                 else:
-                    self._door.take(self, number, request)
+                    self._listener.take(self, number, request)
         except Corrupt as error:
-            self._door.note("sql-control-refused", error.what)
+            self._listener.note("sql-control-refused", error.what)
             self.close()
 
     def reply(self, number: int, reply: Reply) -> None:

@@ -69,8 +69,8 @@ _REQUESTS = (Run, End, Fetch)
 class Connection(asyncio.Protocol):
     """One client's connection."""
 
-    def __init__(self, door: "SqlListener") -> None:
-        self._door = door
+    def __init__(self, listener: "SqlListener") -> None:
+        self._listener = listener
         self._transport: asyncio.Transport | None = None
         self._decoder = FrameDecoder(size_max=REQUEST_BYTES_MAX)
         self._head: bytes | None = b""
@@ -79,7 +79,7 @@ class Connection(asyncio.Protocol):
         self._login: Login | None = None
         self._challenge: Challenge | None = None
         self._session: Session | None = None
-        self._patience: asyncio.TimerHandle | None = None
+        self._login_timer: asyncio.TimerHandle | None = None
         self.client = ""
         self._user: User | None = None
         self._is_proxied = False
@@ -96,24 +96,24 @@ class Connection(asyncio.Protocol):
         set_options(transport, silent_peer_ms=CLIENT_SILENT_MS)
         transport.set_write_buffer_limits(high=WRITE_BUFFER_MAX)
         self.client = peer_address(transport)
-        refusal = self._door.admit(self)
+        refusal = self._listener.admit(self)
         if refusal:
             self._refuse(Branch.UNAVAILABLE, refusal, "Try again later, or raise connections_max.")
             return
         self._greet()
         loop = asyncio.get_running_loop()
-        self._patience = loop.call_later(self._door.login_s, self._on_silence)
+        self._login_timer = loop.call_later(self._listener.login_s, self._on_silence)
 
     def connection_lost(self, _error: Exception | None) -> None:
         self._transport = None
-        if self._patience is not None:
-            self._patience.cancel()
-        self._door.tickets.pop(self._ticket, None)
+        if self._login_timer is not None:
+            self._login_timer.cancel()
+        self._listener.tickets.pop(self._ticket, None)
         if self._session is not None and (self._ticket or self._session.client is self):
             self._session.leave()
             if self._twin is not None:
                 self._twin.close()
-        self._door.forget(self)
+        self._listener.forget(self)
 
     def pause_writing(self) -> None:
         if self._transport is not None:
@@ -145,7 +145,7 @@ class Connection(asyncio.Protocol):
             if self._session is None:
                 self._check_size(self._decoder.buffered_bytes)
         except PrimacyError as error:
-            self._door.note("sql-client-refused", self.client, error.what)
+            self._listener.note("sql-client-refused", self.client, error.what)
             self._refuse(Branch.REJECTED, error.what, error.hint)
 
     # Called by the session
@@ -161,7 +161,7 @@ class Connection(asyncio.Protocol):
     def cut(self, why: str) -> None:
         """Abort the connection and discard unsent data."""
         if self._transport is not None:
-            self._door.note("sql-client-cut", self.client, why)
+            self._listener.note("sql-client-cut", self.client, why)
             self._transport.abort()
 
     def end(self, branch: Branch, what: str, hint: str) -> None:
@@ -184,7 +184,7 @@ class Connection(asyncio.Protocol):
         if len(self._head) < SNIFF_BYTES:
             return b""
         rest, self._head = self._head, None
-        tls = self._door.network.tls
+        tls = self._listener.network.tls
         if tls is None or self._transport is None or not is_client_hello(rest):
             return rest
         session = TlsSession(tls, is_server=True)
@@ -197,15 +197,15 @@ class Connection(asyncio.Protocol):
         self._greet()
 
     def _on_tls_failure(self, error: Exception) -> None:
-        self._door.note("sql-client-refused", self.client, str(error))
+        self._listener.note("sql-client-refused", self.client, str(error))
         self.connection_lost(error)
 
     @property
     def _lacks_tls(self) -> bool:
-        return self._door.network.requires_tls and not isinstance(self._transport, TlsTransport)
+        return self._listener.network.requires_tls and not isinstance(self._transport, TlsTransport)
 
     def _greet(self) -> None:
-        greeting = self._door.greeting()
+        greeting = self._listener.greeting()
         if self._lacks_tls:  # The role makes the client log in and learn that it needs TLS.
             greeting = msgspec.structs.replace(
                 greeting, cluster="", database="", epoch=0, leader="", role=ServerRole.PRIMARY
@@ -215,7 +215,7 @@ class Connection(asyncio.Protocol):
 
     def check_user(self) -> None:
         """Close the connection if its user was removed, or its password or rights changed."""
-        if self._login and self._user and self._door.users.get(self._login.user) != self._user:
+        if self._login and self._user and self._listener.users.get(self._login.user) != self._user:
             self.cut(f"user {self._login.user} was changed or removed")
 
     def _check_size(self, size: int) -> None:
@@ -244,8 +244,8 @@ class Connection(asyncio.Protocol):
         self._login = login
         if self._lacks_tls:
             raise Rejected("this server requires TLS", hint="Add ?tls_ca=PATH/ca.crt to the URL.")
-        self._door.check_login(login)
-        verifier = self._door.verifier_of(login.user)
+        self._listener.check_login(login)
+        verifier = self._listener.verifier_of(login.user)
         holder = identity_of(self._transport) if self._transport else None
         if verifier is None or (holder and holder.kind is not Kind.USER and not login.user):
             self._welcome(b"")
@@ -257,7 +257,7 @@ class Connection(asyncio.Protocol):
         login, challenge, greeting = self._login, self._challenge, self._greeting
         if login is None or challenge is None or greeting is None:
             return  # Unreachable: a challenge follows the greeting and the login.
-        verifier = self._door.verifier_of(login.user)
+        verifier = self._listener.verifier_of(login.user)
         signature = None
         if verifier is not None:
             said = said_at_login(greeting, login, challenge)
@@ -272,26 +272,26 @@ class Connection(asyncio.Protocol):
                 f"wrong user or password for {login.user!r}",
                 hint="Check both; `primacy user list` shows the users.",
             )
-        self._user = self._door.users[login.user]
+        self._user = self._listener.users[login.user]
         self._welcome(signature)
 
     def _welcome(self, signature: bytes) -> None:
-        if self._patience is not None:
-            self._patience.cancel()
+        if self._login_timer is not None:
+            self._login_timer.cancel()
         is_read_only = self._user is not None and self._user.is_read_only
-        self._session = Session(self, self._door.around, is_read_only=is_read_only)
+        self._session = Session(self, self._listener.around, is_read_only=is_read_only)
         if self._is_routed:
-            self._ticket = self._door.new_ticket(self)
-        self._say(Welcome(signature, self._door.address if self._ticket else "", self._ticket))
+            self._ticket = self._listener.new_ticket(self)
+        self._say(Welcome(signature, self._listener.address if self._ticket else "", self._ticket))
 
     def _on_attach(self, attach: Attach) -> None:
-        first = None if self._lacks_tls else self._door.tickets.pop(attach.ticket, None)
+        first = None if self._lacks_tls else self._listener.tickets.pop(attach.ticket, None)
         if first is None:
             raise Rejected("unknown session ticket", hint="Log in instead.")
-        if self._patience is not None:
-            self._patience.cancel()
+        if self._login_timer is not None:
+            self._login_timer.cancel()
         self._twin, self._session = first, first.share_session(self)
-        self._door.forget(self)  # The session counts once, and ends with its first connection.
+        self._listener.forget(self)  # The session counts once, and ends with its first connection.
         self._say(Welcome(b""))
 
     def share_session(self, twin: "Connection") -> Session | None:
@@ -301,14 +301,14 @@ class Connection(asyncio.Protocol):
     def _on_silence(self) -> None:
         self._refuse(
             Branch.UNAVAILABLE,
-            f"no login within {self._door.login_s:.0f} s",
+            f"no login within {self._listener.login_s:.0f} s",
             "Log in at once after the greeting.",
         )
 
     def _refuse(self, branch: Branch, what: str, hint: str) -> None:
         """Send an error and close the connection."""
         if self._transport is not None:
-            self._say(Failure(0, branch, what, hint, leader=self._door.leader))
+            self._say(Failure(0, branch, what, hint, leader=self._listener.leader))
             self._transport.close()
 
     def _say(self, message: FromServer) -> None:

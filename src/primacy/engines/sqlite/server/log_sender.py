@@ -16,14 +16,14 @@ Waiter = asyncio.Future[None]
 class LogSender:
     """Counts the acknowledgements of one epoch. Call it from the event loop."""
 
-    def __init__(self, epoch: Epoch, *, durable: int, door: PullServer) -> None:
+    def __init__(self, epoch: Epoch, *, durable: int, pull_server: PullServer) -> None:
         self._acks: Acks[Waiter] = Acks(epoch, held=durable)
         self._loop = asyncio.get_running_loop()
-        self._door = door
+        self._pull_server = pull_server
 
     def appended(self, data: bytes, after: int, end: Point) -> None:
         """Send records before they are synced, so that the network and the disk overlap."""
-        self._door.offer(data, after=after, end=end)
+        self._pull_server.offer(data, after=after, end=end)
 
     def acknowledged(self, point: Point) -> Waiter:
         """Completes when the policy holds for a point that is durable here, or fails with
@@ -55,15 +55,15 @@ class LogSender:
 
     def exclude(self, node: NodeId) -> None:
         """Disconnect a node and discard its acknowledgements."""
-        self._door.exclude(node)
+        self._pull_server.exclude(node)
         self._acks.forget(node)
 
     def admit(self, node: NodeId) -> None:
-        self._door.admit(node)
+        self._pull_server.admit(node)
 
     def require(self, to: Requirement, *, may_release: bool) -> None:
         self._acks.require(to, may_release=may_release)
-        self._door.awaits_applied = to.acks > 0 and to.ack_on == "applied"
+        self._pull_server.awaits_applied = to.acks > 0 and to.ack_on == "applied"
         _finish(self._acks.released())
 
     def open(self) -> None:

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable
 
 from primacy.clock import Clock
-from primacy.engines.sqlite.control import Doors, Writes
+from primacy.engines.sqlite.control import WriteAccess, Writes
 from primacy.engines.sqlite.server.committer import Committer, Outside, State
 from primacy.engines.sqlite.server.jobs import AGAIN, WRITES_DISABLED, Own
 from primacy.engines.sqlite.server.log_sender import LogSender
@@ -58,7 +58,7 @@ class PrimaryRole:
         *,
         epoch: Epoch,
         writer: Writer,
-        pull_door: PullServer | None,
+        pull_server: PullServer | None,
         permits: Permits,
         on_broken: Callable[[str], None],
         end_clients: EndClients,
@@ -66,7 +66,7 @@ class PrimaryRole:
         events: Sink,
     ) -> None:
         self.epoch = epoch
-        self.doors = Doors.CLOSED
+        self.doors = WriteAccess.CLOSED
         self.why = ""
         """Why the epoch ended, or "" while it is active."""
         self.requirement: Requirement | None = None
@@ -74,7 +74,7 @@ class PrimaryRole:
         self._log = log
         self._state = state
         self._writer = writer
-        self._pull_door = pull_door
+        self._pull_server = pull_server
         self._on_broken = on_broken
         self._end_clients = end_clients
         self._clock = clock
@@ -85,10 +85,10 @@ class PrimaryRole:
         self._beat: asyncio.Future[int] | None = None
         self._closing: asyncio.Future[int] | None = None
         self.leading: LogSender | None = None
-        if pull_door is not None:
-            pull_door.admit_all()
-            pull_door.serve(SourceEpoch(epoch, (Hop(self._node),)))
-            self.leading = LogSender(epoch, durable=log.durable.index, door=pull_door)
+        if pull_server is not None:
+            pull_server.admit_all()
+            pull_server.serve(SourceEpoch(epoch, (Hop(self._node),)))
+            self.leading = LogSender(epoch, durable=log.durable.index, pull_server=pull_server)
         committer = Committer(
             writer,
             log,
@@ -124,12 +124,12 @@ class PrimaryRole:
             return
         self.why = why or "it was ended"
         was_open, self._state.pipeline = self._state.pipeline is not None, None
-        self.doors = Doors.CLOSED
+        self.doors = WriteAccess.CLOSED
         self.pipeline.close(why)
         if self.leading is not None:
             self.leading.close(why)
-        if self._pull_door is not None:
-            self._pull_door.withdraw()
+        if self._pull_server is not None:
+            self._pull_server.withdraw()
         self._end_clients(
             Branch.NOT_PRIMARY, f"{self._node} is no longer the primary: {why}", AGAIN
         )
@@ -163,9 +163,9 @@ class PrimaryRole:
             raise Conflict(
                 f"writes cannot be enabled in epoch {self.epoch}: {missing}", hint=_FIRST
             )
-        if self.doors is Doors.CLOSING:
+        if self.doors is WriteAccess.CLOSING:
             raise Conflict("writes are being disabled", hint="Wait for that to finish.")
-        if self.doors is Doors.OPEN:
+        if self.doors is WriteAccess.OPEN:
             return
         if self.leading is not None:
             self.leading.open()
@@ -184,7 +184,7 @@ class PrimaryRole:
             return await asyncio.shield(self._closing)
         closing = self._closing = asyncio.get_running_loop().create_future()
         try:
-            end = await self._close_doors(within_s)
+            end = await self._disable_writes(within_s)
         except BaseException as error:
             is_told = isinstance(error, PrimacyError)
             closing.set_exception(error if is_told else self._not_closed())
@@ -196,8 +196,8 @@ class PrimaryRole:
         finally:
             self._closing = None
 
-    async def _close_doors(self, within_s: float) -> int:
-        was_open, self.doors = self.doors is Doors.OPEN, Doors.CLOSING
+    async def _disable_writes(self, within_s: float) -> int:
+        was_open, self.doors = self.doors is WriteAccess.OPEN, WriteAccess.CLOSING
         self._state.pipeline = None
         self.pipeline.pause(WRITES_DISABLED, grace_s=min(GRACE_S, within_s / 4))
         own, done = self._put_own(None)
@@ -210,11 +210,11 @@ class PrimaryRole:
                 if isinstance(error, TimeoutError):
                     raise self._still_busy(within_s) from error
                 raise
-            self.doors = Doors.CLOSED  # The pipeline had just started the request.
+            self.doors = WriteAccess.CLOSED  # The pipeline had just started the request.
             if isinstance(error, asyncio.CancelledError):
                 raise
             end = await done
-        self.doors = Doors.CLOSED
+        self.doors = WriteAccess.CLOSED
         if was_open:
             self._events(Event("sql-doors-paused", {"epoch": self.epoch, "end": end}))
         return end
@@ -223,11 +223,11 @@ class PrimaryRole:
         if was_open and not self.why:
             self._resume()
         else:
-            self.doors = Doors.CLOSED
+            self.doors = WriteAccess.CLOSED
 
     def _resume(self) -> None:
         self._state.epoch = self.epoch  # Until writes are first enabled, it reads like a replica.
-        self.doors = Doors.OPEN
+        self.doors = WriteAccess.OPEN
         self.pipeline.resume()
         self._state.pipeline = self.pipeline
 
@@ -279,7 +279,7 @@ class PrimaryRole:
     async def beat(self) -> int:
         """Write a heartbeat, or join the pending one, and return its number once acknowledged."""
         self._check_living()
-        if self.doors is not Doors.OPEN:
+        if self.doors is not WriteAccess.OPEN:
             raise Conflict("writes are disabled", hint="Enable writes first.")
         if self._beat is None or self._beat.done():
             _, self._beat = self._put_own(Kind.HEARTBEAT)

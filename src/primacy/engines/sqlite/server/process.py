@@ -60,7 +60,7 @@ class SqliteServer:
         self._log: Log | None = None
         self._state: ServerState | None = None
         self._roles: Roles | None = None
-        self._door: SqlListener | None = None
+        self._listener: SqlListener | None = None
 
     async def __aenter__(self) -> "SqliteServer":
         try:
@@ -109,17 +109,17 @@ class SqliteServer:
         secret = None
         if spec.pull is not None:
             secret = read_secret(Path(spec.pull.secret_path))
-            door = self._pull_door(spec.pull, secret, log, roles)
-            roles.pull_door = await keep.enter_async_context(door)
+            listener = self._pull_server(spec.pull, secret, log, roles)
+            roles.pull_server = await keep.enter_async_context(listener)
         if spec.epoch:
             await roles.reign(Epoch(spec.epoch))
             roles.lead().require(Requirement(acks=0))
             roles.lead().open_doors()
-        await self._open_clients_door(spec, log, state)
+        await self._open_sql_listener(spec, log, state)
         if spec.control_path:
-            await keep.enter_async_context(self._control_door(spec, roles, state, secret))
+            await keep.enter_async_context(self._control_listener(spec, roles, state, secret))
 
-    async def _open_clients_door(self, spec: Spec, log: Log, state: ServerState) -> None:
+    async def _open_sql_listener(self, spec: Spec, log: Log, state: ServerState) -> None:
         keep = self._resources
         readers = Readers(spec.database_path, spec.storage, count=spec.limits.readers)
         keep.callback(readers.close)
@@ -138,12 +138,12 @@ class SqliteServer:
             spawn=self._tasks.create_task,
             feed=FeedServer(log, state, self._clock, spec.storage.state_dir),
         )
-        self._door = SqlListener(
+        self._listener = SqlListener(
             spec, self._users(), around, nonce=secrets.token_bytes, events=self._events
         )
-        await keep.enter_async_context(self._door)
+        await keep.enter_async_context(self._listener)
 
-    def _control_door(
+    def _control_listener(
         self, spec: Spec, roles: Roles, state: ServerState, secret: bytes | None
     ) -> ControlListener:
         """Open this last, so that a reply to the agent implies that the server is ready."""
@@ -152,7 +152,7 @@ class SqliteServer:
         path = Path(spec.control_path)
         return ControlListener(path, obeying, on_broken=self._on_broken, events=self._events)
 
-    def _pull_door(self, pull: PullSpec, secret: bytes, log: Log, roles: Roles) -> PullServer:
+    def _pull_server(self, pull: PullSpec, secret: bytes, log: Log, roles: Roles) -> PullServer:
         identity = Identity(
             cluster=self.spec.cluster, node=self._node, secret=secret, log_version=LOG_VERSION
         )
@@ -171,8 +171,8 @@ class SqliteServer:
         self.ended.set()
 
     def _end_clients(self, branch: Branch, what: str, hint: str) -> None:
-        if self._door is not None:
-            self._door.end_all(branch, what, hint)
+        if self._listener is not None:
+            self._listener.end_all(branch, what, hint)
 
     @property
     def roles(self) -> Roles:

@@ -1,6 +1,6 @@
-"""Switches a server between its roles: idle (RESTING), replica (FOLLOWING), primary (REIGNING).
+"""Switches a server between its roles: idle (RESTING), replica (FOLLOWING), primary.
 
-    RESTING --follow--> FOLLOWING --rest--> RESTING --reign--> REIGNING
+    RESTING --follow--> FOLLOWING --rest--> RESTING --reign--> PRIMARY
        ^                                                          |
        +------------------- demote or abdicate -------------------+
 
@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 from primacy.clock import Clock
 from primacy.engines.sqlite import undo
-from primacy.engines.sqlite.control import Doors, RoleNow, Writes
+from primacy.engines.sqlite.control import RoleNow, WriteAccess, Writes
 from primacy.engines.sqlite.server.log_sender import LogSender
 from primacy.engines.sqlite.server.pipeline import Pipeline
 from primacy.engines.sqlite.server.primary import EndClients, PrimaryRole
@@ -60,12 +60,12 @@ class Roles:
         clock: Clock,
         events: Sink,
     ) -> None:
-        self.reigning: PrimaryRole | None = None
+        self.primary_role: PrimaryRole | None = None
         self.replica: Replica | None = None
         """Kept while idle until another operation needs the database, so that a slow batch delays
         neither reporting the log's position nor receiving again.
         """
-        self.pull_door: PullServer | None = None
+        self.pull_server: PullServer | None = None
         """The server to which replicas connect, or None if this node serves no log."""
         self.unfit = ""
         """Why the database does not match its log. A truncation or rewind clears it."""
@@ -92,8 +92,8 @@ class Roles:
 
     @property
     def now(self) -> RoleNow:
-        if self.reigning is not None:
-            return RoleNow.REIGNING
+        if self.primary_role is not None:
+            return RoleNow.PRIMARY
         is_following = self.replica is not None and not self.replica.is_halted
         return RoleNow.FOLLOWING if is_following else RoleNow.RESTING
 
@@ -110,11 +110,11 @@ class Roles:
     @property
     def pipeline(self) -> Pipeline | None:
         """The primary's pipeline until its thread ends, even while writes are disabled."""
-        return self.reigning.pipeline if self.reigning is not None else None
+        return self.primary_role.pipeline if self.primary_role is not None else None
 
     @property
     def leading(self) -> LogSender | None:
-        return self.reigning.leading if self.reigning is not None else None
+        return self.primary_role.leading if self.primary_role is not None else None
 
     # Primary
 
@@ -123,8 +123,12 @@ class Roles:
 
         Returns the epoch record's index once it is durable. Replicas may attach earlier.
         """
-        if self.reigning is not None and self.reigning.epoch == epoch and not self.under_way:
-            return await self.reigning.opened()
+        if (
+            self.primary_role is not None
+            and self.primary_role.epoch == epoch
+            and not self.under_way
+        ):
+            return await self.primary_role.opened()
         return await self._alone("reign", self._reign(epoch))
 
     async def _reign(self, epoch: Epoch) -> int:
@@ -148,27 +152,27 @@ class Roles:
         with self._noting_what_does_not_fit(), opening(path):
             writer = Writer(path, settings, clock=self._clock, seeds=seeds)
         self._known_epoch = epoch
-        self.reigning = PrimaryRole(
+        self.primary_role = PrimaryRole(
             self._spec,
             self.log,
             self._state,
             epoch=epoch,
             writer=writer,
-            pull_door=self.pull_door,
+            pull_server=self.pull_server,
             permits=self._permits,
             on_broken=self._on_broken,
             end_clients=self._end_clients,
             clock=self._clock,
             events=self._events,
         )
-        return await self.reigning.opened()
+        return await self.primary_role.opened()
 
     def lead(self) -> PrimaryRole:
         """Return the primary role, or raise `Conflict` if this server is not a primary."""
-        self._check(RoleNow.REIGNING)
-        if self.reigning is None:  # Unreachable after the check.
-            raise self._is_not(RoleNow.REIGNING)
-        return self.reigning
+        self._check(RoleNow.PRIMARY)
+        if self.primary_role is None:  # Unreachable after the check.
+            raise self._is_not(RoleNow.PRIMARY)
+        return self.primary_role
 
     def require(self, to: Requirement, *, may_release: bool = False) -> None:
         """Set the acknowledgements that commits wait for."""
@@ -184,19 +188,19 @@ class Roles:
         await self._alone("demote", self._demote(index))
 
     async def _demote(self, index: int) -> None:
-        reigning = self.lead()
-        waiting = reigning.leading.waiting_count if reigning.leading is not None else 0
+        primary_role = self.lead()
+        waiting = primary_role.leading.waiting_count if primary_role.leading is not None else 0
         end = self.log.end.index
         problem = ""
-        if reigning.doors is not Doors.CLOSED:
-            problem = f"write access is {reigning.doors.value}"
-        elif reigning.writes is not Writes.TAKING:
-            problem = f"its writes are {reigning.writes.value}: {reigning.why}"
+        if primary_role.doors is not WriteAccess.CLOSED:
+            problem = f"write access is {primary_role.doors.value}"
+        elif primary_role.writes is not Writes.TAKING:
+            problem = f"its writes are {primary_role.writes.value}: {primary_role.why}"
         elif end != index or waiting:
             problem = f"the log ends at {end}, not at {index}, and {waiting} commits wait"
         if problem:
             raise Conflict(
-                f"{self._node} cannot step down cleanly from epoch {reigning.epoch}: {problem}",
+                f"{self._node} cannot step down cleanly from epoch {primary_role.epoch}: {problem}",
                 hint="Kill the server, so that it acknowledges nothing more.",
             )
         await self._abdicate("it was demoted")
@@ -214,12 +218,12 @@ class Roles:
         await self._alone("abdicate", self._abdicate(why))
 
     async def _abdicate(self, why: str) -> None:
-        reigning = self.reigning
-        if reigning is not None:
-            reigning.end(why)
-            await reigning.join()
-            self._ended_epoch = reigning.epoch
-            self.reigning = None
+        primary_role = self.primary_role
+        if primary_role is not None:
+            primary_role.end(why)
+            await primary_role.join()
+            self._ended_epoch = primary_role.epoch
+            self.primary_role = None
 
     def report(self, member: Member, epoch: Epoch, report: Report) -> None:
         """Pass on a replica's report from the pull server."""
@@ -252,17 +256,17 @@ class Roles:
         acknowledge: bool,
         apply_until: int,
     ) -> None:
-        if self.reigning is not None:
+        if self.primary_role is not None:
             raise self._is_not(RoleNow.RESTING)
         if self.must_clone:
             raise Conflict(
                 f"the replica has stopped applying the log: {self.trouble}", hint="Clone this node."
             )
         self._check_epoch(following.epoch)
-        if self.pull_door is not None:
+        if self.pull_server is not None:
             if following.epoch > self._known_epoch:
-                self.pull_door.withdraw()  # Until the new upstream has confirmed this log.
-            self.pull_door.admit_all()
+                self.pull_server.withdraw()  # Until the new upstream has confirmed this log.
+            self.pull_server.admit_all()
         self._known_epoch = following.epoch
         self._state.leader = leader
         if self.replica is not None and self.replica.is_halted and not self.replica.is_applying:
@@ -290,7 +294,7 @@ class Roles:
         return await self._alone("rest", self._rest())
 
     async def _rest(self) -> Point:
-        if self.reigning is not None:
+        if self.primary_role is not None:
             raise self._is_not(RoleNow.RESTING)
         return self.log.durable if self.replica is None else await self.replica.halt()
 
@@ -335,8 +339,8 @@ class Roles:
                 f"the log cannot be truncated after {after}: {applied.position} is applied",
                 hint="Rewind the node first, or clone it.",
             )
-        if self.pull_door is not None:
-            self.pull_door.withdraw()
+        if self.pull_server is not None:
+            self.pull_server.withdraw()
         await asyncio.to_thread(self.log.cut, after)
         self.unfit = ""
         return self.log.end
@@ -348,8 +352,8 @@ class Roles:
     async def _rewind(self, to: int) -> Point:
         await self._let_go()
         path, settings = self._spec.database_path, self._spec.storage
-        if self.pull_door is not None:
-            self.pull_door.withdraw()
+        if self.pull_server is not None:
+            self.pull_server.withdraw()
         self._state.before_rewinding()
         before = self._state.applied
         try:
@@ -435,12 +439,12 @@ class Roles:
             raise
 
     async def _new_replica(self) -> Replica:
-        door = self.pull_door
+        listener = self.pull_server
 
         def on_reign(reign: SourceEpoch) -> None:
             replica.confirm(reign.epoch)
-            if door is not None:
-                door.serve(reign)
+            if listener is not None:
+                listener.serve(reign)
 
         def on_durable(point: Point) -> None:
             replica.more(point)
@@ -449,8 +453,8 @@ class Roles:
             self.log,
             network=self._spec.network,
             clock=self._clock,
-            chance=random.Random(secrets.randbits(64)),
-            growth=door,
+            rng=random.Random(secrets.randbits(64)),
+            growth=listener,
             on_durable=on_durable,
             on_reign=on_reign,
             events=self._events,

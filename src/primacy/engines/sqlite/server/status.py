@@ -3,11 +3,11 @@
 from primacy.clock import Clock
 from primacy.engines.sqlite.control import (
     Attached,
-    Doors,
     Receiving,
     RoleNow,
     Shown,
     Upstream,
+    WriteAccess,
     Writes,
 )
 from primacy.engines.sqlite.server.primary import PrimaryRole
@@ -31,10 +31,10 @@ class StatusReporter:
 
     def shown(self) -> Shown:
         roles, state, log = self._roles, self._state, self._roles.log
-        reigning, door = roles.reigning, roles.pull_door
+        primary_role, pull_server = roles.primary_role, roles.pull_server
         replica = roles.replica if roles.now is RoleNow.FOLLOWING else None
-        asked = reigning.requirement if reigning is not None else None
-        leading = reigning.leading if reigning is not None else None
+        asked = primary_role.requirement if primary_role is not None else None
+        leading = primary_role.leading if primary_role is not None else None
         now_s = self._clock.now_s()
         durable = log.durable
         return Shown(
@@ -42,27 +42,27 @@ class StatusReporter:
             node=NodeId(self._spec.node),
             role=roles.now,
             under_way=roles.under_way,
-            epoch=state.epoch if reigning is None else reigning.epoch,
-            row=0 if reigning is None else reigning.row,
+            epoch=state.epoch if primary_role is None else primary_role.epoch,
+            row=0 if primary_role is None else primary_role.row,
             first=log.first,
             end=log.end,
             durable=durable,
             applied=state.applied,
             position_text=str(log.gtids_until(durable.index)),
-            doors=Doors.CLOSED if reigning is None else reigning.doors,
-            writes=Writes.NONE if reigning is None else reigning.writes,
-            writes_reason=_why(reigning),
+            doors=WriteAccess.CLOSED if primary_role is None else primary_role.doors,
+            writes=Writes.NONE if primary_role is None else primary_role.writes,
+            writes_reason=_why(primary_role),
             acks=asked.acks if asked is not None else 0,
             ack_on=asked.ack_on if asked is not None else "received",
-            attached=_attached(door),
-            excluded=tuple(sorted(door.excluded)) if door is not None else (),
+            attached=_attached(pull_server),
+            excluded=tuple(sorted(pull_server.excluded)) if pull_server is not None else (),
             waiting_commits=leading.waiting_count if leading is not None else 0,
             waits_at=leading.waits_at if leading is not None else 0,
             upstream=_upstream(replica) if replica is not None else None,
             trouble=roles.trouble,
             must_clone=roles.must_clone,
             log_failure=log.failure,
-            log_damage=door.counts.damage if door is not None else "",
+            log_damage=pull_server.counts.damage if pull_server is not None else "",
             heartbeat=state.heartbeat,
             heartbeat_age_s=now_s - state.heartbeat_at_s if state.heartbeat else 0.0,
             disk_stuck_s=self._stuck_s(now_s),
@@ -75,13 +75,13 @@ class StatusReporter:
         return now_s - min(self._at_disk.values(), default=now_s)
 
 
-def _why(reigning: PrimaryRole | None) -> str:
-    is_over = reigning is not None and reigning.writes in (Writes.IN_DOUBT, Writes.BROKEN)
-    return reigning.why if reigning is not None and is_over else ""
+def _why(primary_role: PrimaryRole | None) -> str:
+    is_over = primary_role is not None and primary_role.writes in (Writes.IN_DOUBT, Writes.BROKEN)
+    return primary_role.why if primary_role is not None and is_over else ""
 
 
-def _attached(door: PullServer | None) -> tuple[Attached, ...]:
-    if door is None:
+def _attached(pull_server: PullServer | None) -> tuple[Attached, ...]:
+    if pull_server is None:
         return ()
     return tuple(
         Attached(
@@ -95,7 +95,7 @@ def _attached(door: PullServer | None) -> tuple[Attached, ...]:
             lag_bytes=each.lag.size_bytes,
             lag_s=each.lag.delay_s,
         )
-        for each in door.receivers
+        for each in pull_server.receivers
     )
 
 

@@ -78,13 +78,13 @@ class Applier:
 
     def __init__(self, path: Path, settings: StorageSettings) -> None:
         self._time = FrozenTime()
-        self._chance = SeededRandom(blob_bytes_max=VALUE_BYTES_MAX)
+        self._rng = SeededRandom(blob_bytes_max=VALUE_BYTES_MAX)
         self._settings = settings
         self._directory = path.parent
         self._is_spoilt = False
         """Another program may have written to the file."""
         self._connection = open_applier(path, settings, vfs=self._time.name)
-        self._chance.register(self._connection)
+        self._rng.register(self._connection)
         checkpointer = Checkpointer(self._connection, pages_min=settings.checkpoint_pages)
         self._connection.set_wal_hook(checkpointer.on_commit)
         position.prepare(self._connection)
@@ -381,7 +381,7 @@ class Applier:
         capture = self._recording.capture
         capture.cut(0)
         self._time.now_ms = step.now_ms
-        self._chance.reseed(step.seed)
+        self._rng.reseed(step.seed)
         self._connection.set_last_insert_rowid(step.last_insert_rowid)
         try:
             with self._pragmas_of(step):

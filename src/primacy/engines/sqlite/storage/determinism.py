@@ -79,7 +79,7 @@ class Determinism:
         self, *, now_ms: Callable[[], int], seeds: random.Random, blob_bytes_max: int
     ) -> None:
         self.time = FrozenTime()
-        self.chance = SeededRandom(blob_bytes_max=blob_bytes_max)
+        self.rng = SeededRandom(blob_bytes_max=blob_bytes_max)
         self.seed = 0
         self._now_ms = now_ms
         self._seeds = seeds
@@ -93,4 +93,4 @@ class Determinism:
             self.time.now_ms = self._now_ms()
         if draws:
             self.seed = self._seeds.getrandbits(63)
-            self.chance.reseed(self.seed)
+            self.rng.reseed(self.seed)

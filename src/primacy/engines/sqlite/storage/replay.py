@@ -87,7 +87,7 @@ class ShardStorage:
         connection, capture = self._connection, self._recorder.capture
         mark = capture.count
         self._determinism.time.now_ms = step.now_ms
-        self._determinism.chance.reseed(step.seed)
+        self._determinism.rng.reseed(step.seed)
         connection.set_last_insert_rowid(step.last_insert_rowid)
         flags = step.pragmas if isinstance(step, images.StatementWithPragmas) else {}
         with ExitStack() as restore:

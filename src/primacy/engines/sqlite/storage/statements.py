@@ -108,10 +108,10 @@ _TIME = frozenset(
         "current_time",
     )
 )
-_CHANCE = frozenset({"random", "randomblob"})
+_RANDOM = frozenset({"random", "randomblob"})
 _SAME_EVERYWHERE = (
     _TIME
-    | _CHANCE
+    | _RANDOM
     | {"->", "->>"}
     | frozenset(
         re.findall(
@@ -141,7 +141,7 @@ _SINGLE_ROW = re.compile(
 )
 """Allows only parameters, numbers and simple strings, and nothing that turns bytes into text."""
 
-_BY_CHANCE = re.compile(r"\brandom(?:blob)?\W*\(", re.I)
+_RANDOM_FUNCTIONS = re.compile(r"\brandom(?:blob)?\W*\(", re.I)
 _OF_ONE_CONNECTION = re.compile(r"\b(?:total_)?changes\W*\(\W*\)", re.I)
 """Matched in table definitions, since the authorizer does not report a CHECK's functions."""
 
@@ -271,7 +271,7 @@ def _written(facts: Facts, words: list[str], schema: Schema) -> Plan:
     is_opaque = any(table.is_opaque for table in tables)
     is_counting = SEQUENCE in written or any(table.has_counter for table in tables)
     is_virtual = any(name.lower() in schema.virtual for name in written)
-    asks = facts.columns or not functions.isdisjoint(_TIME | _CHANCE | {"changes"})
+    asks = facts.columns or not functions.isdisjoint(_TIME | _RANDOM | {"changes"})
     is_simple = not (is_opaque or is_counting or is_virtual or asks)
     return Plan(
         form=Form.WRITE,
@@ -291,8 +291,8 @@ def _written(facts: Facts, words: list[str], schema: Schema) -> Plan:
         and _SINGLE_ROW.fullmatch(facts.sql) is not None,
         may_end_group=schema.has_conflict_clauses or "ROLLBACK" in words,
         reads_time=not functions.isdisjoint(_TIME),
-        draws=not functions.isdisjoint(_CHANCE)
-        or any(_BY_CHANCE.search(table.sql) for table in tables),
+        draws=not functions.isdisjoint(_RANDOM)
+        or any(_RANDOM_FUNCTIONS.search(table.sql) for table in tables),
     )
 
 
@@ -347,9 +347,9 @@ def _is_order_free(words: list[str], functions: set[str]) -> bool:
             return True
         case "UPDATE":
             is_one_table = "FROM" not in words and words[1] != "OR"
-            return is_one_table and functions.isdisjoint(_CHANCE)
+            return is_one_table and functions.isdisjoint(_RANDOM)
         case "DELETE":
-            return functions.isdisjoint(_CHANCE)
+            return functions.isdisjoint(_RANDOM)
         case _:
             return False
 

@@ -98,7 +98,7 @@ class Writer:
         self._connection = open_writer(
             path, settings, rules=self._rules, vfs=self._stillness.time.name
         )
-        self._stillness.chance.register(self._connection)
+        self._stillness.rng.register(self._connection)
         with self._rules.as_caller(Caller.OWN):
             position.prepare(self._connection)
             self._recording = ChangeRecorder(
@@ -424,13 +424,13 @@ class Writer:
         names = [name for name, _ in self._savepoints]
         return names.index(_REQUEST) if _REQUEST in names else -1
 
-    def _part(self, deed: Callable[[], Result]) -> Result:
+    def _part(self, action: Callable[[], Result]) -> Result:
         if self._start is None:
             raise Rejected("no transaction is open", hint="Enter transaction() first.")
         mark = self._recording.mark()
         self._execute(_OPEN_PART)
         try:
-            result = deed()
+            result = action()
         except BaseException as error:
             self._check_in_group(error)
             self._execute(_UNDO_PART)
@@ -467,7 +467,7 @@ class Writer:
 
     def _move_savepoint(self, plan: Plan, sql: str) -> Result:
         # Lower-case the bytes, since SQLite ignores the case of ASCII letters only.
-        deed, name = plan.savepoint[0], plan.savepoint[1].encode().lower().decode()
+        action, name = plan.savepoint[0], plan.savepoint[1].encode().lower().decode()
         at = next(
             (
                 at
@@ -478,17 +478,17 @@ class Writer:
         )
         if self._start is None:
             raise Rejected("a savepoint needs a transaction around it", hint="Open one first.")
-        if deed != _BEGINS and at is None:
+        if action != _BEGINS and at is None:
             raise NotFound(f"no such savepoint: {name}", hint="Open it in this transaction.")
-        if at is not None and deed != _BEGINS and at < self._request_at():
+        if at is not None and action != _BEGINS and at < self._request_at():
             raise Rejected(
                 f"the savepoint {name} is older than this request, which is undone as a whole",
                 hint="Send RELEASE or ROLLBACK TO as a request of its own.",
             )
         self._execute(sql)
-        if at is None or deed == _BEGINS:
+        if at is None or action == _BEGINS:
             self._savepoints.append((name, self._recording.mark()))
-        elif deed == _RELEASES:
+        elif action == _RELEASES:
             del self._savepoints[at:]
         else:
             self._back_to(self._savepoints[at][1])

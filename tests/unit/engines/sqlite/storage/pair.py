@@ -88,12 +88,12 @@ class Pair:
         self.end_group()
         return result
 
-    def together(self, *deeds: str | Callable[[Writer], object]) -> None:
+    def together(self, *actions: str | Callable[[Writer], object]) -> None:
         """A group of one transaction of several statements."""
         self.begin()
         with self.writer.transaction():
-            for deed in deeds:
-                _ = self.writer.execute(deed) if isinstance(deed, str) else deed(self.writer)
+            for action in actions:
+                _ = self.writer.execute(action) if isinstance(action, str) else action(self.writer)
         self.note_change()
         self.end_group()
 

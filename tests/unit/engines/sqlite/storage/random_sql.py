@@ -60,54 +60,52 @@ START = (
 class RandomSql:
     """One source of statements."""
 
-    def __init__(self, chance: random.Random) -> None:
-        self._chance = chance
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
         self._made = 0
 
     def statement(self) -> tuple[str, tuple[Value, ...]]:
         kinds = (self._insert, self._insert_many, self._update, self._delete, self._virtual)
         weights = (30, 12, 25, 10, 8)
-        chance = self._chance
-        if chance.random() < 0.03:
+        rng = self._rng
+        if rng.random() < 0.03:
             return self._define(), ()
-        return chance.choices(kinds, weights)[0]()
+        return rng.choices(kinds, weights)[0]()
 
     def value(self) -> Value:
-        chance = self._chance
-        match chance.randrange(9):
+        rng = self._rng
+        match rng.randrange(9):
             case 0:
                 return None
             case 1:
-                return chance.choice(["", "x", "X", "ü", "0", "1.0", "long " * 60])
+                return rng.choice(["", "x", "X", "ü", "0", "1.0", "long " * 60])
             case 2:
-                return chance.choice([0.0, 1.0, -2.5, 1e300, float(chance.randrange(20))])
+                return rng.choice([0.0, 1.0, -2.5, 1e300, float(rng.randrange(20))])
             case 3:
-                return chance.randbytes(chance.randrange(5))
+                return rng.randbytes(rng.randrange(5))
             case 4:
-                return chance.choice([2**62, -(2**63), -1, 0])
+                return rng.choice([2**62, -(2**63), -1, 0])
             case _:
-                return chance.randrange(40)
+                return rng.randrange(40)
 
     def _table(self) -> str:
-        return self._chance.choice(TABLES)
+        return self._rng.choice(TABLES)
 
     def _expression(self) -> str:
-        return self._chance.choice(EXPRESSIONS)
+        return self._rng.choice(EXPRESSIONS)
 
     def _bound(self, sql: str) -> tuple[str, tuple[Value, ...]]:
         return sql, tuple(self.value() for _ in range(sql.count("?")))
 
     def _conflict(self) -> str:
-        return self._chance.choice(
-            ["", "", "", "OR IGNORE ", "OR REPLACE ", "OR FAIL ", "OR ABORT "]
-        )
+        return self._rng.choice(["", "", "", "OR IGNORE ", "OR REPLACE ", "OR FAIL ", "OR ABORT "])
 
     def _insert(self) -> tuple[str, tuple[Value, ...]]:
         table, conflict = self._table(), self._conflict()
-        columns = self._chance.choice(["a, b", "b", "a, b", "b, c", "a, b, c"])
+        columns = self._rng.choice(["a, b", "b", "a, b", "b, c", "a, b, c"])
         marks = ", ".join("?" for _ in columns.split(","))
-        more = f", ({marks})" * self._chance.choice([0, 0, 0, 1, 3])
-        tail = self._chance.choice(
+        more = f", ({marks})" * self._rng.choice([0, 0, 0, 1, 3])
+        tail = self._rng.choice(
             [
                 "",
                 "",
@@ -121,7 +119,7 @@ class RandomSql:
 
     def _insert_many(self) -> tuple[str, tuple[Value, ...]]:
         source, table = self._table(), self._table()
-        tail = self._chance.choice(["", " ORDER BY a", " LIMIT 3", " ORDER BY b, a LIMIT 5"])
+        tail = self._rng.choice(["", " ORDER BY a", " LIMIT 3", " ORDER BY b, a LIMIT 5"])
         row = f"{self._expression()}, {self._expression()}"
         conflict = self._conflict()
         limit = "" if "LIMIT" in tail else " LIMIT 20"
@@ -130,7 +128,7 @@ class RandomSql:
         )
 
     def _where(self) -> str:
-        return self._chance.choice(
+        return self._rng.choice(
             [
                 " WHERE a = ?",
                 " WHERE a = ?",
@@ -144,7 +142,7 @@ class RandomSql:
         )
 
     def _update(self) -> tuple[str, tuple[Value, ...]]:
-        sets = self._chance.choice(
+        sets = self._rng.choice(
             [
                 "b = {}",
                 "a = {}",
@@ -159,12 +157,12 @@ class RandomSql:
 
     def _delete(self) -> tuple[str, tuple[Value, ...]]:
         table, where = self._table(), self._where()
-        if not where and self._chance.random() < 0.7:
+        if not where and self._rng.random() < 0.7:
             where = " WHERE a = ?"
         return self._bound(f"DELETE FROM {table}{where}")
 
     def _virtual(self) -> tuple[str, tuple[Value, ...]]:
-        sql = self._chance.choice(
+        sql = self._rng.choice(
             [f"INSERT INTO {FTS} VALUES(?, 'some words here')",
              f"DELETE FROM {FTS} WHERE rowid = ?",
              f"UPDATE {FTS} SET b = 'other words' WHERE rowid < ?",
@@ -178,10 +176,10 @@ class RandomSql:
 
     def _define(self) -> str:
         self._made += 1
-        number = self._chance.randrange(len(TABLES))
+        number = self._rng.randrange(len(TABLES))
         table, shape = TABLES[number], SHAPES[number]
         other = self._table()
-        return self._chance.choice(
+        return self._rng.choice(
             [f"DROP TABLE {table}", f"CREATE TABLE IF NOT EXISTS {table}{shape}",
              f"CREATE TABLE IF NOT EXISTS {table}{shape}", f"CREATE TABLE {table}{shape}",
              f"CREATE INDEX i{self._made} ON {table}(b)", f"CREATE UNIQUE INDEX u ON {table}(c)",
@@ -198,17 +196,17 @@ class RandomSql:
 class RandomClients:
     """Groups of transactions, of which some fail and some are given up."""
 
-    def __init__(self, pair: Pair, chance: random.Random) -> None:
+    def __init__(self, pair: Pair, rng: random.Random) -> None:
         self.pair = pair
         self.outcomes: Counter[str] = Counter()
-        self._chance = chance
-        self._sql = RandomSql(chance)
+        self._rng = rng
+        self._sql = RandomSql(rng)
         self.done = 0
 
     def group(self) -> None:
         self.pair.begin()
-        for _ in range(self._chance.randrange(1, GROUP_MAX)):
-            if self._chance.random() < 0.6:
+        for _ in range(self._rng.randrange(1, GROUP_MAX)):
+            if self._rng.random() < 0.6:
                 self._one_shot()
             else:
                 self._transaction()
@@ -229,21 +227,21 @@ class RandomClients:
         self._tried(*self._sql.statement(), is_alone=True)
 
     def _transaction(self) -> None:
-        chance = self._chance
+        rng = self._rng
         savepoints = 0
         try:
             with self.pair.writer.transaction():
-                for _ in range(chance.randrange(1, 6)):
+                for _ in range(rng.randrange(1, 6)):
                     self._tried(*self._sql.statement(), is_alone=False)
-                    if chance.random() < 0.2:
+                    if rng.random() < 0.2:
                         self.pair.writer.execute("SAVEPOINT s")
                         savepoints += 1
-                    elif savepoints and chance.random() < 0.4:
+                    elif savepoints and rng.random() < 0.4:
                         self.pair.writer.execute("ROLLBACK TO S")
-                    elif savepoints and chance.random() < 0.2:
+                    elif savepoints and rng.random() < 0.2:
                         self.pair.writer.execute("RELEASE s")
                         savepoints -= 1
-                if chance.random() < 0.15:
+                if rng.random() < 0.15:
                     raise GivenUp
         except GivenUp:
             self.outcomes["given up"] += 1

@@ -95,14 +95,14 @@ STRANGERS = {
 }
 
 
-@pytest.mark.parametrize("deeds", STRANGERS.values(), ids=STRANGERS)
-def test_a_file_that_somebody_else_writes_to_is_of_no_use(pair: Pair, deeds: list[str]) -> None:
+@pytest.mark.parametrize("actions", STRANGERS.values(), ids=STRANGERS)
+def test_a_file_that_somebody_else_writes_to_is_of_no_use(pair: Pair, actions: list[str]) -> None:
     """Even where no row of the log meets what was written."""
     pair.run("CREATE TABLE t(a)")
     pair.run("INSERT INTO t VALUES(1)")
     with closing(apsw.Connection(str(pair.paths[1]))) as other:
-        for deed in deeds:
-            other.execute(deed).fetchall()
+        for action in actions:
+            other.execute(action).fetchall()
     before = contents_of(pair.paths[1])
     pair.begin()
     pair.writer.run("INSERT INTO t VALUES(2)")
@@ -120,13 +120,13 @@ HARMLESS = ["SELECT * FROM t", "PRAGMA integrity_check", "PRAGMA wal_checkpoint(
             "PRAGMA wal_checkpoint(RESTART)", "PRAGMA wal_checkpoint(TRUNCATE)"]  # fmt: skip
 
 
-@pytest.mark.parametrize("deed", HARMLESS)
-def test_who_reads_or_moves_the_wal_into_the_file_is_no_stranger(pair: Pair, deed: str) -> None:
+@pytest.mark.parametrize("action", HARMLESS)
+def test_who_reads_or_moves_the_wal_into_the_file_is_no_stranger(pair: Pair, action: str) -> None:
     pair.run("CREATE TABLE t(a)")
     for number in range(3):
         for path in pair.paths:
             with closing(apsw.Connection(str(path))) as other:
-                other.execute(deed).fetchall()
+                other.execute(action).fetchall()
         pair.run(f"INSERT INTO t VALUES({number})")
     with closing(Applier(pair.paths[0], pair.settings)):  # As a start does, and a copy.
         pair.run("INSERT INTO t VALUES(9)")

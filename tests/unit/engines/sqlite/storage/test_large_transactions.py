@@ -130,7 +130,7 @@ def test_diverged_transaction_is_saved_as_sql_and_not_rewound(pair):
 @pytest.mark.parametrize("logging", list(Logging))
 @pytest.mark.parametrize("columns", ["id INTEGER PRIMARY KEY AUTOINCREMENT, a", "a, b AS (hex(a))"])
 def test_random_savepoints_across_parts(tmp_path, logging, columns):
-    chance = random.Random(f"{logging}{columns}")
+    rng = random.Random(f"{logging}{columns}")
     with logged(tmp_path, columns, logging=logging) as pair:
         pair.run(f"CREATE TABLE source AS {ROWS.format(90)}")
         pair.run("CREATE VIRTUAL TABLE f USING fts5(a)")
@@ -145,7 +145,7 @@ def test_random_savepoints_across_parts(tmp_path, logging, columns):
             "ROLLBACK TO s",
         ]
         for _ in range(4):
-            pair.together("SAVEPOINT s", *chance.choices(choices, k=30))
+            pair.together("SAVEPOINT s", *rng.choices(choices, k=30))
             pair.catch_up()
             pair.assert_equal()
 

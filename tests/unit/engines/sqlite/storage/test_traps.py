@@ -242,9 +242,9 @@ def test_a_request_is_undone_as_a_whole_whatever_savepoints_it_names(pair: Pair)
             request(writer, "INSERT INTO t VALUES(3)", *own, "INSERT INTO t VALUES(1)")
 
     def reaching_out(writer: Writer) -> None:
-        for deed in ("RELEASE request", "ROLLBACK TO request"):
+        for action in ("RELEASE request", "ROLLBACK TO request"):
             with pytest.raises(Rejected, match="older than this request"):
-                request(writer, "INSERT INTO t VALUES(5)", deed)
+                request(writer, "INSERT INTO t VALUES(5)", action)
 
     def leaving_one_open(writer: Writer) -> None:
         request(writer, "INSERT INTO t VALUES(6)", "SAVEPOINT inner", "INSERT INTO t VALUES(7)")
