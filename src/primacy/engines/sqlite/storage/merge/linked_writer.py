@@ -204,7 +204,7 @@ class LinkedWriter:
                 operations, size_bytes = [], 0
         if operations:
             self._end_message(stamp, seen, operations)
-        if self._rows.corrections:
+        if self._rows.corrections.written_bytes:
             self._rows.correct()
 
     def _begin_message(self) -> tuple[int, Positions]:

@@ -6,6 +6,7 @@ from primacy.engines.sqlite.storage import enforcement
 from primacy.engines.sqlite.storage.images import DELETE, INSERT, Cell
 from primacy.engines.sqlite.storage.merge import rules
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
+from primacy.engines.sqlite.storage.merge.corrections import Corrections
 from primacy.engines.sqlite.storage.merge.messages import (
     DeleteRow,
     InsertRow,
@@ -65,54 +66,62 @@ class LocalRows:
 
     def __init__(self, metadata: Metadata) -> None:
         self._metadata = metadata
-        self.corrections: dict[tuple[LinkedTable, Key], Values] = {}
-        """Where a rule stores another value than the client wrote, such as a sorted set."""
+        self.corrections = Corrections()
 
     def stamp(self, change: RowChange, stamp: int) -> RowOperation:
-        table, key, old, new = change
-        if new is None:
-            self.corrections.pop((table, key), None)
+        table, key, old, written = change
+        pending = self.corrections.pop(table.name, key)
+        if written is None:
             self._metadata.save_instances(table.name, key, [])
             return DeleteRow(table.name, key)
-        written = new
-        if table.rules:
-            new = dict(written)
-            self._apply_rules(table, key, old, new)
+        if pending and old is not None:
+            old.update(pending)
+        new = _apply_rules(table, old, written, pending) if table.rules else written
+        operation: RowOperation
         if old is None:
-            self._metadata.save_instances(table.name, key, [new_instance(stamp, new, table.rules)])
-            return InsertRow(table.name, key, new, table.rules)
-        state = RowState(self._metadata.take_instances(table.name, key), old)
-        update = UpdateRow(table.name, key, new)
-        for column, value in written.items():
-            if edit := state.edit_for(column, table.rules.get(column, ""), value):
-                update.edits[column] = edit
-        if computed := state.update(update, stamp, self._metadata.positions):
-            for column in computed:  # Increments that cancel out leave an assigned NULL as it was.
-                if new[column] == 0 and state.value_of(column, lambda *_: 0) is None:
-                    self.corrections.setdefault((table, key), {})[column] = None
-            state.compact(computed)
-        self._metadata.save_instances(table.name, key, state.instances)
-        return update
+            operation = InsertRow(table.name, key, new, table.rules)
+            instances = [new_instance(stamp, new, table.rules)]
+        else:
+            operation = UpdateRow(table.name, key, new)
+            instances = self._metadata.take_instances(table.name, key)
+            state = RowState(instances, old)
+            for column, value in written.items():
+                if edit := state.edit_for(column, table.rules.get(column, ""), value):
+                    operation.edits[column] = edit
+            if computed := state.update(operation, stamp, self._metadata.positions):
+                pending |= _remaining_nulls(state, computed, new)
+                state.compact(computed)
+        self._metadata.save_instances(table.name, key, instances)
+        if pending:
+            self.corrections.put(table.name, key, pending)
+        return operation
 
     def correct(self) -> None:
         metadata = self._metadata
         with enforcement.suspended(metadata.connection, metadata.recording.schema.enforced):
-            for (table, key), values in self.corrections.items():
-                metadata.execute(table.update(values), (*values.values(), *key))
+            for name, key, values in self.corrections:
+                if table := metadata.table(name):
+                    metadata.execute(table.update(values), (*values.values(), *key))
         self.corrections.clear()
 
-    def _apply_rules(self, table: LinkedTable, key: Key, old: Values | None, new: Values) -> None:
-        pending = self.corrections.pop((table, key), {})
-        if old is not None:
-            old.update(pending)
-        for column, rule in table.rules.items():
-            if column in new:
-                pending.pop(column, None)
-                value = _stored(table, column, rule, old[column] if old else None, new[column])
-                if value != new[column]:
-                    new[column] = pending[column] = value
-        if pending:
-            self.corrections[table, key] = pending
+
+def _remaining_nulls(state: RowState, columns: list[str], new: Values) -> Values:
+    """Increments that cancel out leave an assigned NULL as it was."""
+    return {it: None for it in columns if new[it] == 0 and state.value_of(it, lambda *_: 0) is None}
+
+
+def _apply_rules(
+    table: LinkedTable, old: Values | None, written: Values, pending: Values
+) -> Values:
+    """Return the values to store, and note in `pending` those that differ from the written ones."""
+    new = dict(written)
+    for column, rule in table.rules.items():
+        if column in new:
+            pending.pop(column, None)
+            value = _stored(table, column, rule, old[column] if old else None, new[column])
+            if value != new[column]:
+                new[column] = pending[column] = value
+    return new
 
 
 def _stored(table: LinkedTable, column: str, rule: str, old: Cell, new: Cell) -> Cell:

@@ -1,0 +1,58 @@
+"""Holds the values that rules store in place of those a client wrote, such as a sorted set.
+
+They can be applied only after all changes of a statement have been stamped. A statement may change
+any number of rows, so they wait in a temporary database, which moves to disk when it grows.
+"""
+
+from collections.abc import Iterator
+
+import apsw
+from msgspec.msgpack import Decoder
+
+from primacy.engines.sqlite.storage.images import encode
+from primacy.engines.sqlite.storage.merge.messages import Key, Values
+
+REUSED_BYTES_MAX = 1 << 20
+"""A database that has held more is closed after use, which deletes its file."""
+
+_CREATE = "PRAGMA journal_mode = OFF; BEGIN; CREATE TABLE pending(row PRIMARY KEY, data)"
+_decode_row, _decode_values = Decoder(tuple[str, Key]).decode, Decoder(Values).decode
+
+
+class Corrections:
+    """A mapping from a table's name and a key to the columns that need another value."""
+
+    def __init__(self) -> None:
+        self._connection: apsw.Connection | None = None
+        self.written_bytes = 0
+
+    def __iter__(self) -> Iterator[tuple[str, Key, Values]]:
+        for row, data in self._execute("SELECT * FROM pending"):
+            yield *_decode_row(row), _decode_values(data)
+
+    def put(self, table: str, key: Key, values: Values) -> None:
+        row, data = encode((table, key)), encode(values)
+        self.written_bytes += len(row) + len(data)
+        self._execute("INSERT INTO pending VALUES(?, ?)", row, data)
+
+    def pop(self, table: str, key: Key) -> Values:
+        if not self.written_bytes:
+            return {}
+        found = self._execute(
+            "DELETE FROM pending WHERE row = ? RETURNING data", encode((table, key))
+        )
+        return _decode_values(data) if (data := found.get) else {}
+
+    def clear(self) -> None:
+        if self._connection is not None and self.written_bytes > REUSED_BYTES_MAX:
+            self._connection.close(force=True)
+            self._connection = None
+        elif self.written_bytes:
+            self._execute("DELETE FROM pending")
+        self.written_bytes = 0
+
+    def _execute(self, sql: str, *parameters: bytes) -> apsw.Cursor:
+        if self._connection is None:
+            self._connection = apsw.Connection("")
+            self._connection.execute(_CREATE).fetchall()
+        return self._connection.execute(sql, parameters)
