@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pymysql
 import pytest
 from tests.integration.multiprimary.sites import LONG_LEASE, command, links, verify, wait_for
 from tests.integration.multiprimary.test_mariadb_sites import run, values
@@ -81,13 +82,16 @@ def is_stopped(site):
 
 
 def conflict(sites, at_one, at_two):
+    """Return what the first two sites held before they met again."""
     one, two, _ = sites
     verify(one)
     command(two, "link", "pause")
     script(one, at_one)
     script(two, at_two)
+    written = contents(one), contents(two)
     command(two, "link", "resume")
     wait_for(lambda: is_stopped(two), expected=True)
+    return written
 
 
 def wait_until_settled(sites):
@@ -137,23 +141,92 @@ def test_resolving_at_each_stopped_site_converges(sites, at_one, at_two, query, 
     wait_until_settled(sites)
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+UNIQUE_VALUES = {
+    "reused": (
+        "UPDATE t SET v = 'new' WHERE id = 1",
+        "DELETE FROM t WHERE id = 1; INSERT INTO t VALUES (9, 'again', 1)",
+    ),
+    "claimed": ("UPDATE t SET u = 50 WHERE id = 1", "UPDATE t SET u = 50 WHERE id = 2"),
+    "passed-on": (
+        "UPDATE t SET v = 'new' WHERE id = 1",
+        "UPDATE t SET u = 50 WHERE id = 1; UPDATE t SET u = 1 WHERE id = 2",
+    ),
+}
+
+
+def contents(site):
+    return run(site, "SELECT CONCAT_WS(' ', id, v, u) FROM t ORDER BY id")
+
+
+@pytest.mark.parametrize("keep", [1, 2])
+@pytest.mark.parametrize("at", [1, 2])
+@pytest.mark.parametrize("case", UNIQUE_VALUES)
+def test_unique_value_goes_to_the_chosen_site(sites, case, at, keep):
+    written = conflict(sites, *UNIQUE_VALUES[case])
+    wait_for(lambda: is_stopped(sites[at - 1]), expected=True)
+    command(sites[at - 1], "link", "resolve", "--keep", f"site{keep}")
+    wait_until_settled(sites)
+    assert contents(sites[2]) == written[keep - 1]
+
+
+class Killed(BaseException):
+    pass
+
+
+def resolve_until(site, last, count):
+    """Like a killed process, it sends nothing after the `count`th statement containing `last`."""
+    send = pymysql.Connection._execute_command  # noqa: SLF001 - every statement passes here.
+
+    def send_unless_killed(connection, kind, statement):
+        nonlocal count
+        if not count:
+            raise Killed
+        count -= last in str(statement).replace("AUTOCOMMIT", "")
+        send(connection, kind, statement)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(pymysql.Connection, "_execute_command", send_unless_killed)
+        with pytest.raises(Killed):
+            command(site, "link", "resolve", "--keep", "site2")
+
+
+@pytest.mark.parametrize(
+    ("last", "count"),
+    [
+        ("IDEMPOTENT", 1),
+        ("gtid_strict_mode = OFF", 1),
+        ("INTO primacy_site.resolved", 1),
+        *(("COMMIT", count) for count in (1, 2, 3)),
+    ],
+)
+def test_interrupted_resolve_can_be_repeated(sites, last, count):
+    at_one, at_two = UNIQUE_VALUES["reused"]
+    _, expected = conflict(sites, f"INSERT INTO child VALUES (1, 1); {at_one}", at_two)
+    resolve_until(sites[1], last, count)
+    command(sites[1], "link", "resolve", "--keep", "site2")
+    wait_until_settled(sites)
+    assert (contents(sites[0]), run(sites[0], "SELECT id FROM child")) == (expected, [])
+    assert run(sites[1], "SELECT @@gtid_strict_mode AND @@slave_exec_mode = 'STRICT'") == [1]
+
+
+@pytest.mark.parametrize("seed", range(6))
 def test_random_writes_at_three_sites_converge(sites, seed):
     def resolve():
         for site in filter(is_stopped, sites):
             command(site, "link", "resolve", "--keep", f"site{random.randint(1, 3)}")
-        return len({tuple(values(site)) for site in sites}), any(map(is_stopped, sites))
+        return len({tuple(contents(site)) for site in sites}), any(map(is_stopped, sites))
 
     random = Random(seed)
     verify(sites[0])
     for site in sites[1:]:
         command(site, "link", "pause")
     for step in range(40):
-        key = random.randint(1, 10)
+        key, unique = random.randint(1, 10), random.randint(1, 10)
         statements = [
             f"UPDATE t SET v = {step} WHERE id IN ({key}, {key + 1})",
             f"DELETE FROM t WHERE id = {key}",
-            f"INSERT IGNORE INTO t VALUES ({key}, {step}, NULL)",
+            f"INSERT IGNORE INTO t VALUES ({key}, {step}, {unique})",
+            f"UPDATE IGNORE t SET u = {unique} WHERE id = {key}",
         ]
         run(random.choice(sites), random.choice(statements))
     for site in sites[1:]:

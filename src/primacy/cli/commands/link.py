@@ -179,7 +179,10 @@ def verify(
         hint = "Some changes have not reached every site. Stop writing; see `primacy link status`."
         raise Unavailable("the links are not drained" if found.is_identical else what, hint=hint)
     if found.different:
-        hint = "They have applied the same changes. Replace the wrong site by a copy of another."
+        hint = (
+            "They have applied the same changes. If `primacy link status` shows a conflict at any"
+            " site, resolve it. Otherwise replace the wrong site by a copy of another."
+        )
         raise Conflict(what, hint=hint)
     if found.definitions:
         raise Conflict(what, hint="At a site that has the object, drop it and create it again.")

@@ -47,7 +47,8 @@ def start(sql: Connection, site: str, source: Address, account: Login, ca: Path 
     """Transactions are applied one at a time, so that a conflict names exactly one."""
     if not skips_domain_0(sql):
         _advance(sql, parse(SKIP_DOMAIN_0))
-    rows(sql, "SET GLOBAL slave_exec_mode = STRICT")  # A resolution may have been interrupted.
+    if not channels(sql):
+        _recover(sql)
     name, has_tls = _PREFIX + site, int(ca is not None)
     rows(
         sql,
@@ -61,6 +62,25 @@ def start(sql: Connection, site: str, source: Address, account: Login, ca: Path 
     rows(sql, "SET GLOBAL slave_parallel_mode = none")
     rows(sql, "SET SESSION default_master_connection = ''")
     rows(sql, "START SLAVE %s", name)
+
+
+def _recover(sql: Connection) -> None:
+    """An interrupted resolution can leave lax settings, and a position behind the log."""
+    rows(sql, "SET GLOBAL slave_exec_mode = STRICT, GLOBAL gtid_strict_mode = ON")
+    own_domain = integer(sql, "SELECT @@global.gtid_domain_id")
+    for gtid in parse_list(str(value(sql, "SELECT @@global.gtid_binlog_pos"))):
+        if gtid.domain != own_domain and not is_applied(sql, gtid):
+            _advance(sql, gtid)
+
+
+@contextmanager
+def ignoring_conflicts(sql: Connection) -> Iterator[None]:
+    """Let inserts replace rows, and deletes miss them. Remove all channels first."""
+    rows(sql, "SET GLOBAL slave_exec_mode = IDEMPOTENT")
+    try:
+        yield
+    finally:
+        rows(sql, "SET GLOBAL slave_exec_mode = STRICT")
 
 
 def remove(sql: Connection, *sites: str) -> None:

@@ -29,11 +29,11 @@ def position_from(text: str | bytes) -> dict[int, int]:
 
 
 def record(sql: Connection, versions: Versions, conflict: RowConflict) -> None:
-    table, had, received, _ = conflict.change
+    table, had, received, *_ = conflict.change
     shown = {"local": versions.readable(table, had), "received": versions.readable(table, received)}
     rows(
         sql,
-        "INSERT IGNORE INTO primacy_site.conflicts"
+        "REPLACE INTO primacy_site.conflicts"
         " VALUES (%s, %s, %s, UNIX_TIMESTAMP(), %s, %s, %s, _binary %s)",
         *(conflict.row_id, conflict.domain, conflict.sequence, table.label),
         *(origin_name(sql, conflict.domain), json.dumps(shown), msgspec.msgpack.encode(conflict)),

@@ -97,6 +97,7 @@ def _recent_place(sql: Connection, following: Transaction | None) -> Place:
 def _differences(
     versions: Versions, sent: Mapping[str, Change], logged: Mapping[str, Change]
 ) -> dict[str, Change]:
+    sent = {row_id: change for row_id, change in sent.items() if not change.is_displaced}
     # A change is not logged if the row already had the new values, as when two sites add 1.
     found = {key: it._replace(before=it.after) for key, it in sent.items() if key not in logged}
     follows_displaced = False
@@ -108,8 +109,8 @@ def _differences(
             or not versions.are_equal(change.table, expected.before, change.before)
         ):
             found[row_id] = change
-        # A row that only this site deleted had the same unique value as the next one in the log.
-        follows_displaced = expected is None and change.after is None
+        # A displaced row had the same unique value as the next one in the log.
+        follows_displaced = change.is_displaced
     return found
 
 
@@ -128,13 +129,18 @@ def _overwritten_by_repair(
 ) -> Iterator[RowConflict]:
     """A repair is meant to replace other versions, but only those that its site knew."""
     changes, gtid = versions.changes(repair), repair.gtid
+    for row_id, change in changes.items():
+        if change.is_displaced:
+            yield RowConflict(row_id, gtid.domain, gtid.sequence, repair.place, change)
     last_writes = {
         (row_id, unknown.gtid.domain): (unknown.place, step.after)
         for unknown in takewhile(lambda each: each.place < repair.place, own.log_after(known))
         for row_id, step in versions.steps(unknown)
         if row_id in changes
     }
-    for (row_id, _), (place, written) in sorted(last_writes.items(), key=lambda it: it[1][0]):
+    # Of several records for one row the last is kept, and it must name the earliest place.
+    newest_first = sorted(last_writes.items(), key=lambda it: it[1][0], reverse=True)
+    for (row_id, _), (place, written) in newest_first:
         change = changes[row_id]._replace(before=written)
         if not versions.are_equal(change.table, written, change.after):
             yield RowConflict(row_id, gtid.domain, gtid.sequence, place, change)

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from hashlib import blake2b
+from itertools import takewhile
 from tempfile import SpooledTemporaryFile
 from typing import IO, Any, NamedTuple
 
@@ -88,8 +89,20 @@ class Server:
         oldest = Place(str(value(self.sql, "SHOW BINARY LOGS")))
         return _transactions(self._events(max(place, oldest)))
 
+    def log_end(self) -> Place:
+        (status,) = rows(self.sql, "SHOW MASTER STATUS")
+        return Place(str(status["File"]), int(str(status["Position"])))
+
+    def files_newest_first(self) -> Iterator[Iterator[Transaction]]:
+        """Yield the transactions of each log file. Within a file the oldest comes first."""
+
+        def read(file: str) -> Iterator[Transaction]:
+            return takewhile(lambda each: each.place.file == file, self.log_from(Place(file)))
+
+        return (read(str(it["Log_name"])) for it in reversed(rows(self.sql, "SHOW BINARY LOGS")))
+
     def writer(self, session: Connection) -> RowWriter:
-        events = self._events(Place(str(value(self.sql, "SHOW MASTER STATUS"))))
+        events = self._events(Place(self.log_end().file))
         return RowWriter(session, next(it for it in events if it[4] == row_events.DESCRIPTION))
 
     def _events(self, place: Place, state: str | None = None) -> Iterator[bytes]:

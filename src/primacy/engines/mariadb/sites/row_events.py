@@ -11,16 +11,22 @@ from collections.abc import Iterator, Sequence
 from io import BytesIO
 from typing import NamedTuple
 
+import pymysql
+from pymysql.constants import ER
 from pymysql.constants import FIELD_TYPE as TYPE
 
 from primacy.engines.mariadb.connection import Connection, integer, rows
+from primacy.engines.mariadb.errors import code_of
 from primacy.errors import Conflict
 
 HEADER = struct.Struct("<IBIIIH")
 """An event's time, type, server id, size, end offset and flags."""
 DESCRIPTION, TABLE_MAP, WRITE, UPDATE, DELETE = 15, 19, 23, 24, 25
 COMPRESSED = {166: WRITE, 167: UPDATE, 168: DELETE}
-NO_FOREIGN_KEY_CHECKS = 0x02
+NO_FOREIGN_KEY_CHECKS, NO_CHECK_CONSTRAINTS = 0x02, 0x80
+DISPLACING = NO_FOREIGN_KEY_CHECKS | NO_CHECK_CONSTRAINTS
+"""The flags of an insert that removes the rows that have its unique values. The server logs these
+removals with the same flags, which tells them apart from a client's deletes."""
 
 Image = tuple[bytes | None, ...]
 """The encoded values of a row."""
@@ -74,6 +80,10 @@ class RowEvent(NamedTuple):
             images = zlib.decompress(images[1 + (images[0] & 7) :])
         return cls(table, plain_kind, int.from_bytes(body[6:8], "little"), images)
 
+    @property
+    def is_displacing(self) -> bool:
+        return self.flags & DISPLACING == DISPLACING
+
     def changes(self) -> Iterator[tuple[Image | None, Image | None]]:
         """Yield each row before and after its change."""
         data, sizes = BytesIO(self.images), _sizes(self.table)
@@ -93,10 +103,29 @@ class RowWriter:
         rows(sql, "SET binlog_annotate_row_events = OFF")
         rows(sql, "BINLOG %s", b64encode(description).decode())
 
-    def write(self, table: Table, kind: int, images: Sequence[Image | None]) -> None:
+    def write(
+        self, table: Table, kind: int, images: Sequence[Image | None], flags: int = 0
+    ) -> None:
         """Insert or delete rows, without checking foreign keys or cascading."""
         if packed := b"".join(_packed(each) for each in images if each):
-            self.apply(RowEvent(table, kind, NO_FOREIGN_KEY_CHECKS, packed))
+            self.apply(RowEvent(table, kind, flags | NO_FOREIGN_KEY_CHECKS, packed))
+
+    def try_write(self, table: Table, kind: int, image: Image | None) -> bool:
+        """Return False for a duplicate value or a missing row. Call it inside a transaction."""
+        try:
+            self.write(table, kind, [image])
+        except pymysql.MySQLError as error:
+            is_expected = code_of(error) in (ER.DUP_ENTRY, ER.KEY_NOT_FOUND)
+            if not is_expected or not integer(self._sql, "SELECT @@in_transaction"):
+                raise
+            return False
+        return True
+
+    def fits(self, table: Table, image: Image | None) -> bool:
+        """Try to insert a row, and delete it again."""
+        if is_inserted := self.try_write(table, WRITE, image):
+            self.write(table, DELETE, [image])
+        return is_inserted
 
     def apply(self, event: RowEvent) -> None:
         table = event.table

@@ -1,6 +1,6 @@
 """Identifies the rows that a transaction changed, and makes their versions readable."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from hashlib import blake2b
 from typing import NamedTuple
@@ -36,6 +36,8 @@ class Change(NamedTuple):
     after: Image | None
     sample: Image
     """Any version of the row, which serves to name its key."""
+    is_displaced: bool = False
+    """No client deleted the row. It was removed because another row took a unique value."""
 
 
 class Shape(NamedTuple):
@@ -61,11 +63,15 @@ class Versions:
             self._shapes[table] = _shape(self._own.sql, table)
         return self._shapes[table]
 
-    def changes(self, transaction: Transaction) -> dict[str, Change]:
+    def changes(
+        self, transaction: Transaction, only: Container[str] | None = None
+    ) -> dict[str, Change]:
         """Map the id of each row, a hash of its table and key, to its change."""
         found: dict[str, Change] = {}
         for row_id, step in self.steps(transaction):
-            found[row_id] = found.pop(row_id, step)._replace(after=step.after)
+            if only is None or row_id in only:
+                first = found.pop(row_id, step)
+                found[row_id] = step._replace(before=first.before, sample=first.sample)
         return found
 
     def steps(self, transaction: Transaction) -> Iterator[tuple[str, Change]]:
@@ -74,7 +80,8 @@ class Versions:
             if shape := self.shape(table := event.table):
                 for before, after in event.changes():
                     if before:
-                        yield _row_id(table, shape, before), Change(table, before, None, before)
+                        removal = Change(table, before, None, before, event.is_displacing)
+                        yield _row_id(table, shape, before), removal
                     if after:
                         yield _row_id(table, shape, after), Change(table, None, after, after)
 
@@ -88,22 +95,40 @@ class Versions:
         """Have the server decode a row, by inserting it into an empty copy of its table."""
         if image is None:
             return None
+        try:
+            with self._scratch(table) as (sql, writer, scratch):
+                writer.write(scratch, WRITE, [image])
+                (row,) = rows(sql, f"SELECT * FROM {DATABASE}.scratch")
+        except pymysql.MySQLError:  # The table has been altered since.
+            row = {f"@{at}": each for at, each in enumerate(image, 1)}
+        return {name: _plain(each) for name, each in row.items()}
+
+    @contextmanager
+    def collisions(
+        self, table: Table, images: Sequence[Image]
+    ) -> Iterator[Callable[[Image | None], bool]]:
+        """Yield a function that asks the server whether a row shares a unique value with these."""
+        with self._scratch(table) as (_, writer, scratch):
+            for image in images:
+                writer.try_write(scratch, WRITE, image)
+            yield lambda image: not writer.fits(scratch, image)
+
+    @contextmanager
+    def _scratch(self, table: Table) -> Iterator[tuple[Connection, RowWriter, Table]]:
+        """An empty copy of a table, in a transaction that is rolled back."""
         if self._session is None:
             sql = self._stack.enter_context(self._own.connect())
             self._session = sql, self._own.writer(sql)
         sql, writer = self._session
+        if self._scratch_of != table:
+            self._scratch_of, original = None, quoted(table.database, table.name)
+            rows(sql, f"CREATE OR REPLACE TABLE {DATABASE}.scratch LIKE {original}")
+            self._scratch_of = table
+        sql.begin()
         try:
-            if self._scratch_of != table:
-                original = quoted(table.database, table.name)
-                rows(sql, f"CREATE OR REPLACE TABLE {DATABASE}.scratch LIKE {original}")
-                self._scratch_of = table
-            sql.begin()
-            writer.write(Table(DATABASE, "scratch", table.columns), WRITE, [image])
-            (row,) = rows(sql, f"SELECT * FROM {DATABASE}.scratch")
-        except pymysql.MySQLError:  # The table has been altered since.
-            row = {f"@{at}": each for at, each in enumerate(image, 1)}
-        sql.rollback()
-        return {name: _plain(each) for name, each in row.items()}
+            yield sql, writer, Table(DATABASE, "scratch", table.columns)
+        finally:
+            sql.rollback()
 
 
 @contextmanager

@@ -1,0 +1,170 @@
+"""Commits a repair: a transaction that gives each conflicting row one version at all sites.
+
+It logs a delete of every such row, followed by an insert of the winner, so its result does not
+depend on what a receiving site holds. Rows that compete with these for a unique value are included.
+Call `repair` while holding `channels.exclusive`, with no channel running.
+"""
+
+import json
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from functools import partial
+
+from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.sites import catalog, channels, conflicts
+from primacy.engines.mariadb.sites.conflicts import RowConflict
+from primacy.engines.mariadb.sites.log_stream import Server
+from primacy.engines.mariadb.sites.row_events import DELETE, WRITE, Image, Table
+from primacy.engines.mariadb.sites.versions import Change, Versions, row_versions
+from primacy.errors import Conflict
+
+_MANUAL_HINT = "Correct its rows by hand, as the guide to MariaDB sites describes."
+
+
+@dataclass(slots=True)
+class _Row:
+    """The competing versions of one row."""
+
+    first: RowConflict
+    is_rival: bool = False
+    """The row had no conflict itself, but took a unique value of one that had."""
+    latest: dict[int, tuple[int, Image | None]] = field(default_factory=dict)
+    """The sequence and result of each domain's last write since `first`, in log order."""
+    winner: Image | None = None
+
+    @property
+    def table(self) -> Table:
+        return self.first.change.table
+
+    @property
+    def sample(self) -> Image:
+        return self.first.change.sample
+
+    def note(self, domain: int, sequence: int, change: Change) -> None:
+        if not change.is_displaced and sequence >= self.latest.get(domain, (0, None))[0]:
+            self.latest.pop(domain, None)
+            self.latest[domain] = sequence, change.after
+
+    def choose(self, kept: Collection[int]) -> None:
+        """If the kept domains have not written since, their version is the one first replaced."""
+        written = [it for domain, (_, it) in self.latest.items() if self.is_rival or domain in kept]
+        self.winner = written[-1] if written else self.first.change.before
+
+    def images(self) -> list[Image]:
+        return list(filter(None, [self.winner, *self.losers()])) or [self.sample]
+
+    def losers(self) -> list[Image | None]:
+        written = [image for _, image in self.latest.values()]
+        images = written[-1:] if self.is_rival else [self.first.change.before, *written]
+        return [each for each in dict.fromkeys(images) if each != self.winner]
+
+
+def repair(own: Server, keep: str) -> int:
+    """Give each conflicting row the version of the site `keep`. Return the number of rows."""
+    with own.connect() as session, row_versions(own) as versions:
+        count = _Repair(own, session, versions, keep).commit()
+    conflicts.close_resolved(own.sql)
+    return count
+
+
+class _Repair:
+    def __init__(self, own: Server, session: Connection, versions: Versions, keep: str) -> None:
+        self._own, self._session, self._versions, self._keep = own, session, versions, keep
+        self._kept = {each.domain for each in catalog.origins(own.sql) if each.name == keep}
+        self._rows = _disputed_rows(own.sql, versions)
+        rows(session, "SET sql_log_bin = 1")
+        self._writer = own.writer(session)
+
+    def commit(self) -> int:
+        self._session.begin()
+        existing = [row for row in self._rows.values() if self._versions.shape(row.table)]
+        with channels.ignoring_conflicts(self._own.sql):
+            for row in existing:  # Deleting first locks the rows against local writes.
+                self._writer.write(row.table, DELETE, [row.sample])
+        position = self._choose_winners()
+        # Try each version. This logs a delete even if the row is missing here, and finds the rows
+        # that the version displaces at other sites.
+        blocked = [(row.table, image) for row in existing for image in row.images()]
+        while blocked := [each for each in blocked if not self._writer.fits(*each)]:
+            table = blocked[0][0]
+            rivals = self._delete_rivals(table, [image for of, image in blocked if of == table])
+            self._rows |= rivals
+            existing += rivals.values()
+            position = self._choose_winners()
+        # The first row to be inserted gets a contested unique value.
+        existing.sort(key=lambda row: (self._kept.isdisjoint(row.latest), row.is_rival))
+        self._revert([it for it in existing if not self._insert(it, it.winner)])
+        self._record(position)
+        self._session.commit()
+        return len(self._rows)
+
+    def _choose_winners(self) -> str:
+        """Return the position up to which all writes to the rows have been considered."""
+        position = json.dumps(catalog.positions(self._own.sql))
+        for transaction in self._own.log_from(min(it.first.place for it in self._rows.values())):
+            for row_id, step in self._versions.steps(transaction):
+                if (row := self._rows.get(row_id)) and transaction.place >= row.first.place:
+                    row.note(transaction.gtid.domain, transaction.gtid.sequence, step)
+        for row in self._rows.values():
+            row.choose(self._kept)
+        return position
+
+    def _delete_rivals(self, table: Table, blocked: list[Image]) -> dict[str, _Row]:
+        """Search the log for at least one row that holds a unique value of these images."""
+        with self._versions.collisions(table, blocked) as collides:
+            for file in self._own.files_newest_first():
+                found: dict[str, _Row] = {}
+                for logged in file:
+                    source = logged.gtid.domain, logged.gtid.sequence, logged.place
+                    for row_id, step in self._versions.steps(logged):
+                        found.pop(row_id, None)
+                        if step.table == table and collides(step.after):
+                            found[row_id] = _Row(RowConflict(row_id, *source, step), is_rival=True)
+                # The log does not show the rows that a cascade or TRUNCATE has removed.
+                delete = partial(self._writer.try_write, table, DELETE)
+                if rivals := {row_id: row for row_id, row in found.items() if delete(row.sample)}:
+                    return rivals
+        what = f"a row of {table.label} that is not in the log has a conflicting unique value"
+        raise Conflict(what, hint=_MANUAL_HINT)
+
+    def _insert(self, row: _Row, image: Image | None) -> bool:
+        """Make a version the winner, unless another row has one of its unique values."""
+        fits = self._writer.try_write(row.table, WRITE, image)
+        row.winner = image if fits else None
+        return fits
+
+    def _revert(self, losers: list[_Row]) -> None:
+        """Give each row its last earlier version that fits. Before its insert, that is None."""
+        waiting = {row.first.row_id: row for row in losers}
+        for file in self._own.files_newest_first():
+            if not waiting:
+                return
+            earlier = [
+                (row_id, change.before)
+                for logged in file
+                for row_id, change in self._versions.changes(logged, only=waiting).items()
+                if logged.place <= waiting[row_id].first.place
+                and change.table == waiting[row_id].table
+            ]
+            for row_id, image in reversed(earlier):
+                if row_id in waiting and self._insert(waiting[row_id], image):
+                    del waiting[row_id]
+
+    def _record(self, position: str) -> None:
+        readable = self._versions.readable
+        for row in self._rows.values():
+            losing = [readable(row.table, each) for each in row.losers()]
+            shown = {"winning": readable(row.table, row.winner), "losing": losing}
+            conflicts.record_resolved(self._session, row.first, position, self._keep, shown)
+        conflicts.record_repair(self._session, position)
+
+
+def _disputed_rows(sql: Connection, versions: Versions) -> dict[str, _Row]:
+    found: dict[str, _Row] = {}
+    for each in sorted(conflicts.open_conflicts(sql), key=lambda it: (it.place, it.sequence)):
+        table = each.change.table
+        if (shape := versions.shape(table)) and shape.width != table.width:
+            what = f"the columns of {table.label} have changed since its conflict"
+            raise Conflict(what, hint=_MANUAL_HINT)
+        found.setdefault(each.row_id, _Row(each)).note(each.domain, each.sequence, each.change)
+    return found
