@@ -2,12 +2,16 @@
 
 import io
 import json
+import re
 import time
-from contextlib import closing, redirect_stdout
+from contextlib import closing, contextmanager, redirect_stdout
+from itertools import permutations
+from random import Random
 
 import primacy
 from primacy.cli.main import exit_code_of
 from primacy.driver import idempotency_key
+from primacy.local.relay_network import RelayNetwork
 
 DEADLINE_S = 120
 LONG_LEASE = {"cluster": {"lease_ttl_s": 20}}
@@ -43,6 +47,27 @@ def verify(site):
     found = command(site, "link", "verify", "--timeout", DEADLINE_S)
     assert found["is_drained"]
     return found
+
+
+@contextmanager
+def relayed(sites):
+    """Move all links onto a relay that can cut them silently. Clients still connect directly."""
+    urls = {name: command(site, "link", "url")["url"] for name, site in sites.items()}
+    ports = {name: re.findall(r"127\.0\.0\.1:(\d+)", url) for name, url in urls.items()}
+    with closing(RelayNetwork(list(sites), Random())) as network:
+        network.open({name: list(map(int, found)) for name, found in ports.items()})
+        for name, peer in permutations(sites, 2):
+            url = urls[peer].replace("127.0.0.1", network.seen(peer, by=name))
+            if url.startswith("primacy:"):  # A direct connection would bypass the relay.
+                url += "&direct=false"
+            command(sites[name], "link", "add", peer, url)
+        yield network
+
+
+def isolate(network, sites, name):
+    for other in sites.keys() - {name}:
+        network.cut(name, other)
+        network.cut(other, name)
 
 
 def wait_for(read, expected):

@@ -7,6 +7,7 @@ from urllib.request import urlopen
 
 import pytest
 import tomlkit
+from tests import coordination_services
 from tests.integration.multiprimary.sites import (
     LONG_LEASE,
     command,
@@ -24,6 +25,7 @@ from primacy.local.group import local_group
 from primacy.local.options import ClusterOptions, merged
 
 pytestmark = pytest.mark.integration
+services = coordination_services.services
 
 TABLE = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)"
 VALUES = "SELECT v FROM t ORDER BY v"
@@ -64,6 +66,9 @@ def test_site_joins_from_a_copy_over_tls_and_leaves(start, tmp_path):
     verify(west)
     assert rows(east, VALUES) == [("copied",), ("east",), ("west",)]
 
+    command(west, "link", "pause")
+    write(west, "DELETE FROM t")
+    assert command(west, "link", "verify", code=1)["different"] == ["t"]
     assert command(west, "link", "remove", "east")["links"] == []
     wait_for(lambda: links(east), {"west": "paused"})
     assert command(west, "link", "remove", "--all")["site"] is None
@@ -224,6 +229,26 @@ def test_site_cannot_return_to_asynchronous_replication(start, tmp_path, capsys)
 
 
 @pytest.mark.soak
+def test_links_stop_while_an_edited_file_makes_replication_asynchronous(start):
+    east, west = start("east", nodes=3), start("west")
+    command(east, "link", "add", "west", west.config_path)
+    east.close()
+    document = tomlkit.parse(east.config_path.read_text())
+    document.setdefault("durability", {})["acks"] = 0
+    east.config_path.write_text(tomlkit.dumps(document))
+    east.start()
+
+    wait_for(lambda: links(east, "reason"), {"west": "settings"})
+    assert "needs acks >= 1" in links(east, "error")["west"]
+    write(east, TABLE)
+    wait_for(lambda: links(west), {"east": "paused"})
+    assert not rows(west, "PRAGMA table_info(t)")
+
+    command(east, "durability", "set", "--acks", 1)
+    assert "t" in verify(west)["sites"]["west"]
+
+
+@pytest.mark.soak
 def test_site_that_was_away_too_long_is_told_and_resurrects_nothing():
     settings = LONG_LEASE | {"sqlite": {"log_keep_mb": 64}}
     with local_group("sites", 2, nodes=1, settings=settings) as group:
@@ -253,6 +278,26 @@ def test_site_that_was_away_too_long_is_told_and_resurrects_nothing():
         write(two, "INSERT INTO t(v) VALUES ('replaced')")
         verify(one)
         assert rows(one, VALUES) == [("new",), ("replaced",)]
+
+
+@pytest.mark.soak
+@pytest.mark.servers
+@coordination_services.LEAKY_CLIENTS
+def test_sites_that_share_an_external_store_survive_a_failover(services):
+    settings = {"cluster": {"lease_ttl_s": 10}}
+    with local_group("sites", 2, store=services("etcd").url, settings=settings) as group:
+        one, two = group.members.values()
+        write(one, TABLE)
+        verify(one)
+        command(one, "link", "pause")
+        write(two, "INSERT INTO t VALUES (1, 'earlier')")
+        write(one, "INSERT INTO t VALUES (1, 'later')")
+        assert one.kill() != one.primary
+        command(one, "link", "resume")
+        verify(two)
+        assert rows(two, VALUES) == [("later",)]
+        assert command(one, "link", "remove", "--all")["site"] is None
+        assert command(two, "link", "status")["site"] == "site2"
 
 
 @pytest.mark.soak

@@ -5,7 +5,15 @@ from urllib.parse import urlsplit
 
 import pymysql
 import pytest
-from tests.integration.multiprimary.sites import command, links, verify, wait_for
+from tests.integration.multiprimary.sites import (
+    LONG_LEASE,
+    command,
+    isolate,
+    links,
+    relayed,
+    verify,
+    wait_for,
+)
 
 import primacy
 from primacy.engines.mariadb.accounts import agent_user
@@ -119,6 +127,32 @@ def test_sites_survive_a_conflict_and_a_crash(topology):
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("topology", ["mesh", "ring", "star"])
+def test_sites_survive_a_network_cut(topology):
+    options = {"engine": "mariadb", "parameters": {"topology": topology}, "settings": LONG_LEASE}
+    with local_group("sites", 3, **options) as group, relayed(group.members) as network:
+        one, two, three = group.members.values()
+        run(one, TABLE)
+        verify(one)
+        isolate(network, group.members, "site2")
+        for name, site in group.members.items():
+            insert(site, name)
+        insert(one, "loser", 1000)
+        insert(two, "winner", 1000)
+        wait_for(lambda: values(three), ["loser", "site1", "site3"])
+        wait_for(lambda: links(two)["site1"], "unreachable")
+        two.kill()
+        two.start()
+        assert values(two) == ["site2", "winner"]
+
+        network.heal()
+        wait_for(lambda: links(two, "reason")["site1"], "conflict")
+        command(two, "link", "resolve", "--keep", "site2")
+        verify(one)
+        assert values(three) == [*group.members, "winner"]
+
+
+@pytest.mark.soak
 def test_site_joins_from_a_copy_expires_and_leaves(tmp_path):
     with single("east") as east:
         run(east, TABLE)
@@ -150,7 +184,7 @@ def test_site_joins_from_a_copy_expires_and_leaves(tmp_path):
 
 
 @pytest.mark.soak
-def test_backup_of_a_site_holds_the_writes_of_all_sites(tmp_path):
+def test_backup_of_a_site_holds_the_writes_and_repairs_of_all_sites(tmp_path):
     with single("east", backup=str(tmp_path / "archive")) as east, single("west") as west:
         east.wait_until_archived()
         command(east, "link", "add", "west", west.config_path)
@@ -158,13 +192,28 @@ def test_backup_of_a_site_holds_the_writes_of_all_sites(tmp_path):
         insert(west, "a")
         verify(east)
         insert(east, "b")
+        command(east, "link", "pause")
+        insert(east, "loser", 1000)
+        insert(west, "winner", 1000)
+        command(east, "link", "resume")
+        wait_for(lambda: links(east, "reason"), {"west": "conflict"})
+        command(east, "link", "resolve", "--keep", "west")
+        verify(east)
+        command(east, "link", "pause")
+        for site in (east, west):  # This time the site with the backup follows the other's repair.
+            run(site, "DELETE FROM t WHERE v = 'b'")
+            insert(site, site.config.cluster.name, 2000)
+        command(east, "link", "resume")
+        wait_for(lambda: links(west, "reason"), {"east": "conflict"})
+        command(west, "link", "resolve", "--keep", "east")
+        verify(east)
         written = run(east, "SELECT @@gtid_binlog_pos")
         wait_for(lambda: run(east, "SELECT @@gtid_binlog_pos") == written, expected=False)
         east.wait_until_archived()
         command(east, "restore", "--output", tmp_path / "restored")
 
         with single("north", source=tmp_path / "restored") as north:
-            assert values(north) == ["a", "b"]
+            assert values(north) == ["a", "east", "winner"]
             command(north, "link", "add", "west", west.config_path, code=2)
             assert run(north, "SELECT @@gtid_domain_id") == [0]
 

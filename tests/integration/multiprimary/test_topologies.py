@@ -1,10 +1,19 @@
-"""Three real sites converge after conflicting writes, a partition and a failover."""
+"""Three real sites converge after conflicting writes, a network cut and a failover."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.integration.multiprimary.sites import command, links, rows, verify, wait_for, write
+from tests.integration.multiprimary.sites import (
+    command,
+    isolate,
+    links,
+    relayed,
+    rows,
+    verify,
+    wait_for,
+    write,
+)
 
 from primacy.local.group import local_group
 
@@ -30,14 +39,14 @@ def keep_visiting(site, name, stop):
     return count
 
 
-def fail_over_under_load(sites):
+def fail_over_under_load(sites, victim, network):
     """Return the number of visits that were made meanwhile."""
     stop = threading.Event()
     with ThreadPoolExecutor() as threads:
         writers = [threads.submit(keep_visiting, site, name, stop) for name, site in sites.items()]
         try:
-            command(sites["site2"], "link", "resume")
-            assert sites["site1"].kill() != sites["site1"].primary
+            network.heal()
+            assert victim.kill() != victim.primary
             wait_for(
                 lambda: links(sites["site3"])["site2"] in ("running", "standby"), expected=True
             )
@@ -47,12 +56,19 @@ def fail_over_under_load(sites):
 
 
 @pytest.mark.parametrize(
-    "topology", ["ring", *(pytest.param(each, marks=pytest.mark.soak) for each in ("mesh", "star"))]
+    ("topology", "fails_over_alone"),
+    [
+        ("ring", False),
+        *(pytest.param(each, True, marks=pytest.mark.soak) for each in INTO_SITE3),
+    ],
 )
-def test_sites_converge_after_a_partition_and_a_failover(topology):
+def test_sites_converge_after_a_partition_and_a_failover(topology, fails_over_alone):
     settings = {"cluster": {"lease_ttl_s": 6}}
     parameters = {"topology": topology}
-    with local_group("sites", 3, parameters=parameters, tls=True, settings=settings) as group:
+    with (
+        local_group("sites", 3, parameters=parameters, tls=True, settings=settings) as group,
+        relayed(group.members) as network,
+    ):
         one, two, three = (sites := group.members).values()
         write(one, "CREATE TABLE page(url TEXT PRIMARY KEY, hits INTEGER, visitor TEXT)")
         write(two, "CREATE TABLE visit(id INTEGER PRIMARY KEY, site TEXT)")
@@ -60,16 +76,18 @@ def test_sites_converge_after_a_partition_and_a_failover(topology):
         write(one, "INSERT INTO page VALUES ('/', 0, NULL)")
         verify(three)
 
-        command(two, "link", "pause")
+        isolate(network, sites, "site2")
         for name, site in sites.items():
             visit(site, name)
+        if fails_over_alone:
+            assert two.kill() != two.primary
         for site in (one, three):  # A ring has to go around site2.
             wait_for(lambda site=site: rows(site, "SELECT hits FROM page"), [(2,)])
         assert rows(two, "SELECT site FROM visit") == [("site2",)]
-        assert command(two, "link", "verify", code=1)["different"] == ["page", "visit"]
+        wait_for(lambda: links(two)["site1"], "unreachable")
         assert rows(three, "SELECT site FROM visit ORDER BY 1") == [("site1",), ("site3",)]
 
-        visits = 3 + fail_over_under_load(sites)
+        visits = 3 + fail_over_under_load(sites, one, network)
 
         assert verify(two)["sites"].keys() == sites.keys()
         query = "SELECT hits, visitor, id, site FROM page, visit ORDER BY id"

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from primacy.config import Config, ConfigRejected, load
 from primacy.coordination.api import Put, Store, Txn, unchanged
 from primacy.daemon.components import Components, store_client
+from primacy.daemon.links.control import check_site
 from primacy.daemon.links.credentials import stored_url
 from primacy.daemon.links.engines import site_engine
 from primacy.errors import PrimacyError, Rejected
@@ -32,7 +33,14 @@ from primacy.multiprimary.records import (
     read,
 )
 from primacy.multiprimary.topology import sources
-from primacy.replication.records import PRIMARY_KEY, SITE_KEY, PrimaryRecord, encoded
+from primacy.replication.records import (
+    POLICY_KEY,
+    PRIMARY_KEY,
+    SITE_KEY,
+    DurabilityPolicy,
+    PrimaryRecord,
+    encoded,
+)
 from primacy.security.records import Records
 from primacy.telemetry import Event
 
@@ -59,6 +67,8 @@ class LinkSupervisor:
         self._link_ids: dict[str, str] = {}
         self._site_revision = self._primary_revision = Revision(0)
         self._report = Report(revision=0, links=[])
+        self._refusal: str | None = None
+        """Why the settings do not allow links. Empty if they do, and None before the check."""
 
     async def run(self) -> None:
         """Return when the cluster is no longer a site."""
@@ -90,8 +100,23 @@ class LinkSupervisor:
         while self._runs:
             self._runs.popitem()[1].stop.set()
 
+    async def _check_settings(self) -> None:
+        """Commands refuse unsuitable settings, but the file may have been edited by hand."""
+        policy, _ = await read(self._store, POLICY_KEY, DurabilityPolicy)
+        try:
+            check_site(self._parts.config, policy)
+        except Rejected as error:
+            self._refusal = str(error)
+        else:
+            self._refusal, self._site_revision = "", Revision(0)
+
     async def _step(self, site: SiteRecord, revision: Revision) -> None:
         parts = self._parts
+        if self._refusal != "":
+            await self._check_settings()
+        if self._refusal:
+            paused = {name: replace(link, is_paused=True) for name, link in site.links.items()}
+            site = replace(site, links=paused)
         if revision != self._site_revision:
             own_url = await stored_url(self._records, site.name, self._scratch)
             self._engine.url = site_engine(self._config, own_url).url
@@ -131,6 +156,8 @@ class LinkSupervisor:
             _status(name, link, self._runs.get(name), wall_s)
             for name, link in sorted(site.links.items())
         ]
+        if error := self._refusal:
+            links = [replace(it, state="stopped", reason="settings", error=error) for it in links]
         report = replace(before, revision=self._site_revision, links=links)
         if report == before and abs(wall_s - before.wall_s) < REPORT_EVERY_S:
             return
