@@ -334,12 +334,27 @@ def narrowed(setup: Setup, choices: Choices) -> Setup:
         setup,
         nodes=tuple(setup.nodes[place] for place in kept),
         data_nodes=data_nodes,
-        policy=replace(setup.policy, data_nodes=data_nodes),
+        policy=_restricted(setup.policy, data_nodes),
         clock_rates=tuple(setup.clock_rates[place] for place in kept),
     )
     for name in choices.quiet:
         narrow = _without(narrow, name)
     return narrow
+
+
+def _restricted(policy: Policy, data_nodes: tuple[NodeId, ...]) -> Policy:
+    """Remove every reference to other nodes from a policy."""
+    kept = frozenset(data_nodes)
+    return replace(
+        policy,
+        data_nodes=data_nodes,
+        never_promote=policy.never_promote & kept,
+        preferred=policy.preferred & kept,
+        passive=policy.passive & kept,
+        delayed=policy.delayed & kept,
+        ack_sites={node: site for node, site in policy.ack_sites.items() if node in kept},
+        upstreams={node: up for node, up in policy.upstreams.items() if {node, up} <= kept},
+    )
 
 
 def _without(setup: Setup, name: str) -> Setup:

@@ -54,7 +54,7 @@ class RouterModel:
             return
 
         def replied(record: Record | None) -> None:
-            if self.process.is_running:
+            if self.process.is_up:  # A paused router reads the reply when it resumes.
                 self._world.after(
                     0.0001, self.process, self._on_reply, record, epoch, client, answer
                 )

@@ -17,7 +17,7 @@ from primacy.sim.core.choices import (
     decoded,
     encoded,
 )
-from primacy.sim.settings import CLOCK_RATES, draw, misfortunes, narrowed
+from primacy.sim.settings import CLOCK_RATES, REGION_SEEDS, draw, misfortunes, narrowed
 
 CHOICES = Choices(
     seed=7,
@@ -173,3 +173,11 @@ def test_choices_of_another_seed_are_refused(change: dict[str, tuple[str, ...]])
 def test_a_client_that_nobody_knows_is_refused() -> None:
     with pytest.raises(Rejected, match="writer-1"):
         Chooser(7, CHOICES).check_clients(["numbers"])
+
+
+def test_narrowed_policy_does_not_name_removed_nodes() -> None:
+    for seed in [*range(100), *REGION_SEEDS[:20]]:
+        policy = narrowed(draw(seed, "sqlite"), CHOICES).policy
+        named = {*policy.upstreams, *policy.upstreams.values(), *policy.ack_sites}
+        named |= policy.preferred | policy.never_promote | policy.passive | policy.delayed
+        assert named <= set(CHOICES.nodes)
