@@ -201,6 +201,7 @@ class ShardedConnection:
         if first_word(sql) in CONTROL_WORDS:
             result = self._call(self._control.execute, sql, parameters)
             if result is not None:
+                result.lastrowid = self._executor.last_rowid
                 return result
         if self._subscription is None or not self._calling.acquire(False):  # noqa: FBT003 - as in `_call`.
             raise self._unusable()

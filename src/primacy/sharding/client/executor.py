@@ -31,6 +31,8 @@ class Executor:
         self.transaction = Coordinator(self.sessions, options.deadlock_timeout_s)
         self.router = Router(options.url.engine, memory_bytes=options.query_memory_bytes)
         self.begins_at_write = True
+        self.last_rowid = 0 if options.url.engine == "sqlite" else None
+        """On SQLite, `lastrowid` belongs to the connection and outlasts other statements."""
         self._maps = maps
         self._is_planning = False
 
@@ -103,8 +105,17 @@ class Executor:
         if plan.writes and self.begins_at_write:
             self.transaction.is_open = True
         if (shard := plan.route(parameters)) is None:
-            return _from_query_layer(plan.run(parameters, self))
-        return self.on_shard(shard, sql, parameters, write=plan.writes, stream=stream)
+            result = _from_query_layer(plan.run(parameters, self))
+        else:
+            result = self.on_shard(shard, sql, parameters, write=plan.writes, stream=stream)
+        return self._with_last_rowid(result)
+
+    def _with_last_rowid(self, result: Result) -> Result:
+        if self.last_rowid is not None:
+            if result.rowcount > 0 and result.lastrowid is not None:
+                self.last_rowid = result.lastrowid
+            result.lastrowid = self.last_rowid
+        return result
 
     def _plan(self, sql: str, parameters: Parameters) -> Statement:
         """Planning may read the catalog, which must not add a shard to the transaction."""
@@ -119,12 +130,15 @@ class Executor:
             self._plan(sql, rows[0])
         self.transaction.is_open |= self.begins_at_write
         with self.atomic():
-            return _from_query_layer(self.router.run_many(sql, rows, self.sessions.map, self))
+            result = self.router.run_many(sql, rows, self.sessions.map, self)
+        return self._with_last_rowid(_from_query_layer(result))
 
     def on_shard(
         self, shard: str, sql: str, parameters: Parameters, *, write: bool, stream: bool = False
     ) -> Result:
         version = self.sessions.map.version
+        if write:
+            self.sessions[shard].last_rowid = self.last_rowid
         if self.transaction.is_open and not self._is_planning:
             with self.transaction.using(shard, write=write) as session:
                 return session.execute(sql, parameters, version=version, write=write, stream=stream)

@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 import apsw
 
 from primacy.sharding.map.model import ShardMap, Table
-from primacy.sharding.query.api import Request, Result, Row, Shards
+from primacy.sharding.query.api import Description, Request, Result, Row, Shards
 from primacy.sharding.query.catalog.model import Catalog, Relation
 from primacy.sharding.query.catalog.sqlite import empty_copy
 from primacy.sharding.query.ids import IdAllocator
@@ -139,6 +139,9 @@ class Run:
 
     def on_coordinator(self, text: str, *, stream: bool = False) -> Result:
         return self.shards.read([self.request(self.coordinator, text)], stream=stream)[0]
+
+    def describe(self, query: str) -> Description:
+        return self.on_coordinator(f"SELECT * FROM ({query}) _q LIMIT 0").description or ()
 
     def execute(self, text: str, plan: Plan | None = None) -> Result:
         """Run a statement wherever it belongs."""

@@ -11,7 +11,7 @@ from primacy.sharding.query.api import Result
 from primacy.sharding.query.context import Context, Plan, Run, Step
 from primacy.sharding.query.ddl.plan import Broadcast, Maintenance, SchemaChange
 from primacy.sharding.query.reads.plan import ReadPlan
-from primacy.sharding.query.reads.preparation import with_enum_order
+from primacy.sharding.query.reads.preparation import with_explicit_types
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import Token, calls, find, top_level, words
 from primacy.sharding.query.sql.parameters import Values, displayed
@@ -197,5 +197,5 @@ def _plan_parsed(context: Context, text: str) -> Plan:
         if isinstance(node, exp.In) and isinstance(node.args.get("field"), exp.Column):
             raise Unparsable("IN is followed by a table and not by a subquery")
     if isinstance(names.tree, exp.DML):
-        return ModifyPlan(with_enum_order(names) if names.tree.find(exp.Select) else names)
+        return ModifyPlan(with_explicit_types(names) if names.tree.find(exp.Select) else names)
     return ReadPlan(names)

@@ -3,14 +3,16 @@
 import re
 from collections.abc import Iterable
 from dataclasses import replace
+from functools import cached_property
 from itertools import islice
 from typing import Any
 
 from primacy.driver.exceptions import Unavailable
 from primacy.sharding.map.keys import InvalidKey
 from primacy.sharding.map.model import ShardMap
-from primacy.sharding.query.api import Parameters, Request, Result, Shards
+from primacy.sharding.query.api import Description, Parameters, Request, Result, Shards
 from primacy.sharding.query.catalog import Catalog, load_catalog
+from primacy.sharding.query.catalog.sqlite import result_names
 from primacy.sharding.query.context import Cache, Context, Plan, Run, Step
 from primacy.sharding.query.ids import IdAllocator
 from primacy.sharding.query.planner import plan_statement
@@ -66,9 +68,20 @@ class Statement:
     def run(self, parameters: Parameters, shards: Shards) -> Result:
         run = Run(self.context, shards, self.template.values(parameters))
         try:
-            return run.execute(self.template.text, None if self._literals else self.plan)
+            result = run.execute(self.template.text, None if self._literals else self.plan)
         except RecursionError:
             raise refused("the statement is nested too deeply", "Simplify it.") from None
+        if result.description and self._description:
+            result.description = self._description
+        return result
+
+    @cached_property
+    def _description(self) -> Description:
+        """SQLite names a column after its text, which the plan may have rewritten."""
+        sql = self.template.original
+        if self.context.engine != "sqlite" or first_word(sql) in ("EXPLAIN", "PRAGMA"):
+            return ()
+        return tuple((name, *[None] * 6) for name in result_names(self.context.empty_sqlite, sql))
 
 
 class Router:
@@ -95,18 +108,20 @@ class Router:
         self, sql: str, rows: Iterable[Parameters], shard_map: ShardMap, shards: Shards
     ) -> Result:
         """Execute a statement once for each row, atomically. Plain INSERTs are sent in batches."""
-        count, remaining = 0, iter(rows)
+        summary, remaining = Result(rowcount=0), iter(rows)
         with shards.atomic():
             while batch := list(islice(remaining, _BATCH_ROWS)):
                 statement = self.plan(sql, batch[0], shard_map, shards)
                 if isinstance(plan := statement.plan, InsertPlan) and plan.can_batch:
                     executions = list(map(statement.template.values, batch))
-                    count += plan.execute_many(
-                        Run(statement.context, shards, {}), executions
-                    ).rowcount
+                    results = [plan.execute_many(Run(statement.context, shards, {}), executions)]
                 else:
-                    count += sum(max(statement.run(each, shards).rowcount, 0) for each in batch)
-        return Result(rowcount=count)
+                    results = [statement.run(each, shards) for each in batch]
+                for each in results:
+                    if each.rowcount > 0:
+                        summary.rowcount += each.rowcount
+                        summary.lastrowid = each.lastrowid
+        return summary
 
     def explain(
         self, sql: str, parameters: Parameters, shard_map: ShardMap, shards: Shards

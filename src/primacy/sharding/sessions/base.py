@@ -78,6 +78,8 @@ class ShardSession(ABC):
         self.in_transaction = False
         self.has_begun = False
         """The server has the transaction. BEGIN is sent with the first statement."""
+        self.last_rowid: int | None = None
+        """On SQLite, the `lastrowid` of a write that inserts no row."""
         self.is_aborted = False
         """The transaction was rolled back by an error, and `rollback` has to follow."""
         self._branch: Branch | None = None

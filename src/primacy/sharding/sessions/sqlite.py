@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from primacy.driver.channel import Lost
 from primacy.driver.connection import monotonic_s, nonce
 from primacy.driver.core import Asked, Core
@@ -104,6 +106,8 @@ class SqliteSession(ShardSession):
         write: bool,
         stream: bool,  # noqa: ARG002 - the server always sends pages.
     ) -> Result:
+        if write and self.last_rowid is not None:
+            self._core.adopt_state(replace(self._core.state, last_rowid=self.last_rowid))
         row = [] if parameters is None else parameters_of(parameters, sql)
         return self._run(Statement(sql, [row]), version, write=write)
 

@@ -51,6 +51,7 @@ SAMPLES = {
         "varbinary(9)": ["x'00ff'", "''"],
         "text": ["'😀'", "repeat('x', 700)"],
         "varchar(9) CHARACTER SET latin1": ["'å'", "'z'"],
+        "float": ["1234567", "1234568"],
         "double": ["0.1", "1e300"],
         "json": ["'[1]'", "'3'"],
     },

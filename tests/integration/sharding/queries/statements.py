@@ -114,6 +114,65 @@ p: TABLE customers;
 ay: SELECT n, sum(amount) FROM orders GROUP BY n WITH ROLLUP;
 ay: SELECT date_format(day, '%Y-%m') m, count(DISTINCT n, tag), sum(IF(n, 1, 0)) FROM orders
   GROUP BY m;
+SELECT o.* FROM orders o JOIN customers c ON c.id = o.customer ORDER BY id DESC;
+pay: SELECT count(*) FROM regions r LEFT JOIN regions q JOIN orders o ON o.n = q.id AND o.id < 4
+  ON r.id = q.id;
+SELECT semi.id FROM orders semi JOIN events anti ON anti.id = semi.id;
+WITH total(t) AS (SELECT sum(total) FROM spending) SELECT * FROM total;
+SELECT DISTINCT (SELECT n FROM events WHERE id = o.n) k FROM orders o
+  ORDER BY (SELECT n FROM events WHERE id = o.n);
+WITH RECURSIVE t AS (SELECT id, name FROM customers WHERE id = 1 UNION ALL
+  SELECT c.id, c.name FROM customers c JOIN t ON c.id = t.id + 1) SELECT * FROM t;
+SELECT id FROM orders WHERE name IN (SELECT CASE WHEN n > 1 THEN 'bob' END FROM events);
+SELECT id FROM events WHERE tag IN (SELECT name FROM orders);
+SELECT o.id, e.id FROM orders o LEFT JOIN events e USING (day) WHERE e.id IS NULL OR o.n = 1;
+SELECT k FROM (SELECT customer k FROM orders UNION ALL SELECT n FROM customers) x WHERE k = 4;
+SELECT 'x', count(*) FROM orders WHERE id < 0 GROUP BY 1;
+SELECT -n AS n, row_number() OVER (ORDER BY n, id) FROM orders;
+sp: SELECT interval - 1, count(*) OVER () FROM (SELECT n AS interval FROM orders) x;
+s: SELECT n /* one more */ + 1, (SELECT count(*) FROM spending) FROM orders;
+s: SELECT id FROM events WHERE tag IN (SELECT n + 1 FROM orders);
+s: SELECT id FROM events WHERE tag IN (SELECT upper(tag) COLLATE NOCASE FROM orders);
+s: SELECT o.id FROM orders o JOIN (SELECT n + 1 m, count(*) FROM orders GROUP BY 1) ON tag = m;
+s: SELECT tag = m, count(*) OVER () FROM (SELECT tag, 7 + 0 * id m FROM orders);
+s: SELECT count(*) FROM (SELECT upper(tag) FROM orders UNION SELECT name FROM events);
+s: SELECT upper(tag) t, id FROM orders UNION ALL SELECT name, -id FROM events ORDER BY 1, 2;
+s: SELECT min(tag COLLATE NOCASE) = 'aNN' FROM orders WHERE lower(tag) = 'ann';
+s: SELECT length(j -> 'a'), count(*) OVER () FROM (SELECT json_object('a', n > 1 OR 0) j
+  FROM orders);
+p: SELECT jsonb_agg(j -> 'a' ORDER BY j) FROM (SELECT jsonb_build_object('a', n) j FROM orders) x;
+p: SELECT json_agg(x ORDER BY id) FROM (SELECT id, n + 1, CASE WHEN n > 1 THEN 1 END, 1::int,
+  (SELECT 1 AS z), ARRAY[n], trim(tag) FROM orders ORDER BY id LIMIT 3) x;
+p: SELECT to_json(x) FROM (SELECT sum(n) + 1, CASE WHEN true THEN 1 ELSE min(n) END FROM orders) x;
+p: SELECT CASE WHEN n > 2 THEN -n ELSE n END, id FROM orders ORDER BY n, id;
+p: SELECT (SELECT n FROM regions r WHERE r.id = o.n), id FROM orders o ORDER BY n, id;
+p: SELECT count(*) FROM orders WHERE '10.0.0.1'::inet + id <<= '10.0.0.0/28';
+ay: SELECT timestampdiff(DAY, day, '2025-01-01'), !n, count(*) OVER () FROM orders;
+ay: SELECT json_array(j) a FROM (SELECT json_object('a', id) j FROM orders ORDER BY id LIMIT 2) x;
+ay: SELECT sum(f) FROM (SELECT CAST(id + 1234567 AS float) f FROM orders ORDER BY id LIMIT 5) x;
+"""
+
+# These must gather only a few rows, however large the tables are.
+SELECTIVE_QUERIES = """
+SELECT EXISTS (SELECT 1 FROM orders) AS found;
+SELECT count(*) FROM (SELECT * FROM orders ORDER BY day) x;
+SELECT n, sum(a) FROM (SELECT n, id a FROM orders UNION ALL SELECT n, -id FROM events) x GROUP BY n;
+SELECT id, day FROM orders UNION ALL SELECT id, day FROM events ORDER BY day DESC, id LIMIT 9;
+SELECT n FROM orders UNION SELECT n FROM events;
+SELECT id FROM regions WHERE id IN (SELECT n FROM orders);
+SELECT id FROM regions r WHERE EXISTS (SELECT 1 FROM orders WHERE n = r.id);
+SELECT o.id, e.n FROM events e JOIN orders o ON e.id = o.id WHERE o.customer = 7;
+SELECT o.id, e.n FROM orders o LEFT JOIN events e USING (id) WHERE o.customer = 7;
+SELECT id FROM orders WHERE id IN (SELECT id FROM events WHERE customer = 7);
+SELECT n FROM orders WHERE id = (SELECT id FROM orders ORDER BY id DESC LIMIT 1);
+SELECT c.id, o.id FROM (SELECT id FROM customers ORDER BY id LIMIT 5) c
+  LEFT JOIN orders o ON o.customer = c.id;
+SELECT id, id - (SELECT max(id) FROM orders) AS gap FROM orders ORDER BY id LIMIT 5;
+WITH t AS (SELECT avg(n) a FROM orders) SELECT count(*) FROM orders, t WHERE n > a;
+SELECT sum((SELECT n FROM customers c WHERE c.id = o.customer)) AS s FROM orders o;
+SELECT 'x' AS k, n, count(*) FROM orders GROUP BY 1, 2;
+sp: SELECT id FROM orders ORDER BY id LIMIT 10 OFFSET (3 - 1) * 10;
+pa: SELECT id FROM orders ORDER BY id FETCH FIRST ROW ONLY;
 """
 
 WRITES = """
@@ -137,7 +196,11 @@ y: INSERT INTO customers (id, n) VALUES (1, 8), (2, 8), (3, 8) AS new
 say: REPLACE INTO customers (id, n) VALUES (3, 1), (4, 1), (130, 1);
 p: INSERT INTO customers (id) VALUES (140.6);
 p: INSERT INTO customers SELECT generate_series(150, 153), 4;
+ay: INSERT INTO customers (id, n) SELECT id + 2000, CAST(id + 1234567 AS float) FROM orders;
+p: WITH a AS (SELECT 3000 j) INSERT INTO customers (id)
+  WITH b AS (SELECT id + j FROM orders, a) SELECT * FROM b;
 UPDATE orders SET n = n + 1;
+ay: UPDATE IGNORE orders SET n = n + 1;
 UPDATE orders SET tag = 'x' WHERE customer IN (3, 4, 5, 6) OR n = 2;
 UPDATE customers SET n = (SELECT count(*) FROM orders WHERE orders.customer = customers.id);
 UPDATE customers SET amount = (SELECT sum(n) FROM events e WHERE e.name = customers.name);

@@ -7,7 +7,12 @@ from random import Random
 import pytest
 from tests.integration.sharding.queries import dataset
 from tests.integration.sharding.queries.generator import Generator
-from tests.integration.sharding.queries.statements import QUERIES, WRITES, for_engine
+from tests.integration.sharding.queries.statements import (
+    QUERIES,
+    SELECTIVE_QUERIES,
+    WRITES,
+    for_engine,
+)
 
 from primacy.driver.exceptions import (
     Conflict,
@@ -98,6 +103,7 @@ def test_values_keep_their_types_and_order(pair):
     statements = [
         f"INSERT INTO samples VALUES {', '.join(rows)}",
         f"INSERT INTO samples SELECT id + 20, {others} FROM samples",
+        "UPDATE samples SET id = id + 50 WHERE id < 6",
     ]
     for n in range(len(columns)):
         statements += [
@@ -182,12 +188,34 @@ def test_memory_budget_limits_gathering_but_not_merging(pair, monkeypatch):
     assert len(pair.query("SELECT id, avg(n) FROM orders GROUP BY id")) == 36
 
 
+def test_selective_queries_do_not_gather_whole_tables(pair, monkeypatch):
+    rows = ", ".join(f"({n}, {n}, {n % 7})" for n in range(100, 600))
+    mark = "?" if pair.engine == "sqlite" else "%s"
+    try:
+        for table in ("orders", "events"):
+            assert_none([pair.difference(f"INSERT INTO {table} (id, customer, n) VALUES {rows}")])
+        monkeypatch.setattr(pair, "router", Router(pair.engine, memory_bytes=10_000))
+        assert_none(map(pair.difference, for_engine(SELECTIVE_QUERIES, pair.engine)))
+        if pair.engine != "postgresql":
+            sql = f"SELECT n + {mark} AS m, count(*) FROM orders GROUP BY n + {mark}"
+            assert_none([pair.difference(sql, (2, 2))])
+    finally:
+        dataset.fill(pair)
+
+
+def test_join_with_too_many_keys_gathers_the_whole_table(pair, monkeypatch):
+    monkeypatch.setattr("primacy.sharding.query.reads.semijoin.KEYS_MAX", 3)
+    assert pair.difference("SELECT o.n, e.n FROM orders o JOIN events e USING (id)") is None
+
+
 def test_grouping_by_primary_key_returns_json_columns(pair):
     overriding = "OVERRIDING SYSTEM VALUE" * (pair.engine == "postgresql")
     statements = [
         f"INSERT INTO tickets {overriding} VALUES (1, 'a', '[1]'), (2, 'b', NULL), (3, 'c', '4')",
         "SELECT t.*, count(*) FROM tickets t JOIN orders o ON o.n = t.id GROUP BY t.id",
         "SELECT details, count(details), count(*) OVER () FROM tickets GROUP BY id",
+        *["SELECT json_array(details) j, count(*) OVER () FROM tickets"]
+        * pair.engine.startswith("m"),
         "DELETE FROM tickets",
     ]
     assert_none(map(pair.difference, statements))

@@ -162,6 +162,24 @@ def test_insert_select_reads_more_than_one_batch_of_its_own_table(db):
     db.rollback()
 
 
+def test_lastrowid_on_sqlite_is_that_of_the_last_inserted_row(db):
+    if db.engine != "sqlite":
+        pytest.skip("the other engines report it for each statement")
+    db.begin()
+    for last in range(900_001, 900_005):
+        db.executemany("INSERT INTO users (id) VALUES (?)", [(last + 10,), (last,)])
+        for sql in (
+            "DELETE FROM users WHERE id > 900010",
+            "UPDATE users SET n = n WHERE id = 1",
+            "UPDATE users SET id = -id WHERE id > 900000",
+            "INSERT INTO users (id) VALUES (1) ON CONFLICT DO UPDATE SET n = 0",
+            "SELECT count(*) FROM users",
+            "SAVEPOINT here",
+        ):
+            assert db.execute(sql).lastrowid == last, sql
+    db.rollback()
+
+
 def test_explain(group):
     with pytest.raises(Error, match="missing"):
         command(group, "explain", "SELECT * FROM missing")

@@ -5,8 +5,8 @@ from sqlglot import exp
 from primacy.sharding.query.analysis.names import Names, Source
 from primacy.sharding.query.context import Context
 from primacy.sharding.query.refusal import refused
-from primacy.sharding.query.sql.lexer import find, top_level, words
-from primacy.sharding.query.sql.syntax import Editor, Span, clauses, is_within, span
+from primacy.sharding.query.sql.lexer import find, top_level
+from primacy.sharding.query.sql.syntax import Editor, Span, clauses, is_within, parse, span
 
 EXPANSIONS_MAX = 32
 ADDED_CHARS_MAX = 100_000
@@ -56,7 +56,8 @@ def _expand_views(names: Names, editor: Editor) -> None:
             continue
         if isinstance(source.node.parent, exp.DML) and source.node.arg_key == "this":
             raise refused(f"the view {name} cannot be written", "Write to its tables.")
-        if ctes & words(query, names.engine):
+        tables = parse(query, names.engine).find_all(exp.Table) if ctes else ()
+        if any(each.name.lower() in ctes for each in tables):
             raise refused(f"a CTE has a name that the view {name} uses", "Rename the CTE.")
         replace_source(names, editor, source, query)
 

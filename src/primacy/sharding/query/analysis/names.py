@@ -120,6 +120,8 @@ class Names:
                     not each.join or self.text_of(each.join).startswith(",")
                     for each in scope.sources[1:]
                 )
+            # `a JOIN b JOIN c ON x ON y` is nested, although it has no parentheses.
+            scope.is_irregular |= bool(join.this.args.get("joins"))
             self._add(scope, join.this, join)
 
     def _add(self, scope: Scope, node: Node, join: exp.Join | None) -> None:
@@ -222,14 +224,31 @@ class Names:
             return self.name(item.args["alias"])
         node = unwrapped(item)
         if self.engine == "postgresql":
-            while isinstance(node, exp.Cast | exp.Collate | exp.Paren | exp.Bracket):
-                node = node.this
-            return self.name(node) if isinstance(node, exp.Column) else function_name(node)
+            return self._postgresql_name(node)
         if isinstance(node, exp.Column):
             return reference[1] if reference and self.engine == "sqlite" else node.name
         if self.context.is_mysql and node.is_string and "\0" not in node.name:
             return node.name
         return displayed(self.text_of(item)) if has_span(item) else ""
+
+    def _postgresql_name(self, node: Node) -> str:
+        """Empty where PostgreSQL falls back on a type's name, `case` or `?column?`."""
+        match node:
+            case exp.Cast() | exp.Collate() | exp.Paren() | exp.Bracket():
+                return self._postgresql_name(node.this)
+            case exp.Column() | exp.Identifier():
+                return "" if node.is_star else self.name(node)
+            case exp.Dot():
+                return self._postgresql_name(node.expression)
+            case exp.Case():
+                return "".join(map(self._postgresql_name, clauses(node, "default")))
+            case exp.Subquery():
+                return outputs[0].name if (outputs := self.outputs(node)) else ""
+            case exp.Trim():
+                sides = {"LEADING": "ltrim", "TRAILING": "rtrim"}
+                return sides.get(node.args.get("position", ""), "btrim")
+            case _:
+                return function_name(node)
 
     def resolve(self, node: Node) -> Reference | None:
         """The column that an expression is, if it is just a column of a FROM clause."""
@@ -244,9 +263,17 @@ class Names:
                 for each in scope.sources
             )
             if not is_hidden and self._candidates(scope, node):
-                return self._in_scope(scope, node)
+                return self._in_scope(scope, node) or self._in_star(owner, node)
             owner = owner.find_ancestor(*SCOPES)
         return None
+
+    def _in_star(self, select: Node, column: exp.Column) -> Reference | None:
+        """In `SELECT a.* FROM a, b ORDER BY id`, the name is that of a result column."""
+        parts = clauses(select, "distinct", "group", "having", "order")
+        if not any(is_within(column, each) for each in parts):
+            return None
+        starred = (each for each in self.outputs(select) or () if each.node is None)
+        return next((e.reference for e in starred if self.same(e.name, self.name(column))), None)
 
     def _candidates(self, scope: Scope, column: exp.Column) -> list[Reference]:
         name, qualifier = self.name(column), self.name(column.args.get("table"))
@@ -272,10 +299,15 @@ class Names:
         clause: Node = column
         while clause.parent is not None and clause.parent is not select:
             clause = clause.parent
-        if clause.arg_key in ("expressions", "from_", "with_"):
+        is_window_term = self.engine == "mariadb" and _is_window_term(column)
+        if clause.arg_key in ("expressions", "from_", "with_") and not is_window_term:
             return None
         for item in clauses(select, "expressions"):
-            if not is_star(item) and self.same(self._output_name(item, None), self.name(column)):
+            if is_star(item) or item is clause:
+                continue
+            if self.same(self._output_name(item, None), self.name(column)):
+                if is_window_term:
+                    return item if isinstance(item, exp.Alias) else None
                 return item if self._prefers_alias(select, clause, column) else None
         return None
 
@@ -363,6 +395,12 @@ class Names:
 
 def is_star(item: Node) -> bool:
     return isinstance(item.this if isinstance(item, exp.Column) else item, exp.Star)
+
+
+def _is_window_term(node: Node) -> bool:
+    """Whether a window is sorted by it. MariaDB then prefers an alias to a column."""
+    order = node.parent.parent if isinstance(node.parent, exp.Ordered) else None
+    return bool(order and isinstance(order.parent, exp.Window))
 
 
 def _is_nested_join(node: Node) -> bool:

@@ -15,6 +15,7 @@ from sqlglot import exp
 from primacy.sharding.map.model import Table
 from primacy.sharding.query.analysis.names import Names, Reference, Scope, Source
 from primacy.sharding.query.analysis.pruning import Equal, KeyConditions, Restriction, matching
+from primacy.sharding.query.analysis.usage import is_only_counted
 from primacy.sharding.query.sql.parameters import Values
 from primacy.sharding.query.sql.syntax import (
     Node,
@@ -102,6 +103,8 @@ class Placement:
         """In `key IN (SELECT key ...)`, the inner table follows the outer one."""
         for node in own_nodes(*clauses(scope.node, "where")):
             if isinstance(node, exp.In) and (query := node.args.get("query")):
+                if not isinstance(query.this, exp.Select) or clauses(query, "limit", "offset"):
+                    continue
                 outer, outputs = self.names.resolve(node.this), self.names.outputs(query)
                 inner = outputs[0].reference if outputs else None
                 if self._is_key(outer) and self._is_key(inner) and self.is_partitioned(query.this):
@@ -155,7 +158,7 @@ class Placement:
             return source if column and column.name == source.table.key else None
         if source.cte or not source.query or not source.columns or name not in source.columns:
             return None
-        if not self.is_partitioned(source.query):
+        if not isinstance(source.query, exp.Select) or not self.is_partitioned(source.query):
             return None
         inner = (self.names.outputs(source.query) or [])[source.columns.index(name)].reference
         return self.key_of(inner) if self._is_key(inner) else None
@@ -263,9 +266,13 @@ class Placement:
                 if term.is_int:
                     outputs, position = self.names.outputs(select) or [], int(term.to_py())
                     target = (0 < position <= len(outputs) and outputs[position - 1].node) or term
+                if unwrapped(target).is_string and target is not term:
+                    continue  # A constant in the select list does not divide the groups.
                 if isinstance(target := unwrapped(target), exp.Literal | exp.Tuple):
                     return None
                 found.append(target)
+            if not found:
+                return None
         return found
 
     def is_grouped(self, select: Node) -> bool:
@@ -315,9 +322,21 @@ class Placement:
         if id(query) not in self._partitioned:
             self._partitioned[id(query)] = False  # A query that refers to itself is not.
             self._partitioned[id(query)] = (
-                isinstance(query, exp.Select)
-                and not clauses(query, "order", "limit", "offset")
-                and self.has_partitioned_result(query)
-                and not self.has_duplicates_across_shards(query)
+                not clauses(query, "limit", "offset")
+                and (not query.args.get("order") or is_only_counted(query))
+                and self.is_partitioned_before_sorting(query)
             )
         return self._partitioned[id(query)]
+
+    def is_partitioned_before_sorting(self, query: Node) -> bool:
+        if isinstance(query, exp.Union):
+            return (
+                not query.args.get("distinct")
+                and all(map(self.is_partitioned, clauses(query, "this", "expression")))
+                and all(each.table and each.table.is_sharded for each in self.tables_in(query))
+            )
+        return (
+            isinstance(query, exp.Select)
+            and self.has_partitioned_result(query)
+            and not self.has_duplicates_across_shards(query)
+        )

@@ -46,6 +46,8 @@ class Relation:
     """The columns that `*` leaves out."""
     on_update: dict[str, str] = field(default_factory=dict)
     """The ON UPDATE expressions of MySQL columns."""
+    json_columns: set[str] = field(default_factory=set)
+    """MariaDB's JSON columns, whose type is given as text."""
 
     @property
     def visible_columns(self) -> list[Column]:

@@ -53,6 +53,9 @@ FROM information_schema.routines WHERE routine_schema = database()"""
 _CHECKS = """
 SELECT constraint_name, check_clause FROM information_schema.check_constraints
 WHERE constraint_schema = database() ORDER BY 1, 2"""
+_MARIADB_JSON_COLUMNS = """
+SELECT table_name, check_clause FROM information_schema.check_constraints
+WHERE constraint_schema = database() AND level = 'Column'"""
 
 
 def load(catalog: Catalog, fetch: Fetch) -> None:
@@ -72,6 +75,9 @@ def load(catalog: Catalog, fetch: Fetch) -> None:
         if not is_deterministic:
             catalog.volatile.add(name)
     catalog.definitions |= {f"check {name}": clause for name, clause in fetch(_CHECKS)}
+    for table, clause in fetch(_MARIADB_JSON_COLUMNS) if catalog.engine == "mariadb" else ():
+        if (found := re.match(r"json_valid\(`(.+?)`\)", clause)) and table in catalog.relations:
+            catalog.relations[table].json_columns.add(found[1])
 
 
 def _add_columns(catalog: Catalog, fetch: Fetch) -> None:

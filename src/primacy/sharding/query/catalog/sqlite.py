@@ -5,6 +5,7 @@ from itertools import groupby
 from typing import Any
 
 import apsw
+import apsw.ext
 
 from primacy.engines.sqlite.functions import register_functions
 from primacy.sharding.map.model import Column
@@ -74,10 +75,18 @@ def open_embedded(catalog: Catalog) -> apsw.Connection:
 def empty_copy(catalog: Catalog) -> apsw.Connection:
     database = open_embedded(catalog)
     for label, sql in catalog.definitions.items():
-        if label.startswith(("table ", "index ")):
+        if label.startswith(("table ", "index ", "view ")):
             with suppress(apsw.SQLError):  # A virtual table has created its own shadow tables.
                 database.execute(sql)
     return database
+
+
+def result_names(database: apsw.Connection, sql: str) -> list[str]:
+    """The names of a statement's result columns, or none if only a server can prepare it."""
+    try:
+        return [name for name, _ in apsw.ext.query_info(database, sql).description]
+    except apsw.Error:
+        return []
 
 
 def _view_query(sql: str) -> str:

@@ -21,6 +21,11 @@ class ColumnType:
     """Orders and equates values other than NULL as the engine does. None if only it can."""
     is_number: bool = False
 
+    @property
+    def is_exact(self) -> bool:
+        """Whether values that DISTINCT takes as equal are so under any other collation too."""
+        return self.sort_key is not None and self.collation not in ("NOCASE", "RTRIM")
+
 
 @dataclass
 class Gathered:

@@ -24,14 +24,14 @@ _AVERAGE_DIGITS = 4
 _NUMERIC_COERCIBILITY = 5
 
 # By the type codes of the client protocol.
+FLOAT = 4
 _NUMBERS = {
     **dict.fromkeys((1, 2, 3, 8, 9, 13), "BIGINT"),
-    4: "FLOAT",
     5: "DOUBLE",
     246: "DECIMAL(65,{})",
 }
 _DATES = {7: "DATETIME({})", 12: "DATETIME({})", 10: "DATE"}
-_OTHERS = {16: "BIT", 245: "JSON", 255: "GEOMETRY"}
+_OTHERS = {FLOAT: "FLOAT", 16: "BIT", 245: "JSON", 255: "GEOMETRY"}
 _TIME, _CHAR = 11, 254
 
 
@@ -47,6 +47,16 @@ class MysqlTransport(Transport):
         )
         [row] = result.rows
         return list(map(_column_type, (result.description or ())[::3], row[1::3], row[2::3]))
+
+    def exported(self, query: str, types: list[ColumnType]) -> str:
+        names = column_names(len(types))
+        items = [
+            with_all_digits(name) if kind.name == "FLOAT" else name
+            for name, kind in zip(names, types, strict=True)
+        ]
+        if items == names:
+            return query
+        return f"WITH _q({', '.join(names)}) AS ({query}) SELECT {', '.join(items)} FROM _q"
 
     def inline(self, run: Run, gathered: Gathered) -> str:
         rows = list(gathered.rows)
@@ -76,6 +86,11 @@ class MysqlTransport(Transport):
         return divide(total, count, scale_of(total) + _AVERAGE_DIGITS)
 
 
+def with_all_digits(sql: str) -> str:
+    """The server sends only six digits of a FLOAT, unless it is widened to a DOUBLE."""
+    return f"({sql}) + 0e0"
+
+
 def _column_type(described: Sequence[Any], collation: str, coercibility: int) -> ColumnType:
     code, scale = described[1], described[5]
     if code in _NUMBERS:
@@ -98,9 +113,10 @@ def _column_type(described: Sequence[Any], collation: str, coercibility: int) ->
 def _declaration(kind: ColumnType, values: list[Any]) -> tuple[str, str]:
     """The column's type in JSON_TABLE, and the expression that restores its value."""
     match kind.name:
-        case "TEXT":
+        case "TEXT" | "LONGTEXT":
             length = max(map(len, values), default=1)
-            name = f"VARCHAR({length})" if length <= _VARCHAR_MAX else "LONGTEXT"
+            is_short = kind.name == "TEXT" and length <= _VARCHAR_MAX
+            name = f"VARCHAR({length})" if is_short else "LONGTEXT"
             return (
                 f"{name} CHARACTER SET {kind.collation.partition('_')[0]} COLLATE {kind.collation}",
                 "{}",

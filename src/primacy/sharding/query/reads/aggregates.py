@@ -1,6 +1,6 @@
 """Splits a grouped SELECT into partial aggregates on the shards and their combination."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
 from functools import cached_property, partial, reduce
 from typing import Any
@@ -55,7 +55,8 @@ class AggregateSplit(ProjectionSplit):
         terms, calls = placement.group_terms(node), select.names.aggregates(*self.parts)
         if terms is None or not (terms or calls) or placement.has_outer_aggregate(node):
             raise CannotSplit
-        if subqueries(*terms, *calls) or select.names.aggregates(*terms):
+        is_local = all(placement.is_local(e, select.scope.sources) for e in subqueries(*calls))
+        if not is_local or subqueries(*terms) or select.names.aggregates(*terms):
             raise CannotSplit
         for term in terms:
             self.add(select.signature(term), select.standalone(term))
@@ -140,7 +141,10 @@ class AggregateSplit(ProjectionSplit):
     def column(self, reference: Reference) -> str:
         if reference not in self._groups:
             raise CannotSplit
-        return self.name(self._groups[reference])
+        return self._group(self._groups[reference], reference)
+
+    def _group(self, position: int, origin: Node | Reference) -> str:
+        return self.select.restored(self.name(position), origin, self._types[position])
 
     def redirect(self, node: Node) -> None:
         is_expression = has_span(node) and not isinstance(node, exp.Alias | exp.Paren | exp.Ordered)
@@ -151,9 +155,13 @@ class AggregateSplit(ProjectionSplit):
             and (node.parent is not self.select.node or node.arg_key == "expressions")
         )
         if call := self._calls.get(id(node)):
-            self.editor.replace(node, self._combination(call))
+            sql = self._combination(call)
+            if node.find(exp.Collate):
+                sql = self.select.restored(sql, node, replace(self._types[call.column], name=""))
+            self.editor.replace(node, sql)
         elif is_own and (position := self._groups.get(self.select.signature(node))) is not None:
-            self.editor.replace(node, self.name(position))
+            origin = self.select.names.alias_target(node) or node
+            self.editor.replace(node, self._group(position, origin))
         else:
             super().redirect(node)
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from sqlglot import exp
 
+from primacy.sharding.query.analysis import usage
 from primacy.sharding.query.analysis.expansion import replace_source, source_span
 from primacy.sharding.query.analysis.names import Scope, Source, is_star
 from primacy.sharding.query.analysis.placement import Placement
@@ -16,17 +17,16 @@ from primacy.sharding.query.reads.inputs import NO_LIMIT, CannotSplit, Input
 from primacy.sharding.query.reads.projection import ProjectionSplit
 from primacy.sharding.query.reads.rows import RowSplit
 from primacy.sharding.query.reads.select import SelectParts
+from primacy.sharding.query.reads.semijoin import GatheredTable, SemiJoins
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import words
 from primacy.sharding.query.sql.syntax import (
     Editor,
     Node,
     clauses,
-    function_name,
     has_span,
-    is_within,
-    own_nodes,
     subqueries,
+    unwrapped,
 )
 
 
@@ -35,7 +35,23 @@ class Rewriter:
         """`present` names the schemes whose tables are complete where the last step runs."""
         self._run, self._placement, self._names = run, placement, placement.names
         self._present = present
-        self.inputs: list[Input] = []
+        self._replaced: dict[int, Input] = {}
+        self._tables: list[GatheredTable] = []
+
+    @property
+    def inputs(self) -> list[Input]:
+        return list(self._replaced.values())
+
+    def semi_joins(self) -> SemiJoins:
+        return SemiJoins(self._names, self._replaced, self._tables)
+
+    def _add(self, node: Node, source: Input) -> None:
+        if self._names.context.is_mysql and usage.starts_recursion(self._names, node):
+            source.types = [  # Later rows may have longer text.
+                replace(each, name="LONGTEXT") if each.name == "TEXT" else each
+                for each in source.types
+            ]
+        self._replaced[id(node)] = source
 
     def rewrite(self, node: Node, editor: Editor) -> None:
         names = self._names
@@ -50,13 +66,14 @@ class Rewriter:
                 "Apply DISTINCT in an outer query.",
             )
         self._replace_tables(node, editor)
-        if names.engine == "mysql" and _is_member_list(node):
+        is_unlimited = isinstance(node, exp.Select) and not node.args.get("limit")
+        if names.engine == "mysql" and is_unlimited and usage.is_member_list(node):
             # MySQL can lose the WHERE clause when NOT IN looks up a value in a derived table.
             editor.replace(node, f"SELECT * FROM ({editor.of(node)} LIMIT {NO_LIMIT}) _members")
 
     def _replace_tables(self, node: Node, editor: Editor) -> None:
         if isinstance(node, exp.Select) and (split := self._split(node)):
-            self.inputs.append(split[0])
+            self._add(node, split[0])
             editor.replace(node, split[1])
             if definitions := node.args.get("with_"):  # Nothing refers to them.
                 editor.replace(definitions, "")
@@ -76,9 +93,9 @@ class Rewriter:
         if not self._placement.has_partitioned_rows(select.scope):
             return None
         is_sqlite = select.engine == "sqlite"
-        if is_sqlite and self._is_matched_by_order(node):
+        if is_sqlite and usage.is_matched_by_order(self._names, node):
             return None
-        if not (is_sqlite and _nests_json(node)):
+        if not (is_sqlite and usage.nests_json(node)) and not _has_coercible_text(select):
             with suppress(CannotSplit):
                 return RowSplit(select).gather()
             with suppress(CannotSplit):
@@ -86,20 +103,6 @@ class Rewriter:
         with suppress(CannotSplit):
             return ProjectionSplit(select).gather(self.rewrite)
         return None
-
-    def _is_matched_by_order(self, arm: Node) -> bool:
-        """Whether the ORDER BY of a UNION repeats an expression, which must then stay as it is."""
-        compound = arm
-        while isinstance(compound.parent, exp.SetOperation):
-            compound = compound.parent
-        if compound is arm or not (order := compound.args.get("order")):
-            return False
-        outputs = [each.name for each in self._names.outputs(compound) or ()]
-        return not all(
-            term.is_int
-            or (isinstance(term, exp.Column) and not term.table and term.name in outputs)
-            for term in (each.this for each in order.expressions)
-        )
 
     def _repair(self, select: SelectParts, editor: Editor) -> None:
         """Keep the column names and the grouping of a SELECT whose tables have been replaced."""
@@ -114,6 +117,11 @@ class Rewriter:
             )
 
     def gather_table(self, scope: Scope, source: Source, editor: Editor) -> None:
+        function = source.node.this
+        if isinstance(function, exp.Anonymous) and function.name.lower().startswith("pragma_"):
+            raise refused(
+                f"{function.name} cannot be combined with gathered rows", "Query it separately."
+            )
         if source.table is None or source.table.scheme in self._present:
             return
         names = self._names
@@ -121,14 +129,32 @@ class Rewriter:
         if source.columns is None:
             self._run.on_coordinator(f"SELECT 1 FROM {table} LIMIT 0")  # It may not exist at all.
             raise refused(f"{table} cannot be combined with sharded tables", "Query it separately.")
-        columns = [names.context.quote(each) for each in self._needed(scope, source)]
-        filters = " AND ".join(f"({names.text_of(each)})" for each in self._filters(scope, source))
-        text = f"SELECT {', '.join(columns)} FROM {table}{filters and ' WHERE ' + filters}"
-        types = TRANSPORTS[names.engine].probe(self._run, text, len(columns))
-        self.inputs.append(
-            Input(self._placement, self._placement.tables_of(source), text, columns, types)
+        needed = self._needed(scope, source)
+        columns = list(map(names.context.quote, needed))
+        conditions = [
+            condition
+            for condition, joined in self._placement.conditions(scope, source)
+            if not source.is_nullable or joined is source
+        ]
+        filters = " AND ".join(
+            f"({names.text_of(each)})" for each in conditions if self._is_filter(each, source)
         )
-        replace_source(names, editor, source, self.inputs[-1].placeholder)
+        rest = f"{', '.join(columns)} FROM {table}{filters and ' WHERE ' + filters}"
+        types = TRANSPORTS[names.engine].probe(self._run, f"SELECT {rest}", len(columns))
+        is_set = self._ignores_duplicate_rows(scope.node) and all(e.is_exact for e in types)
+        text = f"SELECT {'DISTINCT ' * is_set}{rest}"
+        gathered = Input(self._placement, self._placement.tables_of(source), text, columns, types)
+        gathered.outputs = [needed.index(e) if e in needed else None for e in source.columns]
+        self._add(source.node, gathered)
+        self._tables.append(GatheredTable(scope, source, gathered, conditions, bool(filters)))
+        replace_source(names, editor, source, gathered.placeholder)
+
+    def _ignores_duplicate_rows(self, select: Node) -> bool:
+        """A function or cast could tell apart values that DISTINCT does not, such as 1 and 1.0."""
+        parts = (each for each in select.walk() if not isinstance(each, exp.Connector))
+        return usage.ignores_duplicates(select) and not any(
+            isinstance(each, exp.Func | exp.DPipe | exp.Div) for each in parts
+        )
 
     def _needed(self, scope: Scope, source: Source) -> list[str]:
         names, columns = self._names, source.columns or []
@@ -139,45 +165,48 @@ class Rewriter:
         has_star = any(isinstance(each, exp.Star) for each in scope.node.expressions)
         if uses_all or has_star or scope.is_irregular or scope.node.args.get("returning"):
             return columns
-        used = words(names.text, names.engine) | {
-            name.lower() for s in scope.sources for name in s.using
-        }
+        others = Editor(names.text)  # Any other word may name a column of this table.
+        for column in names.tree.find_all(exp.Column):
+            reference = names.resolve(column) if has_span(column) else None
+            if reference and reference[0] is not source and names.column_in(*reference):
+                others.replace(column, " ")
+        used = words(str(others), names.engine)
+        used |= {name.lower() for each in scope.sources for name in each.using}
         return [each for each in columns if each.lower() in used] or columns[:1]
 
-    def _filters(self, scope: Scope, source: Source) -> list[Node]:
-        """The conditions that involve only this table and can be applied before the joins."""
-        names, found = self._names, []
-        for condition, joined in self._placement.conditions(scope, source):
-            if (source.is_nullable and joined is not source) or not has_span(condition):
-                continue
-            references = map(names.resolve, condition.find_all(exp.Column))
-            is_own = all(each and each[0] is source for each in references)
-            if is_own and not subqueries(condition) and not names.is_volatile(condition):
-                found.append(condition)
-        return found
+    def _is_filter(self, condition: Node, source: Source) -> bool:
+        """Whether the condition involves only this table, so that the shards can apply it."""
+        references = map(self._names.resolve, condition.find_all(exp.Column))
+        return (
+            has_span(condition)
+            and all(each and each[0] is source for each in references)
+            and not subqueries(condition)
+            and not self._names.is_volatile(condition)
+        )
 
 
-def _nests_json(select: Node) -> bool:
-    """Whether one JSON function uses the result of another.
+def _has_coercible_text(select: SelectParts) -> bool:
+    """Whether an operand returns text that takes its collation from the other side.
 
-    SQLite marks such a result as JSON. Once gathered, it would be quoted like any other text.
+    In MySQL, text that is made from literals and numbers does so, but a gathered column does not.
     """
-
-    def is_json(node: Node) -> bool:
-        return isinstance(node, exp.JSONExtract) or function_name(node).startswith("json")
-
-    calls = list(filter(is_json, select.root().walk()))
-    results = filter(is_json, own_nodes(*select.expressions))
-    return any(is_within(each.parent, call) for each in results for call in calls)
-
-
-def _is_member_list(select: Node) -> bool:
-    if not isinstance(select, exp.Select) or select.args.get("limit"):
+    names, node = select.names, select.node
+    if not names.context.is_mysql or not usage.is_operand(node):
         return False
-    operand: Node = select
-    while isinstance(operand.parent, exp.Subquery | exp.SetOperation):
-        operand = operand.parent
-    return operand.arg_key == "query" or isinstance(operand.parent, exp.Any | exp.All)
+    outputs = names.outputs(node) or []
+    computed = {
+        index: each.node
+        for index, each in enumerate(outputs)
+        if each.node and not isinstance(unwrapped(each.node), exp.Column | exp.Literal | exp.Null)
+    }
+    if not computed:
+        return False
+    types = select.transport.probe(select.run, names.text_of(node), len(outputs))
+    for index, item in computed.items():
+        stored = (names.stored_column(names.resolve(each)) for each in item.find_all(exp.Column))
+        if types[index].collation not in ("", *(each.collation for each in stored if each)):
+            return True
+    return False
 
 
 def explain_inputs(
@@ -202,7 +231,12 @@ class SubqueriesFirst:
     def __init__(self, run: Run, placement: Placement) -> None:
         names, editor = placement.names, Editor(placement.names.text)
         self._inputs: list[Input] = []
-        for query in subqueries(*clauses(names.tree, "where")):
+        # On MySQL, an item without an alias is named after its text, which must not change.
+        items = [e for e in names.tree.expressions if e.alias or not names.context.is_mysql]
+        parts = clauses(names.tree, "where")
+        if names.tree.args.get("from_") and not names.tree.args.get("group"):
+            parts += [*items, *clauses(names.tree, "joins")]
+        for query in subqueries(*parts):
             is_select = isinstance(query, exp.Select)
             if is_select and placement.is_grouped(query) and not names.is_volatile(query):
                 rewriter, trial = (
@@ -238,14 +272,12 @@ class Gather:
         )
         self._description: Description | None = None
         if names.engine == "postgresql":
-            self._description = run.on_coordinator(
-                f"SELECT * FROM ({names.text}) _q LIMIT 0"
-            ).description
+            self._description = run.describe(names.text)
         rewriter.rewrite(names.tree, editor := Editor(names.text))
-        self._inputs, self._text = rewriter.inputs, str(editor)
+        self._joins, self._text = rewriter.semi_joins(), str(editor)
 
     def execute(self, run: Run) -> Result:
-        gathered = (each.gather(run) for each in self._inputs)
+        gathered = self._joins.gather(run)
         result = TRANSPORTS[run.context.engine].combine(run, self._text, gathered)
         return Result(self._description or result.description, result.rows)
 
@@ -255,4 +287,4 @@ class Gather:
             last = Step(f"combine in embedded SQLite {budget}", [], self._text)
         else:
             last = Step(f"combine {budget}", [run.coordinator], self._text)
-        return explain_inputs(run, self._inputs, [last])
+        return list(map(self._joins.explained, explain_inputs(run, self._joins.inputs, [last])))

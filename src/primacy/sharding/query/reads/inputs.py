@@ -1,5 +1,6 @@
 """The part of a query that is sent to the shards."""
 
+import re
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import count
@@ -15,10 +16,11 @@ from primacy.sharding.query.context import Run, Step
 from primacy.sharding.query.intermediate import TRANSPORTS
 from primacy.sharding.query.intermediate.base import ColumnType, Gathered
 from primacy.sharding.query.sql.parameters import Sql, marker
-from primacy.sharding.query.sql.syntax import Node, has_span
+from primacy.sharding.query.sql.syntax import Node, has_span, unwrapped
 
 NO_LIMIT = 2**63 - 1
 
+_INTEGER_CAST = re.compile(r"::(big)?int(eger)?$", re.IGNORECASE)
 _serials = count()
 
 
@@ -40,26 +42,22 @@ def new_marker() -> str:
 class Page:
     """LIMIT and OFFSET. Each shard must return as many rows as both together."""
 
-    limit: Constant | None = None
-    offset: Constant | None = None
+    limit: Constant | str | None = None
+    """A string is an expression, which a server evaluates."""
+    offset: Constant | str | None = None
     marker: str = field(default_factory=new_marker)
 
     @classmethod
     def of(cls, names: Names, select: Node) -> "Page":
-        found: dict[str, Constant] = {}
+        found: dict[str, Constant | str] = {}
         for name in ("limit", "offset"):
             if (clause := select.args.get(name)) is None:
                 continue
             value = clause.args.get("count") or clause.expression
             options = clause.find(exp.LimitOptions)
-            if not value or not has_span(value) or (options and options.args.get("with_ties")):
+            if options and options.args.get("with_ties"):
                 raise CannotSplit
-            text = names.text_of(value).removesuffix("::INTEGER")
-            if (
-                constant := constant_of("NULL" if text.upper() == "ALL" else text, names.engine)
-            ) is None:
-                raise CannotSplit
-            found[name] = constant
+            found[name] = _page_value(names, unwrapped(value)) if value else Constant(literal=1)
         return cls(found.get("limit"), found.get("offset"))
 
     @property
@@ -75,10 +73,25 @@ class Page:
         return start, stop
 
 
-def _row_count(run: Run, constant: Constant | None, default: int) -> int:
-    if constant is None or (value := constant.value(run.values)) is None:
+def _page_value(names: Names, node: Node) -> Constant | str:
+    if isinstance(node, exp.Var):  # LIMIT ALL
+        return Constant()
+    if not has_span(node) or node.find(exp.Query, exp.Column) or names.is_volatile(node):
+        raise CannotSplit
+    text = names.text_of(node)
+    if constant := constant_of(_INTEGER_CAST.sub("", text), names.engine):
+        return constant
+    return f"CAST({text} AS bigint)" if names.engine == "postgresql" else text
+
+
+def _row_count(run: Run, given: Constant | str | None, default: int) -> int:
+    if isinstance(given, str):
+        [(value,)] = run.on_coordinator(f"SELECT {given}").rows
+    else:
+        value = given and given.value(run.values)
+    if value is None:
         return default
-    text = str(value).strip().removesuffix(".0")
+    text = str(int(value) if isinstance(value, bool) else value).strip().removesuffix(".0")
     if text.isdecimal():
         return min(int(text), NO_LIMIT)
     if run.context.engine == "sqlite" and text.removeprefix("-").isdecimal():
@@ -88,7 +101,7 @@ def _row_count(run: Run, constant: Constant | None, default: int) -> int:
     )
 
 
-@dataclass
+@dataclass(eq=False)
 class Input:
     placement: Placement
     sources: list[Source]
@@ -99,6 +112,8 @@ class Input:
     marker: str = field(default_factory=new_marker)
     is_one_row: bool = False
     """Whether each shard returns a single row."""
+    outputs: list[int | None] = field(default_factory=list)
+    """For each column of the table or subquery that it replaces, the column that has its values."""
 
     @property
     def placeholder(self) -> str:

@@ -15,15 +15,13 @@ from primacy.sharding.query.reads.gather import Gather, SubqueriesFirst
 from primacy.sharding.query.reads.inputs import CannotSplit, Input
 from primacy.sharding.query.reads.merge import Merge
 from primacy.sharding.query.reads.preparation import (
-    check_distributable,
-    with_enum_order,
-    with_groupable_columns,
+    prepared,
 )
 from primacy.sharding.query.reads.rows import RowSplit
 from primacy.sharding.query.reads.select import SelectParts
 from primacy.sharding.query.refusal import refused
-from primacy.sharding.query.sql.parameters import MARKER, Values
-from primacy.sharding.query.sql.syntax import Node, clauses
+from primacy.sharding.query.sql.parameters import MARKER, Values, marker
+from primacy.sharding.query.sql.syntax import Node
 
 Strategy = Merge | SubqueriesFirst | Gather
 
@@ -34,6 +32,10 @@ class ReadPlan(Plan):
         self.writes = bool(names.tree.find(exp.Lock))
         self.pin = self._placement.pin()
         self._markers = MARKER.findall(names.text)
+        groups = map(names.text_of, names.tree.find_all(exp.Group))
+        self._group_markers = (
+            [] if names.engine == "postgresql" else MARKER.findall("".join(groups))
+        )
         self._strategies: Cache[Strategy] = Cache()
 
     def single_shard(self, values: Values) -> str | None:
@@ -41,10 +43,22 @@ class ReadPlan(Plan):
         return shards[0] if len(shards) == 1 else None
 
     def execute(self, run: Run) -> Result:
+        if text := self._with_shared_markers(run.values):
+            return run.execute(text)
         return self._strategy(run).execute(run)
 
     def explain(self, run: Run) -> list[Step]:
+        if text := self._with_shared_markers(run.values):
+            return run.explain(text)
         return self._strategy(run).explain(run)
+
+    def _with_shared_markers(self, values: Values) -> str | None:
+        """Use one marker for equal values, so that `SELECT f(x, ?)` matches `GROUP BY f(x, ?)`."""
+        if not self._group_markers:
+            return None
+        shared = {repr(values[name]): marker(name) for name in self._group_markers}
+        text = MARKER.sub(lambda m: shared.get(repr(values[m[1]]), m[0]), self._names.text)
+        return None if text == self._names.text else text
 
     def _strategy(self, run: Run) -> Strategy:
         """The types of the result depend on those of the parameters, and so does the strategy."""
@@ -54,10 +68,7 @@ class ReadPlan(Plan):
         return self._strategies.get(key) or self._strategies.put(key, self._choose(run), 10_000)
 
     def _choose(self, run: Run) -> Strategy:
-        check_distributable(self._names)
-        names = with_enum_order(self._names)
-        placement = self._placement if names is self._names else Placement(names)
-        placement = with_groupable_columns(run, placement)
+        placement = prepared(run, self._placement)
         names, tree = placement.names, placement.names.tree
         if _is_concatenation(placement, tree) and not self.writes:
             return Merge(Input(placement, placement.tables, names.text), [])
@@ -76,12 +87,6 @@ class ReadPlan(Plan):
 
 
 def _is_concatenation(placement: Placement, query: Node) -> bool:
-    if isinstance(query, exp.Union) and not any(
-        map(query.args.get, ("distinct", "order", "limit", "offset"))
-    ):
-        return all(
-            _is_concatenation(placement, arm) for arm in clauses(query, "this", "expression")
-        )
     return placement.is_partitioned(query) and all(
         each.table and each.table.is_sharded for each in placement.tables
     )

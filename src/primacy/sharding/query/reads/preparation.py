@@ -1,18 +1,26 @@
 """Checks and adjustments that a statement needs before it runs on several shards."""
 
+from contextlib import suppress
+
 from sqlglot import exp
 
-from primacy.sharding.query.analysis.names import Names
+from primacy.sharding.query.analysis.names import Names, Reference
 from primacy.sharding.query.analysis.placement import RESULT_CLAUSES, Placement
+from primacy.sharding.query.analysis.usage import is_sorted_by_outputs
 from primacy.sharding.query.context import Run
+from primacy.sharding.query.intermediate import TRANSPORTS
+from primacy.sharding.query.reads.inputs import CannotSplit
 from primacy.sharding.query.reads.select import SelectParts
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.syntax import (
     Editor,
+    Node,
     clauses,
     function_name,
+    has_span,
     is_within,
     span,
+    subqueries,
     unwrapped,
 )
 
@@ -31,6 +39,32 @@ _TYPES_WITHOUT_EQUALITY = (
 )
 
 
+_JSON_BUILDERS = (
+    "json_array",
+    "json_object",
+    "json_arrayagg",
+    "json_objectagg",
+    "json_set",
+    "json_insert",
+    "json_replace",
+    "json_array_append",
+    "json_array_insert",
+)
+_JSON_RESULTS = (*_JSON_BUILDERS, "json_extract", "json_query", "json_remove", "json_merge_patch")
+
+
+def prepared(run: Run, placement: Placement) -> Placement:
+    """Rewrite a query into an equivalent one that keeps its meaning when it is divided."""
+    check_distributable(placement.names)
+    if (names := with_explicit_types(placement.names)) is not placement.names:
+        placement = Placement(names)
+    for step in (_number_repeated_subqueries, _make_columns_groupable, _sort_outside_union):
+        step(run, placement, editor := Editor(placement.names.text))
+        if editor.edits:
+            placement = Placement(Names(run.context, str(editor)))
+    return placement
+
+
 def check_distributable(names: Names) -> None:
     for node in names.tree.walk():
         if (name := function_name(node)) in _PER_SERVER_FUNCTIONS:
@@ -47,7 +81,10 @@ def check_distributable(names: Names) -> None:
 
 def _check_column(names: Names, column: exp.Column) -> None:
     name = column.name.lower()
-    if name not in (*_PHYSICAL_COLUMNS, "rank") or (
+    is_score = name == "rank" and any(
+        each.relation and name in each.relation.invisible for each in names.sources
+    )
+    if not (is_score or name in _PHYSICAL_COLUMNS) or (
         not column.parent_select and not isinstance(names.tree, exp.DML)
     ):
         return
@@ -56,16 +93,47 @@ def _check_column(names: Names, column: exp.Column) -> None:
         raise refused(f"{name} has a meaning only within one shard", "Use the table's own columns.")
 
 
-def with_groupable_columns(run: Run, placement: Placement) -> Placement:
+def _number_repeated_subqueries(run: Run, placement: Placement, editor: Editor) -> None:
+    """Once their tables are gathered, a server no longer sees that two subqueries are the same."""
+    for scope in placement.names.scopes:
+        select = SelectParts(run, placement, scope.node)
+        grouped = [each for group in clauses(scope.node, "group") for each in group.expressions]
+        for term in filter(subqueries, [*grouped, *(each.this for each in select.order)]):
+            with suppress(CannotSplit):
+                if (position := select.position(term)) is not None:
+                    editor.replace(term, f" {position + 1} ")
+
+
+def _sort_outside_union(run: Run, placement: Placement, editor: Editor) -> None:
+    """Make a UNION ALL a derived table, so that the shards can apply its ORDER BY and LIMIT."""
+    names, tree = placement.names, placement.names.tree
+    tail = clauses(tree, "order", "limit", "offset")
+    if not (isinstance(tree, exp.Union) and tail and placement.is_partitioned_before_sorting(tree)):
+        return
+    outputs = [each.name.lower() for each in names.outputs(tree) or ()]
+    if not outputs or len(set(outputs)) < len(outputs) or not is_sorted_by_outputs(names, tree):
+        return
+    if names.engine == "sqlite":  # A derived table would take the collations of its first SELECT.
+        if tree.find(exp.With):
+            return
+        arms = tree.dfs(prune=lambda each: not isinstance(each, exp.Union))
+        texts = (names.text_of(each) for each in arms if isinstance(each, exp.Select))
+        probed = (TRANSPORTS["sqlite"].probe(run, each, len(outputs)) for each in texts)
+        if len({tuple(kind.collation for kind in each) for each in probed}) > 1:
+            return
+    end = min(map(span, filter(has_span, tail)))[0]
+    editor.edits[0, end] = f"SELECT * FROM ({names.text[:end]}) AS _union "
+
+
+def _make_columns_groupable(run: Run, placement: Placement, editor: Editor) -> None:
     """Aggregate the columns that depend on a grouped primary key but cannot be added to GROUP BY.
 
     PostgreSQL has no equality for `json` and a few other types.
     """
-    names, editor = placement.names, Editor(placement.names.text)
+    names = placement.names
     for scope in names.scopes if names.engine == "postgresql" else ():
         if scope.node.args.get("group") and names.outputs(scope.node):
             _aggregate_ungroupable(SelectParts(run, placement, scope.node), editor)
-    return Placement(Names(names.context, str(editor))) if editor.edits else placement
 
 
 def _aggregate_ungroupable(select: SelectParts, editor: Editor) -> None:
@@ -93,11 +161,17 @@ def _aggregate_ungroupable(select: SelectParts, editor: Editor) -> None:
     editor.edits[span(node.expressions[0])[0], span(node.expressions[-1])[1]] = ", ".join(items)
 
 
-def with_enum_order(names: Names) -> Names:
-    """MySQL sorts an ENUM by the position of its label, which its value does not show."""
-    if not names.context.is_mysql:
-        return names
+def with_explicit_types(names: Names) -> Names:
+    """Write out what MySQL and MariaDB know from a column's type and a gathered value lacks."""
     editor = Editor(names.text)
+    if names.context.is_mysql:
+        _sort_enums_by_position(names, editor)
+    if names.engine == "mariadb":
+        _mark_json_arguments(names, editor)
+    return Names(names.context, str(editor)) if editor.edits else names
+
+
+def _sort_enums_by_position(names: Names, editor: Editor) -> None:
     for ordered in names.tree.find_all(exp.Ordered):
         term = unwrapped(ordered.this)
         reference = names.resolve(names.alias_target(term) or term)
@@ -110,4 +184,31 @@ def with_enum_order(names: Names) -> Names:
                 raise refused("a SET column cannot be sorted across shards", "Cast it to CHAR.")
             if kind == "enum":
                 editor.replace(ordered.this, f"FIELD({names.sql_of(reference)}, {labels}")
-    return Names(names.context, str(editor)) if editor.edits else names
+
+
+def _mark_json_arguments(names: Names, editor: Editor) -> None:
+    """MariaDB's JSON is text with a mark. Without it, a JSON function would quote the value."""
+    for call in reversed(list(names.tree.find_all(exp.Anonymous))):  # Inner calls first.
+        if call.name.lower() not in _JSON_BUILDERS:
+            continue
+        for argument in call.expressions:
+            while isinstance(argument, exp.Order | exp.Limit):
+                argument = argument.this
+            if isinstance(argument, exp.Column | exp.Subquery) and _is_json(names, argument):
+                sql = editor.of(argument)  # json_query keeps the spacing, but rejects scalars.
+                editor.replace(
+                    argument, f"coalesce(json_query({sql}, '$'), json_extract({sql}, '$'))"
+                )
+
+
+def _is_json(names: Names, value: Node | Reference | None) -> bool:
+    if isinstance(value, Node):
+        node = unwrapped(value)
+        if not isinstance(node, exp.Subquery):
+            return function_name(node) in _JSON_RESULTS or _is_json(names, names.resolve(node))
+        outputs = names.outputs(node)
+    elif value and value[0].query:
+        outputs = [each for each in names.outputs(value[0].query) or () if each.name == value[1]]
+    else:
+        return bool(value and value[0].relation and value[1] in value[0].relation.json_columns)
+    return bool(outputs and _is_json(names, outputs[0].node or outputs[0].reference))

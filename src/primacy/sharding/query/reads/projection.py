@@ -33,7 +33,12 @@ class ProjectionSplit:
         return f"{self.alias}._c{position}"
 
     def column(self, reference: Reference) -> str:
-        return self.name(self.add(reference, self.select.names.sql_of(reference)))
+        select, sql = self.select, self.select.names.sql_of(reference)
+        name = self.name(self.add(reference, sql))
+        if select.engine != "sqlite" or select.names.stored_column(reference):
+            return name
+        [kind] = select.transport.probe(select.run, f"SELECT {sql} {select.rows_sql()}", 1)
+        return select.restored(name, reference, kind)
 
     def redirect(self, node: Node) -> None:
         """Make an expression read from the gathered rows."""
@@ -61,7 +66,7 @@ class ProjectionSplit:
 
     def gather(self, rewrite: Rewrite) -> tuple[Input, str]:
         """Return the shards' query, and the one that finishes the SELECT."""
-        select, editor, outputs = self.select, self.editor, self.select.outputs
+        select, editor, outputs = self.select, self.editor, self.select.named_outputs()
         for part in self.parts:
             self.redirect(part)
         starred = [
@@ -70,8 +75,10 @@ class ProjectionSplit:
         ]
         dependent = "".join(f", {self.column(each)}" for each in select.dependent_columns())
         source = self.input()
+        source.outputs = [self.positions.get(each.reference) for each in outputs]
         for query in subqueries(*self.parts, *clauses(select.node, "limit", "offset")):
-            rewrite(query, editor)
+            if not (has_span(query) and editor.hides(query)):
+                rewrite(query, editor)
         items = [
             select.named(editor.of(unwrapped(each.node)) if each.node else column, each)
             for each, column in zip(outputs, starred, strict=True)

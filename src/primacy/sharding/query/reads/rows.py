@@ -4,6 +4,8 @@ from functools import cached_property
 
 from sqlglot import exp
 
+from primacy.sharding.query.analysis.names import Output
+from primacy.sharding.query.analysis.usage import ignores_duplicates, is_existence_test
 from primacy.sharding.query.intermediate.base import ColumnType
 from primacy.sharding.query.reads.inputs import CannotSplit, Input, Page, require_named_types
 from primacy.sharding.query.reads.merge import Merge, SortTerm, completed, order_by
@@ -68,21 +70,33 @@ class RowSplit:
         """Return the shards' query, and the one that finishes the SELECT."""
         require_named_types(self._types)
         select = self._select
-        text = self._body + order_by(self._terms, select.engine) + self._page.pushed
-        source = select.input(text, self._types, self._page)
-        items = []
-        for name, output in zip(source.names, select.outputs, strict=False):
-            value = output.node and unwrapped(output.node)
-            # A literal takes its type from where it is used, for example from the rest of a UNION.
-            is_literal = isinstance(value, exp.Literal | exp.Null) and not self._is_distinct
-            items.append(
-                select.named(self._editor.of(value) if value and is_literal else name, output)
-            )
+        source = select.input(self._gathered_query(), self._types, self._page)
+        source.outputs = list(range(len(select.outputs)))
+        items = list(map(self._item, select.named_outputs(), source.names, self._types))
+        page = select.clauses(self._editor, "limit", "offset")
+        if select.engine == "sqlite" and isinstance(select.node.parent, exp.Subquery):
+            page = page or " LIMIT -1 OFFSET 0"  # Stores the rows, so that a join can index them.
         order = ", ".join(
             each.sql(source.names[each.column], select.engine) for each in self._terms
         )
         return source, (
             f"SELECT {'DISTINCT ' * self._is_distinct}{', '.join(items)} "
             f"FROM ({source.placeholder}) AS _input"
-            f"{order and ' ORDER BY ' + order}{select.clauses(self._editor, 'limit', 'offset')}"
+            f"{order and ' ORDER BY ' + order}{page}"
         )
+
+    def _gathered_query(self) -> str:
+        select, body = self._select, self._body
+        if not clauses(select.node, "distinct", "group", "order", "limit", "offset"):
+            if is_existence_test(select.node):
+                return f"{body} LIMIT 1"
+            if ignores_duplicates(select.node) and all(each.is_exact for each in self._types):
+                return f"SELECT DISTINCT{body.removeprefix(select.head(self._editor))}"
+        return body + order_by(self._terms, select.engine) + self._page.pushed
+
+    def _item(self, output: Output, column: str, kind: ColumnType) -> str:
+        select, value = self._select, output.node and unwrapped(output.node)
+        # A literal takes its type from where it is used, for example from the rest of a UNION.
+        if isinstance(value, exp.Literal | exp.Null) and not self._is_distinct:
+            return select.named(self._editor.of(value), output)
+        return select.named(select.restored(column, value or output.reference, kind), output)

@@ -1,6 +1,7 @@
 """The pieces of one SELECT, from which the statements for the shards are assembled."""
 
 from collections.abc import Hashable
+from dataclasses import replace
 
 from sqlglot import exp
 
@@ -17,6 +18,7 @@ from primacy.sharding.query.sql.syntax import (
     clauses,
     has_span,
     is_within,
+    own_nodes,
     span,
     subqueries,
     unwrapped,
@@ -37,6 +39,14 @@ class SelectParts:
         if (found := self.names.outputs(self.node)) is None:
             raise CannotSplit
         return found
+
+    def named_outputs(self) -> list[Output]:
+        """The outputs of a self-contained query, with the names that PostgreSQL makes up."""
+        outputs = self.outputs
+        if self.engine != "postgresql" or not self.node.parent or all(e.name for e in outputs):
+            return outputs
+        described = self.run.describe(self.names.text_of(self.node))
+        return [replace(each, name=d[0]) for each, d in zip(outputs, described, strict=True)]
 
     @property
     def order(self) -> list[exp.Ordered]:
@@ -99,6 +109,27 @@ class SelectParts:
     def named(self, sql: str, output: Output) -> str:
         name = output.name[:_MYSQL_ALIAS_MAX] if self.names.context.is_mysql else output.name
         return f"{sql} AS {self.names.context.quote(name)}" if name else sql
+
+    def restored(self, sql: str, origin: Node | Reference | None, kind: ColumnType) -> str:
+        """Make a gathered column compare as the expression did that it was computed from.
+
+        In SQLite every column has an affinity and a collation, but most expressions have neither.
+        """
+        if self.engine != "sqlite":
+            return sql
+        if not isinstance(origin, Node):
+            return sql if kind.name or self.names.stored_column(origin) else f"(+{sql})"
+        operand = origin = unwrapped(origin)
+        while type(operand) in (exp.Cast, exp.Collate, exp.Paren, exp.Unary):
+            operand = operand.this
+        if isinstance(operand, exp.Column):
+            sql = self.restored(sql, self.names.resolve(origin), kind)
+        elif not kind.name:
+            sql = f"coalesce({sql}, NULL)"
+        elif isinstance(origin, exp.Cast):
+            sql = f"CAST(coalesce({sql}, NULL) AS {kind.name})"
+        is_explicit = any(isinstance(each, exp.Collate) for each in own_nodes(origin))
+        return f"({sql} COLLATE {kind.collation})" if is_explicit else sql
 
     def dependent_columns(self) -> list[Reference]:
         """The ungrouped columns of tables that are grouped by their primary key.

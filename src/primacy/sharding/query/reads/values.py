@@ -3,9 +3,10 @@
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from primacy.sharding.query.context import Run
+from primacy.sharding.query.context import Run, close_all
 from primacy.sharding.query.intermediate import TRANSPORTS
 from primacy.sharding.query.intermediate.base import ColumnType
+from primacy.sharding.query.intermediate.mysql import FLOAT
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import syntax_error
 
@@ -30,15 +31,14 @@ def fetch_values(
     """With `is_kept`, the rows count against the memory budget."""
     transport = TRANSPORTS[run.context.engine]
     types: list[ColumnType | None] = [None] * width
-    is_typed = run.context.engine == "postgresql"
-    result = (
-        run.on_coordinator(f"SELECT * FROM ({query}) _q LIMIT 0")
-        if is_typed
-        else run.execute(query)
-    )
-    if (actual := len(result.description or ())) != width:
-        raise syntax_error(f"{actual} values for {width} columns")
-    if is_typed:
+    result = None if run.context.engine == "postgresql" else run.execute(query)
+    described = (result.description or ()) if result else run.describe(query)
+    if len(described) != width:
+        raise syntax_error(f"{len(described)} values for {width} columns")
+    if result and run.context.is_mysql and any(each[1] == FLOAT for each in described):
+        close_all([result])
+        result = None
+    if result is None:  # The driver's own conversion would change the values.
         types[:] = found = transport.probe(run, query, width)
         result = run.execute(transport.exported(query, found))
     rows = run.collect([result]) if is_kept else result.rows

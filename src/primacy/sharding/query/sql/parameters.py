@@ -38,6 +38,7 @@ class Template:
     """For each marker, its index or name in the application's parameters."""
     is_native: bool
     """Whether the engine's driver understands the original placeholders."""
+    original: str
 
     def values(self, parameters: Any) -> Values:
         try:
@@ -75,7 +76,10 @@ def template_of(sql: str, parameters: Parameters, engine: str) -> Template:
         is_native = not other[1]
         text, slots = (text, slots) if is_native else other
     return Template(
-        _without_comments(text, engine), {name: slot for slot, name in slots.items()}, is_native
+        _without_comments(text, engine),
+        {name: slot for slot, name in slots.items()},
+        is_native,
+        sql,
     )
 
 

@@ -7,20 +7,18 @@ sqlglot's generator changes some casts, literals and functions even within one d
 from collections.abc import Callable, Iterator
 from functools import cache
 from inspect import isfunction
-from itertools import pairwise
 from typing import Any
 
 from sqlglot import Dialect, TokenType, exp
 from sqlglot.errors import ParseError, SqlglotError
-from sqlglot.tokenizer_core import Token
 
 from primacy.sharding.query.refusal import refused
+from primacy.sharding.query.sql.dialects import DIALECTS, corrected
 
 Node = exp.Expr
 Span = tuple[int, int]
 QUERIES = (exp.Select, exp.SetOperation)
 
-_DIALECTS = {"sqlite": "sqlite", "postgresql": "postgres", "mariadb": "mysql", "mysql": "mysql"}
 _RECORDED_RULES = (
     "expression assignment disjunction conjunction equality comparison bitwise term unary "
     "lambda column function primary table from join where group having named_window order ordered "
@@ -39,13 +37,7 @@ _CLAUSES = (
     "offset",
 )
 _ORDINARY_CALLS = ("CEIL", "FLOOR", "DECODE", "INITCAP", "DATE_PART", "JSON_AGG", "IF", "IIF")
-# Words that sqlglot reserves, but that are ordinary names in the engine's queries.
-_ORDINARY_NAMES = {
-    "sqlite": "CUBE FETCH GRANT ILIKE LATERAL LOCK REVOKE QUALIFY RLIKE ROLLUP TABLESAMPLE XOR",
-    "postgresql": "GLOB LOCK QUALIFY REGEXP REVOKE RLIKE ROLLBACK XOR",
-}
-_NAMES_IN_LISTS = ("OFFSET", "WINDOW")
-_LIST_MARKS = (TokenType.GROUP_BY, TokenType.COMMA)
+_CALLS_WITH_UNIT = ("timestampadd", "timestampdiff", "get_format")
 
 
 class Unparsable(Exception):
@@ -70,7 +62,7 @@ def _recording(rule: Callable[..., Any], name: str) -> Callable[..., Any]:
 
 @cache
 def _parser(engine: str) -> tuple[Dialect, Any]:
-    dialect = Dialect.get_or_raise(_DIALECTS[engine])
+    dialect = Dialect.get_or_raise(DIALECTS[engine])
     base: Any = dialect.parser_class
     if not isfunction(base.parse):
         raise refused(
@@ -81,11 +73,16 @@ def _parser(engine: str) -> tuple[Dialect, Any]:
         """sqlglot drops a unary plus, which changes comparisons in SQLite."""
         return exp.Unary(this=self._parse_unary())
 
+    ordinary = {*_ORDINARY_CALLS, "CONNECT_BY_ROOT"}
+    if engine != "postgresql":
+        ordinary |= {"JSON_OBJECT", "JSON_OBJECTAGG"}
+    if engine == "sqlite":
+        ordinary.add("ANY")
     members = {
         "FUNCTIONS": {},  # Calls keep their names and arguments as written.
-        "FUNCTION_PARSERS": {
-            k: v for k, v in base.FUNCTION_PARSERS.items() if k not in _ORDINARY_CALLS
-        },
+        "FUNCTION_PARSERS": _without(base.FUNCTION_PARSERS, ordinary),
+        "NO_PAREN_FUNCTION_PARSERS": _without(base.NO_PAREN_FUNCTION_PARSERS, ordinary),
+        "LAMBDAS": _without(base.LAMBDAS, {TokenType.ARROW}),  # In `f(x -> 'a')`, x is a column.
         "UNARY_PARSERS": base.UNARY_PARSERS | {TokenType.PLUS: parse_plus},
         "ADD_JOIN_ON_TRUE": False,
         "_warn_unsupported": lambda _: None,
@@ -95,11 +92,14 @@ def _parser(engine: str) -> tuple[Dialect, Any]:
     return dialect, type("RecordingParser", (base,), members)
 
 
+def _without(rules: dict[Any, Any], keys: set[Any]) -> dict[Any, Any]:
+    return {key: rule for key, rule in rules.items() if key not in keys}
+
+
 def parse(text: str, engine: str) -> Node:
     dialect, parser = _parser(engine)
     try:
-        found = dialect.tokenize(text)
-        _mark_names(text, found, engine)
+        found = corrected(text, dialect.tokenize(text), engine)
         tree: Node = parser(dialect=dialect).parse(found, text)[0]
     except ParseError as error:
         near = error.errors[0].get("highlight") if error.errors else ""
@@ -113,19 +113,21 @@ def parse(text: str, engine: str) -> Node:
     keywords = [token.start for token in found if token.token_type == TokenType.SELECT]
     for select in tree.find_all(exp.Select):
         _locate(select, keywords)
-    for column in tree.find_all(exp.Column):  # No recorded rule returns the operand of :: or ->.
-        parts = [each.meta for each in column.parts]
-        if parts and all("start" in each for each in parts):
-            column.meta.setdefault("span", (parts[0]["start"], parts[-1]["end"] + 1))
+    for node in list(tree.find_all(exp.Column, exp.Paren, exp.Anonymous)):
+        _complete(node, engine)
     return tree
 
 
-def _mark_names(text: str, found: list[Token], engine: str) -> None:
-    names = _ORDINARY_NAMES.get(engine, "").split()
-    for before, token in pairwise(found):
-        word = text[token.start : token.end + 1].upper()
-        if word in names or (word in _NAMES_IN_LISTS and before.token_type in _LIST_MARKS):
-            token.token_type = TokenType.VAR
+def _complete(node: Node, engine: str) -> None:
+    if isinstance(node, exp.Column):  # No recorded rule returns the operand of :: or ->.
+        parts = [each.meta for each in node.parts]
+        if parts and all("start" in each for each in parts):
+            node.meta.setdefault("span", (parts[0]["start"], parts[-1]["end"] + 1))
+    elif isinstance(node, exp.Paren) and has_span(node):  # sqlglot adds them around `!x`.
+        node.this.meta.setdefault("span", span(node))
+    elif DIALECTS[engine] == "mysql" and function_name(node) in _CALLS_WITH_UNIT:
+        for unit in node.expressions[:1]:
+            unit.replace(exp.Var(this=unit.name))
 
 
 def _locate(select: exp.Select, keywords: list[int]) -> None:
@@ -208,6 +210,10 @@ class Editor:
 
     def replace(self, node: Node, text: str) -> None:
         self.edits[span(node)] = text
+
+    def hides(self, node: Node) -> bool:
+        start, end = span(node)
+        return any(first <= start and end <= last for first, last in self.edits)
 
     def of(self, *nodes: Node) -> str:
         return " ".join(self.between(*span(node)) for node in nodes)

@@ -1,10 +1,13 @@
-"""Refuses writes whose triggers or foreign keys would reach rows on other shards."""
+"""Refuses writes whose triggers, foreign keys or upserts would need rows on other shards."""
+
+from sqlglot import exp
 
 from primacy.sharding.map.model import Table
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Context
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import qualified_name, tokens
+from primacy.sharding.query.sql.syntax import own_nodes, parse
 from primacy.sharding.query.writes.determinism import is_nondeterministic
 
 
@@ -39,3 +42,16 @@ def _trigger_problem(context: Context, table: Table, code: str) -> str:
             if not is_alike and (writes or other.scheme != "reference"):
                 return f"uses {relation.name}, which is distributed differently"
     return ""
+
+
+def check_reads_only_target(context: Context, relation: Relation, assigned: dict[str, str]) -> None:
+    """The rows of MySQL's INSERT ... SELECT reach the shards without the tables they came from."""
+    values = parse(f"SELECT {', '.join(assigned.values())}", context.engine).expressions
+    for node in own_nodes(*values):
+        if not isinstance(node, exp.Column) or node.name.upper() == "DEFAULT":
+            continue
+        if node.table not in ("", relation.name) or not context.catalog.column(relation, node.name):
+            raise refused(
+                f"ON DUPLICATE KEY UPDATE cannot read {node.name} from the SELECT",
+                "Use VALUES(column).",
+            )

@@ -16,7 +16,7 @@ from primacy.sharding.query.reads.values import Value, evaluate, fetch_values
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import syntax_error, words
 from primacy.sharding.query.sql.parameters import MARKER, Values
-from primacy.sharding.query.writes.checks import check_writable
+from primacy.sharding.query.writes.checks import check_reads_only_target, check_writable
 from primacy.sharding.query.writes.determinism import (
     Hoisted,
     clock_reads,
@@ -155,6 +155,8 @@ class InsertPlan(Plan):
             plain, name = re.sub(r'["`\s]', "", value.lower()), re.escape(key)
             if not re.fullmatch(rf"(\w+\.)?{name}|values?\({name}\)", plain):
                 raise refused(f"an upsert cannot change the shard key {table.key}", "Use UPDATE.")
+        if context.is_mysql and self._insert.query and assigned:
+            check_reads_only_target(context, self._relation, assigned)
         places = {}
         if self._is_reference and assigned:
             conflict += implicit_assignments(context, self._relation, assigned)
@@ -202,8 +204,7 @@ class InsertPlan(Plan):
         insert = self._insert
         if insert.query and insert.columns is None and self._context.engine == "postgresql":
             # The query may fill only the leading columns.
-            empty = run.on_coordinator(f"SELECT * FROM ({insert.query}) _q LIMIT 0")
-            names = [each.name for each in self._columns[: len(empty.description or ())]]
+            names = [each.name for each in self._columns[: len(run.describe(insert.query))]]
             return InsertPlan(
                 self._context, replace(insert, columns=names), self._relation
             ).execute(run)
@@ -312,7 +313,8 @@ class InsertPlan(Plan):
         ]
         results = dict(zip(by_shard, write_all(run, self._table, requests), strict=False))
         result = total(list(results.values()))
-        result.lastrowid = results[owners[-1]].lastrowid
+        last = next((each for each in reversed(owners) if results[each].rowcount), owners[-1])
+        result.lastrowid = results[last].lastrowid
         if len(returned := list(result.rows)) == len(rows):  # Restore the order of the VALUES list.
             numbers = sorted(range(len(rows)), key=owners.__getitem__)
             result.rows = [row for _, row in sorted(zip(numbers, returned, strict=True))]

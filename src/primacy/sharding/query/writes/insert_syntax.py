@@ -93,7 +93,10 @@ def _read_body(insert: Insert, text: str, body: list[Token], engine: str) -> Non
         insert.rows = [split_list(each.text[1:-1], engine) for each in rest[::2]]
         insert.columns = insert.columns if insert.rows[0] else []
     else:
-        insert.query = insert.ctes + text[body[0].start : body[-1].end]
+        query = text[body[0].start : body[-1].end]
+        if insert.ctes and keyword == "WITH":
+            query = f"SELECT * FROM ({query}) _rows"
+        insert.query = insert.ctes + query
 
 
 def column_name(text: str, engine: str) -> str:

@@ -1,17 +1,21 @@
 """Runs an UPDATE of the shard key by deleting the rows and inserting them on their new shards."""
 
+from dataclasses import replace
+
 from sqlglot import exp
 
 from primacy.driver.exceptions import Conflict, IntegrityError
+from primacy.sharding.map.model import Column
 from primacy.sharding.query.analysis.expansion import source_span
 from primacy.sharding.query.analysis.names import Names, Source
 from primacy.sharding.query.api import Result
 from primacy.sharding.query.catalog.model import Relation
-from primacy.sharding.query.context import Run, Step
+from primacy.sharding.query.context import Context, Run, Step
+from primacy.sharding.query.intermediate.mysql import with_all_digits
 from primacy.sharding.query.reads.values import fetch_values
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import syntax_error, top_level, words
-from primacy.sharding.query.sql.syntax import clauses
+from primacy.sharding.query.sql.syntax import clauses, span
 from primacy.sharding.query.writes.insert import InsertPlan
 from primacy.sharding.query.writes.insert_syntax import parse_insert
 
@@ -29,10 +33,7 @@ class KeyChange:
         if unknown := assigned.keys() - {each.name.lower() for each in columns}:
             raise syntax_error(f"{relation.name} has no assignable column {min(unknown)}")
         quoted = [context.quote(each.name) for each in columns]
-        values = [
-            assigned.get(each.name.lower()) or relation.on_update.get(each.name, name)
-            for each, name in zip(columns, quoted, strict=True)
-        ]
+        values = [_new_value(context, relation, each, assigned) for each in columns]
         table = names.text[slice(*source_span(target))]
         where, returning = (
             " ".join(map(names.text_of, clauses(tree, each))) for each in ("where", "returning")
@@ -72,7 +73,7 @@ class KeyChange:
                     "another transaction has added rows that the UPDATE matches",
                     hint="Run it again.",
                 )
-            return self._insert.insert_values(run, rows)
+            return replace(self._insert.insert_values(run, rows), lastrowid=None)
 
     def explain(self, run: Run) -> list[Step]:
         return [
@@ -80,6 +81,14 @@ class KeyChange:
             *run.explain(self._delete),
             Step("insert each row on its new shard"),
         ]
+
+
+def _new_value(
+    context: Context, relation: Relation, column: Column, assigned: dict[str, str]
+) -> str:
+    value = assigned.get(column.name.lower()) or relation.on_update.get(column.name)
+    value = value or context.quote(column.name)
+    return with_all_digits(value) if context.is_mysql and column.type.startswith("float") else value
 
 
 def _problem(names: Names, relation: Relation, assigned: dict[str, str]) -> str:
@@ -92,7 +101,8 @@ def _problem(names: Names, relation: Relation, assigned: dict[str, str]) -> str:
     is_plain = len(names.scope(tree).sources) == 1 and not clauses(
         tree, "limit", "with_", "alternative"
     )
-    if not is_plain or any(map(names.is_volatile, clauses(tree, "where"))):
+    ignores = "IGNORE" in names.text[: span(tree.this)[0]].upper()
+    if ignores or not is_plain or any(map(names.is_volatile, clauses(tree, "where"))):
         return "the UPDATE has a join, LIMIT, conflict clause or random condition"
     if any(
         each.find(exp.Bracket, exp.Dot)

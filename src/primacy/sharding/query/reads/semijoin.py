@@ -1,0 +1,165 @@
+"""Gathers only those rows of a table that can match the rows gathered before it.
+
+In `orders o JOIN items i ON i.id = o.item WHERE o.customer = 7`, the orders are gathered first, and
+the shards then get `i.id IN (...)`. The last step sees no other orders, so it needs no other items.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+from sqlglot import exp
+
+from primacy.sharding.query.analysis.names import Names, Reference, Scope, Source
+from primacy.sharding.query.api import Row
+from primacy.sharding.query.context import Run, Step
+from primacy.sharding.query.intermediate.base import ColumnType, Gathered
+from primacy.sharding.query.reads.inputs import Input, new_marker
+from primacy.sharding.query.sql.parameters import Sql, marker
+from primacy.sharding.query.sql.syntax import Node, unwrapped
+
+KEYS_MAX = 10_000
+KEY_CHARS_MAX = 200
+_INTEGERS = {"smallint", "integer", "bigint", "INT", "BIGINT"}
+_OTHER_KEYS = {"text", "character varying", "uuid", "date", "TEXT", "NUM", "DATE", "BINARY", ""}
+
+
+class InputColumn(NamedTuple):
+    input: Input
+    position: int
+
+    @property
+    def type(self) -> ColumnType:
+        return self.input.types[self.position]
+
+
+@dataclass(eq=False)
+class GatheredTable:
+    scope: Scope
+    source: Source
+    input: Input
+    conditions: list[Node]
+    """What a row of the table must meet to matter."""
+    is_filtered: bool
+
+
+@dataclass
+class _Filter:
+    column: InputColumn
+    keys: InputColumn
+    marker: str = field(default_factory=new_marker)
+
+
+class SemiJoins:
+    def __init__(
+        self, names: Names, replaced: dict[int, Input], tables: list[GatheredTable]
+    ) -> None:
+        """`replaced` has all inputs, by the `id` of the table's or subquery's node."""
+        self._names, self._replaced = names, replaced
+        self._filters: list[_Filter] = []
+        self.inputs = [e for e in replaced.values() if all(e is not t.input for t in tables)]
+        """In the order in which they are gathered."""
+        links = {each.input: list(self._links(each)) for each in tables}
+
+        def usable(table: GatheredTable) -> list[_Filter]:
+            return [each for each in links[table.input] if each.keys.input in self.inputs]
+
+        pending = sorted(tables, key=lambda each: each.scope.node.depth)
+        while pending:
+            table = min(pending, key=lambda each: (not usable(each), not each.is_filtered))
+            pending.remove(table)
+            for each in usable(table)[:1]:
+                keyword = "AND" if table.is_filtered else "WHERE"
+                table.input.text += f" {keyword} {marker(each.marker)}"
+                self._filters.append(each)
+            self.inputs.append(table.input)
+
+    def _links(self, table: GatheredTable) -> Iterator[_Filter]:
+        for ours, theirs in self._equated(table):
+            if ours and theirs and ours.input is table.input and _compare_alike(ours, theirs):
+                yield _Filter(ours, theirs)
+
+    def _equated(
+        self, table: GatheredTable
+    ) -> Iterator[tuple[InputColumn | None, InputColumn | None]]:
+        for node in table.conditions:
+            if isinstance(node, exp.EQ):
+                one, other = self._of_node(node.this), self._of_node(node.expression)
+                yield from ((one, other), (other, one))
+            elif (
+                isinstance(node, exp.In) and node.args.get("query") and not node.args.get("negate")
+            ):
+                yield self._of_node(node.this), self._of_node(node.args["query"])
+        sources = table.scope.sources
+        if table.scope.is_irregular or any(each.side in ("RIGHT", "FULL") for each in sources):
+            return
+        for joined in sources:
+            for name in joined.using:
+                one, other = (
+                    self._of_column(self._names.column_in(each, name))
+                    for each in (joined, sources[0])
+                )
+                yield one, other
+                if not joined.side:
+                    yield other, one
+
+    def _of_node(self, node: Node) -> InputColumn | None:
+        if isinstance(node := unwrapped(node), exp.Subquery):
+            return None if node.find(exp.Collate) else self._output(node.this, 0)
+        return self._of_column(self._names.resolve(node))
+
+    def _of_column(self, reference: Reference | None) -> InputColumn | None:
+        if reference is None:
+            return None
+        source, name = reference
+        if not source.columns or name not in source.columns:
+            return None
+        return self._output(source.query or source.node, source.columns.index(name))
+
+    def _output(self, node: Node, index: int) -> InputColumn | None:
+        found = self._replaced.get(id(node))
+        if found is None or (position := found.outputs[index]) is None:
+            return None
+        return InputColumn(found, position)
+
+    def gather(self, run: Run) -> Iterator[Gathered]:
+        """The caller must read the rows of each input before it asks for the next."""
+        for source in self.inputs:
+            gathered = source.gather(run)
+            for each in self._filters:
+                if each.keys.input is source:
+                    gathered.rows = _binding_keys(run, each, gathered.rows)
+            yield gathered
+
+    def explained(self, step: Step) -> Step:
+        sql = step.sql
+        for each in self._filters:
+            origin = f"input{self.inputs.index(each.keys.input) + 1}.{_name(each.keys)}"
+            sql = sql.replace(marker(each.marker), f"{_name(each.column)} IN ({origin})")
+        return replace(step, sql=sql)
+
+
+def _name(column: InputColumn) -> str:
+    return column.input.names[column.position]
+
+
+def _compare_alike(one: InputColumn, other: InputColumn) -> bool:
+    """Whether comparing with the other column's values is the same as comparing with it."""
+    names = {one.type.name, other.type.name}
+    is_alike = names <= _INTEGERS or (len(names) == 1 and names <= _OTHER_KEYS)
+    return is_alike and one.type.collation == other.type.collation
+
+
+def _binding_keys(run: Run, target: _Filter, rows: Iterable[Row]) -> Iterator[Row]:
+    """Pass the rows on, and then set the filter to their keys unless there are too many."""
+    keys: set[Any] = {None}  # The list must not be empty.
+    for row in rows:
+        if len(keys) <= KEYS_MAX + 1:
+            keys.add(row[target.keys.position])
+        yield row
+    if len(keys) > KEYS_MAX + 1 or any(len(str(each)) > KEY_CHARS_MAX for each in keys):
+        condition = "1 = 1"
+    else:
+        items = (str(each) if type(each) is int else run.bind(each) for each in keys)
+        condition = f"{_name(target.column)} IN ({', '.join(items)})"
+    run.values[target.marker] = Sql(condition)
