@@ -1,9 +1,8 @@
-"""Bugs, planted one at a time, and the simulator that must find each: `make mutants`.
+"""Check that the simulator detects every mutant: `make mutants`.
 
-Production code is not touched: a planted bug is a subclass (in the modules `planted_*`) that the
-simulator's assembly puts in the place of the genuine part. The configuration is the one that runs
-clean seeds. The seed that found a bug last (`found_at.py`) is tried first: it finds it again,
-unless a change has moved what the seeds do.
+A mutant is a subclass with one deliberate bug (in the `planted_*` modules) that replaces a
+production class in the simulation. The configuration is the same as for normal runs. The seed that
+last detected a mutant (`found_at.py`) is tried first.
 
     python -m tests.sim.mutants [NAME ...] [--seeds N] [--first-seed S] [--resume FILE]
 """
@@ -39,7 +38,7 @@ DURATION_S = 60.0
 
 
 def with_parts(**parts: Any) -> Assembly:
-    """`Parts` with these in the place of the genuine ones."""
+    """Return an assembly in which these classes replace the production ones."""
 
     def assembly(setup: Setup) -> Parts:
         return replace(genuine(setup), **parts)
@@ -48,7 +47,7 @@ def with_parts(**parts: Any) -> Assembly:
 
 
 def with_store(**parts: Any) -> Assembly:
-    """The same for the parts of a store member."""
+    """Like `with_parts`, for the components of a store member."""
 
     def assembly(setup: Setup) -> Parts:
         whole = genuine(setup)
@@ -71,10 +70,10 @@ SQLITE: dict[str, Assembly] = {
     "silent-for-the-moment": with_parts(engine=sqlite.SilentForTheMoment),
     "applied-uncompared": with_parts(engine=sqlite.AppliesUncompared),
 }
-"""Of the SQLite engine's own rules: run with its model."""
+"""Mutants that run with the SQLite engine's model."""
 
 MUTANTS: dict[str, Assembly] = {
-    # disks
+    # Disks
     "vote-not-persisted": with_store(files=store.ForgetsVotes),
     "ack-before-fsync": with_parts(disk=store.AnswersBeforeFsync),
     "fsync-failure-ignored": with_parts(disk=store.IgnoresFailedFsync),
@@ -96,7 +95,7 @@ MUTANTS: dict[str, Assembly] = {
     "vote-forgotten": with_store(raft=raft.RaftThatForgetsItsVote),
     "votes-twice": with_store(raft=raft.RaftThatVotesAgain),
     **{name: with_store(raft=mutant) for name, mutant in membership.RAFTS.items()},
-    # the store's state, its clients, its leases
+    # Store state, clients and leases
     "renewal-from-memory": with_store(member=store.RenewsFromMemory),
     "retry-applied-twice": with_store(member=store.member_with(store.ForgetsAnswers)),
     "answer-forgotten-early": with_store(member=store.member_with(store.ForgetsOneEarly)),
@@ -109,7 +108,7 @@ MUTANTS: dict[str, Assembly] = {
     "watch-skips": with_parts(client=store.SkippingClient),
     "lease-from-the-reply": with_parts(holding=store.TrustsTheReply),
     "fence-after-the-lease": with_parts(holding=store.HoldsTooLong),
-    # the brain
+    # Planner
     "stale-seal-counted": with_parts(agent=cluster.CountsStaleSeals),
     "shrunk-before-marker": with_parts(agent=cluster.ShrinksBeforeTheMarker),
     "opened-before-row": with_parts(agent=cluster.OpensBeforeTheRow),
@@ -125,7 +124,7 @@ MUTANTS: dict[str, Assembly] = {
     "degraded-for-lossy": with_parts(agent=cluster.TakesDegradedForLossy),
     "leads-without-its-data": with_parts(agent=cluster.LeadsWithoutItsData),
     "waits-for-the-dead": with_parts(agent=cluster.WaitsForTheDead),
-    # what it knows too late, or says too early
+    # Stale or premature information
     "admitted-by-an-old-word": with_parts(agent=late.AdmitsByAnOldWord),
     "admitted-while-loud": with_parts(agent=late.AdmitsTheLoud),
     "opened-to-the-loud": with_parts(agent=late.OpensToTheLoud),
@@ -138,14 +137,14 @@ MUTANTS: dict[str, Assembly] = {
     "lowered-before-recorded": with_parts(agent=late.LowersFirst),
     "adoption-from-the-reply": with_parts(holding=late.AdoptsFromTheReply),
     "opened-before-withdrawn": with_parts(agent=late.HastyOfferer),
-    # its hands, and what its transactions compare
+    # Executor and transaction conditions
     "adoption-settles-nothing": with_parts(agent=cluster.UnsettledAdopter),
     "adoption-on-trust": with_parts(holding=cluster.AdoptsOnTrust),
     "lease-before-the-page": with_parts(agent=cluster.EarlyReleaser),
     "swap-after-its-lease": with_parts(client=cluster.SwapsAfterItsLease),
     "swap-whatever-stands": with_parts(client=cluster.SwapsWhateverStands),
     "offer-after-its-request": with_parts(client=cluster.OffersAfterTheRequest),
-    # the database
+    # Database
     "silent-while-locked-out": with_parts(engine=server.SilentWhileLockedOut),
     "ack-before-recorded": with_parts(engine=server.AcknowledgesUnrecorded),
     "epoch-not-checked": with_parts(engine=server.NeverRefuses),
@@ -158,7 +157,7 @@ MUTANTS: dict[str, Assembly] = {
     "wiped-behind-old-seal": with_parts(engine=server.WipesWithoutANewName),
     "cut-off-in-name": with_parts(engine=server.ExcludesInName),
     "clone-keeps-its-name": with_parts(engine=server.ClonesUnderItsName),
-    # the guard
+    # Guard
     "passes-after-deadline": with_parts(page=server.PassesAfterTheDeadline),
     "page-of-the-last-boot": with_parts(page=server.StaysAfterBoot),
     "second-win-releases": with_parts(guard=server.ClosesAndLetsLive),
@@ -171,7 +170,7 @@ def engine_of(name: str) -> EngineName:
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """What the hunt for one planted bug came to."""
+    """The result of the search for one mutant."""
 
     name: str
     seed: int | None = None
@@ -190,7 +189,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def next_seeds(so_far: Found, *, first_seed: int | None, seeds: int) -> Sequence[int]:
-    """The next few of `seeds` in all: from `first_seed` on, or the known one and then from 1."""
+    """Return the next batch of seeds: from `first_seed`, or the known seed and then from 1."""
     tried, count = so_far.tried, min(SEEDS_AT_ONCE, seeds - so_far.tried)
     if first_seed is None:
         known_seed = FOUND_AT.get(so_far.name)
@@ -220,8 +219,10 @@ def hunt(name: str, seeds: Sequence[int]) -> Found:
 def hunts(
     wanted: dict[str, Found], *, first_seed: int | None, seeds: int, workers: int
 ) -> Iterator[Found]:
-    """A few seeds for each in turn, until all are found or have had their number: what is easy is
-    told soon. Each result counts everything that was tried so far."""
+    """Search in small batches, taking the mutants in turn so that easy ones are reported early.
+
+    A search ends on detection or after `seeds` seeds. Results are cumulative.
+    """
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(workers, mp_context=context) as pool:
         running: dict[Future[Found], Found] = {}
@@ -246,7 +247,7 @@ def hunts(
 
 
 def known(resume: Path | None) -> dict[str, Found]:
-    """What an earlier run has found or tried, by name."""
+    """Load the results of an earlier run, by mutant name."""
     if resume is None or not resume.exists():
         return {}
     lines = resume.read_bytes().splitlines()

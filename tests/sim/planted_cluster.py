@@ -1,4 +1,4 @@
-"""Bugs of the brain, its hands and what it holds: each a subclass of the genuine part."""
+"""Mutants of the planner, the executor and the primary's lease."""
 
 from dataclasses import replace
 from typing import Any  # Arguments that are passed through as they came.
@@ -25,7 +25,7 @@ from primacy.replication.records import (
 )
 from primacy.sim.store.store_client import SimStore
 
-# ---- the brain
+# ---- Planner
 
 
 class CountsStaleSeals(Agent):
@@ -44,7 +44,7 @@ class CountsStaleSeals(Agent):
 
 
 class ShrinksBeforeTheMarker(Agent):
-    """A member leaves the recorded set before it is cut off and a marker is held by the rest."""
+    """Removes a sync set member before it is excluded and the others hold a marker."""
 
     async def _act(self, step: Plan, view: View) -> None:
         record = view.store.durability
@@ -62,7 +62,7 @@ class ShrinksBeforeTheMarker(Agent):
 
 
 class OpensBeforeTheRow(Agent):
-    """The doors open once the row is written: nobody has acknowledged it, no D is recorded."""
+    """Enables writes before the epoch row is acknowledged and the durability record is written."""
 
     def _view(self) -> View:
         view = super()._view()
@@ -82,7 +82,7 @@ class OpensBeforeTheRow(Agent):
 
 
 class SealsOneTooFew(Agent):
-    """n - k seals are taken for enough."""
+    """Accepts n - k seals, one fewer than an election requires."""
 
     def _view(self) -> View:
         view = super()._view()
@@ -103,7 +103,7 @@ class DegradesFirst(Agent):
 
 
 class GivesUpSentSwaps(Agent):
-    """A transition is given up although its swap may still be applied."""
+    """Abandons a sync set change although its swap may still be applied."""
 
     def _view(self) -> View:
         view = super()._view()
@@ -113,7 +113,7 @@ class GivesUpSentSwaps(Agent):
 
 
 class HidesABrokenApplier(Agent):
-    """A replica whose applier has stopped says that it is well, and goes on acknowledging."""
+    """A replica whose applier has stopped reports no error and keeps acknowledging."""
 
     def _view(self) -> View:
         view = super()._view()
@@ -124,7 +124,7 @@ class HidesABrokenApplier(Agent):
 
 
 class LeadsWithoutItsData(Agent):
-    """It renews the lease that it leads with, although there is nothing left to lead with."""
+    """A primary keeps renewing its lease after its data is gone."""
 
     def _view(self) -> View:
         view = super()._view()
@@ -133,7 +133,7 @@ class LeadsWithoutItsData(Agent):
 
 
 class WaitsForTheDead(Agent):
-    """Whoever has sealed is waited for, whatever has become of it."""
+    """An election waits for a sealed node even if it has since failed."""
 
     def _view(self) -> View:
         view = super()._view()
@@ -153,7 +153,7 @@ class WaitsForTheDead(Agent):
 
 
 class OffersWithOpenDoors(Executor):
-    """The lead is offered at the end of a log that still grows."""
+    """Offers a handover without first disabling writes."""
 
     async def _offer(self, action: OfferHandover, view: View) -> None:
         last_sequence = view.engine.received.sequence
@@ -167,7 +167,7 @@ class OpenOfferer(Agent):
 
 
 class CountsAttached(Agent):
-    """Whoever follows a new primary counts as a holder of its epoch row."""
+    """Assumes that every replica attached to a new primary holds its epoch row."""
 
     def _view(self) -> View:
         view = super()._view()
@@ -205,7 +205,7 @@ class AcknowledgesForItsFormerLife(Agent):
 
 
 class SwapsBeforeTheMarker(Agent):
-    """A record is swapped as soon as whoever leaves is cut off: nobody holds a marker."""
+    """Swaps the durability record without waiting for a marker to be replicated."""
 
     async def _act(self, step: Plan, view: View) -> None:
         if isinstance(step.action, Mark):
@@ -216,7 +216,7 @@ class SwapsBeforeTheMarker(Agent):
 
 
 class TakesOverEarly(Agent):
-    """The target of a switchover claims before it has everything."""
+    """The target of a switchover claims the epoch before it has caught up."""
 
     def _view(self) -> View:
         view = super()._view()
@@ -228,17 +228,17 @@ class TakesOverEarly(Agent):
 
 
 class TakesDegradedForLossy(Agent):
-    """After a degradation anybody may be promoted, whatever the policy says of that."""
+    """Allows a lossy failover of a degraded cluster, regardless of the policy."""
 
     def __init__(self, *, policy: Policy, **parts: Any) -> None:
         super().__init__(policy=replace(policy, degrade_failover="lossy"), **parts)
 
 
-# ---- the hands
+# ---- Executor
 
 
 class AdoptsWithoutSettling(Executor):
-    """An agent that adopts a primary leaves the swaps of its former life on their way."""
+    """Adopts a primary without invalidating swaps that the previous agent left in flight."""
 
     async def _adopt(self, action: Adopt, view: View) -> None:
         await self._holding.adopt(action.lease, action.epoch, self._policy.lease_ttl_s)
@@ -251,7 +251,7 @@ class UnsettledAdopter(Agent):
 
 
 class ReleasesFirst(Executor):
-    """The lease is given up before the page is closed and the database gone."""
+    """Releases the lease before closing the deadline page and killing the database."""
 
     async def _give_up(self, action: GiveUp, view: View) -> None:
         await self._holding.release()
@@ -265,7 +265,7 @@ class EarlyReleaser(Agent):
 
 
 class AdoptsOnTrust(PrimaryLease):
-    """An adopted lease is taken to live, and its deadline to begin now: no renewal proves it."""
+    """Starts a full deadline for an adopted lease without renewing it first."""
 
     async def adopt(self, lease: int, epoch: Epoch, ttl_s: float) -> None:
         self.claimed_epoch = self.armed_epoch = epoch
@@ -283,7 +283,7 @@ class AdoptsOnTrust(PrimaryLease):
         await self._tell_guard()
 
 
-# ---- what its transactions compare
+# ---- Transaction conditions
 
 
 class Forgetful(SimStore):
@@ -300,7 +300,7 @@ class Forgetful(SimStore):
 
 
 class SwapsAfterItsLease(Forgetful):
-    """A swap compares the record that it replaces, and not whether its sender still leads."""
+    """A swap does not check that its sender is still the primary."""
 
     WRITES = DURABILITY_KEY
     FORGETS = frozenset({PRIMARY_KEY, EPOCH_KEY})
@@ -314,7 +314,7 @@ class SwapsWhateverStands(Forgetful):
 
 
 class OffersAfterTheRequest(Forgetful):
-    """An offer does not compare the request that it answers, which may have been ended."""
+    """A handover offer does not check that the switchover request still exists."""
 
     WRITES = HANDOVER_KEY
     FORGETS = frozenset({SWITCHOVER_KEY})

@@ -1,5 +1,4 @@
-"""Bugs of the brain about what somebody knows too late, or says too early of itself: each a
-subclass of the genuine part."""
+"""Mutants of the agent that act on stale information or publish their state too early."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
@@ -19,11 +18,11 @@ from primacy.coordination.api import Change, KeyValue
 from primacy.model import Epoch, Revision
 from primacy.replication.records import NodeStatus
 
-# ---- what others say, read wrongly
+# ---- Misreading other nodes' status
 
 
 def with_others(view: View, changed: Mapping[str, object], *, of: Iterable[str]) -> View:
-    """What some nodes have published, with other words in it."""
+    """Return the view with fields changed in the status of the nodes `of`."""
     nodes: dict[Any, NodeStatus] = dict(view.store.nodes)
     for node in of:
         if node in nodes:
@@ -32,8 +31,10 @@ def with_others(view: View, changed: Mapping[str, object], *, of: Iterable[str])
 
 
 class AdmitsByAnOldWord(Agent):
-    """Who was cut off is let in as soon as it is silent: it may not know the record yet, and begin
-    to acknowledge by the one before."""
+    """Readmits an excluded replica as soon as it stops acknowledging.
+
+    The replica may not have seen the new durability record, and may resume under the previous one.
+    """
 
     def _view(self) -> View:
         view = super()._view()
@@ -42,7 +43,7 @@ class AdmitsByAnOldWord(Agent):
 
 
 class AdmitsTheLoud(Agent):
-    """Who was cut off is let in once it has read the record, whether or not it has acted on it."""
+    """Readmits an excluded replica that has read the record but may still be acknowledging."""
 
     def _view(self) -> View:
         view = super()._view()
@@ -56,8 +57,10 @@ class AdmitsTheLoud(Agent):
 
 
 class OpensToTheLoud(Agent):
-    """Before a new primary records its own D it cuts nobody off: who never heard of its epoch, and
-    acknowledges by an old record, attaches to it."""
+    """A new primary excludes no replica before writing its durability record.
+
+    A replica that missed the new epoch can then attach and acknowledge under an old record.
+    """
 
     def _view(self) -> View:
         view = super()._view()
@@ -92,7 +95,7 @@ class RaisesTheRecordFirst(Agent):
 
 
 class RanksByApplied(Agent):
-    """Of those that are sealed it is the one that has applied most, not the one that holds most."""
+    """Ranks sealed nodes by their applied position instead of their received position."""
 
     def _view(self) -> View:
         view = super()._view()
@@ -105,11 +108,11 @@ class RanksByApplied(Agent):
         return replace(view, store=replace(view.store, seals=seals))
 
 
-# ---- what a node says of itself
+# ---- Misreporting the node's own status
 
 
 class SaysWhatItHasHeard(Agent):
-    """A status names the newest record that was heard of, not the one that is acted on."""
+    """Reports the newest durability record received, instead of the one in effect."""
 
     def _status_view(self) -> tuple[View, Acting]:
         view, acting = super()._status_view()
@@ -117,7 +120,7 @@ class SaysWhatItHasHeard(Agent):
 
 
 class TellsTheViewBefore(Executor):
-    """A seal says how far the log went when the node looked last, not when it was sealed."""
+    """A seal reports the last observed position, instead of the position when sealing."""
 
     async def _seal(self, action: Seal, view: View) -> None:
         seen = await self._engine.seal(action.epoch)
@@ -132,11 +135,11 @@ class SealsByTheView(Agent):
         self._executor.__class__ = TellsTheViewBefore
 
 
-# ---- its memory, and its hands
+# ---- Cached records and the executor
 
 
 class KeepsWhatIsGone(Records):
-    """A listing after a gap brings what is there, and removes nothing of what was."""
+    """Reloading the records after a gap in the watch keeps keys that were deleted."""
 
     def load(self, items: Iterable[KeyValue], revision: Revision, now_s: float) -> list[str]:
         return self.apply([Change(item.key, item) for item in items], revision, now_s)
@@ -149,7 +152,7 @@ class BelievesInTheDeparted(Agent):
 
 
 class OpensAndWithdraws(Executor):
-    """The doors open again before the offer of the lead is taken back."""
+    """Enables writes again before withdrawing the handover offer."""
 
     async def _withdraw(self, action: WithdrawHandover, view: View) -> None:
         await self._engine.open_doors()
@@ -163,8 +166,10 @@ class HastyOfferer(Agent):
 
 
 class LeavesOffersStanding(Agent):
-    """An offer of which nobody knows whether it was recorded is forgotten: the doors open again
-    before the request is ended that it compares."""
+    """Forgets a handover offer whose outcome is unknown.
+
+    Writes are enabled before the switchover request is ended, so the offer can still be recorded.
+    """
 
     def _view(self) -> View:
         view = super()._view()
@@ -175,8 +180,7 @@ class LeavesOffersStanding(Agent):
 
 
 class LowersFirst(Agent):
-    """The policy asks for fewer acknowledgements, and the server waits for fewer before that is
-    recorded."""
+    """Lowers the server's required acknowledgements before recording the change."""
 
     async def _act(self, step: Plan, view: View) -> None:
         record = view.store.durability
@@ -188,7 +192,7 @@ class LowersFirst(Agent):
 
 
 class AdoptsFromTheReply(PrimaryLease):
-    """The deadline of an adopted lease counts from the answer that proved it."""
+    """Counts an adopted lease's deadline from the response to the renewal."""
 
     async def adopt(self, lease: int, epoch: Epoch, ttl_s: float) -> None:
         await super().adopt(lease, epoch, ttl_s)

@@ -1,4 +1,4 @@
-"""More bugs of the store: what a member takes for durable, for agreed, or for said already."""
+"""Mutants of the store that misjudge what is durable, committed or already answered."""
 
 from collections.abc import Iterator
 from typing import Any  # Arguments that are passed through as they came.
@@ -18,11 +18,11 @@ from primacy.coordination.embedded.sessions import SessionRecord, Sessions
 from primacy.model import LogIndex, NodeId, Term
 from primacy.sim.store.member_host import SeenRaft
 
-# ---- its disk
+# ---- Durability
 
 
 class AppliesUnsynced(Core):
-    """What is committed is applied, whether or not this member's own disk has it."""
+    """Applies committed entries before they are durable on this member's disk."""
 
     def apply_committed(self) -> None:
         stable_index, self.stable_index = self.stable_index, self.log.last_index
@@ -37,7 +37,7 @@ class RaftThatAppliesUnsynced(SeenRaft):
 
 
 class TrustsReplacedEntries(Core):
-    """Entries that replace others count as durable, since those were."""
+    """Treats new entries as durable because the entries they replace were."""
 
     def _void_stability_from(self, index: int) -> None:
         return
@@ -50,19 +50,18 @@ class RaftThatTrustsReplacedEntries(SeenRaft):
 
 
 class RaftThatForgetsItsInstall(SeenRaft):
-    """A crash between a received snapshot and the restart of the log: the next start does not
-    restart it either, and what comes next does not fit."""
+    """Does not reset the log after a crash that interrupted the installation of a snapshot."""
 
     def __init__(self, *arguments: Any, **more: Any) -> None:
         super().__init__(*arguments, **more)
         self._core._unsaved_snapshot = None  # noqa: SLF001 - where the bug is planted
 
 
-# ---- what is agreed
+# ---- Agreement
 
 
 class TellsAllOfTheCommit(Replication):
-    """A heartbeat names the leader's commit index to whoever has other entries there."""
+    """Heartbeats carry the full commit index, even to followers whose entries differ."""
 
     def heartbeat(self) -> None:
         core = self._core
@@ -82,7 +81,7 @@ class RaftThatTellsAllOfTheCommit(SeenRaft):
 
 
 class KeepsItsLog(Replication):
-    """A snapshot voids nothing where the log reaches through it, whatever stands there."""
+    """Keeps a log that covers a received snapshot's index, even if the terms differ."""
 
     def on_snapshot(self, event: SnapshotReceived) -> None:
         core, meta = self._core, event.meta
@@ -98,7 +97,7 @@ class RaftThatKeepsItsLog(SeenRaft):
 
 
 class VotesAgain(Election):
-    """Whoever has voted in a term votes for the next that asks, too."""
+    """Grants more than one vote in a term."""
 
     def on_vote_request(self, sender: NodeId, message: VoteRequest) -> None:
         if message.term == self._core.term:
@@ -112,11 +111,11 @@ class RaftThatVotesAgain(SeenRaft):
         return super().step(now_s, event)
 
 
-# ---- the state
+# ---- State
 
 
 class ForgetsItsVote(Core):
-    """Whoever stands back in a term forgets whom it has voted for in it."""
+    """Forgets its vote when it becomes a follower within the same term."""
 
     def follow(self, term: Term, leader: NodeId | None) -> None:
         if term == self.term:
@@ -131,7 +130,7 @@ class RaftThatForgetsItsVote(SeenRaft):
 
 
 class PassesBelowTheFloor(Sessions):
-    """A write that its client has given up, come late, is carried out."""
+    """Executes a delayed write that its client has abandoned."""
 
     def answer_to(self, write: Write) -> Outcome | None:
         session = self._sessions.get(write.session)
@@ -141,14 +140,14 @@ class PassesBelowTheFloor(Sessions):
 
 
 class FreezesNoFloor(Sessions):
-    """A member that starts from its snapshot does not know what clients have given up."""
+    """Snapshots omit which requests the clients have abandoned."""
 
     def frozen(self) -> Iterator[SessionRecord]:
         return (msgspec.structs.replace(each, floor=0) for each in super().frozen())
 
 
 class KeepsKeys(LeaseTable):
-    """A key that was deleted, or put again under another lease, still ends with the first."""
+    """A key still expires with its first lease after it was deleted or given another lease."""
 
     def detach(self, lease: LeaseId, key: str) -> None:
         return

@@ -1,4 +1,4 @@
-"""Bugs of the databases and their guards: each a subclass of the genuine part."""
+"""Mutants of the database model and the guard."""
 
 from dataclasses import replace
 from typing import Any  # Arguments that are passed through as they came.
@@ -10,11 +10,11 @@ from primacy.sim.engines.engine_model import ModelEngine
 from primacy.sim.engines.guard_model import Page, SimGuard
 from primacy.sim.engines.replication import Receiver
 
-# ---- the database
+# ---- Database
 
 
 class SilentWhileLockedOut(ModelEngine):
-    """A member that is locked out counts as silent, although it acknowledges when it is let in."""
+    """A locked-out replica reports that it does not acknowledge, but does once readmitted."""
 
     def observation(self) -> Observation:
         seen = super().observation()
@@ -47,8 +47,7 @@ class NeverRefuses(ModelEngine):
 
 
 class AcknowledgesUnrecorded(ModelEngine):
-    """A replica acknowledges as soon as it follows, in the record or not, and shows what it was
-    asked for."""
+    """A replica always acknowledges, but reports the setting that was requested."""
 
     asked = False
 
@@ -69,8 +68,7 @@ class AcknowledgesUnrecorded(ModelEngine):
 
 
 class ReturnsToItsPrimary(ModelEngine):
-    """A replica's server attaches by itself when it starts, to whom it acknowledged last: that may
-    be a primary of an older epoch, frozen until now."""
+    """A restarted replica reconnects to its last primary, which may be of an older epoch."""
 
     remembered: tuple[NodeId, Epoch] | None = None
 
@@ -94,7 +92,7 @@ class ReturnsToItsPrimary(ModelEngine):
 
 
 class PublishesBeforeTheNote(ModelEngine):
-    """A seal is published before its note is durable."""
+    """Publishes a seal before it is durable."""
 
     async def _note(self, epoch: Epoch) -> None:
         files = self.files
@@ -106,7 +104,7 @@ class PublishesBeforeTheNote(ModelEngine):
 
 
 class SaysLessThanBefore(ModelEngine):
-    """A seal says how far the log goes now, whatever an earlier one has said."""
+    """A seal reports the current log position, even if an earlier seal reported a later one."""
 
     def _publish(self) -> None:
         self.files.published = self.files.position(self.files.synced)
@@ -127,7 +125,7 @@ class ThrowsRelayLogAway(ModelEngine):
 
 
 class ComparesSequences(Files):
-    """A source looks at a receiver's sequence only: another log of that length fits as well."""
+    """A source compares only sequence numbers, so it accepts a diverged log."""
 
     __slots__ = ()
 
@@ -140,7 +138,7 @@ class ShipsBySequence(ModelEngine):
 
 
 class LocksAndKeepsReceivers(ModelEngine):
-    """Excluding a replica locks its account, and leaves the connection that it has."""
+    """Excluding a replica locks its account but leaves its connection open."""
 
     async def exclude(self, node: NodeId) -> None:
         await self._pass(0.01)
@@ -149,8 +147,7 @@ class LocksAndKeepsReceivers(ModelEngine):
 
 
 class WipesWithoutANewName(ModelEngine):
-    """A wiped data directory comes back under the incarnation that the record and an old seal
-    name."""
+    """A wiped node keeps the incarnation that the durability record and its old seal name."""
 
     def wipe(self) -> None:
         incarnation = self.files.incarnation
@@ -159,7 +156,7 @@ class WipesWithoutANewName(ModelEngine):
 
 
 class ExcludesInName(ModelEngine):
-    """A replica counts as cut off once that was asked for, whether or not it is."""
+    """Reports a replica as excluded without excluding it."""
 
     def __init__(self, *arguments: Any, **more: Any) -> None:
         super().__init__(*arguments, **more)
@@ -181,7 +178,7 @@ class ExcludesInName(ModelEngine):
 
 
 class ClonesUnderItsName(ModelEngine):
-    """A clone goes on under the incarnation of the data that it replaces."""
+    """A clone keeps the incarnation of the data that it replaces."""
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
         incarnation = self.files.incarnation
@@ -190,11 +187,11 @@ class ClonesUnderItsName(ModelEngine):
             self.files.incarnation = incarnation
 
 
-# ---- the guard
+# ---- Guard
 
 
 class StaysAfterBoot(Page):
-    """The deadline page outlives its boot: its deadline counts from another one."""
+    """The deadline page stays valid across a reboot, although the clock restarts."""
 
     def clear(self) -> None:
         if not hasattr(self, "state"):
@@ -202,8 +199,10 @@ class StaysAfterBoot(Page):
 
 
 class ClosesAndLetsLive(SimGuard):
-    """At the deadline the doors are closed, and the server lives on with the commits that wait: a
-    second win of the same node releases them."""
+    """Disables writes at the deadline instead of killing the server.
+
+    Its waiting commits are then released if the node becomes primary again.
+    """
 
     def _judge(self, deadline_s: float) -> None:
         page, engine = self.page, self.engine
@@ -215,7 +214,7 @@ class ClosesAndLetsLive(SimGuard):
 
 
 class PassesAfterTheDeadline(Page):
-    """A router does not compare the deadline with its clock: the guard is on guard, after all."""
+    """The router relies on the guard and does not check the deadline itself."""
 
     def passes(self, epoch: Epoch, now_s: float) -> bool:
         return self.state == "open" and self.epoch == epoch

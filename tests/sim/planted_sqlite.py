@@ -1,4 +1,4 @@
-"""Bugs of the SQLite engine's own rules: each a subclass of its model."""
+"""Mutants of the SQLite engine's model."""
 
 from dataclasses import replace
 
@@ -9,11 +9,11 @@ from primacy.sim.engines.sqlite_model import SqliteModel
 from primacy.sim.engines.sqlite_pipeline import Pipeline
 from primacy.sim.engines.sqlite_pull import PullReceiver, PullSource, Report
 
-# ---- the log and the database
+# ---- Log and database
 
 
 class CommitsItsTail(SqliteModel):
-    """A start brings the database to the log's end, whoever is the primary now."""
+    """Applies the whole log at startup, before the node's role is known."""
 
     async def start(self, *, as_primary: bool) -> None:
         was_up = self.process.is_up
@@ -23,14 +23,17 @@ class CommitsItsTail(SqliteModel):
 
 
 class CutsUnnoted(SqliteModel):
-    """A cut that was not noted before: the node would return by rule 5(a) without its tail."""
+    """Truncates the log without recording it first.
+
+    Rule 5(a) could then make the node primary again without its tail.
+    """
 
     async def _note_cut(self) -> None:
         await self._pass(0.0)
 
 
 class CutsAgain(SqliteModel):
-    """What was found once is cut at every start as a replica, whatever the log holds by then."""
+    """Repeats an earlier truncation at every start as a replica, even if the log has grown."""
 
     async def start(self, *, as_primary: bool) -> None:
         found = self.found
@@ -39,7 +42,7 @@ class CutsAgain(SqliteModel):
 
 
 class ForgetsItIsUnfit(SqliteModel):
-    """That the tail cannot be applied is known while it is tried, and to nobody afterwards."""
+    """Forgets that the log's tail could not be applied."""
 
     async def drain(self) -> None:
         try:
@@ -57,7 +60,7 @@ class ForgetsItIsUnfit(SqliteModel):
 
 
 class CommitsUnsynced(Pipeline):
-    """A group that was acknowledged is committed and answered; the own disk may take longer."""
+    """Commits a group that replicas acknowledged before it is durable on the primary."""
 
     def _is_held(self, sequence: int) -> bool:
         engine = self._engine
@@ -68,12 +71,11 @@ class AnswersBeforeItsDisk(SqliteModel):
     pipeline_type = CommitsUnsynced
 
 
-# ---- who counts
+# ---- Acknowledgements
 
 
 class HearsTheExcluded(PullSource):
-    """Whoever is excluded is shown as gone and cannot come again; the session that it has goes on,
-    and counts."""
+    """An excluded replica is hidden and cannot reconnect, but its open session still counts."""
 
     def detach(self, node: NodeId) -> None:
         if node not in self._engine.files.excluded:
@@ -88,7 +90,7 @@ class CountsTheExcluded(SqliteModel):
 
 
 class KeepsSessions(PullSource):
-    """A reign ends, and its sessions do not: they belong to the next one."""
+    """Replication sessions carry over into the next epoch."""
 
     def withdraw(self) -> None:
         return
@@ -99,7 +101,7 @@ class OutlivesItsEpoch(SqliteModel):
 
 
 class ServesAnyEpoch(PullSource):
-    """Whoever knows the secret is served, whatever epoch it follows."""
+    """Serves any authenticated replica, regardless of the epoch that it follows."""
 
     def _may_have(self, node: NodeId, epoch: Epoch) -> bool:
         del epoch
@@ -111,7 +113,7 @@ class WelcomesAnyEpoch(SqliteModel):
 
 
 class ComparesIndexes(PullSource):
-    """The source looks at a receiver's index only: another log of that length fits as well."""
+    """The source compares only log indexes, so it accepts a diverged log."""
 
     def compares(self, end: Record | None) -> bool:
         return end is None or end.sequence <= len(self._engine.files.log)
@@ -121,11 +123,11 @@ class PullsByIndex(SqliteModel):
     sender_type = ComparesIndexes
 
 
-# ---- what a replica says and does
+# ---- Replicas
 
 
 class SaysApplied(PullReceiver):
-    """What is received is reported as applied."""
+    """Reports the received position as applied."""
 
     def reported(self) -> Report:
         report = super().reported()
@@ -137,8 +139,7 @@ class ReportsReceived(SqliteModel):
 
 
 class ShowsTheMoment(PullReceiver):
-    """A replica that waits for space says that it does not acknowledge, and does so again by itself
-    once it has space."""
+    """A replica on a full disk reports that it does not acknowledge, but resumes by itself."""
 
     def observed(self) -> Replication:
         seen = super().observed()
@@ -150,7 +151,7 @@ class SilentForTheMoment(SqliteModel):
 
 
 class Eager(PullReceiver):
-    """It applies as soon as it follows, before its source has compared the logs."""
+    """Starts applying before its source has compared the logs."""
 
     @property
     def may_apply(self) -> bool:

@@ -1,4 +1,4 @@
-"""Bugs of the store, its disks, its leases and its clients: each a subclass of the genuine part."""
+"""Mutants of the store and its disks, leases and clients."""
 
 import math
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -35,11 +35,11 @@ from primacy.sim.store.member_files import MemberFiles
 from primacy.sim.store.member_host import SeenRaft
 from primacy.sim.store.store_client import SimStore
 
-# ---- disks
+# ---- Disks
 
 
 class ForgetsVotes(MemberFiles):
-    """A vote is not persisted: the term is, whom this member voted for is not."""
+    """Persists the term but not the vote."""
 
     def persist(self, write: Persist, received: dict[SnapshotMeta, tuple[bytes, ...]]) -> None:
         if write.hard is not None:
@@ -49,7 +49,7 @@ class ForgetsVotes(MemberFiles):
 
 
 class AnswersBeforeFsync(Disk):
-    """An acknowledgement before its fsync: the writer is told at once."""
+    """Reports a write as complete before its fsync."""
 
     def write(self, commit: Callable[[], None], then: Callable[[], None] | None = None) -> None:
         super().write(commit)
@@ -58,8 +58,7 @@ class AnswersBeforeFsync(Disk):
 
 
 class IgnoresFailedFsync(Disk):
-    """An fsync that failed is tried again, and succeeds, without the pages that the kernel had
-    dropped."""
+    """Retries a failed fsync, which succeeds without the pages that the kernel dropped."""
 
     def _fail(self, why: str) -> None:
         if self.is_full:
@@ -73,14 +72,14 @@ class IgnoresFailedFsync(Disk):
 
 
 class ServesRot(MemberFiles):
-    """A damaged log is read without a look at its checksums."""
+    """Reads a damaged log without verifying its checksums."""
 
     def check(self) -> None:
         return
 
 
 class KeepsItsName(MemberFiles):
-    """A wiped voter comes back as the one that it was: its new disk has the old incarnation."""
+    """A wiped voter returns with its old incarnation."""
 
     def __init__(self, incarnation: str) -> None:
         super().__init__(incarnation.partition("-")[0])
@@ -121,7 +120,7 @@ class RaftThatReadsAtOnce(SeenRaft):
 
 
 class ReadsWithoutARound(Reads):
-    """A read is answered by whoever believes to lead, without asking a majority."""
+    """A leader serves reads without confirming its leadership with a majority."""
 
     def settle(self) -> None:
         if self._core.state is State.LEADER:
@@ -138,7 +137,7 @@ class RaftThatReadsWithoutARound(SeenRaft):
 
 
 class CutByDuplicates(Log):
-    """A batch that is held already, come late, voids what stands behind it."""
+    """A delayed duplicate batch truncates the entries that follow it."""
 
     __slots__ = ()
 
@@ -156,7 +155,7 @@ class RaftCutByDuplicates(SeenRaft):
 
 
 class LooksAtNoLog(Election):
-    """A vote goes to whoever asks first, however short its log."""
+    """Votes for the first candidate, regardless of its log."""
 
     def _is_up_to_date(self, last_term: int, last_index: int) -> bool:
         return True
@@ -169,7 +168,7 @@ class RaftThatVotesForAnybody(SeenRaft):
 
 
 class LooksAtTheLength(Election):
-    """A vote goes to whoever has the longer log, of whatever term its last entry is."""
+    """Compares logs by length before the term of their last entry."""
 
     def _is_up_to_date(self, last_term: int, last_index: int) -> bool:
         log = self._core.log
@@ -198,11 +197,11 @@ class RaftThatCountsUnsynced(SeenRaft):
         return super().step(now_s, event)
 
 
-# ---- the state and its clients
+# ---- State machine and clients
 
 
 class RenewsFromMemory(StoreMember):
-    """A renewal is answered by whoever believes to lead, before its entry is applied."""
+    """A leader confirms a renewal before its entry is applied."""
 
     def step(self, now_s: float, event: MemberEvent) -> list[MemberEffect]:
         if isinstance(event, ClientRequest) and isinstance(event.body, RenewLease):
@@ -219,7 +218,7 @@ class RenewsFromMemory(StoreMember):
 
 
 class ForgetsAnswers(Sessions):
-    """A request that comes again is carried out again."""
+    """Executes a retried request again."""
 
     def answer_to(self, write: Write) -> Outcome | None:
         known = super().answer_to(write)
@@ -227,7 +226,7 @@ class ForgetsAnswers(Sessions):
 
 
 class ForgetsOneEarly(Sessions):
-    """The answer to the oldest open write goes with those that were heard."""
+    """Discards the cached response to the oldest outstanding write."""
 
     def answer_to(self, write: Write) -> Outcome | None:
         known = super().answer_to(write)
@@ -238,14 +237,14 @@ class ForgetsOneEarly(Sessions):
 
 
 class FreezesNoAnswers(Sessions):
-    """A member that starts from its snapshot knows no answer any more."""
+    """Snapshots omit the cached responses."""
 
     def frozen(self) -> Iterator[SessionRecord]:
         return (msgspec.structs.replace(each, answers=()) for each in super().frozen())
 
 
 def member_with(sessions: type[Sessions]) -> type[StoreMember]:
-    """A member whose state has these."""
+    """Return a store member class that uses `sessions`."""
 
     def plant(kv: Kv) -> None:
         kv._sessions.__class__ = sessions  # noqa: SLF001 - where the bug is planted
@@ -263,8 +262,10 @@ def member_with(sessions: type[Sessions]) -> type[StoreMember]:
 
 
 class StampsWhileLeading(LeaseStamps):
-    """Only a leader notes when it appended a renewal: whoever is elected next counts from the
-    grant, or from when it led last."""
+    """Only the leader records renewal times.
+
+    The next leader therefore counts a lease from its grant, or from when that member last led.
+    """
 
     member: StoreMember
 
@@ -287,7 +288,7 @@ class CutsLeases(StoreMember):
 
 
 class StampsFromTheGrave(LeaseStamps):
-    """After a restart or a snapshot nobody knows when a lease was renewed: it may end at once."""
+    """Treats all leases as expired after a restart or a snapshot."""
 
     def installed(self, now_s: float, table: LeaseTable) -> None:
         super().installed(now_s, table)
@@ -315,7 +316,7 @@ class SkippingClient(SimStore):
                 yield batch
 
 
-# ---- the lease's holder
+# ---- Lease holder
 
 
 class CountsFromReply(LeaseKeeper):
@@ -333,7 +334,7 @@ class CountsFromReply(LeaseKeeper):
 
 
 class FencesLate(LeaseKeeper):
-    """The guard is given a deadline behind the lease's end."""
+    """Gives the guard a deadline later than the lease's expiry."""
 
     def _deadline_from(self, sent_at_s: float) -> float:
         return sent_at_s + 1.1 * self.ttl_s

@@ -1,7 +1,7 @@
-"""The operator changes the durability policy again and again, under every fault of the simulator.
+"""Change the durability policy repeatedly under all simulated faults.
 
-Each node goes by its own clock, so that for moments they disagree: as after a record that some have
-read and others have not. No loss is ever allowed, so that every acknowledged write must survive.
+Each node switches by its own clock, so nodes briefly disagree, as they do when only some have read
+a new record. A degraded cluster is never allowed a lossy failover.
 
     python tests/sim/policies.py [--seeds N] [--first-seed S]
 """
@@ -20,15 +20,14 @@ from primacy.sim.settings import Setup
 
 DURATION_S = 60.0
 EACH_S = 5.0
-"""Shorter than many a transition takes under faults: some are overtaken half way."""
+"""Shorter than many transitions take under faults, so that some are superseded halfway."""
 
 RESTS_AFTER_S = 40.0
-"""The run must end as its own setup says."""
+"""The configured policy returns at this time, because the final checks expect it."""
 
 
 def changing(acks: tuple[int, ...]) -> Assembly:
-    """A cluster whose policy goes round: each number of acknowledgements, with and without
-    patience."""
+    """Return an assembly whose policy cycles through `acks`, both blocking and degrading."""
 
     class Restless(Agent):
         def _view(self) -> View:
@@ -53,7 +52,7 @@ def changing(acks: tuple[int, ...]) -> Assembly:
 
 
 def verdicts(first_seed: int, count: int, acks: tuple[int, ...]) -> list[Verdict]:
-    """The seeds' runs; of those that break, `broken` says how."""
+    """Run `count` seeds with a changing policy."""
     return [
         run_seed(seed, DURATION_S, assembly=changing(acks))
         for seed in range(first_seed, first_seed + count)

@@ -1,9 +1,9 @@
-"""Shrink the run in which a planted bug is found, and replay what is left of it.
+"""Shrink a run that detects a mutant, or replay the result.
 
     python -m tests.sim.shrink_mutant NAME SEED [--within-s S] [--out FILE]
     python -m tests.sim.shrink_mutant NAME SEED --choices FILE
 
-`primacy sim shrink` does the same for the genuine parts; a planted bug has to be named.
+`primacy sim shrink` does the same for the production code.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Whole runs by recorded choices: the same digest, fewer faults, and what the commands say."""
+"""Replaying and shrinking runs from recorded choices, including the commands' output."""
 
 import json
 from pathlib import Path
@@ -16,9 +16,9 @@ from primacy.sim.run import Assembly, run_seed
 PLANTED = "opened-before-row"
 SEEDS_MAX = 40
 FAULTS_MIN = 4
-"""Fewer would prove little of a shrinker."""
+"""A run with fewer faults would not exercise the shrinker."""
 RUNS_MAX = 100
-"""By the counting clock, which goes on by two or three for each run."""
+"""The time limit on `CountingClock`, which advances by two or three per run."""
 
 
 @pytest.mark.parametrize("seed", [2, 4, 5])
@@ -66,7 +66,7 @@ def test_other_luck_is_another_run() -> None:
 
 
 def failing_seed(assembly: Assembly) -> int:
-    """The first in which the bug is found after some faults: which one changes with the code."""
+    """Find a seed that detects the mutant after several faults. It changes with the code."""
     for seed in range(1, SEEDS_MAX):
         verdict = run_seed(seed, 60.0, assembly=assembly)
         if verdict.broken is not None and len(verdict.choices.strikes) >= FAULTS_MIN:
@@ -75,7 +75,7 @@ def failing_seed(assembly: Assembly) -> int:
 
 
 class CountingClock(SystemClock):
-    """A second passes each time that somebody looks: deadlines are counts here."""
+    """Advances one second on each reading, which makes deadlines deterministic."""
 
     def __init__(self) -> None:
         self._now_s = 0.0

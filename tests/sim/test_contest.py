@@ -1,4 +1,4 @@
-"""Clients that fight for the same keys: what they do in a run, and that a wrong answer ends it."""
+"""Store clients that contend for the same keys, and detection of wrong responses to them."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -28,7 +28,7 @@ DURATION_S = 30.0
 
 
 def lying(lie: Callable[[Txn | None, Answer], Answer]) -> Assembly:
-    """Members that answer clients of the contest, and nobody else, with a lie."""
+    """Return an assembly whose members falsify responses to the contending clients only."""
 
     class Liar(StoreMember):
         def step(self, now_s: float, event: MemberEvent) -> list[MemberEffect]:
@@ -53,7 +53,7 @@ def lying(lie: Callable[[Txn | None, Answer], Answer]) -> Assembly:
 
 
 LIED: dict[tuple[int, str], Txn | None] = {}
-"""What was asked, by the number of the request and the member."""
+"""The requests whose responses are falsified, by request id and member."""
 
 
 def contested(event: ClientRequest) -> tuple[Txn | None] | None:
@@ -72,7 +72,7 @@ def sees_nothing(asked: Txn | None, answer: Answer) -> Answer:
 
 
 def says_that_swaps_failed(asked: Txn | None, answer: Answer) -> Answer:
-    """The branch that was taken is answered as the other one."""
+    """Report a successful conditional transaction as failed."""
     if asked is None or not asked.compares or not isinstance(answer, Committed):
         return answer
     empty = tuple(RangeResult((), answer.result.revision) for _ in asked.otherwise)
@@ -103,7 +103,7 @@ def test_a_wrong_answer_to_a_client_is_the_verdict_of_the_run(
 def test_a_retried_write_that_is_applied_twice_is_found_by_the_histories(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The log tells it sooner (`exactly-once`); these believe clients alone."""
+    """The `exactly-once` check is disabled, because it would detect the mutant first."""
     monkeypatch.setattr(Invariants, "on_written", lambda *_: None)
     texts = []
     for seed in range(1, SEEDS_MAX):

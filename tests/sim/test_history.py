@@ -1,4 +1,4 @@
-"""What the store remembers of an epoch whose winner's agent started anew before it opened."""
+"""The history record of an epoch whose primary's agent restarted during the promotion."""
 
 import msgspec
 
@@ -13,7 +13,7 @@ AWAY_S = 0.5
 
 
 class Interrupted(Run):
-    """The primary's host dies, and so does the agent that won its place, in the midst of it."""
+    """Crashes the primary's host, and then its successor's agent during the promotion."""
 
     def begin(self) -> None:
         self.lines: list[str] = []

@@ -1,5 +1,4 @@
-"""An operator at work during the faults: copies, restarts of servers, pauses; nothing breaks. And
-what becomes of a request whose node refuses."""
+"""Operator requests under faults: reinitializations, restarts, pauses and switchovers."""
 
 from dataclasses import replace
 
@@ -29,7 +28,7 @@ PAUSED_FOR_S = 3.0
 
 
 class Operated(Run):
-    """As any run; and every few seconds somebody asks for something, however things stand."""
+    """A run with a random operator request every few seconds, whatever the cluster's state."""
 
     def begin(self) -> None:
         self._lot = self.world.stream("operator")
@@ -54,7 +53,7 @@ class Operated(Run):
             ))  # fmt: skip
 
     def _task(self, number: int, task: NodeTask) -> None:
-        """Asked for, and withdrawn in the end, as the command does."""
+        """Submit a task and withdraw it later, as the command does."""
         self.asked.append(task.kind)
         key = node_key(TASKS_PREFIX, task.node)
         self._write(Put(key, encoded(task)))
@@ -86,7 +85,7 @@ def test_nothing_breaks_whatever_an_operator_asks_for(engine: EngineName, seed: 
 
 
 class Stuck(ModelEngine):
-    """Until then its doors do not close."""
+    """Fails to disable writes until `CLOSES_AT_S`."""
 
     CLOSES_AT_S = 25.0
 
@@ -97,7 +96,7 @@ class Stuck(ModelEngine):
 
 
 class Asked(Run):
-    """Two switchovers are asked for: one while the doors do not close, one later."""
+    """Requests one switchover while writes cannot be disabled, and another afterwards."""
 
     def begin(self) -> None:
         for at_s in (15.0, 30.0):

@@ -1,4 +1,4 @@
-"""How often an agent looks at its database: an idle one costs little, and nobody spins."""
+"""A waiting agent must not poll its database in a busy loop."""
 
 from collections import Counter
 
@@ -13,7 +13,7 @@ from primacy.sim.run import Run, run_seed
 SEED = 6
 END_S = 20.0
 PER_ACTION = 10
-"""Each action is followed by a look, and a decision in a hurry as well."""
+"""Allows for the extra polls that follow actions and urgent decisions."""
 
 
 def test_a_wait_for_milliseconds_is_no_spin(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""The operator changes the durability policy under faults: seeds that once found a bug."""
+"""Regression seeds for changes of the durability policy under faults."""
 
 import importlib.util
 from pathlib import Path
@@ -11,11 +11,11 @@ FOUND = {
     (14, (1, 0)): "promoted with an applier that had stopped: it held the record and never opened",
     (5, (1,)): "none yet: the policy turns between block and degrade",
 }
-"""What each seed broke when it was met, by the code of that day."""
+"""The bug that each seed originally exposed."""
 
 
 def policies() -> ModuleType:
-    """The script beside this file: it is no package."""
+    """Import policies.py by path, because this directory is not a package."""
     spec = importlib.util.spec_from_file_location("policies", Path(__file__).parent / "policies.py")
     assert spec is not None
     assert spec.loader is not None

@@ -1,4 +1,4 @@
-"""Whole runs: seeds that once found a bug, the same seed twice, and a bug that must be found."""
+"""Whole simulations: regression seeds, determinism and detection of mutants."""
 
 from dataclasses import replace
 
@@ -35,7 +35,7 @@ FOUND = {
     4565: "the simulator: a request to the store was refused, and a late copy of it carried out",
     5067: "no durability record: equals waited for one that is never promoted",
 }
-"""What each seed broke when it was met, by the code of that day."""
+"""The bug that each seed originally exposed."""
 
 
 @pytest.mark.parametrize("seed", FOUND)
@@ -88,7 +88,7 @@ def test_a_planted_bug_is_found_and_comes_with_the_command_that_replays_it() -> 
 
 
 class IsOvertaken(Agent):
-    """Every claim of a hand-over comes too late: the offer is not what it was."""
+    """Makes every switchover claim fail, as if the handover offer had changed."""
 
     async def _act(self, step: Plan, view: View) -> None:
         if isinstance(step.action, Claim) and step.action.kind == "switchover":
@@ -98,7 +98,7 @@ class IsOvertaken(Agent):
 
 
 def test_a_target_whose_claim_is_overtaken_can_go_on_following() -> None:
-    """Sealed for an epoch that nobody claims it could follow nobody, and writes stayed blocked."""
+    """A target sealed for an unclaimed epoch could not replicate, which would block writes."""
 
     def assembly(setup: Setup) -> Parts:
         return replace(genuine(setup), agent=IsOvertaken)

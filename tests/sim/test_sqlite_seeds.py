@@ -13,7 +13,7 @@ FOUND = {
     3156: "the simulator: a fault that waited for a settled cluster struck after all was repaired",
     3367: "the simulator: an agent that was frozen heard of an epoch's row when its data were gone",
 }
-"""What each seed broke when it was met, by the code of that day."""
+"""The bug that each seed originally exposed."""
 
 
 @pytest.mark.parametrize("seed", [2, 5, 12, *FOUND])

@@ -1,4 +1,4 @@
-"""The simulator's client of the store, as far as it differs from the real one: its watches."""
+"""Watches of the simulated store client, which are implemented unlike the real client's."""
 
 from primacy.errors import Unavailable
 from primacy.model import NodeId, Revision
@@ -12,7 +12,7 @@ A = NodeId("a")
 
 
 class Watched(Run):
-    """A calm cluster, and somebody outside who watches member a."""
+    """A cluster without random faults, and an outside client that watches member a."""
 
     def begin(self) -> None:
         self.told_at_s: list[float] = []
@@ -43,8 +43,7 @@ class Watched(Run):
 
 
 def test_a_watch_does_not_go_on_at_a_members_next_life() -> None:
-    """What the old life had sent came after the new one had begun, and the client then waited for
-    ever for a member that knew nothing of it."""
+    """A delayed batch from before the restart must not keep the client waiting forever."""
     calm = Choices(
         seed=SEED,
         duration_s=DURATION_S,

@@ -1,4 +1,4 @@
-"""The world itself: time, processes, disks, and asyncio under virtual time."""
+"""The simulation core: time, processes, disks, and asyncio under virtual time."""
 
 import asyncio
 from functools import partial

@@ -44,20 +44,20 @@ from primacy.errors import Rejected
 from primacy.model import NodeId
 
 REMOTE_SLACK_S = 15.0
-"""An agent withdraws a request that took too long and then answers: time for that."""
+"""Extra time for an agent to withdraw a request that timed out, and then respond."""
 
 RESTART_STEPS_MAX = 50
-"""Of a rolling restart: so many times its patience for one step is longer than any takes."""
+"""A whole rolling restart may take at most this many times the timeout of one step."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestartOptions:
-    """What is to be restarted."""
+    """The nodes and processes to restart."""
 
     node: str | None
-    """None: all, one at a time."""
+    """None restarts all nodes, one at a time."""
     databases: bool
     agents: bool
     timeout_s: float
@@ -103,7 +103,7 @@ class ClusterAccess(Protocol):
     async def restart(
         self, requested: RestartOptions, progress: Progress, tell: Tell
     ) -> RestartAnswer:
-        """`progress` hears how far it came, as far as this way knows before the end."""
+        """Restart nodes. Only access through the store updates `progress` along the way."""
         ...
 
 
@@ -269,7 +269,7 @@ class HttpAccess:
     async def restart(
         self, requested: RestartOptions, progress: Progress, tell: Tell
     ) -> RestartAnswer:
-        del progress  # Where it ends early, the agent's own words say how far it came.
+        del progress  # After a failure, the agent's error lists the restarted nodes.
         within_s = requested.timeout_s * RESTART_STEPS_MAX
         return await self._ended("/restart", asdict(requested), RestartAnswer, within_s, tell)
 
@@ -291,7 +291,10 @@ class HttpAccess:
 async def way_of(
     config: Path | None, api: str | None, token_file: Path | None
 ) -> AsyncIterator[ClusterAccess]:
-    """As the command line says. `Rejected` for a file or an address that cannot be used."""
+    """Connect through `api` if given, else through the store.
+
+    Raises `Rejected` for an invalid file or URL.
+    """
     if api is not None:
         yield HttpAccess(ApiClient.at(api, token_file, _cluster_ca(config)))
         return

@@ -27,7 +27,7 @@ async def start(command: list[str], token: int | None) -> asyncio.subprocess.Pro
 
 
 async def stop(process: asyncio.subprocess.Process, *, within_s: float) -> None:
-    """SIGTERM to the command and whatever it started, SIGKILL to what is left after `within_s`."""
+    """Send SIGTERM to the command's process group, and SIGKILL after at most `within_s`."""
     if process.returncode is not None:
         return
     _signal(process, signal.SIGTERM)
@@ -35,7 +35,7 @@ async def stop(process: asyncio.subprocess.Process, *, within_s: float) -> None:
         async with asyncio.timeout(within_s):
             await process.wait()
     except TimeoutError:
-        pass  # It did not stop by itself.
+        pass  # It is killed below.
     finally:
         _signal(process, signal.SIGKILL)
         await process.wait()
@@ -45,7 +45,7 @@ def _signal(process: asyncio.subprocess.Process, number: signal.Signals) -> None
     try:
         os.killpg(process.pid, number)
     except ProcessLookupError:
-        return  # All of them have ended, which is what was wanted.
+        return  # The whole group has already exited.
 
 
 def cancel_on_sigterm() -> None:

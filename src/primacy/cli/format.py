@@ -10,12 +10,12 @@ from primacy.cluster.control.display import seconds as seconds
 from primacy.cluster.control.display import steps as steps
 from primacy.cluster.control.display import when as when
 
-if TYPE_CHECKING:  # The long-lived processes print no tables, and are to start at once.
+if TYPE_CHECKING:  # Imported lazily: the daemons print no tables and must start quickly.
     from rich.console import Console
     from rich.table import Table
 
 PIPE_WIDTH = 180
-"""Columns where the output is no terminal: wide enough that a row stays a line."""
+"""The output width when stdout is not a terminal, wide enough that rows do not wrap."""
 
 
 def console() -> "Console":
@@ -25,7 +25,7 @@ def console() -> "Console":
 
 
 def table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, title: str = "") -> "Table":
-    """All cells are text and shown as they are: no markup is read from data."""
+    """Build a table. Cells are plain text and are never interpreted as markup."""
     from rich.table import Table
     from rich.text import Text
 
@@ -47,25 +47,25 @@ def printable(text: str, *, keep: str = "") -> str:
 
 
 def say(text: str) -> None:
-    """One line, or several, for people."""
+    """Print text on stdout and flush it."""
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
 
 
 def say_json(value: Json, *, is_compact: bool = False) -> None:
-    """One object. Compact: on one line, for streams of objects."""
+    """Print a JSON value. `is_compact` puts it on one line, for streams of objects."""
     text = json.dumps(value) if is_compact else json.dumps(value, indent=2)
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
 
 
 def complain(text: str) -> None:
-    """To stderr, so that a program that reads stdout never meets it."""
+    """Print a message on stderr."""
     sys.stderr.write(f"primacy: {text}\n")
     sys.stderr.flush()
 
 
 def complain_json(value: Json) -> None:
-    """One object on one line, to stderr."""
+    """Print a JSON value on one line of stderr."""
     sys.stderr.write(f"{json.dumps(value)}\n")
     sys.stderr.flush()

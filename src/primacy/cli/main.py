@@ -146,7 +146,7 @@ def _explained(error: BaseException) -> int:
 
 
 def _cause(error: BaseException) -> BaseException:
-    """The first error of a group: a TaskGroup wraps what a person wants to read."""
+    """Return the first error inside the exception groups that task groups raise."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
@@ -166,7 +166,7 @@ def _bug(error: BaseException) -> str:
         ) as file:
             file.write(text)
         where = f"in {file.name}"
-    except OSError as full:  # Then here is the only place that is left for it.
+    except OSError as full:
         where = f"here, since it could not be saved ({full.strerror}):\n{text}"
     return f"this is a bug in primacy: {kind}: {error}. The traceback is {where}"
 

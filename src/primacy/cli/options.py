@@ -60,10 +60,10 @@ NodeOption = Annotated[
 
 
 def loaded(config: Path | None) -> Config:
-    """The configuration that the command line means. Raises `ConfigRejected`."""
+    """Load the given or default configuration file. Raises `ConfigRejected`."""
     return load(path_of(config))
 
 
-def run_to_end(work: Coroutine[Any, Any, R]) -> R:  # Any: what asyncio itself says of a coroutine.
-    """Run one command's coroutine. uvloop is for the long-lived processes, not for this."""
+def run_to_end(work: Coroutine[Any, Any, R]) -> R:
+    """Run a command's coroutine on the standard event loop. Only daemons use uvloop."""
     return asyncio.run(work)

@@ -20,10 +20,10 @@ from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Una
 T = TypeVar("T")
 
 READ_WITHIN_S = 15.0
-"""Longer than an agent looks for the store's majority before it answers without one."""
+"""Longer than an agent waits for a store majority before it responds without one."""
 
 ANSWER_BYTES_MAX = 16 << 20
-"""A longer answer is none of ours."""
+"""No valid response is larger."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class ApiClient:
 
     @classmethod
     def at(cls, url: str, token_file: Path | None, ca_file: Path | None = None) -> "ApiClient":
-        """`Rejected` for an address that is none, or a token that cannot be used."""
+        """Create a client. Raises `Rejected` for an invalid URL or token file."""
         parts = urllib.parse.urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
             raise Rejected(
@@ -87,7 +87,7 @@ class ApiClient:
 
 
 def read_token(path: Path) -> str:
-    """`ConfigRejected` where there is none, or where others may read it."""
+    """Read a token file. Raises `ConfigRejected` if it is invalid or others can read it."""
     problems = list(token_problems(path, "--token-file"))
     if problems:
         raise ConfigRejected("the command line", tuple(problems))
@@ -95,7 +95,7 @@ def read_token(path: Path) -> str:
 
 
 def _refusal(status: int, raw: bytes, url: str, *, is_change: bool) -> PrimacyError:
-    """The agent's own words, in the branch of errors that they belong to."""
+    """Convert an error response to the matching exception, keeping the agent's message."""
     try:
         problem = msgspec.json.decode(raw, type=Problem)
     except (msgspec.DecodeError, msgspec.ValidationError):
@@ -112,7 +112,7 @@ def _refusal(status: int, raw: bytes, url: str, *, is_change: bool) -> PrimacyEr
 
 
 def _silence(url: str, error: Exception, *, is_change: bool) -> PrimacyError:
-    """Nobody was there: nothing was asked. The answer was lost: who knows."""
+    """Convert a transport error. A change whose response was lost has an unknown outcome."""
     reason = error.reason if isinstance(error, URLError) else error
     was_asked = not isinstance(error, URLError)
     if isinstance(reason, ssl.SSLCertVerificationError):

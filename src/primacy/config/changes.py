@@ -19,8 +19,11 @@ from primacy.engines.mariadb.option_names import is_one_of
 from primacy.net.network import Mode
 
 LEASE_FACTOR_MAX = 3.0
-"""While the cluster rolls, old and new agents elect the store's leader together: a heartbeat of the
-slowest must fit into the election time-out of the quickest."""
+"""The largest factor by which the lease may change at once.
+
+During the rolling restart, old and new agents elect the store's leader together, so the longest
+heartbeat interval must fit into the shortest election timeout.
+"""
 
 DELAY_IN_TWO_STEPS = (
     'the node may hold the only replica of a recent write. First apply purpose = "analytics",'
@@ -41,18 +44,18 @@ TAKEN_OVER = re.compile(
     + "".join(rf"|{each.section}\.({each.changeable_keys})" for each in ENGINE_KEYS.values()),
     re.VERBOSE,
 )
-"""Keys that a rolling restart brings into force."""
+"""Keys that a rolling restart can apply."""
 
 NEEDS_SERVER = re.compile(
     "|".join(rf"{each.section}\.({each.restart_keys})" for each in ENGINE_KEYS.values())
 )
-"""Read by the server when it starts."""
+"""Keys that the database server reads only when it starts."""
 
 LOADS_CODE = frozenset(
     "basedir chroot init_connect init_file init_slave plugin_dir secure_file_priv".split()  # noqa: SIM905 - as in `rules`.
 )
 _LOADS_CODE_TOO = re.compile(r"plugin|load_|wsrep|init_replica", re.I)
-"""Server variables that make it load or run something: for the file on each host only."""
+"""Server variables that load or run code. They must be edited on each host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,12 +69,12 @@ class Changed:
 
 
 def digest(text: str) -> str:
-    """Names a file's content."""
+    """Return a short hash that identifies a file's content."""
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 def changes(before: Config, after: Config) -> list[Changed]:
-    """By key, in order. Values that are given and values that are the default are the same."""
+    """Return the differences, sorted by key. Spelling out a default value is not a change."""
     old, new = dict(_flat(_tree(before))), dict(_flat(_tree(after)))
     return [
         Changed(key, old.get(key, ABSENT), new.get(key, ABSENT))

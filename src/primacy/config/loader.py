@@ -28,7 +28,6 @@ FIRST_MEMBER = "default"
 LOCAL_DIRECTORY = ".primacy"
 CONFIG_VARIABLE = "PRIMACY_CONFIG"
 CONFIG_BYTES_MAX = 1 << 20
-"""A file beyond this is no configuration of ours."""
 
 
 def path_of(given: Path | None, *, or_local: bool = True) -> Path:
@@ -61,7 +60,7 @@ def syntax_problem(text: str, error: Exception) -> Problem:
 
 
 def load(path: Path) -> Config:
-    """Read, parse and check the file, the secret's file mode included."""
+    """Read and validate the file, including the permissions of its secret file."""
     text = read_config_text(path)
     try:
         tree: dict[str, object] = tomllib.loads(text)
@@ -76,8 +75,11 @@ def load(path: Path) -> Config:
 
 
 def parse(tree: dict[str, object], directory: Path) -> tuple[Config | None, list[Problem]]:
-    """The value, and every mistake. Where a key is wrong, the rules between keys are still
-    checked with that key left out; the value is None where too little is left for that."""
+    """Return the configuration and all its errors.
+
+    Invalid keys are left out so that the rules between the other keys can still be checked. The
+    configuration is None if too little remains.
+    """
     tree = normalize_hosts(tree)
     problems = list(host_problems(tree))
     bad_hosts = {each.key for each in problems}
@@ -103,7 +105,7 @@ def parse(tree: dict[str, object], directory: Path) -> tuple[Config | None, list
     return None, problems
 
 
-# ---- pydantic's findings in our words ---------------------------------------------------------
+# ---- Translation of pydantic's errors
 
 
 _NAME_RULES = {
@@ -113,7 +115,7 @@ _NAME_RULES = {
 
 
 def _problem(loc: tuple[int | str, ...], kind: str, message: str, value: object) -> Problem:
-    # A union adds its branches' names to the place; a key never begins so.
+    # pydantic adds the names of union branches to the location. No key has these prefixes.
     place = [str(each) for each in loc if not str(each).startswith(("literal[", "constrained-"))]
     if loc[:2] == ("durability", "acks"):
         place, message = place[:2], "must be a whole number >= 0, 'quorum' or 'all'"
@@ -161,7 +163,7 @@ def _shown(value: object) -> str:
 def _judgeable(
     tree: Mapping[str, object], places: list[tuple[int | str, ...]]
 ) -> dict[str, object]:
-    """The tree without the keys that are wrong, so that the rules between the others can speak."""
+    """Return the tree without its invalid keys, so that the rest can be validated."""
     left = _without(tree, places)
     cluster, nodes = left.get("cluster"), left.get("nodes")
     known = cluster if isinstance(cluster, dict) else {}

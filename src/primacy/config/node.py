@@ -8,7 +8,7 @@ from primacy.config.base import Port, Section
 from primacy.model import Address
 
 SITE = r"^([a-z0-9][a-z0-9-]{0,31})?$"
-"""A site's name; empty: none."""
+"""Matches a site's name, or the empty string for no site."""
 
 PORT_OFFSETS = (
     "rw_port",

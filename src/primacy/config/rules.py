@@ -25,7 +25,7 @@ def cross_problems(config: Config) -> Iterator[Problem]:
 
 
 def _text_problems(value: object, key: str = "") -> Iterator[Problem]:
-    """No path, name or argument of the system can hold a NUL."""
+    """Reject NUL characters, which paths, names and program arguments cannot contain."""
     if isinstance(value, dict):
         for name, inner in value.items():
             yield from _text_problems(inner, f"{key}.{name}" if key else name)
@@ -57,7 +57,7 @@ def _engine_problems(config: Config) -> Iterator[Problem]:
 
 
 def _foreign_problems(config: Config) -> Iterator[Problem]:
-    """What another engine would understand: whoever wrote it expects that it does something."""
+    """Reject the settings of other engines, which would otherwise be silently ignored."""
     engine = config.cluster.engine
     for keys in ENGINE_KEYS.values():
         name = keys.section
@@ -169,7 +169,7 @@ def _cascade_problems(config: Config) -> Iterator[Problem]:
 
 
 def direct_nodes(config: Config) -> list[str]:
-    """Whose acknowledgements count before those of a cascade."""
+    """Return the promotable nodes without an upstream, which the sync set prefers."""
     left_out = {name for name in config.data_nodes if config.nodes[name].never_promote}
     return [name for name in config.data_nodes if name not in left_out | config.upstreams.keys()]
 
@@ -192,7 +192,7 @@ def _limit_problems(config: Config) -> Iterator[Problem]:
 
 
 def warnings(config: Config) -> list[str]:
-    """What is allowed and will surprise somebody one day."""
+    """Return warnings about settings that are valid but risky."""
     voters = len(config.voters)
     said: list[str] = []
     if voters < 3 and not config.store.url:

@@ -12,12 +12,15 @@ SECRET_BYTES = 32
 
 TOKEN_CHARACTERS_MIN = 16
 TOKEN_CHARACTERS_MAX = 512
-"""A token shorter than this can be guessed; a longer one does not fit into a request's head."""
+"""A shorter token could be guessed, and a longer one might not fit in the request headers."""
 
 
 def unread(error: Exception, hint: str) -> str:
-    """Why the file was not read, and what to do. `hint` is for whoever has none: where another user
-    has it, a new one would shut this host out."""
+    """Explain why a secret file could not be read.
+
+    `hint` says how to create the file. It is omitted after a permission error, because a new secret
+    would lock this host out.
+    """
     match error.__cause__ or error:
         case PermissionError():
             return "only its owner may read it. Run this as that user, such as by sudo"
@@ -47,7 +50,7 @@ def secret_problems(path: Path) -> Iterator[Problem]:
 
 
 def token_in(path: Path) -> str:
-    """Assumes that `token_problems` found none."""
+    """Read a token that `token_problems` has already validated."""
     return read_text(path).strip()
 
 

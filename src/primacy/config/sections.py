@@ -33,14 +33,14 @@ from primacy.net.network import Mode, Network
 from primacy.net.tls import Tls
 
 LEASE_TTL_FLOOR_S = 1.0
-"""Below it the store's own election no longer fits into the lease (heartbeat ttl/20)."""
+"""A shorter lease would not outlast an election in the store (heartbeats every ttl/20)."""
 LEASE_TTL_MAX_S = 60.0
 NODES_MAX = 9
 """Voters. Non-voting replicas count only towards `MEMBERS_MAX`."""
 MEMBERS_MAX = 32
 
 PROFILES: Mapping[str, float] = {"default": 3.0, "fast": 1.0, "wan": 9.0}
-"""Profile -> lease_ttl_s."""
+"""The lease duration of each profile, in seconds."""
 
 
 class Cluster(Section):
@@ -222,18 +222,18 @@ class Config(Section):
 
     @property
     def acks(self) -> int:
-        """`durability.acks` as a number, for the data nodes that there are."""
+        """`durability.acks` resolved to a number for the active nodes."""
         return acks_of(self.durability.acks, data_node_count=len(self.active_nodes))
 
     @property
     def upstreams(self) -> Mapping[NodeId, NodeId]:
-        """Of the cascade: replica -> the replica that it gets the log from."""
+        """The upstream of each cascading replica."""
         found = {name: self.nodes[name].upstream for name in self.data_nodes}
         return {name: NodeId(upstream) for name, upstream in found.items() if upstream}
 
     @property
     def preferred_nodes(self) -> tuple[NodeId, ...]:
-        """Those of the preferred site that may be primary."""
+        """The nodes in the preferred site that may become primary."""
         nodes, site = self.nodes, self.cluster.preferred_site
         return tuple(
             name
@@ -250,7 +250,7 @@ class Config(Section):
         return self.directory / self.cluster.secret_file
 
     def node(self, name: str) -> Node:
-        """Raises `ConfigRejected` for a name that the file does not have."""
+        """Return a node's section. Raises `ConfigRejected` for an unknown name."""
         found = self.nodes.get(name)
         if found is None:
             rule = f"the file's nodes are {', '.join(self.members)}"
@@ -325,8 +325,10 @@ class Config(Section):
         return f"{scheme}://{node.etcd}"
 
     def api_token(self) -> str | None:
-        """What must be known to ask for a change over HTTP; None: no token is configured. Raises
-        `ConfigRejected` where its file cannot be used."""
+        """Return the HTTP API's token, or None if none is configured.
+
+        Raises `ConfigRejected` if its file is invalid.
+        """
         if not self.api.token_file:
             return None
         path = self.directory / self.api.token_file
@@ -343,7 +345,7 @@ class Config(Section):
         )
 
     def base_secret(self) -> bytes:
-        """What the members share. Raises `ConfigRejected` where it cannot be used."""
+        """Return the secret that the nodes share. Raises `ConfigRejected` if it is invalid."""
         problems = list(secret_problems(self.secret_path))
         if problems:
             raise ConfigRejected(str(self.secret_path), tuple(problems))

@@ -23,15 +23,15 @@ from primacy.routing.refusals import Refusal
 from primacy.telemetry import Sink
 
 HEALTH_SHARE = 0.6
-"""Of the lease: how long a server may be silent before it counts as hung."""
+"""The fraction of the lease for which a server may be unresponsive before it counts as hung."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineContext:
-    """Of an engine that an agent runs."""
+    """The dependencies that an agent passes to its engine."""
 
     launcher: Path | None
-    """The socket of the host's launcher; None: there is none, the agent starts the guard."""
+    """The socket of the host's launcher, or None if the agent starts the guard itself."""
     clock: Clock
     events: Sink
     store: Store | None = None
@@ -42,12 +42,12 @@ class EngineAdapter(Protocol):
 
     @property
     def server_unit(self) -> str:
-        """A distribution's service that would start a second server; empty: there is none."""
+        """The distribution's systemd unit that would start a second server, or empty if none."""
         ...
 
     @property
     def log_files(self) -> Sequence[str]:
-        """Of a node, below its directory: what a report takes, beside what all nodes have."""
+        """Engine-specific files for `primacy report`, relative to the node's directory."""
         ...
 
     def words(self, refusal: Refusal, message: str) -> bytes:
@@ -61,32 +61,34 @@ class EngineAdapter(Protocol):
     def engine(
         self, config: Config, node: NodeId, around: EngineContext
     ) -> AbstractAsyncContextManager[Engine]:
-        """Of this host, with its clone door open until the context ends."""
+        """Create the node's engine, and serve clone requests until the context exits."""
         ...
 
     def url(self, config: Config, *, user: str, is_read: bool) -> str:
-        """Of the cluster, through all its routers, for `primacy sql`. `Rejected` where that speaks
-        another protocol."""
+        """Return a URL for `primacy sql` that lists all routers.
+
+        Raises `Rejected` if the engine uses another protocol.
+        """
         ...
 
     def program_problems(self, config: Config) -> Iterator[Problem]:
-        """What is missing on this host."""
+        """Report programs and other prerequisites that this host lacks."""
         ...
 
     def data_problems(self, config: Config, node: NodeId) -> Iterator[Problem]:
-        """What is wrong with what stands in the node's directory, and with files of its own."""
+        """Report problems with the node's data directory and the engine's own files."""
         ...
 
     def unix_user(self, config: Config) -> str:
-        """Whom the server runs as where primacy is root; empty: as primacy does."""
+        """The server's user when primacy runs as root, or empty to skip the access check."""
         ...
 
     def versions(self, config: Config) -> list[str]:
-        """Of its programs and libraries, a line for each."""
+        """Return one line with the version of each of the engine's programs and libraries."""
         ...
 
     def secrets(self, config: Config) -> set[str]:
-        """What a report must not show, beside the cluster's own secret."""
+        """Return the engine's secrets, which `primacy report` must remove."""
         ...
 
 

@@ -50,23 +50,25 @@ from primacy.runtime.stderr import tell
 from primacy.telemetry import Counted, Event
 
 SWITCH_INTERVAL_S = 0.001
-"""How long another thread (the HTTP API's, a driver's) may keep the interpreter while the agent's
-loop waits for it. Python's own 5 ms add up over the steps of one renewal."""
+"""How long another thread may hold the GIL while the agent's loop waits for it.
+
+Python's default of 5 ms adds up over the steps of a lease renewal.
+"""
 
 STORE_AGAIN_AFTER_S = 1.0
-"""A member of the store whose disk was full looks for space after this long."""
+"""The delay before restarting a store member that stopped on a full disk."""
 
 EXIT_REMOVED = 78
 """The service unit does not restart an agent that exits with this status."""
 
 AGENT_FILES = 4096
-"""Open at once: the store's clients (1000) and peers, its log, the HTTP API, a copy for a clone."""
+"""File descriptors for the store's 1,000 clients, peers and log, the HTTP API and cloning."""
 
 
 def run_node(
     config: Config, node: str, *, path: Path, launcher: Path | None, is_json: bool
 ) -> None:
-    """Runs until SIGTERM or SIGINT. Errors: those of the parts, when no retry can mend them."""
+    """Run the agent until SIGTERM or SIGINT, or until a component fails permanently."""
     name = NodeId(node)
     clock = SystemClock()
     events = event_sink(clock, name, is_json=is_json)
@@ -90,7 +92,7 @@ def run_node(
     sys.stderr.flush()
     if instance.is_to_begin_again:
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
-    os._exit(0)  # All is closed: the interpreter's own end would only keep the next agent waiting.
+    os._exit(0)  # Everything is closed. Interpreter shutdown would only delay the next agent.
 
 
 def _exit_if_removed(config: Config, node: str) -> None:
@@ -201,7 +203,7 @@ async def _witness(parts: Components, instance: ProcessLifecycle, store: Store) 
 async def _api(
     parts: Components, server: StoreServer | None, window: SnapshotSlot, counted: Counted
 ) -> None:
-    """Begins when the member does, so that its imports are in nobody's way at the start."""
+    """Serve the HTTP API once the store member is open, so that its imports delay nothing."""
     if server is not None:
         await server.is_open.wait()
     http = await asyncio.to_thread(importlib.import_module, "primacy.daemon.http_wiring")
@@ -209,10 +211,10 @@ async def _api(
 
 
 async def _keep_store(server: StoreServer, parts: Components) -> None:
-    """This host's member of the store. While its disk is full it is no member, and the brain goes
-    on with the others: it has to end what this host leads, and to say why.
+    """Run this node's store member, restarting it after a full disk.
 
-    Each life is a task of its own: a group that fails in it leaves a cancellation counted there.
+    Meanwhile the agent uses the other members, because it may have to step down and record why.
+    Each run has its own task, since a failed task group leaves a cancellation counted on its task.
     """
     while True:
         try:
@@ -224,7 +226,7 @@ async def _keep_store(server: StoreServer, parts: Components) -> None:
 
 
 def leaf_of(error: BaseException) -> BaseException:
-    """The first error of a group of groups."""
+    """Return the first error inside nested exception groups."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error

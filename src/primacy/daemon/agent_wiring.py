@@ -29,7 +29,7 @@ WAN_POLICY = Policy(
 
 
 def policy(config: Config) -> Policy:
-    """What the operator wants, resolved to numbers."""
+    """Build the planner's policy from the configuration."""
     data_nodes = config.data_nodes
     engine, defaults = ENGINES[config.cluster.engine], Policy(data_nodes=data_nodes)
     if config.cluster.profile == "wan":
@@ -102,8 +102,11 @@ async def agent_of(
     instance: str,
     restart: Callable[[], None],
 ) -> AsyncIterator[Agent]:
-    """The agent of a data node, with its engine's clone door open. It shows itself in `window`;
-    `instance` names this process, `restart` ends it, to begin again."""
+    """Create the agent of a data node, and serve clone requests until the context exits.
+
+    The agent publishes its snapshots to `window`. `instance` identifies this process, and `restart`
+    restarts it.
+    """
     config, node, clock, events = parts.config, parts.node, parts.clock, parts.events
     adapter = adapter_for(config)
     around = EngineContext(launcher=parts.launcher, clock=clock, events=events, store=store)

@@ -17,7 +17,7 @@ from primacy.routing.route import RoutePolicy
 from primacy.telemetry import Sink
 
 ATTEMPTS_PER_LEASE = 4
-"""A member of the store that froze or was cut off must not use up a lease by its silence."""
+"""Limits each store attempt, so that one unresponsive member cannot use up a whole lease."""
 
 PLANNER_KEYS = {
     "dr_site",
@@ -38,23 +38,23 @@ class Components:
 
     config: Config
     path: Path
-    """Of the configuration: the router is started with the same."""
+    """The configuration file, which is also passed to the router."""
     node: NodeId
     clock: Clock
     events: Sink
     launcher: Path | None = None
-    """The socket of the host's launcher: what outlives the agent is started by it."""
+    """The socket of the host's launcher, which starts the processes that outlive the agent."""
 
 
 def rng() -> random.Random:
-    """Spreads timeouts and reconnects; nothing secret comes from it."""
+    """Return a generator for timeout and reconnect jitter. It must not be used for secrets."""
     return random.Random()
 
 
 def store_client(
     config: Config, clock: Clock, *, near: NodeId
 ) -> AbstractAsyncContextManager[DeclaredStore]:
-    """Of an agent or a router on the host of `near`."""
+    """Create the store client of the agent or router that runs on node `near`."""
     if config.store.url:
         return external_store(config)
     attempt_s = config.lease_ttl_s / ATTEMPTS_PER_LEASE
@@ -99,5 +99,5 @@ def router_digest(config: Config) -> str:
 
 
 def router_socket(config: Config, node: NodeId) -> Path:
-    """Where this host's router says how it is."""
+    """Return the socket on which the node's router reports its status."""
     return config.state_dir(node) / "run" / "router.sock"

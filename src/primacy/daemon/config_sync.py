@@ -42,15 +42,15 @@ from primacy.textfile import read_text
 
 AGAIN_AFTER_S = 1.0
 LOOK_AGAIN_AFTER_S = 2.0
-"""While this host has not taken a change over."""
+"""The retry interval while this host cannot apply the published file."""
 FILE_POLL_S = 0.5
 PREVIOUS = ".previous"
 LOCK_TRIES, LOCK_PAUSE_S = 100, 0.02
-"""A node has the folder for some milliseconds, and there are few on one machine."""
+"""Enough for the few nodes of one machine, which each hold the lock for milliseconds."""
 
 
 class ConfigSync:
-    """`run` it in a task of the owner, on witnesses too."""
+    """Follows the published configuration. Every agent, including a witness, calls `run`."""
 
     def __init__(
         self, path: Path, node: NodeId, instance: str, *, store: Store, clock: Clock, events: Sink
@@ -83,19 +83,22 @@ class ConfigSync:
                 await self._clock.sleep(AGAIN_AFTER_S)
 
     async def _changed(self, revision: Revision, *, within_s: float | None) -> None:
-        """Returns once the record is another one; or then, since a disk may have space again, and a
-        file that was in the way may have been corrected."""
+        """Wait until the record changes or `within_s` has passed.
+
+        The timeout allows a retry, since disk space may have been freed or a conflicting file
+        corrected.
+        """
         with contextlib.suppress(TimeoutError):
             async with (
                 asyncio.timeout(within_s),
                 self._store.watch(CONFIG_KEY, from_revision=revision) as batches,
             ):
                 async for batch in batches:
-                    if batch.changes:  # Others only say that nothing has happened.
+                    if batch.changes:  # An empty batch only reports progress.
                         return
 
     async def _consider(self, record: ConfigRecord) -> str:
-        """Takes it over; or says why not."""
+        """Apply the record. Return the reason for a failure, or an empty string."""
         try:
             if self.follow is not None and await self.follow(record):
                 self._running = record.digest
@@ -125,16 +128,22 @@ class ConfigSync:
 
 
 def take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
-    """Whether the file was replaced, and why it could not be. Blocks; raises `OSError`."""
+    """Write the published file.
+
+    Blocks, and raises `OSError`. Returns whether the file was replaced, and the reason if it was
+    refused.
+    """
     with _alone_in(path.parent):
         return _take_over(path, record)
 
 
 @contextlib.contextmanager
 def _alone_in(folder: Path) -> Iterator[None]:
-    """Where all nodes are on one machine they share one file, and are told of a change at once. Not
-    waited for without an end: any user who may read the folder may lock it, and an agent that ends
-    waits for this thread."""
+    """Lock the folder, because nodes on one machine share a file and update it at the same time.
+
+    The wait is limited: any user who can read the folder can lock it, and an exiting agent waits
+    for this thread.
+    """
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         for _ in range(LOCK_TRIES):
@@ -210,7 +219,7 @@ def parsed(text: str, directory: Path) -> tuple[Config | None, list[Problem]]:
 
 
 def _digest_at(path: Path) -> str:
-    """Empty for a file that cannot be read: it is no reason to end an agent that runs."""
+    """Return a file's digest, or empty if it is unreadable, which must not stop the agent."""
     try:
         return digest(read_text(path))
     except Rejected:
@@ -218,8 +227,10 @@ def _digest_at(path: Path) -> str:
 
 
 def replace_config(path: Path, text: str) -> None:
-    """Whole or not at all, with the mode and owner of the one before, which stays beside it. Where
-    `path` is a link, whoever set it looks at the file that it leads to."""
+    """Replace the file atomically, keeping its mode, its owner and a copy of the old version.
+
+    If `path` is a symbolic link, its target is replaced.
+    """
     path = path.resolve()
     was = path.stat()
     shutil.copy2(path, path.with_name(path.name + PREVIOUS))

@@ -30,7 +30,7 @@ from primacy.web.server import ApiServer
 def api_server(
     parts: Components, *, window: SnapshotSlot, server: StoreServer | None, counted: Counted
 ) -> ApiServer:
-    """The API of this node, for a task of the agent."""
+    """Create this node's HTTP server, which the agent runs in a task."""
     config, node = parts.config, parts.node
     listen = config.api_address(node)
     network = config.network(node)
@@ -106,7 +106,7 @@ def node_of(parts: Components) -> Node:
 
 
 def process_facts(server: StoreServer | None, counted: Counted) -> ProcessFacts:
-    """Plain numbers, read from another thread: each is right, and they may be of two moments."""
+    """Read the counters from the HTTP thread. They may be from slightly different moments."""
     if server is None:
         return ProcessFacts(events=dict(counted.counts))
     counts, stalls = server.counts, server.stalls

@@ -20,8 +20,10 @@ from primacy.runtime.stderr import tell
 from primacy.telemetry import Event, Sink
 
 STARTED = "started="
-"""In a pid file, before the time at which the process began: a number alone is no name. Files of
-earlier releases do not have it, nor have those of database servers."""
+"""Precedes the start time in a pid file, which is needed because pids are reused.
+
+Files of earlier releases and of database servers lack it.
+"""
 
 
 class ProcessLifecycle:
@@ -78,8 +80,10 @@ async def until_signal(
 
 @contextmanager
 def pid_file(path: Path, *, note: str = "") -> Iterator[bool]:
-    """Says who runs, for operators and tests; removed at a clean end. A full disk has no place for
-    it, and what runs is needed all the same: then it yields False."""
+    """Write a pid file and remove it on exit.
+
+    Yields False if the disk is full, because the process must run even then.
+    """
     try:
         yield is_noted(path, note)
     finally:
@@ -87,7 +91,7 @@ def pid_file(path: Path, *, note: str = "") -> Iterator[bool]:
 
 
 def is_noted(path: Path, note: str) -> bool:
-    """Writes it, whole or not at all. False: the disk is full."""
+    """Write the pid file atomically. Return False if the disk is full."""
     own = own_name()
     words = [str(own.pid), *([note] if note else []), f"{STARTED}{own.started}"]
     beside = path.with_name(path.name + ".new")
@@ -103,7 +107,7 @@ def is_noted(path: Path, note: str) -> bool:
 
 
 class Noted(NamedTuple):
-    """What a pid file says of a process that lives."""
+    """A running process and the note from its pid file."""
 
     pid: int
     started: int
@@ -111,8 +115,11 @@ class Noted(NamedTuple):
 
 
 def noted(path: Path, is_it: Callable[[list[str]], bool]) -> Noted | None:
-    """The living process that the file names, if `is_it` by its arguments. A file outlives a crash,
-    and its number is given again: in a container to this very process, as a rule."""
+    """Return the running process that a pid file names, if `is_it` accepts its arguments.
+
+    The file survives a crash and its pid may be reused, in a container usually by this very
+    process.
+    """
     try:
         number, *rest = path.read_text().split()
         pid = int(number)
@@ -127,8 +134,10 @@ def noted(path: Path, is_it: Callable[[list[str]], bool]) -> Noted | None:
 
 
 def unnoted(is_it: Callable[[list[str]], bool]) -> Noted | None:
-    """The same without a file: the disk was full when it began, or somebody has cleaned up. Looks
-    at every process of the host once, which takes milliseconds."""
+    """Find a process whose pid file was deleted or did not fit on the disk.
+
+    This scans all processes of the host, which takes milliseconds.
+    """
     return next((Noted(*process, "") for process in find_processes(is_it)), None)
 
 

@@ -24,7 +24,7 @@ from primacy.security.inspection import tls_problems
 
 
 def check_run(config: Config, node: str) -> None:
-    """Raises `ConfigRejected` where `primacy run` could not do its work here."""
+    """Raise `ConfigRejected` if the node cannot run on this host."""
     has_database = config.node(node).database
     agent = noted(config.state_dir(node) / "run" / "agent.pid", {"run", node}.issubset)
     if agent is not None:
@@ -46,7 +46,7 @@ def check_run(config: Config, node: str) -> None:
 
 
 def check_router(config: Config, node: str) -> None:
-    """Raises `ConfigRejected` where `primacy router` could not open its doors here."""
+    """Raise `ConfigRejected` if the router cannot listen on its ports."""
     problems = list(_port_problems(config, node, ROUTER_PORTS))
     if problems:
         raise ConfigRejected(f"the router of {node} cannot start here", tuple(problems))
@@ -77,7 +77,7 @@ def _api_problems(config: Config, node: str) -> Iterator[Problem]:
 
 
 def _refusal(host: str, port: int) -> str | None:
-    """Why nobody could listen there now; None: somebody could."""
+    """Return why the port cannot be bound, or None if it can."""
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         family, kind, protocol, _, address = found[0]
@@ -101,7 +101,7 @@ def _has_router(config: Config, node: str) -> bool:
 
 
 def _has_server(config: Config, node: str) -> bool:
-    """It has our directory among its arguments, and its guard the specification."""
+    """Whether the node's server or guard is running, judging by paths in their arguments."""
     place = config.state_dir(node)
 
     def is_server(arguments: list[str]) -> bool:

@@ -36,10 +36,9 @@ from primacy.runtime.files import make_open_folder
 from primacy.telemetry import Event
 
 NOTED_AGAIN_AFTER_S = 2.0
-"""A router that began on a full disk tries after this long to write its pid file, and to make the
-socket by which it is asked."""
+"""The retry interval for creating the pid file and the status socket on a full disk."""
 ROUTER_FILES = 64
-"""Open at once beside two for each connection: doors, the store, what the interpreter needs."""
+"""File descriptors for listeners, the store and Python, besides two for each connection."""
 
 
 def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
@@ -76,8 +75,10 @@ async def _follow_nodes(parts: Components) -> None:
 
 
 async def _tell(parts: Components, router: Router) -> None:
-    """A full disk has no place for the socket, and clients come all the same. Until there is one
-    the agent takes this router for none."""
+    """Serve the status socket, retrying while the disk is too full to create it.
+
+    Clients are served meanwhile, but the agent reports the router as down.
+    """
     while True:
         try:
             async with telling(router_socket(parts.config, parts.node), router.status):
@@ -88,15 +89,17 @@ async def _tell(parts: Components, router: Router) -> None:
 
 
 async def _note_in_the_end(parts: Components) -> None:
-    """An agent that does not find this router would start another, which finds its doors taken."""
+    """Retry writing the pid file, by which the agent recognizes this router and its settings."""
     path = router_pid_file(parts.config, parts.node)
     while not is_noted(path, router_digest(parts.config)):
         await parts.clock.sleep(NOTED_AGAIN_AFTER_S)
 
 
 def _connections_max(parts: Components) -> int:
-    """As configured, if the system allows so many: whoever comes on top shall be refused in words,
-    and never cost the router its way to the store."""
+    """Return the configured connection limit, lowered to fit the file descriptor limit.
+
+    Excess clients then get an error, and cannot use up the descriptors needed to reach the store.
+    """
     wanted = parts.config.router.max_connections
     allowed = allow_open_files(2 * wanted + ROUTER_FILES)
     possible = max(1, (allowed - ROUTER_FILES) // 2)
@@ -134,7 +137,7 @@ def router_of(parts: Components, store: Store, *, connections_max: int) -> Route
 
 
 def _permits(config: Config, node: NodeId) -> Permits:
-    """The deadline page of this host's database; a witness has none, and nothing passes there."""
+    """Return the node's deadline page. A witness has none, so nothing is permitted there."""
     if node not in config.data_nodes:
         return LazyPage(None)
     return LazyPage(adapter_for(config).page(config, node))

@@ -15,7 +15,7 @@ from primacy.runtime.spawn import Launch, launch
 from primacy.telemetry import Event
 
 SOURCES = str(Path(primacy.__file__).resolve().parent.parent)
-"""Where this very version of the program stands: a router of another one is not started."""
+"""The directory of this installation, so that the router starts from the agent's version."""
 
 ADOPTED_WITHIN_S = 5.0
 
@@ -24,8 +24,11 @@ ROUTER_AGAIN_AFTER_S = 0.5
 
 
 class RouterSupervisor:
-    """Keeps this host's router running. One that an earlier agent started is not doubled, unless it
-    was started with other settings: then it ends, and its clients connect again."""
+    """Keeps this host's router running.
+
+    A router started by an earlier agent is adopted. If its settings differ, it is restarted and its
+    clients must reconnect.
+    """
 
     def __init__(self, parts: Components) -> None:
         self._parts = parts
@@ -50,8 +53,11 @@ class RouterSupervisor:
             watched.close()
 
     def _running(self) -> Watched | None:
-        """Only a router of this node: whatever else has the number by now is left alone. One that
-        no file names holds the doors all the same; by which settings it runs is not known."""
+        """Find this node's router, and terminate it if its settings are outdated or unknown.
+
+        A process that reuses the pid is left alone. A router without a pid file still holds the
+        ports.
+        """
         parts = self._parts
         own = {"router", parts.node}
         found = noted(self._pid_file, own.issubset) or unnoted({*own, str(parts.path)}.issubset)
@@ -64,8 +70,11 @@ class RouterSupervisor:
         return watched
 
     def _start(self) -> Watched | None:
-        """By the launcher if there is one: clients keep their connections while the agent's unit is
-        stopped. Its events go where the starter's go."""
+        """Start the router, through the launcher if there is one.
+
+        Clients then stay connected while the agent's unit is stopped. The router logs to its
+        parent's output.
+        """
         parts = self._parts
         arguments = ["router", "--config", str(parts.path), "--node", parts.node]
         what = Launch(

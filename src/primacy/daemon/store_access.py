@@ -21,7 +21,7 @@ from primacy.replication.records import DurabilityPolicy
 
 
 def roster(config: Config) -> Roster:
-    """Who there is, for reading and asking."""
+    """Describe the cluster's nodes for `cluster.control`."""
     return Roster(
         cluster=config.cluster.name,
         members=config.members,
@@ -55,7 +55,7 @@ def _placement(config: Config, name: NodeId) -> Placement:
 
 
 def configured_durability(config: Config) -> DurabilityPolicy:
-    """What the file says, as the record that an operator may set above it."""
+    """Return the configured policy in the form of the record that can override it."""
     return DurabilityPolicy(
         request_id="",
         acks=config.acks,
@@ -79,7 +79,7 @@ def store_url(config: Config) -> str:
 
 @asynccontextmanager
 async def store_of(config: Config) -> AsyncIterator[DeclaredStore]:
-    """The store, by whichever member leads it."""
+    """Open a store client that follows the current leader."""
     if config.store.url:
         async with external_store(config) as store:
             yield audited(store, SystemClock())
@@ -93,7 +93,7 @@ async def store_of(config: Config) -> AsyncIterator[DeclaredStore]:
 
 @asynccontextmanager
 async def singles_of(config: Config) -> AsyncIterator[Mapping[NodeId, Store]]:
-    """One store per member, each of that member alone: for its own view."""
+    """Open one client per member, each connected only to that member, to read its own view."""
     if config.store.url:
         async with external_store(config) as store:
             yield {name: AgentView(store, name) for name in config.members}

@@ -15,12 +15,12 @@ from primacy.model import NodeId
 UNSAFE = "\"'\\"
 MARK = "# Written by `primacy service install`; `primacy service uninstall` removes it."
 MASKED = "# It masked: "
-"""Then the names of the units that it masked, which uninstalling unmasks."""
+"""Precedes the names of the masked units, which `uninstall` unmasks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnitPaths:
-    """What the units of one node name."""
+    """The names and paths in one node's units."""
 
     cluster: str
     node: NodeId
@@ -49,8 +49,11 @@ def launcher_socket(state_dir: Path) -> Path:
 
 
 def guard_unit(placed: UnitPaths, masked: tuple[str, ...]) -> str:
-    """The launcher's. KillMode=process: a launcher that dies takes nothing with it; told to stop,
-    it ends its children itself and waits for them."""
+    """Return the launcher's unit.
+
+    With KillMode=process, its children survive a crash of the launcher. On a normal stop, the
+    launcher terminates them and waits for them.
+    """
     arguments: list[object] = [
         "-S",
         "-P",
@@ -88,7 +91,7 @@ WantedBy=multi-user.target
 
 
 def agent_unit(placed: UnitPaths, masked: tuple[str, ...]) -> str:
-    """The agent's. KillMode=mixed: what it started itself (a clone, a hook) ends with it."""
+    """Return the agent's unit. KillMode=mixed stops its children, such as clones and hooks."""
     arguments: list[object] = ["run", "--config", placed.config, "--node", placed.node]
     arguments = ["-P", "-m", "primacy.cli.main", *arguments, "--launcher", placed.launcher]
     return f"""{_head(masked)}
@@ -123,7 +126,7 @@ def is_ours(text: str) -> bool:
 
 
 def masked_by(text: str) -> tuple[str, ...]:
-    """The units that the one who wrote this unit masked."""
+    """Return the units that were masked when this unit was installed."""
     for line in text.splitlines():
         if line.startswith(MASKED):
             return tuple(line.removeprefix(MASKED).split())
@@ -135,7 +138,7 @@ def _head(masked: tuple[str, ...]) -> str:
 
 
 def _command(program: Path, arguments: Iterable[object]) -> str:
-    """In arguments (texts and paths) `$` is a variable; in the program's own path it is itself."""
+    """Build an ExecStart line. systemd expands `$` in arguments, but not in the program path."""
     if any(letter in UNSAFE for letter in str(program)):
         raise Rejected(
             f"systemd starts no program whose path has quotes or backslashes: {program}",
@@ -146,7 +149,7 @@ def _command(program: Path, arguments: Iterable[object]) -> str:
 
 
 def _quoted(word: str) -> str:
-    """As systemd reads it: `%` is a specifier; quotes and backslashes are escaped within quotes."""
+    """Quote a word for systemd, escaping `%`, quotes and backslashes."""
     if any(letter < " " for letter in word):
         raise Rejected(f"{word!r} has a control character", hint="Use another path.")
     escaped = word.replace("%", "%%").replace("\\", "\\\\").replace('"', '\\"')

@@ -28,7 +28,7 @@ class WitnessTasks:
         self._key = node_key(TASKS_PREFIX, node)
 
     async def asked_to_begin_again(self) -> None:
-        """Returns when somebody asks for it; answers whatever else is asked."""
+        """Wait for a request to restart this agent, and answer any other task meanwhile."""
         while True:
             try:
                 found = await self._store.range(self._key)

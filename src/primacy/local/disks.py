@@ -15,42 +15,44 @@ from primacy.errors import Unavailable
 from primacy.local.programs import SEARCH_PATH, run, tried
 
 SIZE_MB = 1024
-"""Room for a database, its clone and what a clone sets aside; memory is used as it is written."""
+"""Enough for a database, a clone and the data it sets aside. Memory is used only as needed."""
 UNSHARE = ("unshare", "--user", "--map-root-user", "--mount")
-"""Namespaces in which whoever is not root may mount, and is taken for root. Nobody outside sees
-what is mounted there, and it is gone with the last process inside."""
+"""Creates namespaces in which an ordinary user appears as root and can mount.
+
+The mounts are invisible outside and disappear with the last process inside.
+"""
 TRIES = 50
 TRY_AGAIN_S = 0.02
 
 
 class SmallDisk:
-    """Mounted over `place`, which must exist and be empty."""
+    """A tmpfs mounted over `place`, which must exist and be empty."""
 
     def __init__(self, place: Path, clock: Clock) -> None:
-        """`Unavailable` where it cannot be mounted."""
+        """Mount the disk. Raises `Unavailable` on failure."""
         self.place = place
         self._clock = clock
         run(["mount", "-t", "tmpfs", "-o", f"size={SIZE_MB}m,mode=0755", "tmpfs", str(place)])
 
     async def fill(self) -> int:
-        """Shrink the disk to what is on it now. Returns how many bytes that is."""
+        """Shrink the disk to its current usage, and return that in bytes."""
         for _ in range(TRIES):
             stat = os.statvfs(self.place)
             used_bytes = (stat.f_blocks - stat.f_bfree) * stat.f_frsize
             try:
                 self._resize(used_bytes)
             except Unavailable:
-                await self._clock.sleep(TRY_AGAIN_S)  # It has grown meanwhile.
+                await self._clock.sleep(TRY_AGAIN_S)  # The usage has grown meanwhile.
             else:
                 return used_bytes
         raise Unavailable(f"{self.place} grows faster than it can be filled", hint="Run it again.")
 
     def free(self) -> None:
-        """The space is back."""
+        """Restore the original size."""
         self._resize(SIZE_MB << 20)
 
     def close(self, *, is_kept: bool) -> None:
-        """With `is_kept` all that is on the disk stays, on the disk below."""
+        """Unmount the disk. With `is_kept`, its contents move to the underlying file system."""
         beside = self.place.with_name(self.place.name + ".kept")
         if is_kept:
             shutil.copytree(self.place, beside, ignore=shutil.ignore_patterns("*.sock", ".s.*"))
@@ -60,8 +62,8 @@ class SmallDisk:
             beside.rename(self.place)
 
     def _resize(self, size_bytes: int) -> None:
-        # With its source named, mount adds no option that stands already: the kernel tells of an
-        # owner in the numbers of the outside, which mean nobody in a room.
+        # Naming the source stops mount from repeating the current options. They include owner ids
+        # from outside the user namespace, which are invalid inside it.
         run(["mount", "-o", f"remount,size={size_bytes}", "tmpfs", str(self.place)])
 
 
@@ -80,12 +82,14 @@ def why_no_disk(*, supports_user_namespace: bool) -> str:
 
 
 def needs_namespace() -> bool:
-    """This process cannot mount as it is."""
+    """Whether this process must enter a user namespace in order to mount."""
     return os.geteuid() != 0
 
 
 def enter_namespace(command: Sequence[str]) -> None:
-    """Become `command` in a room where it can mount; a network of its own it cannot make there.
-    Does not return."""
+    """Replace this process with `command` in new user and mount namespaces.
+
+    It can mount there, but cannot set up the cluster's network namespaces.
+    """
     sys.stdout.flush()
     os.execvp(UNSHARE[0], [*UNSHARE, *command])

@@ -18,28 +18,28 @@ from primacy.model import NodeId
 
 LOOPBACK = "127.0.0.1"
 PROGRAMS = {"ip": "iproute2", "nft": "nftables", "nsenter": "util-linux"}
-"""Program -> Debian's package."""
+"""The Debian package of each required program."""
 TRIES = 20
 CLIENTS = 254
-"""The last number of the clients' own address."""
+"""The last octet of the clients' address."""
 
 
 class Network(Protocol):
     """The addresses of a local cluster's nodes, and how to run a program on one of them."""
 
     clients_host: str
-    """The address from which clients of this machine come."""
+    """The source address of clients on this machine."""
 
     def host(self, node: NodeId) -> str:
-        """Where it listens, and where clients of this machine find it."""
+        """Return the address on which the node listens and local clients reach it."""
         ...
 
     def seen(self, node: NodeId, by: NodeId) -> str:
-        """The host at which one node finds another."""
+        """Return the address at which `by` reaches `node`."""
         ...
 
     def open(self, ports: Mapping[NodeId, Collection[int]]) -> None:
-        """Hear at which ports each node will listen, before any is started."""
+        """Register each node's ports. Call it before starting any node."""
         ...
 
     def inside(self, node: NodeId, argv: Sequence[str]) -> list[str]:
@@ -50,19 +50,19 @@ class Network(Protocol):
 
 
 class CuttableNetwork(Network, Protocol):
-    """One in which nodes can be kept from hearing each other. Clients still reach them all."""
+    """A network that can be partitioned between nodes. Clients still reach every node."""
 
     def cut(self, sender: NodeId, receiver: NodeId, *, ports: Collection[int] = ()) -> None:
-        """What `sender` sends never reaches `receiver`; with `ports`, only TCP from or to these."""
+        """Block traffic from `sender` to `receiver`, or only TCP from or to `ports`."""
         ...
 
     def heal(self) -> None:
-        """Everybody hears everybody again."""
+        """Remove all partitions."""
         ...
 
 
 class Loopback:
-    """All nodes on this machine's own loopback address: nothing can be cut."""
+    """Puts all nodes on the loopback address. It cannot be partitioned."""
 
     clients_host = LOOPBACK
 
@@ -86,11 +86,13 @@ class Loopback:
 
 
 class Namespaces:
-    """Each node has a network namespace, joined to the others by a bridge. The methods block for
-    some milliseconds: they belong into a thread."""
+    """Gives each node a network namespace, joined to the others by a bridge.
+
+    The methods block for some milliseconds, so call them in a thread.
+    """
 
     def __init__(self, names: Sequence[str], rng: random.Random) -> None:
-        """`Rejected` where this machine does not allow it; nothing is left behind then."""
+        """Create the namespaces, or none on failure. Raises `Rejected` if unsupported here."""
         missing = why_no_namespaces()
         if missing:
             raise Rejected(f"cannot create network namespaces: {missing}", hint=_HINT)
@@ -125,7 +127,6 @@ class Namespaces:
         return ["nsenter", f"--net=/run/netns/{self._space(node)}", "--", *argv]
 
     def cut(self, sender: NodeId, receiver: NodeId, *, ports: Collection[int] = ()) -> None:
-        """What `sender` sends never reaches `receiver`; with `ports`, only TCP from or to these."""
         rule = f"ip saddr {self.host(sender)}"
         numbers = ", ".join(str(port) for port in sorted(ports))
         rules = (
@@ -139,12 +140,11 @@ class Namespaces:
         )
 
     def heal(self) -> None:
-        """Everybody hears everybody again."""
         for node in self._nodes:
             run(self.inside(node, ["nft", "flush", "chain", "inet", "cut", "hears"]))
 
     def close(self) -> None:
-        """Remove all of it, whatever of it there is."""
+        """Remove the namespaces and the link, even if only some were created."""
         found = run(["ip", "netns", "list"]).split()
         for space in (*map(self._space, self._nodes), self._hub):
             if space in found:
@@ -152,7 +152,7 @@ class Namespaces:
         if os.path.exists(f"/sys/class/net/{self._tag}"):  # noqa: PTH110 -- a device, not a file
             run(["ip", "link", "delete", "dev", self._tag])
 
-    # ---- making it
+    # ---- Setup
 
     @property
     def _hub(self) -> str:
@@ -162,7 +162,7 @@ class Namespaces:
         return f"{self._tag}-{node}"
 
     def _take(self) -> bool:
-        """The hub and the clients' way to it; False where the name is somebody else's."""
+        """Create the bridge and the clients' link to it. Return False if the name is taken."""
         try:
             run(["ip", "netns", "add", self._hub])
         except Unavailable as error:
@@ -191,7 +191,7 @@ class Namespaces:
         )
 
     def _plug(self, ip: list[str], *, device: str, port: str, number: int) -> None:
-        """A cable from `device`, where `ip` works, to a port of the hub."""
+        """Connect `device`, in the namespace of the `ip` command, to a port of the bridge."""
         peer = ["peer", "name", port, "netns", self._hub]
         run([*ip, "link", "add", "name", device, "type", "veth", *peer])
         run(["ip", "-n", self._hub, "link", "set", "dev", port, "master", "lan", "up"])
@@ -203,7 +203,7 @@ _HINT = "Run it as root with iproute2 and nftables, or name faults that do not c
 
 
 def why_no_namespaces() -> str:
-    """What is missing here, in words; empty where nothing is."""
+    """Return why network namespaces are unavailable, or an empty string if they work."""
     if os.geteuid() != 0:
         return "that needs root"
     missing = [each for each in PROGRAMS if shutil.which(each, path=SEARCH_PATH) is None]

@@ -43,9 +43,9 @@ from primacy.runtime.processes import ProcessName, process_start_time
 from primacy.textfile import read_text
 
 STORE_PORTS = ("peer_port", "store_port")
-"""What the members of the store and their clients say to each other."""
+"""The ports of the store's peer and client traffic."""
 LOG_PORTS = ("pull_port", "database_port")
-"""Where replicas get the log: at the first of these that a node has."""
+"""Replicas receive the log from the first of these ports that the engine has."""
 PARTS = ("agent", "guard", "router", "database")
 GONE_WITHIN_S = 30.0
 LOG_TAIL_BYTES = 4000
@@ -58,9 +58,8 @@ class LocalNode:
     ports: dict[str, int]
     state_dir: Path
     is_witness: bool = False
-    """It votes and holds no data."""
     upstream: str = ""
-    """The replica from which it gets the log, in a cascade."""
+    """For a cascading replica, the node from which it replicates."""
 
     def address(self, port: str) -> Address:
         return Address(self.host, self.ports[port])
@@ -71,7 +70,7 @@ class LocalNode:
 
 
 class LocalCluster:
-    """The processes of a cluster whose nodes all live here. Use `stop_all` when done."""
+    """Controls the processes of a cluster on this machine. Call `stop_all` when done."""
 
     def __init__(  # noqa: PLR0913 - all that differs between the clusters of demo and tests.
         self,
@@ -160,8 +159,7 @@ class LocalCluster:
                 self.config_of(name).write_text(tomlkit.dumps(tree))
 
     def start(self, node: NodeId) -> None:
-        """Start the node's agent, as its service manager would after a boot, or after its death.
-        One that runs is left alone."""
+        """Start the node's agent as a service manager would, unless it is already running."""
         if self.is_agent_alive(node):
             return
         self.reap(node)
@@ -204,23 +202,23 @@ class LocalCluster:
         )
 
     def signal_part(self, node: NodeId, part: str, number: signal.Signals) -> None:
-        """Signal one process of a node. `Unavailable` where it does not run."""
+        """Signal one process of a node. Raises `Unavailable` if it is not running."""
         pid = self.pids(node).get(part)
         if pid is None:
             raise Unavailable(f"{node} runs no {part}", hint="Wait until the node is healthy.")
         os.kill(pid, number)
         if part == "agent" and number is signal.SIGKILL:
-            self.reap(node)  # Until then it would pass for one that runs.
+            self.reap(node)  # Until it is reaped, it appears to be running.
 
     def kill_host(self, node: NodeId) -> None:
-        """SIGKILL everything of a node at one instant, as a power cut would."""
+        """Kill all of a node's processes at once, as a power failure would."""
         processes = self.all_of(node)
         self.signal_parts(self.pids(node), signal.SIGKILL)
         send(processes, signal.SIGKILL)
         self.reap(node)
 
     def signal_parts(self, pids: Mapping[str, int], number: signal.Signals) -> None:
-        """Signal these processes at one instant, the agent first; one that has gone is skipped."""
+        """Signal these processes, the agent first, skipping any that have exited."""
         for part in PARTS:
             if part in pids:
                 with suppress(ProcessLookupError):
@@ -280,7 +278,7 @@ def _final_error(log: Path) -> str:
 
 @contextmanager
 def there(file: Path) -> Iterator[None]:
-    """`Unavailable` where a file of a node is not there: another fault has taken its disk away."""
+    """Raise `Unavailable` if a node's file is missing, as after a fault that wiped its disk."""
     try:
         yield
     except FileNotFoundError as error:

@@ -30,11 +30,11 @@ from primacy.replication.records import (
 )
 
 Say = Callable[[str, str], None]
-"""Shows one line of the timeline: who, and what."""
+"""Prints one line of the timeline, given its source and its text."""
 
 
 class ClusterObserver:
-    """Follows the store of a cluster. `run` it in a task; then wait for what should become true."""
+    """Follows a cluster's store. Start `run` in a task, then use `wait_until`."""
 
     def __init__(self, cluster: LocalCluster, *, clock: Clock, say: Say) -> None:
         self._clock = clock
@@ -44,12 +44,12 @@ class ClusterObserver:
         self.nodes = tuple(name for name, node in cluster.nodes.items() if not node.is_witness)
         self._counted = [name for name in self.nodes if not cluster.nodes[name].upstream]
         addresses = {name: node.address("store_port") for name, node in cluster.nodes.items()}
-        self._client = StoreClient(addresses, clock, random.Random())  # For backoff only.
+        self._client = StoreClient(addresses, clock, random.Random())
         self.store: Store = self._client
         self._ack_sites: Mapping[NodeId, str] = {}
         self._config_path = cluster.config_path
         self.primaries: dict[int, tuple[NodeId, float]] = {}
-        """Of each epoch: its primary, and when its record was first seen here, in wall seconds."""
+        """Each epoch's primary, and the wall-clock time at which its record was first seen."""
         self.history: dict[int, HistoryRecord] = {}
 
     async def run(self) -> None:
@@ -108,21 +108,23 @@ class ClusterObserver:
 
     @property
     def primary(self) -> NodeId | None:
-        """Whose doors are open, as the store has it."""
+        """The primary that has completed its promotion, according to the store."""
         view = self.view()
         if view.primary is None or view.durability is None:
             return None
         return view.primary.node if view.durability.epoch == view.primary.epoch else None
 
     def ailments(self) -> list[str]:
-        """What is not well yet; empty where all is, every replica in the sync set included that is
-        not of a cascade."""
+        """Return the cluster's health problems.
+
+        A replica outside the sync set counts as one, unless it is a cascading replica or acks is 0.
+        """
         view = self.view()
         acks = view.durability.acks if view.durability else 0
         return health_problems(view, self.nodes, self._counted if acks else (), self._ack_sites)
 
     def lag(self) -> int:
-        """How many transactions the last of the replicas has still to apply."""
+        """Return how far the slowest replica has yet to apply, in the engine's position unit."""
         view = self.view()
         primary = view.nodes.get(view.primary.node) if view.primary else None
         if primary is None:
@@ -131,7 +133,7 @@ class ClusterObserver:
         return max(0, primary.received.sequence - min(applied))
 
     async def wait_until(self, holds: Callable[[], bool], what: str, within_s: float) -> None:
-        """`Unavailable` with what is still missing where it does not come true in time."""
+        """Wait for a condition. On timeout, raise `Unavailable` with the health problems."""
         deadline_s = self._clock.now_s() + within_s
         while not holds():
             left_s = deadline_s - self._clock.now_s()

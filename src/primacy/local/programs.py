@@ -10,7 +10,10 @@ WITHIN_S = 20.0
 
 
 def run(argv: Sequence[str], *, given: str = "", within_s: float = WITHIN_S) -> str:
-    """What it printed; `given` is its input. Blocks. `Unavailable` with its own words."""
+    """Run a program with `given` as its input, and return its output.
+
+    Blocks, and raises `Unavailable` with the program's error message if it fails.
+    """
     try:
         done = tried(argv, given=given, within_s=within_s)
     except subprocess.TimeoutExpired as error:
@@ -28,7 +31,7 @@ def run(argv: Sequence[str], *, given: str = "", within_s: float = WITHIN_S) -> 
 def tried(
     argv: Sequence[str], *, given: str = "", within_s: float = WITHIN_S
 ) -> "subprocess.CompletedProcess[str]":
-    """Whatever came of it."""
+    """Run a program and return its result, whatever its exit code."""
     return subprocess.run(
         argv,
         input=given,

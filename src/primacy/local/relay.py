@@ -19,15 +19,15 @@ from dataclasses import dataclass, field
 import msgspec
 
 HELD_BYTES_MAX = 1 << 20
-"""Of one direction of one connection; past it nothing more is read, as a full window has it."""
+"""The buffer limit per direction and connection. Reading then stops, as with a full window."""
 WINDOW_PIECES = 10
-"""So much is on its way before the first acknowledgement, with Linux; a small message is one."""
+"""Linux's initial congestion window, in segments. A small message counts as one."""
 BACKLOG = 256
 CONNECT_WITHIN_S = 5.0
 
 
 class RelayPort(msgspec.Struct, frozen=True):
-    """Where `client` finds a door of `server`."""
+    """The address at which `client` reaches one port of `server`."""
 
     client: str
     server: str
@@ -44,7 +44,7 @@ class Open(msgspec.Struct, frozen=True, tag=True):
 
 
 class Cut(msgspec.Struct, frozen=True, tag=True):
-    """What `sender` says never reaches `receiver`; with `ports`, only at these doors of either."""
+    """Block data from `sender` to `receiver`, or only on connections to `ports` of either."""
 
     sender: str
     receiver: str
@@ -52,7 +52,7 @@ class Cut(msgspec.Struct, frozen=True, tag=True):
 
 
 class Heal(msgspec.Struct, frozen=True, tag=True):
-    """Everybody hears everybody again."""
+    """Remove all cuts."""
 
 
 class Delay(msgspec.Struct, frozen=True, tag=True):
@@ -67,7 +67,7 @@ Order = Open | Cut | Heal | Delay
 
 
 class Done(msgspec.Struct, frozen=True):
-    """The answer to each; `problem` is empty where it was carried out."""
+    """The response to a command. `problem` is empty on success."""
 
     problem: str = ""
 
@@ -87,22 +87,22 @@ class Cuts:
 
 
 class Side(asyncio.Protocol):
-    """One end of a connection: what it says, and what became of it."""
+    """One end of a relayed connection, with its buffered data and its state."""
 
     def __init__(self, pair: "Pair", name: str) -> None:
         self._pair = pair
         self.name = name
         self.transport: asyncio.Transport | None = None
         self.held = bytearray()
-        """Said, and not passed on yet."""
+        """Data received from this end and not yet forwarded."""
         self._in_transit: deque[Callable[[], None]] = deque()
         self.has_ended = False
-        """It says no more."""
+        """Whether this end has finished sending."""
         self.is_lost = False
         self.unheard = 0
-        """Pieces that were passed on while no acknowledgement of them could come back."""
+        """The number of segments forwarded while the reverse direction was cut."""
         self.is_full = False
-        """The other end's buffers are: it is not read from."""
+        """Whether reading is paused because the other end's write buffer is full."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -114,7 +114,7 @@ class Side(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._after_delay(lambda: self._end(is_lost=self.is_lost))
-        return True  # The other direction may go on.
+        return True  # Keep the other direction open.
 
     def connection_lost(self, _error: Exception | None) -> None:
         self._after_delay(lambda: self._end(is_lost=True))
@@ -140,7 +140,7 @@ class Side(asyncio.Protocol):
         self._pair.other(self).read_on(is_full=False)
 
     def read_on(self, *, is_full: bool | None = None) -> None:
-        """Or not: where what it said finds no place."""
+        """Pause or resume reading, depending on whether there is buffer space."""
         self.is_full = self.is_full if is_full is None else is_full
         if self.transport is None or self.transport.is_closing() or self.has_ended:
             return
@@ -168,7 +168,7 @@ class Pair:
         return self._relay.delays_s.get((sender.name, self.other(sender).name), 0.0)
 
     def pass_on(self) -> None:
-        """Whatever may go now goes. Called after each change of either end, and after a heal."""
+        """Forward all data that no cut blocks. Called when an end changes, and after healing."""
         if self.server.transport is None and not self.server.is_lost:
             self._connect()
             return
@@ -182,10 +182,10 @@ class Pair:
         hold = self._relay.cuts.hold
         is_cut = hold(one, other, port) or hold(other, one, port)
         if self.client.is_lost or (is_cut and self.client.has_ended):
-            self._forget()  # Nobody at the other end has ever heard of it.
+            self._forget()  # The server never saw this connection.
         elif self._connecting is None and not is_cut:
             self._connecting = asyncio.get_running_loop().create_task(self._reach())
-        self.client.read_on()  # What it says is held, and its end is seen.
+        self.client.read_on()  # Keep reading, to buffer its data and notice a disconnect.
 
     async def _reach(self) -> None:
         loop = asyncio.get_running_loop()

@@ -30,7 +30,7 @@ PROBE = "127.90.90.90"
 
 
 class RelayNetwork:
-    """Use `close` when the cluster has ended. The methods block for some milliseconds."""
+    """Controls a relay process. Methods block for some milliseconds. Call `close` when done."""
 
     clients_host = LOOPBACK
 
@@ -51,7 +51,7 @@ class RelayNetwork:
         return LOOPBACK
 
     def seen(self, node: NodeId, by: NodeId) -> str:
-        """A node finds itself without the relay."""
+        """Return the relay address of `node` for `by`. A node reaches itself directly."""
         if node == by:
             return LOOPBACK
         return f"{self._net}.{(self._nodes.index(by) + 1) * 10 + self._nodes.index(node) + 1}"
@@ -97,7 +97,7 @@ class RelayNetwork:
             self._process.stdout.close()
 
     def _tell(self, order: Order) -> None:
-        """`Unavailable` where the relay does not carry it out."""
+        """Send a command to the relay. Raises `Unavailable` if it fails."""
         told, heard = self._process.stdin, self._process.stdout
         if told is None or heard is None:
             raise Unavailable("the relay has no pipes", hint="Run the demo again.")
@@ -115,7 +115,7 @@ class RelayNetwork:
 
 
 def why_no_relay() -> str:
-    """What is missing here, in words; empty where nothing is."""
+    """Return why the relay cannot work on this machine, or an empty string if it can."""
     with closing(socket.socket()) as probe:
         try:
             probe.bind((PROBE, 0))
@@ -125,7 +125,7 @@ def why_no_relay() -> str:
 
 
 def why_no_cuts() -> str:
-    """Why nothing can be cut here; empty where one of the two ways can be gone."""
+    """Return why neither namespaces nor the relay work, or an empty string if one does."""
     namespaces = why_no_namespaces()
     relay = why_no_relay() if namespaces else ""
     return f"no namespaces: {namespaces}; and no relay: {relay}" if relay else ""
@@ -134,7 +134,10 @@ def why_no_cuts() -> str:
 def cuttable(
     names: Sequence[str], rng: random.Random, *, is_relayed: bool
 ) -> tuple[CuttableNetwork, str]:
-    """The best that this machine allows, or the relay; and what there is to say of it."""
+    """Return a network that can be partitioned, and a notice for the user.
+
+    It uses namespaces, unless they are unavailable or `is_relayed` is set.
+    """
     missing = "a relay was asked for" if is_relayed else why_no_namespaces()
     if not missing:
         return Namespaces(names, rng), ""

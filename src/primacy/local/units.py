@@ -23,10 +23,10 @@ from primacy.runtime.processes import ProcessName, family, process_start_time
 
 
 class UnitCluster(LocalCluster):
-    """Start it as a `LocalCluster`. An agent is then stopped and upgraded as its unit would be."""
+    """A `LocalCluster` whose agents are stopped and upgraded as they would be under systemd."""
 
     sources = Path(primacy.__file__).resolve().parents[1]
-    """Where agents that are started from now on come from."""
+    """The directory from which newly started agents import primacy."""
 
     @cached_property
     def _launchers(self) -> "dict[NodeId, subprocess.Popen[bytes]]":
@@ -43,7 +43,7 @@ class UnitCluster(LocalCluster):
         )
 
     def start(self, node: NodeId) -> None:
-        """Both units; a launcher that runs already is left alone."""
+        """Start the agent's unit, and the launcher's unless it was already started."""
         self.reap(node)
         self.nodes[node].state_dir.mkdir(parents=True, exist_ok=True)
         if node not in self._launchers:
@@ -51,7 +51,7 @@ class UnitCluster(LocalCluster):
         self._agents[node] = self._run(node, agent_unit(self.placed(node), ()))
 
     def _run(self, node: NodeId, unit: str) -> "subprocess.Popen[bytes]":
-        """The unit's ExecStart, in its environment and no other."""
+        """Run the unit's ExecStart line with only the unit's environment."""
         parsed = configparser.ConfigParser(interpolation=None)
         parsed.read_string(unit)
         (setting,) = shlex.split(parsed["Service"]["Environment"])
@@ -67,12 +67,12 @@ class UnitCluster(LocalCluster):
             )
 
     def tree(self, node: NodeId) -> list[ProcessName]:
-        """What runs in the agent's unit: the agent and whatever descends from it."""
+        """Return the processes of the agent's unit: the agent and its descendants."""
         pid = self._agents[node].pid
         return family(ProcessName(pid, process_start_time(pid) or 0))
 
     def stop_agent(self, node: NodeId) -> None:
-        """As KillMode=mixed does: SIGTERM to the agent, then SIGKILL to what its unit still has."""
+        """Send SIGTERM to the agent, then SIGKILL to its descendants, like KillMode=mixed."""
         tree = self.tree(node)
         self._agents[node].terminate()
         try:
@@ -84,7 +84,7 @@ class UnitCluster(LocalCluster):
                 os.kill(name.pid, signal.SIGKILL)
 
     def upgrade(self) -> None:
-        """Install the program anew, at another place: agents started later come from there."""
+        """Copy the package to a new directory, from which later agents start."""
         target = self.root / "upgraded"
         shutil.copytree(self.sources / "primacy", target / "primacy")
         self.sources = target

@@ -9,7 +9,7 @@ from http import HTTPStatus
 BEARER = "bearer "
 
 Refusal = tuple[HTTPStatus, str, str]
-"""The status, what is wrong, and what to do."""
+"""The HTTP status, the error message and a hint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class Access:
                 "Set api.token_file on every node, or use the command line on one of them.",
             )
         if not _names_loopback(host):
-            return (  # A name that somebody points to loopback, for a browser on this host to use.
+            return (  # This prevents DNS rebinding through a browser on this host.
                 HTTPStatus.FORBIDDEN,
                 "no token is configured, and the request was sent to a name, not to loopback",
                 "Use http://127.0.0.1, or set api.token_file.",

@@ -59,7 +59,7 @@ from primacy.web.openapi import (
 from primacy.web.operations import Endpoint, Operations
 
 METRICS_KEPT_S = 0.25
-"""Far shorter than anybody's scrape interval."""
+"""How long metrics are cached. It is much shorter than any usual scrape interval."""
 
 CHECK_METHODS = ("GET", "HEAD", "OPTIONS")
 
@@ -77,7 +77,7 @@ class Api:
         access: Access,
         events: Sink,
     ) -> None:
-        """`singles`: a store of each member alone, for its own view."""
+        """`singles` has one store client per member, to read that member's own view."""
         self._desk = desk
         self._singles = singles
         self._look = look
@@ -104,11 +104,11 @@ class Api:
             },
         )
         application.router.routes += lab_routes(self.operations.admit_reader)
-        application.router.redirect_slashes = False  # A redirect would go where Host says.
+        application.router.redirect_slashes = False  # A redirect would trust the Host header.
         return application
 
     def routes(self) -> dict[str, tuple[Sequence[str], Endpoint]]:
-        """Path -> methods, and what answers them."""
+        """Return the methods and the endpoint of each path."""
         reads: dict[str, Endpoint] = {
             "/status": self.status,
             "/history": self.history,
@@ -136,7 +136,7 @@ class Api:
 
         return handle
 
-    # ---- for load balancers and monitors
+    # ---- Health checks and monitoring
 
     async def health(self, request: Request) -> Response:
         check = PATHS[path_of(request)]
@@ -165,8 +165,10 @@ class Api:
         return self._look.facts()
 
     async def metrics(self, _request: Request) -> Response:
-        """Made anew at most every METRICS_KEPT_S: it takes the interpreter for milliseconds.
-        Whoever asks while they are made waits for them: those before may be of any age."""
+        """Serve the metrics, cached because rendering them holds the GIL for milliseconds.
+
+        Requests wait for a refresh in progress, since the previous result may be arbitrarily old.
+        """
         clock = self._desk.clock
         async with self._measuring:
             if clock.now_s() >= self._metrics_until_s:
@@ -179,7 +181,7 @@ class Api:
     async def openapi(self, _request: Request) -> Response:
         return Response(self._document, media_type=JSON)
 
-    # ---- what there is
+    # ---- Cluster state
 
     async def status(self, _request: Request) -> Response:
         desk = self._desk

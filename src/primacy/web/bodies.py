@@ -11,9 +11,9 @@ from primacy.cluster.policy import AcksWord
 from primacy.replication.pull.acks import AckOn
 
 NAME_MAX = 32
-"""A node's name, as the configuration has it."""
+"""The longest node name that the configuration allows."""
 IDENT_MAX = 100
-"""Of something diverged."""
+"""The longest id of a set of diverged transactions."""
 
 TIMEOUT_MIN_S = 1.0
 TIMEOUT_MAX_S = 600.0

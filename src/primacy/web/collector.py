@@ -21,14 +21,14 @@ from primacy.runtime.processes import boot_id
 from primacy.web.facts import Facts, PageFacts, ProcessFacts
 
 MEMBER_WITHIN_S = 1.0
-"""This node's own member is in the same process: longer means that its loop stands still."""
+"""The local store member is in this process, so a slower response means a stalled loop."""
 
 NS_PER_S = 1e9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Node:
-    """Which node this is, and how patient one is with it."""
+    """The identity, timeouts and paths of the local node."""
 
     cluster: str
     name: NodeId
@@ -36,7 +36,7 @@ class Node:
     lease_ttl_s: float
     status_stale_after_s: float
     page: Path | None
-    """Of the deadline page; None on a witness."""
+    """The path of the deadline page, or None on a witness."""
     router: Path
     """The socket of this host's router."""
     position_unit: PositionUnit = "transactions"
@@ -56,7 +56,7 @@ class FactCollector:
         member: Store,
         clock: Clock,
     ) -> None:
-        """`member`: a store of this node's member alone."""
+        """`member` is a store client that connects only to this node's member."""
         self._node = node
         self._window = window
         self._count = count
@@ -73,7 +73,7 @@ class FactCollector:
         return self._node.is_witness
 
     def facts(self) -> Facts:
-        """At once, and without the store."""
+        """Return the facts that are available without waiting or reading the store."""
         node, shown = self._node, self._window.newest
         return Facts(
             cluster=node.cluster,
@@ -125,7 +125,7 @@ class FactCollector:
 
 
 class PageLook:
-    """Call it for the page as it stands. There is none until the guard has made it."""
+    """Reads the deadline page when called. The page is absent until the guard creates it."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
@@ -143,7 +143,7 @@ class PageLook:
         page = self._reader.read()
         if page.boot != self._boot:
             return PageFacts(state="closed", epoch=page.epoch)
-        # The page is read before the clock: whoever is frozen in between says no.
+        # Read the clock after the page, so that a stall in between cannot extend the deadline.
         left_s = max(0.0, (page.deadline_ns - boottime_ns()) / NS_PER_S)
         return PageFacts(
             state=page.state.name.lower(),

@@ -12,15 +12,17 @@ import h11
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 CONNECTIONS_MAX = 64
-"""At once. Past it the one that has waited longest for a next request makes room. Where all are
-being answered the newcomer is turned away unheard."""
+"""At this limit, a new connection evicts the one that has been idle longest.
+
+If none is idle, the new connection is closed.
+"""
 
 HEAD_WITHIN_S = 5.0
-"""From the connection's beginning, or from the first byte of a later request."""
+"""Time allowed for request headers, from connecting or from a later request's first byte."""
 
 
 READ_WITHIN_S = 5.0
-"""For a client to take what stands ready for it, once the kernel's buffers are full."""
+"""Time allowed for a client to read its response once the kernel's buffers are full."""
 
 
 class LimitedProtocol(H11Protocol):
@@ -30,8 +32,11 @@ class LimitedProtocol(H11Protocol):
 
     @property
     def is_quiet(self) -> bool:
-        """Nothing is on its way to this client. What still comes of the body of a request that has
-        been answered is read by nobody, and may come for ever."""
+        """Whether no response is in progress.
+
+        The unread body of an answered request does not count, because a client could send it
+        forever.
+        """
         is_answering = self.conn.our_state in (h11.SEND_RESPONSE, h11.SEND_BODY)
         return not is_answering and self._stuck is None and not self.transport.is_closing()
 
@@ -43,8 +48,8 @@ class LimitedProtocol(H11Protocol):
         if len(self.connections) > CONNECTIONS_MAX and not self._free_slot():
             transport.close()
             return
-        # Whatever the kernel does not take at once starts the clock: also for a connection that is
-        # being closed, which would else stand for as long as its client likes.
+        # Start the read timeout as soon as the kernel cannot take all output. Otherwise a client
+        # could keep a closing connection open indefinitely.
         transport.set_write_buffer_limits(high=0)
         self._arm()
 

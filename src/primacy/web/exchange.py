@@ -43,7 +43,7 @@ class Refused(HTTPException):
 
 
 async def whole_body(request: Request) -> bytes:
-    """The body, within its limits."""
+    """Read the request body, enforcing the size and time limits."""
     taken = bytearray()
     try:
         async with asyncio.timeout(BODY_WITHIN_S):
@@ -67,25 +67,27 @@ async def whole_body(request: Request) -> bytes:
 
 
 def _left() -> Refused:
-    """Nobody reads it, but it is no bug."""
+    """Return the error for a disconnected client, so that it is not logged as a bug."""
     return Refused(HTTPStatus.REQUEST_TIMEOUT, "the client disconnected", "Try again.")
 
 
 async def until_left(receive: Receive) -> None:
-    """Passes over what still comes of a body."""
+    """Wait until the client disconnects, discarding the rest of the body."""
     while (await receive())["type"] != "http.disconnect":
         continue
 
 
 async def while_awaited(request: Request, work: Coroutine[object, object, T]) -> T:
-    """What `work` returns. Whoever leaves before its end has interrupted it, as on the command
-    line: it is cancelled, so that nothing comes true when nobody expects it.
-    Assumes that the body has been read."""
+    """Await `work`, and cancel it if the client disconnects.
+
+    As with Ctrl-C on the command line, an abandoned request must not take effect later. Read the
+    body before calling this.
+    """
 
     async def told() -> T | PrimacyError:
         try:
             return await work
-        except PrimacyError as error:  # Out of the group as it is.
+        except PrimacyError as error:  # Keeps it out of an ExceptionGroup.
             return error
 
     async with asyncio.TaskGroup() as tasks:
@@ -136,7 +138,7 @@ def of_http_error(_request: Request, error: Exception) -> Response:
 
 
 def path_of(request: Request) -> str:
-    """Of the request line alone: `request.url` would also read what the Host header says."""
+    """Return the path from the request line. `request.url` also depends on the Host header."""
     path: str = request.scope["path"]
     return path
 

@@ -28,24 +28,24 @@ class PageFacts:
     """absent, closed, armed or open."""
     epoch: int = 0
     left_s: float = 0.0
-    """Until the deadline, where one is set; 0 at and after it."""
+    """The time until the deadline, or 0 if it has passed or none is set."""
 
     @property
     def lets_pass(self) -> bool:
-        """Open, and before its deadline: what the router asks before each answer."""
+        """Whether the page is open and unexpired, which routers check before each response."""
         return self.state == "open" and self.left_s > 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProcessFacts:
-    """What the agent's process counts of itself since its start."""
+    """Counters of the agent's process since it started."""
 
     loop_stalls: int = 0
     loop_stall_longest_s: float = 0.0
     log_writes: int = 0
-    """Writes of the store's member that became durable."""
+    """The number of durable writes to the store member's log."""
     log_write_total_s: float = 0.0
-    """From asking for them until they were."""
+    """The total time from submitting those writes until they were durable."""
     log_write_longest_s: float = 0.0
     certificates: Mapping[str, float] = field(default_factory=dict)
     """When each certificate expires, in seconds since 1970."""
@@ -59,7 +59,7 @@ class Facts:
     is_witness: bool
     lease_ttl_s: float
     status_stale_after_s: float
-    """A node whose status has not changed for this long is taken for silent."""
+    """A node whose status has not changed for this long counts as unresponsive."""
     shown: AgentSnapshot | None = None
     """The agent's newest view; None before the first, and always on a witness."""
     position_unit: PositionUnit = "transactions"
@@ -71,10 +71,10 @@ class Facts:
     backup: BackupState | None = None
     page: PageFacts = field(default_factory=PageFacts)
     store: StoreStatus | None = None
-    """Of this node's member; None where it was not asked, or did not answer."""
+    """The local member's status, or None if it was not requested or not received."""
     process: ProcessFacts = field(default_factory=ProcessFacts)
     router: RouterStatus | None = None
-    """Of this host; None where it was not asked, or did not answer."""
+    """The local router's status, or None if it was not requested or not received."""
     site: SiteStatus | None = None
     """The links to other sites. Only the primary has it."""
 
@@ -84,7 +84,7 @@ class Facts:
 
     @property
     def role(self) -> Role:
-        """By the page first: it is what answers are let through by."""
+        """The node's role. An open page means primary, because the page gates responses."""
         if self.is_witness:
             return Role.WITNESS
         if self.page.state == "open" or self.holds_record:
@@ -93,26 +93,26 @@ class Facts:
 
     @property
     def holds_record(self) -> bool:
-        """This node is the primary that the store names, as far as its agent knows."""
+        """Whether the primary record names this node, as far as its agent knows."""
         record = None if self.shown is None else self.shown.view.store.primary
         return record is not None and record.node == self.node
 
     @property
     def is_fresh(self) -> bool:
-        """The agent's loop goes round: its view can be relied upon. A primary's must be newer."""
+        """Whether the agent's view is recent enough to trust. The primary's limit is stricter."""
         timeout_s = self.lease_ttl_s if self.role is Role.PRIMARY else 2 * self.lease_ttl_s
         return self.shown is not None and self.shown_age_s <= timeout_s
 
     @property
     def is_running(self) -> bool:
-        """The database answers."""
+        """Whether a fresh view shows the database as running."""
         if self.shown is None or not self.is_fresh:
             return False
         return self.shown.view.engine.state is ServerState.RUNNING
 
     @property
     def heartbeat_age_s(self) -> float | None:
-        """Since a heartbeat was applied here, the time since that was seen included."""
+        """The time since a heartbeat was applied here, including the age of the view."""
         if self.shown is None or self.shown.view.engine.heartbeat == 0:
             return None
         return self.shown.view.engine.heartbeat_age_s + self.shown_age_s
@@ -128,7 +128,7 @@ class Facts:
 
     @property
     def has_newest_heartbeat(self) -> bool:
-        """The primary is heard, and has written none since."""
+        """Whether the primary is reporting and this node has applied its latest heartbeat."""
         status = None if self.shown is None else self.shown.view.status
         primary = self._heard_primary
         return (
@@ -143,8 +143,10 @@ class Facts:
         return -(-distance // BYTES_PER_TRANSACTION)
 
     def behind(self, *, is_received: bool = False) -> int | None:
-        """What the primary has and this node has not applied (or received). None: not known, since
-        there is no primary, or it is silent."""
+        """Return the lag in applying (or receiving) the primary's log, in position units.
+
+        Returns None if no primary is reporting or this node has diverged.
+        """
         primary = self._heard_primary
         if self.shown is None or primary is None:
             return None
@@ -156,7 +158,7 @@ class Facts:
 
     @property
     def _heard_primary(self) -> NodeStatus | None:
-        """Its newest status; None where there is no primary, or it is silent."""
+        """The primary's latest status, or None if there is no primary or its status is stale."""
         if self.shown is None:
             return None
         store = self.shown.view.store

@@ -14,14 +14,14 @@ from primacy.web.facts import Facts
 from primacy.web.lag import LagMax
 
 READY_LAG_MAX = LagMax(transactions=1000)
-"""Readiness, where the caller names no lag: the router's default bound."""
+"""The default lag limit of the readiness check, which equals the router's default."""
 
 Mode = Literal["apply", "write"]
-"""Whether a transaction counts as here once it is applied, or once it is received."""
+"""Whether lag is measured by applied or by received transactions."""
 
 
 class Check(Enum):
-    """What is asked."""
+    """The health checks, each with the condition under which it passes."""
 
     PRIMARY = "this node accepts writes"
     REPLICA = "this node is a running replica"
@@ -74,21 +74,21 @@ class HealthAnswer(Answer, frozen=True, kw_only=True):
 
     is_ok: bool
     reason: str
-    """Why not; empty where it is."""
+    """Why the check failed, or empty if it passed."""
     node: str
     cluster: str
     role: str
     state: str | None
-    """Of the database; null where this agent has none, or has not looked yet."""
+    """The database's state, or null on a witness and before the first observation."""
     epoch: int
     is_in_sync_set: bool
     behind_transactions: int | None
     heartbeat_age_s: float | None
     lease_left_s: float | None
-    """Of the deadline page; null where it names no deadline."""
+    """The time left on the deadline page, or null if there is none."""
     is_paused: bool
     is_store_current: bool
-    """False: the store has not confirmed this view for one lease's time."""
+    """False if the store has not confirmed this view within one lease period."""
     view_age_s: float | None
 
 
@@ -127,7 +127,7 @@ def judged(
 
 
 def why_not(check: Check, facts: Facts, *, lag: LagMax | None, mode: Mode) -> str:
-    """Empty: yes."""
+    """Return why the check fails, or an empty string if it passes."""
     match check:
         case Check.PRIMARY:
             return _not_primary(facts)
@@ -217,7 +217,7 @@ def _not_alive(facts: Facts) -> str:
 
 
 def _no_way_on(facts: Facts) -> str:
-    """By what the router says itself: one that does not hear the store sends nobody anywhere."""
+    """Check the router's own status. Without contact with the store it cannot route."""
     if facts.router is None:
         return "the router of this host does not answer"
     age_s = facts.router.confirmed_age_s

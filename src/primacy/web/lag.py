@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from primacy.errors import Rejected
 
 BYTES_PER_TRANSACTION = 1024
-"""What a small transaction takes in a row-based binary log, within a factor of a few."""
+"""The rough size of a small transaction in a row-based binary log."""
 
 LAG_MAX = 10**15
-"""Beyond it an amount means nothing."""
+"""The largest accepted limit in bytes."""
 
 _AMOUNT = re.compile(r"([0-9]{1,15})\s?([a-zA-Z]{0,3})", re.ASCII)
 _BYTES = {"": 1, "b": 1, "kb": 1 << 10, "mb": 1 << 20, "gb": 1 << 30, "tb": 1 << 40}
@@ -31,8 +31,11 @@ class LagMax:
 
 
 def lag_max(text: str) -> LagMax:
-    """`1048576` and `10MB` (bytes), `100tx` (transactions), `5s` or `500ms` (heartbeat age).
-    `Rejected` for anything else."""
+    """Parse a lag limit, or raise `Rejected`.
+
+    The forms are `1048576` or `10MB` (bytes), `100tx` (transactions), and `5s` or `500ms`
+    (heartbeat age).
+    """
     match = _AMOUNT.fullmatch(text)
     if match is None:
         raise _nonsense(text)

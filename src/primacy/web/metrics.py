@@ -31,7 +31,7 @@ Sample = tuple[Sequence[str], float]
 
 
 def exposition(facts: Facts) -> bytes:
-    """The text that Prometheus reads."""
+    """Render the metrics in the Prometheus text format."""
     registry = CollectorRegistry()
     registry.register(_Families(families(facts)))
     return generate_latest(registry)

@@ -1,6 +1,6 @@
-"""The OpenAPI document, made from the types that check requests and make answers. Pure.
+"""Generates the OpenAPI document from the request and response types.
 
-`docs/openapi.json` is this document, committed; a test compares the two.
+A test checks that the committed `docs/openapi.json` matches it.
 """
 
 from collections.abc import Mapping
@@ -35,7 +35,7 @@ from primacy.web.bodies import (
 from primacy.web.health import FILTERS, PATHS, REPLICA_CHECKS, Check, HealthAnswer
 
 VERSION = "1"
-"""Of the API: it grows with a change that an older client cannot bear."""
+"""The API's version. Increase it for a change that breaks older clients."""
 
 HISTORY_DEFAULT, HISTORY_MAX = 20, 1000
 DECISIONS_DEFAULT, DECISIONS_MAX = 1, 200
@@ -154,7 +154,7 @@ def document() -> Tree:
 
 
 def _requests() -> Tree:
-    """What needs the token."""
+    """Return the paths that require the token."""
     return {
         "/switchover": _change("switchover", "Move the primary to another node.", SwitchoverBody),
         "/failover": _change(
@@ -217,7 +217,7 @@ def _health(path: str, check: Check) -> Tree:
 
 
 def _responses() -> Tree:
-    """Those that many operations share."""
+    """Return the responses that several operations share."""
     return {
         "yes": _said("Yes.", HealthAnswer),
         "no": _said("No, and why.", HealthAnswer),
@@ -250,7 +250,7 @@ def _read(name: str, summary: str, kind: type[msgspec.Struct], *parameters: Tree
 
 
 def _diverged_text() -> Tree:
-    """A read that shows rows: it needs the token, and the node that has the file."""
+    """Describe /diverged/show, which requires the token because it returns user data."""
     ident: Tree = {
         "name": "id",
         "in": "query",

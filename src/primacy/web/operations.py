@@ -40,11 +40,11 @@ B = TypeVar("B")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operations:
-    """The endpoints of one agent."""
+    """The privileged endpoints of one agent."""
 
     desk: ControlContext
     node: NodeId
-    """Whose agent this is."""
+    """The node that serves the requests."""
     capabilities: Capabilities
     access: Access
     events: Sink
@@ -65,7 +65,7 @@ class Operations:
     def reads(self) -> dict[str, Endpoint]:
         return {"/diverged/show": self.diverged_text}
 
-    # ---- who is primary
+    # ---- Changes of primary
 
     async def switchover(self, request: Request) -> Response:
         body = await self.body(request, SwitchoverBody)
@@ -93,7 +93,7 @@ class Operations:
         await self.body(request, ResumeBody)
         return as_response(DoneAnswer(is_done=True, detail=await requests.resume(self.desk)))
 
-    # ---- what counts as written
+    # ---- Durability
 
     async def set_policy(self, request: Request) -> Response:
         body = await self.body(request, DurabilityBody)
@@ -114,7 +114,7 @@ class Operations:
         body = await self.body(request, DurabilityResetBody)
         return as_response(await durability.reset_policy(self.desk, within_s=body.within_s))
 
-    # ---- what lost its place
+    # ---- Diverged transactions
 
     async def diverged_text(self, request: Request) -> Response:
         self.admit(request)
@@ -128,7 +128,7 @@ class Operations:
         body = await self.body(request, DismissBody)
         return as_response(await diverged.dismiss(self.desk, body.id))
 
-    # ---- one node, or all in turn
+    # ---- Node maintenance
 
     async def reinit(self, request: Request) -> Response:
         body = await self.body(request, ReinitBody)
@@ -139,7 +139,7 @@ class Operations:
         return as_response(done_answer(outcome))
 
     async def restart(self, request: Request) -> Response:
-        """An agent that is itself restarted could not tell how it ended."""
+        """Restart nodes. This agent cannot restart itself, since it must report the result."""
         body = await self.body(request, RestartBody)
         only = None if body.node is None else self.desk.roster.node(body.node)
         if body.agents and only in (None, self.node):
@@ -164,7 +164,7 @@ class Operations:
             raise
         return as_response(progress.answer(is_done=True, detail=ALL_WELL))
 
-    # ---- who asks
+    # ---- Authorization
 
     def admit_reader(self, request: Request) -> None:
         """Raise `Refused` unless the client may read the cluster's state."""
@@ -184,7 +184,7 @@ class Operations:
         """Authorize a change and decode its JSON body."""
         self.admit(request)
         if request.headers.get("content-type", "").split(";")[0].strip().lower() != JSON:
-            # A page in somebody's browser can send other kinds to loopback, and not this one.
+            # A web page can send other content types to loopback without a CORS preflight.
             raise Refused(
                 HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
                 "the body must be JSON",

@@ -5,11 +5,13 @@ import asyncio
 from primacy.clock import Clock
 
 REQUESTS_PER_S_MAX = 100.0
-"""Fifty load balancers that ask twice a second. At about two milliseconds each, this leaves the
-agent, which shares the interpreter, four fifths of a core."""
+"""Enough for fifty load balancers that each check twice a second.
+
+At about 2 ms per request, this leaves four fifths of a core for the agent.
+"""
 
 BURST_MAX = 20.0
-"""Requests that may come at once after a quiet moment."""
+"""The number of requests allowed at once after an idle period."""
 
 
 class RateLimiter:

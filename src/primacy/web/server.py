@@ -40,17 +40,19 @@ behind them."""
 
 HEAD_BYTES_MAX = 16 * 1024
 STOP_WITHIN_S = 1.0
-"""For the thread to end when the agent does. Requests that wait for a switchover's end are cut at
-once: an agent that restarts has its lease to keep."""
+"""How long an exiting agent waits for the HTTP thread.
+
+Pending requests, such as a switchover, are cancelled at once, because a restarting agent must be
+back before its lease expires.
+"""
 
 AGAIN_AFTER_S = 2.0
-"""A door that could not be opened is tried again after this long."""
+"""The delay before restarting a server that failed or could not listen."""
 
 BACKLOG_MAX = 128
-"""Connections that the kernel keeps for us to accept."""
 
 Build = Callable[[], AbstractAsyncContextManager[ASGIApp]]
-"""Makes the application within the thread's own loop, and takes it apart again."""
+"""Creates and tears down the application in the HTTP thread's event loop."""
 
 
 class ApiServer:
@@ -66,7 +68,7 @@ class ApiServer:
         self._events = events
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Serve until cancelled, restarting the server after each failure."""
         while True:
             reason = await self._serve_once()
             self._events(Event("api-stopped", {"listen": str(self._listen), "reason": reason}))
@@ -97,7 +99,7 @@ class ApiServer:
 
 
 class _ServerInstance:
-    """One server, from opening the door to its end. `live` blocks its thread."""
+    """One run of the HTTP server. `live` blocks its thread until the server stops."""
 
     def __init__(
         self, listen: Address, build: Build, *, clock: Clock, events: Sink, network: Network = PLAIN
@@ -164,10 +166,10 @@ class _Server(uvicorn.Server):
 
 
 class Paced:
-    """An application whose requests wait for their turn, and are answered when the agent stops.
+    """Middleware that limits the request rate and answers pending requests when the agent stops.
 
-    A question whose client left the line is passed over: load balancers that lose patience ask
-    again, and would else wait behind all that they gave up.
+    A queued read is dropped if its client disconnects. Otherwise a load balancer that times out and
+    retries would wait behind its own abandoned requests.
     """
 
     def __init__(self, app: ASGIApp, clock: Clock) -> None:
@@ -204,7 +206,7 @@ class Paced:
             self._browser_requests -= is_browser
 
     async def _is_awaited(self, pace: RateLimiter, receive: Receive) -> bool:
-        """When its turn has come; False as soon as nobody waits for the answer any more."""
+        """Wait for the request's turn. Return False if the client disconnects first."""
         async with asyncio.TaskGroup() as tasks:
             turn = tasks.create_task(pace.turn())
             leaving = tasks.create_task(until_left(receive))
@@ -233,7 +235,7 @@ def _is_question(scope: Scope) -> bool:
 
 
 def _stopping(scope: Scope) -> Response:
-    """What becomes of a request that was handed in is not known; of a question, it is."""
+    """Respond during shutdown: 503 to a read, and 202 to a change, whose outcome is unknown."""
     problem = Problem(
         error="this agent is stopping", hint="Use another node, or see `primacy history`."
     )
@@ -252,7 +254,7 @@ def _settings(app: ASGIApp) -> uvicorn.Config:
         loop="none",
         lifespan="off",
         log_config=None,
-        log_level="critical",  # What matters is an event.
+        log_level="critical",  # Failures are logged as events instead.
         access_log=False,
         server_header=False,
         proxy_headers=False,
@@ -264,7 +266,7 @@ def _settings(app: ASGIApp) -> uvicorn.Config:
 
 
 def _listening(address: Address) -> socket.socket:
-    """`OSError` for a port that is taken."""
+    """Open a listening socket. Raises `OSError` if the port is taken."""
     found = socket.getaddrinfo(
         address.host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )
@@ -273,7 +275,7 @@ def _listening(address: Address) -> socket.socket:
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(place)
-        listener.listen(BACKLOG_MAX)  # Whoever comes before the server has begun waits for it.
+        listener.listen(BACKLOG_MAX)  # Clients queue here until the server has started.
     except BaseException:
         listener.close()
         raise

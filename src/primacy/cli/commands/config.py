@@ -60,7 +60,7 @@ TEXT_BYTES_MAX = 1 << 18
 WRITTEN_WITHIN_S = 30.0
 
 Parts = tuple[tasks.Kind, ...]
-"""Of each node, what is to be restarted."""
+"""The processes to restart on each node."""
 
 app = typer.Typer(help="Check or apply a configuration file.", no_args_is_help=True)
 
@@ -143,7 +143,10 @@ def _line(line: str) -> None:
 
 
 def _accepted(file: Path, directory: Path) -> tuple[Config, str]:
-    """Raises `ConfigRejected` with every mistake. Relative paths begin at `directory`."""
+    """Read and validate `file`, resolving relative paths against `directory`.
+
+    Raises `ConfigRejected` with every error.
+    """
     text = read_config_text(file, bytes_max=TEXT_BYTES_MAX)
     config, problems = parsed(text, directory)
     if config is None or problems:
@@ -151,14 +154,14 @@ def _accepted(file: Path, directory: Path) -> tuple[Config, str]:
     return config, text
 
 
-# ---- over the store
+# ---- Distribution
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigChange:
     text: str
     base: str
-    """The digest of the file that it was made from."""
+    """The digest of the file on which the change is based."""
 
 
 async def _distribute(config: Config, after: Config, change: ConfigChange, tell: Tell) -> None:
@@ -179,10 +182,13 @@ async def distribute(
     tell: Tell = ignore_progress,
     within_s: float = WRITTEN_WITHIN_S,
 ) -> None:
-    """Write it into the store and wait until every host's file is the new one. `Conflict`: a host
-    has another file, or refuses. `Unavailable`: one has not answered."""
+    """Publish the change in the store and wait until every host has written the new file.
+
+    Raises `Conflict` if a host has a different file or refuses the change, and `Unavailable` if one
+    does not respond.
+    """
     seen, found = await _seen(store), await store.range(CONFIG_KEY)
-    # After a change that not all have taken over, some have this very file already.
+    # After an incomplete earlier attempt, some hosts already have the new file.
     _check_same(seen, members, (change.base, digest(change.text)))
     known = decoded(ConfigRecord, found.items[0].value) if found.items else None
     record = ConfigRecord(
@@ -238,7 +244,7 @@ async def _until_written(
 
 
 async def _missing(store: Store, members: Sequence[NodeId], record: ConfigRecord) -> list[NodeId]:
-    """Whose file is not the new one yet. `Conflict` where one refuses this very record."""
+    """Return the nodes that lack the new file. Raises `Conflict` if one refuses it."""
     seen = await _seen(store)
     refused = [
         f"{name}: {seen[name].problem}"
@@ -259,7 +265,7 @@ async def _seen(store: Store) -> dict[NodeId, ConfigSeen]:
     return {each.node: each for each in told}
 
 
-# ---- what reads it
+# ---- Restarts
 
 
 async def _unfinished(config: Config, path: Path, own: str, tell: Tell) -> Parts:
@@ -270,9 +276,10 @@ async def _unfinished(config: Config, path: Path, own: str, tell: Tell) -> Parts
 async def unfinished(
     store: Store, config: Config, path: Path, own: str, *, tell: Tell = ignore_progress
 ) -> Parts:
-    """What is still to be restarted where the file, whose digest is `own`, stands already: an
-    `apply` before was interrupted, or ended at a node that was not well. `Conflict` as in
-    `distribute`."""
+    """Return the processes that an interrupted or failed `apply` has yet to restart.
+
+    Raises `Conflict` unless every host has the file whose digest is `own`.
+    """
     seen = await _seen(store)
     _check_same(seen, config.members, (own,))
     late = [name for name in config.members if seen[name].running != own]
@@ -283,7 +290,10 @@ async def unfinished(
 
 
 def _may_need_servers(config: Config, path: Path, running: Set[str]) -> bool:
-    """By the file before, where that is what the agents run with. Else nobody can tell: yes."""
+    """Whether the databases must restart, judging by the previous file.
+
+    If the agents do not run with that file, the changes are unknown and the result is True.
+    """
     place = path.resolve()
     try:
         text = read_config_text(place.with_name(place.name + PREVIOUS))

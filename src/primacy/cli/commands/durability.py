@@ -1,4 +1,4 @@
-"""`primacy durability`: the policy of the running cluster, shown and changed."""
+"""`primacy durability`: show or change the durability policy of a running cluster."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -32,7 +32,7 @@ WithinOption = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class _Asked:
-    """Where, as the command line says."""
+    """The command's connection options."""
 
     config: Path | None
     api: str | None
@@ -137,10 +137,10 @@ def reset_command(
 
 
 def requested_acks(text: str) -> int | AcksWord:
-    """Of a command line. `Rejected` where it is neither a number nor a word for one."""
+    """Parse `--acks`. Raises `Rejected` unless it is a number, `quorum` or `all`."""
     for word in get_args(AcksWord):
         if text == word:
-            return cast(AcksWord, word)  # `get_args` does not say of what type they are.
+            return cast(AcksWord, word)  # The result of `get_args` is untyped.
     if not text.isdecimal():
         raise Rejected(f"acks = {text!r}", hint="Use a number from 0, quorum, or all.")
     return int(text)

@@ -115,7 +115,7 @@ def decision_line(decision: DecisionAnswer) -> str:
 
 
 def history_row(record: EpochAnswer) -> list[str]:
-    """In the order of `HISTORY_COLUMNS`."""
+    """Return the cells for one epoch, in the order of `HISTORY_COLUMNS`."""
     lost = "-"
     if record.lost_count:
         lost = f"{record.lost_count} (saved: {record.lost_path})"

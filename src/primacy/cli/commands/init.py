@@ -58,7 +58,7 @@ PORT_STEP = 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InitOptions:
-    """What the command line asks for."""
+    """The options of `primacy init`."""
 
     name: str
     engine: str
@@ -78,9 +78,9 @@ class InitOptions:
     base_port: int | None = None
     listen: str = ""
     has_token: bool = False
-    """Requests over HTTP that change something need the token of `TOKEN_FILE`."""
+    """Whether changes over HTTP require the token in `TOKEN_FILE`."""
     has_users: bool = False
-    """Clients must be in `USERS_FILE`; with an engine whose users are in a file."""
+    """Whether clients must log in as a user from `USERS_FILE` (SQLite only)."""
     preset: PresetName | None = None
     """Replaces `acks` and `on_timeout`."""
     sites: tuple[tuple[str, str], ...] = ()
@@ -179,7 +179,7 @@ def _node_tables(wish: InitOptions) -> Iterator[tuple[str, dict[str, object]]]:
 
 
 def base_ports(engine: str, *, has_database: bool = True) -> dict[str, int]:
-    """Key -> port, of the first node on a host."""
+    """Return the default ports of the first node on a host, by configuration key."""
     keys = port_keys(engine, has_database=has_database)
     return {key: int(Node.model_fields[key].default) for key in keys}
 
@@ -187,7 +187,7 @@ def base_ports(engine: str, *, has_database: bool = True) -> dict[str, int]:
 def _tree(text: str) -> dict[str, object]:
     try:
         return tomllib.loads(text.encode().decode())
-    except ValueError as error:  # What a terminal sent in another encoding than UTF-8.
+    except ValueError as error:  # An argument was not valid UTF-8.
         raise ConfigRejected(
             "the command line", (Problem("file", "", f"not valid text: {error}"),)
         ) from error

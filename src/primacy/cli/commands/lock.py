@@ -24,9 +24,12 @@ from primacy.coordination.holding import LockOptions, hold
 from primacy.errors import LeaseLost, Rejected, Unavailable
 
 TERM_SHARE = 0.35
-"""Of the ttl left: five renewals have failed, and there is still time to stop cleanly."""
+"""SIGTERM is sent when this fraction of the lease remains.
+
+By then five renewals have failed, but there is still time to stop cleanly.
+"""
 KILL_SHARE = 0.05
-"""Of the ttl left: time for the kernel to end what did not stop by itself."""
+"""SIGKILL is sent when this fraction of the lease remains, leaving time for it to act."""
 
 EXIT_TERMINATED = 128 + signal.SIGTERM
 
@@ -123,7 +126,7 @@ def elect(  # noqa: PLR0913 - one for each option
 
 
 def check_program(command: list[str]) -> None:
-    """Before anything is taken: a lock is not held for a command that cannot be run."""
+    """Reject a command that cannot be run, before any lock is acquired for it."""
     if not command:
         raise Rejected("no command was given", hint="Write: primacy elect NAME -- COMMAND")
     if shutil.which(command[0]) is None:
@@ -134,7 +137,7 @@ def check_program(command: list[str]) -> None:
 
 def run_until_terminated(
     work: Coroutine[Any, Any, int],
-) -> int:  # Any: what asyncio says of a coroutine.
+) -> int:
     try:
         return asyncio.run(work)
     except asyncio.CancelledError:
@@ -176,9 +179,9 @@ async def _elected(
 async def run_while_held(
     held: Held, command: list[str], *, ttl_s: float, clock: Clock
 ) -> int | None:
-    """The command's exit code, or None where it was stopped because the lease might end.
+    """Run the command and return its exit code, or None if it was stopped for an expiring lease.
 
-    Cancelled: the command is stopped first, then the cancellation goes on.
+    Cancellation stops the command before it propagates.
     """
     process = await child.start(command, held.token)
 
@@ -192,20 +195,20 @@ async def run_while_held(
                     async with asyncio.timeout(left_s(TERM_SHARE)):
                         return child.exit_code(await process.wait())
                 except TimeoutError:
-                    continue  # The deadline has moved meanwhile, or it is time to stop.
+                    continue  # Check whether a renewal has moved the deadline.
     except LeaseLost:
         if process.returncode is not None:
             return child.exit_code(
                 process.returncode
-            )  # It ended by itself while this host stood still.
-        # Else it is stopped below: for a lease that has ended there is no time left.
+            )  # The command finished while this process was stalled.
+        # Otherwise it is killed below, without a grace period.
     finally:
         await child.stop(process, within_s=max(0.0, left_s(KILL_SHARE)))
     return None
 
 
 def _tell(what: str, held: Held, *, is_json: bool) -> None:
-    """To stderr: stdout belongs to the command."""
+    """Report the acquisition on stderr, because stdout belongs to the command."""
     if is_json:
         complain_json({"detail": what, "token": held.token})
     else:

@@ -139,7 +139,7 @@ def report_json(report: Report) -> dict[str, Json]:
 
 
 def _file_row(report: FileReport) -> list[str]:
-    """In the order of `FILE_COLUMNS`."""
+    """Return the cells for one file, in the order of `FILE_COLUMNS`."""
     state = "sound"
     if report.damage is not None:
         state = f"DAMAGED: {report.damage}"

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 REMOVED = "[removed]"
 
 SECRET_MIN = 6
-"""Shorter strings are words: blacking out `a` would leave nothing to read."""
+"""Shorter secrets are ignored, because removing them would also remove ordinary words."""
 
 _NAMES = r"[\w.-]*(?:passw(?:or)?d|passphrase|secret|token|api_?key|private_?key)[\w.-]*"
 _DOUBLE, _SINGLE = r'"(?:[^"\\\n]|\\.|"")*"', r"'(?:[^'\\\n]|\\.|'')*'"
@@ -28,7 +28,7 @@ _OPTION = re.compile(rf"(?i)\s*({_NAMES})\s*=\s*(.+)$")
 _URL = re.compile(r"(?i)\b([a-z][a-z0-9+.-]*://[^\s/:@]+:)[^\s/@]+(@)")
 
 _PATHS = re.compile(r"(?i)_file[\"']?\s*[=:]\s*$")
-"""`secret_file = "..."` names a file, which is no secret."""
+"""Matches keys such as `secret_file`, whose values are paths and are kept."""
 
 
 class Redactor:
@@ -50,7 +50,7 @@ class Redactor:
 
 
 def secrets_in(file: str) -> list[str]:
-    """What a file that is kept as a secret holds: one line, or an option file's telling keys."""
+    """Return the secrets in a file's text: its only line, or the values of secret options."""
     lines = [line.strip() for line in file.strip().splitlines()]
     if len(lines) == 1 and "=" not in lines[0]:
         return lines

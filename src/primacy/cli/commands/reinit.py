@@ -1,4 +1,4 @@
-"""`primacy reinit`: a new copy of the data for one node."""
+"""`primacy reinit`: replace one node's data with a new copy."""
 
 from typing import Annotated
 

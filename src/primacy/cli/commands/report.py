@@ -42,7 +42,7 @@ from primacy.runtime.page import PageReader, boottime_ns
 from primacy.textfile import read_text
 
 TAIL_BYTES = 1 << 19
-"""Of each log: the last half megabyte is a bad day."""
+"""How much of the end of each log is included."""
 
 EPOCHS_MAX, DECISIONS_MAX = 200, 200
 SECRET_FILE_BYTES_MAX = 1 << 16
@@ -86,11 +86,11 @@ def report(
 
 
 def write(target: Path, pieces: list[Piece], redactor: Redactor) -> int:
-    """The archive, for its owner's eyes; returns its bytes. Raises `OSError`."""
+    """Write the archive with mode 0600 and return its size. Raises `OSError`."""
     folder = target.name.removesuffix(".tar.gz")
     fd = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     if stat.S_ISREG(os.fstat(fd).st_mode):
-        os.fchmod(fd, 0o600)  # It may have been there, and open to all.
+        os.fchmod(fd, 0o600)  # An existing file keeps its old mode otherwise.
     with os.fdopen(fd, "wb") as file, tarfile.open(fileobj=file, mode="w:gz") as archive:
         for piece in pieces:
             content = redactor.text(piece.text).encode(errors="replace")
@@ -101,9 +101,11 @@ def write(target: Path, pieces: list[Piece], redactor: Redactor) -> int:
 
 
 def secrets_of(config: Config) -> set[str]:
-    """Every secret that this host can know of: the cluster's, what is derived from it, the content
-    of each file that the configuration names as one or a node keeps as one, and the addresses that
-    hooks call: of many a chat, whoever knows the address may write there."""
+    """Return every secret known on this host.
+
+    These are the cluster secret, the passwords derived from it, the contents of secret files, and
+    the URLs in hooks, because a webhook URL is often a credential.
+    """
     known = {
         config.secret().hex(),
         config.base_secret().hex(),
@@ -125,11 +127,11 @@ def _secret_files(config: Config) -> Iterator[Path]:
         yield from sorted((config.state_dir(node) / "secrets").glob("*"))
 
 
-# ---- what the cluster says
+# ---- Cluster state
 
 
 async def of_cluster(config: Config) -> list[Piece]:
-    """Status, history and decisions, each or the reason why it is not there."""
+    """Collect status, history and decisions, or the reason why they cannot be read."""
     who = roster(config)
     async with store_of(config) as store, singles_of(config) as singles:
         snapshot = await read_snapshot(who, store, singles, clock=SystemClock())
@@ -150,7 +152,7 @@ def _shown(name: str, answer: Answer) -> Piece:
     return Piece(name, msgspec.json.format(msgspec.json.encode(as_json(answer)), indent=2).decode())
 
 
-# ---- what this host says
+# ---- Host state
 
 
 def of_host(config: Config, path: Path) -> list[Piece]:
@@ -197,7 +199,7 @@ def _disk(directory: Path) -> str:
 
 
 def _page(path: Path) -> str:
-    """As the guard left it, and how long its deadline is from now."""
+    """Describe the deadline page and the time left until its deadline."""
     try:
         reader = PageReader(path)
     except Unavailable as error:

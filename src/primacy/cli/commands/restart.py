@@ -1,4 +1,4 @@
-"""`primacy restart`: one node, or the whole cluster one node at a time."""
+"""`primacy restart`: restart one node, or all nodes one at a time."""
 
 from typing import Annotated
 

@@ -115,14 +115,14 @@ def uninstall(
         say(f"no unit of {node} that `primacy service install` wrote is in {unit_dir}")
 
 
-# ---- what is written and removed
+# ---- Unit files
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
     files: dict[Path, str]
     masks: dict[str, Path]
-    """Units to be masked: a link to /dev/null at that place."""
+    """The units to mask, each with the path of its link to /dev/null."""
 
 
 def placed_of(config: Config, node: str, path: Path) -> UnitPaths:
@@ -138,8 +138,10 @@ def placed_of(config: Config, node: str, path: Path) -> UnitPaths:
 
 
 def planned(placed: UnitPaths, unit_dir: Path, *, server_unit: str) -> Plan:
-    """`server_unit` is to be masked, unless it is empty. `Conflict` where a file of somebody else's
-    stands in the way."""
+    """Plan the installation, masking `server_unit` unless it is empty.
+
+    Raises `Conflict` if this would replace a file that primacy did not write.
+    """
     before = [_read_own(unit_dir / placed.agent_unit), _read_own(unit_dir / placed.guard_unit)]
     masked_before = masked_by(before[0] or "")
     mask = unit_dir / server_unit
@@ -163,8 +165,11 @@ def planned(placed: UnitPaths, unit_dir: Path, *, server_unit: str) -> Plan:
 
 
 def write(plan: Plan) -> None:
-    """Each file at once or not at all. `Rejected` without the right to. The units first: they know
-    what is masked, so that a mask whose writing was the last deed is unmasked one day."""
+    """Write each file atomically. Raises `Rejected` on failure.
+
+    The units go first because they record the masks, so that `uninstall` can also undo an
+    interrupted installation.
+    """
     try:
         for path, text in plan.files.items():
             beside = path.with_suffix(".new")
@@ -181,8 +186,10 @@ def write(plan: Plan) -> None:
 
 
 def to_remove(placed: UnitPaths, unit_dir: Path) -> list[Path]:
-    """The files of ours that are there, last those that know the others. `Conflict` where one has
-    our name and is not ours."""
+    """Return the installed files, with the masks before the units that record them.
+
+    Raises `Conflict` if primacy did not write one of the units.
+    """
     found: list[Path] = []
     masked: set[str] = set()
     for name in (placed.agent_unit, placed.guard_unit):
@@ -208,7 +215,7 @@ def refuse_while_running(placed: UnitPaths, systemctl: Run) -> None:
 
 
 def _read_own(path: Path) -> str | None:
-    """A unit that was written here before; None: there is none. `Conflict`: it is another's."""
+    """Return a unit's text, or None if absent. Raises `Conflict` if primacy did not write it."""
     if not path.exists():
         return None
     text = path.read_bytes()[:UNIT_BYTES_MAX].decode(errors="replace")
@@ -221,7 +228,10 @@ def _read_own(path: Path) -> str | None:
 
 
 def systemctl_of(unit_dir: Path) -> Run:
-    """`systemctl` where it manages that directory; elsewhere nobody, who finds nothing running."""
+    """Return a function that runs `systemctl`.
+
+    If systemd does not manage `unit_dir`, the function does nothing and reports units as inactive.
+    """
     program = shutil.which("systemctl")
     is_systems = unit_dir == UNIT_DIR and Path("/run/systemd/system").is_dir()
     if program is None or not is_systems:

@@ -11,7 +11,7 @@ from primacy.sim.run import Assembly, genuine
 from primacy.sim.shrink import Effort, Outcome, shrink_seed
 
 PROGRESS_EVERY_S = 10.0
-"""Between two lines while nothing smaller is found."""
+"""The interval between progress lines while no smaller run is found."""
 
 
 class ShrinkProgress:
@@ -20,7 +20,7 @@ class ShrinkProgress:
     def __init__(
         self, seed: int, path: Path, clock: Clock, *, within_s: float, replay: str
     ) -> None:
-        """`replay`: the command that runs what is in the file."""
+        """`replay` is the command that replays the file at `path`."""
         self._seed = seed
         self._path = path
         self._clock = clock
@@ -36,7 +36,7 @@ class ShrinkProgress:
         consensus: Algorithm = "raft",
         assembly: Assembly = genuine,
     ) -> None:
-        """Raises `Rejected` where the seed breaks nothing."""
+        """Shrink the run. Raises `Rejected` if the seed violates no invariant."""
         deadline_s = self._clock.now_s() + self._within_s
         self.first, self.smallest, self.effort = shrink_seed(
             self._seed,
@@ -62,7 +62,7 @@ class ShrinkProgress:
         complain(f"{effort.runs_count:4} runs, {name}: {said}")
 
     def lines(self) -> list[str]:
-        """For people: from what to what, the faults that are left, and how to replay them."""
+        """Describe the reduction, the remaining faults and how to replay them."""
         smallest, effort = self.smallest, self.effort
         ended = "time is up" if effort.is_out_of_time else "nothing more can be removed"
         return [

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from primacy.sim.report import Report, Verdict
 
 PROGRESS_EVERY = 25
-"""Seeds between two lines of progress: a few a minute."""
+"""Seeds per progress line, which gives a few lines per minute."""
 
 EngineOption = Annotated[
     Literal["mariadb", "sqlite"], typer.Option("--engine", help="The database engine to model.")

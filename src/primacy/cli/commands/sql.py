@@ -1,4 +1,4 @@
-"""`primacy sql`: a plain shell for the SQLite server, over the driver."""
+"""`primacy sql`: a SQL shell built on the driver."""
 
 import asyncio
 import getpass

@@ -162,7 +162,7 @@ def shown(value: Value) -> str:
 
 
 def as_json(value: object) -> Json:
-    """Blobs as the SQL that means them. JSON has no infinity."""
+    """Convert a value to JSON. Blobs and infinities, which JSON lacks, become SQL literals."""
     match value:
         case bytes():
             return literal(value)

@@ -27,7 +27,7 @@ from primacy.cluster.control.objectives import describe
 from primacy.model import Role
 
 WATCH_EVERY_S = 1.0
-"""A person cannot read faster, and each reading costs the store's leader a round."""
+"""Fast enough for a reader. Each refresh costs the store's leader a round of messages."""
 
 RANGES_SHOWN_MAX = 2
 
@@ -84,7 +84,7 @@ async def _watch(
 
 
 def drawn(answer: ClusterAnswer) -> Group:
-    """The cluster for people."""
+    """Render the status for a terminal."""
     parts: list[Text] = [Text(line) for line in headline(answer)]
     notes = [Text(f"! {printable(each)}", style="bold yellow") for each in answer.problems]
     notes += [Text(f"note: {printable(each)}") for each in [*answer.notes, *cascades(answer)]]
@@ -92,7 +92,7 @@ def drawn(answer: ClusterAnswer) -> Group:
 
 
 def headline(answer: ClusterAnswer) -> list[str]:
-    """What the table does not say of single nodes."""
+    """Return the cluster-wide summary that precedes the table."""
     record, store, last = answer.durability, answer.store, answer.last_change
     at = "no primary" if answer.primary is None else f"primary {answer.primary}"
     lines = [
@@ -137,7 +137,7 @@ def placements(answer: ClusterAnswer) -> list[str]:
 
 
 def cascades(answer: ClusterAnswer) -> list[str]:
-    """The way of the log to each node that gets it from another replica."""
+    """Describe the replication path of each cascading replica."""
     return [
         f"{node.node} replicates from {node.upstream}: "
         + " > ".join([node.path[0].node, *map(_hop, node.path[1:])])
@@ -181,8 +181,7 @@ def _row(answer: ClusterAnswer, node: NodeAnswer, *, is_reachable: bool) -> list
 
 
 def _position(text: str | None) -> str:
-    """The newest epochs' transactions: a line for each change of primary would bury the rest.
-    `--json` has all."""
+    """Shorten a position to its newest ranges, since each epoch adds one. `--json` has all."""
     ranges = (text or "-").split(",")
     older = [] if len(ranges) <= RANGES_SHOWN_MAX else [".."]
     return ",".join([*older, *ranges[-RANGES_SHOWN_MAX:]])

@@ -196,8 +196,11 @@ def _settings(
 
 
 def _networks_of(host: str) -> list[str]:
-    """The addresses from which this host's router reaches the server on the same host. A name that
-    has none is the preflight's business: the server could not be bound to it either."""
+    """Return the addresses from which the local router connects to the server.
+
+    An unresolvable name gives none. The preflight check reports it, since it cannot be bound
+    either.
+    """
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError:

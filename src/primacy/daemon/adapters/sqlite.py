@@ -34,10 +34,10 @@ from primacy.routing.sqlprotocol import failure_frame
 from primacy.telemetry import Event
 
 LIBRARY_MIN = (3, 50)
-"""Of SQLite: the oldest release that the storage core is tested with."""
+"""The oldest SQLite release with which the storage layer is tested."""
 
 NEEDED_OPTION = "ENABLE_PREUPDATE_HOOK"
-"""Without it nobody sees what a statement changes."""
+"""The compile option needed to capture row changes."""
 
 
 class SqliteAdapter:
@@ -123,11 +123,11 @@ class SqliteAdapter:
         return [f"sqlite {apsw.sqlitelibversion()}", f"apsw {apsw.apswversion()}"]
 
     def secrets(self, config: Config) -> set[str]:
-        """Whoever has a verifier can pose as the server."""
+        """Return the password verifiers, which are enough to impersonate the server."""
         try:
             users = {} if config.users_path is None else users_in(config.users_path)
         except (OSError, Rejected):
-            return set()  # Not a file of users: the server has not started with it either.
+            return set()  # The server cannot have started with this file either.
         return {str(verifier) for verifier in users.values()}
 
 
@@ -182,7 +182,7 @@ def _settings(config: Config, node: NodeId, *, secret: bytes) -> SqliteSettings:
 
 
 def library_problems(version: str, options: tuple[str, ...]) -> Iterator[Problem]:
-    """Of the SQLite that comes with apsw."""
+    """Check the version and compile options of the SQLite library bundled with apsw."""
     known = tuple(int(each) for each in version.split(".")[:2])
     if known < LIBRARY_MIN:
         wanted = ".".join(map(str, LIBRARY_MIN))
