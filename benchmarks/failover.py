@@ -21,7 +21,7 @@ def percentile(values: list[float], share: float) -> float:
 
 
 def account(results: list[dict[str, object]], fault: str) -> dict[str, object]:
-    """One fault's figures over all rounds."""
+    """Summarise the results of one fault over all rounds."""
     of_fault = [each for each in results if each["fault"] == fault]
     outages = [float(str(each["outage_s"])) for each in of_fault]
     steps: dict[str, list[float]] = {}

@@ -41,10 +41,10 @@ WELL_WITHIN_S = 60.0
 STOP_S = 0.5
 STOPPED = ("agent", "database")
 BETWEEN_S = (1.0, 9.0)
-"""Between the end of one stop and the next: as long, by chance."""
+"""The range of the random interval between two pauses."""
 
 BARS = {"default": 0.0, "fast": 1.0}
-"""Failovers in an hour that are borne."""
+"""The tolerated number of failovers per hour."""
 
 BURN = (
     "import os\n"
@@ -52,7 +52,7 @@ BURN = (
     "while os.getppid() == parent:\n"
     "    for _ in range(1_000_000): pass\n"
 )
-"""It ends with whoever started it, even where that one was killed."""
+"""A busy loop that exits with its parent, even if the parent is killed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,15 +69,15 @@ class Options:
 
 @dataclass(slots=True)
 class Seen:
-    """What happened so far."""
+    """The counts collected so far."""
 
     stops: Counter[str] = field(default_factory=Counter)
     missed: int = 0
-    """Stops whose process was not there."""
+    """Pauses that were skipped because the process was not running."""
     last_stop: str = "none yet"
     last_stop_s: float = 0.0
     epochs: list[str] = field(default_factory=list)
-    """Each that began without need, and what was known of it."""
+    """A description of each unnecessary failover."""
 
 
 class Hour:
@@ -146,7 +146,7 @@ class Hour:
             self._cluster.signal_parts({part: pid}, signal.SIGCONT)
 
     def _hear(self, who: str, what: str) -> None:
-        """Of the store: what the nodes decide. All of it is told; a new epoch is counted."""
+        """Report an event from the store, and count it if it starts a new epoch."""
         if not self._is_measuring:
             return
         ago_s = self._clock.now_s() - self._seen.last_stop_s
@@ -166,7 +166,8 @@ class Hour:
         primary = self._scene.primary
         if primary is None:
             raise Unavailable("no primary at the end", hint="See the timeline above.")
-        lines = self._ledger.lines().copy()  # Before the rows are read: each must be among them.
+        # Copy the ledger first, so that every entry must be among the rows read below.
+        lines = self._ledger.lines().copy()
         present = await asyncio.to_thread(self._database.rows, primary)
         owners = [Owner(at_s, node) for node, at_s in self._scene.primaries.values()]
         account = settle(
@@ -204,7 +205,7 @@ class Hour:
 
 @contextmanager
 def burning(count: int) -> Iterator[None]:
-    """Processes that always want to run."""
+    """Run `count` CPU-bound processes."""
     burners = [subprocess.Popen([sys.executable, "-c", BURN]) for _ in range(count)]
     try:
         yield
@@ -216,7 +217,7 @@ def burning(count: int) -> Iterator[None]:
 
 @contextmanager
 def writing(root: Path, database: DemoDatabase) -> Iterator[None]:
-    """The demo's clients."""
+    """Run the demo's writer clients."""
     spec = root / "writers.json"
     spec.write_bytes(msgspec.json.encode(database.writers()))
     writers = subprocess.Popen(

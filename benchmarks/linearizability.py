@@ -1,10 +1,11 @@
-"""How long the linearizability checker takes: histories of 16 clients on one object.
+"""Time the linearizability checker on histories of 16 clients and one object.
 
     python benchmarks/linearizability.py [OPERATIONS]
 
-Right histories come from a real order whose intervals are stretched until up to 16 operations are
-under way at a time; some answers are lost. A wrong one is the same with one late answer that is
-false. The bar is 2,000 operations in 10 s. Hardest are wrong histories of few values: all is tried.
+A valid history is a sequential run whose intervals are stretched until up to 16 operations overlap.
+Some responses are lost. An invalid history also has one false response near its end. The target is
+2,000 operations in 10 s. Invalid histories with few distinct values are the hardest, because the
+checker must try every order.
 """
 
 import random
@@ -29,7 +30,7 @@ from primacy.sim.checks.store_model import StoreModel
 CLIENTS = 16
 OPEN_SHARE = 0.002
 
-Told = tuple[Any, Any]  # Any: requests and answers of whichever object it is.
+Told = tuple[Any, Any]  # A request and its response. The types depend on the object.
 
 
 def register(rng: random.Random, count: int, *, values: int) -> list[Told]:
@@ -50,7 +51,7 @@ def register(rng: random.Random, count: int, *, values: int) -> list[Told]:
 
 
 def store(rng: random.Random, count: int) -> list[Told]:
-    """The state machine of the embedded store itself, one entry after the other."""
+    """Run `count` operations in sequence on the embedded store's state machine."""
     kv, told = Kv(), list[Told]()
     kv.apply(LogIndex(1), Term(1), entry(OpenSession()))
     for number in range(count):
@@ -73,7 +74,7 @@ def store(rng: random.Random, count: int) -> list[Told]:
 
 
 def stretched(rng: random.Random, told: Sequence[Told]) -> list[Operation[Any, Any]]:
-    """Each operation takes effect at its number; its call and its answer lie up to 16 away."""
+    """Spread each operation's call and response up to 16 steps from where it takes effect."""
     free_s = [0.0] * CLIENTS
     last = [-1] * CLIENTS
     made: list[Operation[Any, Any]] = []
@@ -93,7 +94,7 @@ def stretched(rng: random.Random, told: Sequence[Told]) -> list[Operation[Any, A
 
 
 def spoilt(history: list[Operation[Any, Any]], false: Callable[[Any], Any]) -> list[Any]:
-    """The last answered read says something else."""
+    """Falsify the result of the last completed read."""
     place = max(
         place
         for place, each in enumerate(history)

@@ -1,12 +1,11 @@
-"""primacy's own log against a plain write and `fdatasync` of the same bytes on the same disk.
+"""Compare the replication log with a plain write and `fdatasync` of the same bytes.
 
     python benchmarks/log.py [--json] [DIRECTORY]
 
-For each number of records in a batch: records per second appended and synced, and the ratio to the
-floor, which writes the batch that the log would write and syncs it, again and again. Both take
-turns, so that they meet the same moments of the machine; the medians of a batch are compared, too.
-Then what one record costs in the processor alone: encoded, received, found again at a restart, read
-from a file.
+For each batch size, print the records appended and synced per second and the ratio to the baseline,
+which writes and syncs the same batch on the same disk. The two alternate so that other load affects
+both. Median batch times are compared too. Then print the CPU cost of encoding, receiving,
+recovering and reading one record.
 """
 
 import json
@@ -79,7 +78,7 @@ class Logged:
 
 
 def turn_s(batch: Callable[[], None], clock: SystemClock) -> list[float]:
-    """Seconds of each batch of one turn."""
+    """Return the duration of each batch in one turn."""
     took_s: list[float] = []
     ends_s = clock.now_s() + TURN_S
     while (began_s := clock.now_s()) < ends_s:
@@ -109,7 +108,10 @@ def on_disk(directory: Path, size: int, clock: SystemClock) -> list[Figure]:
 
 
 def in_memory(directory: Path, clock: SystemClock) -> list[Figure]:
-    """Microseconds for one record of 256, the least of many rounds; of the last two, one round."""
+    """Measure microseconds per record in batches of 256.
+
+    The last two figures come from a single round, and the others from the fastest of many.
+    """
     size = 256
     entries = [Entry(Kind.ROWS, PAYLOAD, 7, 1)] * size
     after, spans = Point(ONE, 1, 0), [Span(ONE, A, 1)]
@@ -145,7 +147,7 @@ def least_us(name: str, work: Callable[[], object], clock: SystemClock) -> Figur
 
 
 def figure(name: str, value: float, unit: str, ratio: float | None) -> Figure:
-    """A ratio above 1 is better than the floor."""
+    """Build a result. A ratio above 1 is better than the baseline."""
     peer = None if ratio is None else FLOOR
     return {"name": name, "value": value, "unit": unit, "peer": peer, "ratio": ratio}
 

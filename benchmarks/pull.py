@@ -1,13 +1,14 @@
-"""How fast a log is pulled onto another disk, against a bare copy of the same bytes.
+"""Compare log replication with a plain copy of the same bytes.
 
     python benchmarks/pull.py [--json] [DIRECTORY]
 
-Source and receiver are processes of their own. `catch_up`: the log is there already, and the
-receiver starts from nothing. The floor is measured in the same run: a plain socket, `write`, and as
-many `fdatasync` calls as the receiver made, evenly spread. Ratio: floor's time / ours.
+The source and the receiver are separate processes. The ratio is baseline time / our time.
 
-`round_trip`: one record at a time, from `append` until its acknowledgement is back. The floor: one
-byte there and back, with a write and an `fdatasync` between.
+`catch_up`: an empty receiver fetches an existing log. The baseline uses a plain socket, `write` and
+as many `fdatasync` calls as the receiver made, evenly spread.
+
+`round_trip`: the time from appending one record to its acknowledgement. The baseline echoes one
+byte after a write and an `fdatasync`.
 """
 
 import asyncio
@@ -58,7 +59,7 @@ def build(directory: Path, size: int) -> Log:
 
 
 async def serve(directory: Path, secret: bytes, size: int) -> None:
-    """Answers one line of its standard input after another: `trips`, or the end."""
+    """Serve the log, and time round trips for each line of standard input."""
     log = (
         build(directory, size)
         if size
@@ -83,7 +84,7 @@ async def serve(directory: Path, secret: bytes, size: int) -> None:
         loop = asyncio.get_running_loop()
         entry = Entry(Kind.ROWS, os.urandom(150), 1, 2)
         while await loop.run_in_executor(None, sys.stdin.readline):
-            await came.wait()  # The receiver's first report: it is attached.
+            await came.wait()  # The first report shows that the receiver is attached.
             began_s = CLOCK.now_s()
             for _ in range(TRIPS):
                 after = log.end.index
@@ -96,7 +97,7 @@ async def serve(directory: Path, secret: bytes, size: int) -> None:
 
 
 def send_raw(total_bytes: int) -> None:
-    """The floor's source: every byte that comes is answered, then all are sent."""
+    """Act as the baseline's source, for both the round trips and the bulk copy."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         print(server.getsockname()[1], flush=True)
         connection, _ = server.accept()
@@ -141,7 +142,7 @@ def line(process: subprocess.Popen[str]) -> str:
 async def pulled(
     directory: Path, secret: bytes, port: int, end: int, after: Callable[[], float] | None = None
 ) -> tuple[float, int, float]:
-    """Seconds until all of it is durable here, syncs, and what `after` returned."""
+    """Return the seconds until the log is durable, the sync count and the result of `after`."""
     with Log.open(directory, limits=LogLimits(), events=telemetry.ignore) as log:
         syncs = 0
         done = asyncio.Event()
@@ -182,7 +183,7 @@ async def pulled(
 
 
 def copied(path: Path, total_bytes: int, syncs: int) -> tuple[float, float]:
-    """The floor: seconds for all bytes, seconds for one trip."""
+    """Return the baseline's seconds for the whole copy and for one round trip."""
     source = child("raw", total_bytes)
     with socket.create_connection(("127.0.0.1", int(line(source)))) as connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -40,7 +40,7 @@ BULK = b"b" * 65536
 
 
 class Echo(asyncio.Protocol):
-    """Greets with one byte; answers each byte string with itself, or, asked with `B`, with bulk."""
+    """Sends a one-byte greeting, then echoes its input. `B` requests bulk data instead."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
@@ -69,7 +69,7 @@ class Echo(asyncio.Protocol):
 
 
 class Always:
-    """A page that is open."""
+    """A deadline page that is always open."""
 
     def permits(self, epoch: int) -> bool:
         return epoch == 1
@@ -123,7 +123,7 @@ def connected(port: int) -> socket.socket:
 
 
 def round_trips_s(port: int, seconds: float) -> list[float]:
-    """One question at a time on one connection."""
+    """Time sequential requests on one connection."""
     took: list[float] = []
     with connected(port) as line:
         end = time.perf_counter() + seconds

@@ -1,8 +1,8 @@
-"""The same benchmark as on a slower disk: `--sync-us N` lets each sync take at least so long.
+"""Simulate a slower disk: with `--sync-us N`, each sync takes at least N microseconds.
 
-Where a sync takes 140 us, plain SQLite commits 7,000 times a second and the processor decides; on
-the disks that most servers have it takes 300 to 2,000 us. `slow_disk.c` is put before the C library
-in every process of the benchmark, so that both sides of each ratio meet the same disk.
+At 140 us per sync, plain SQLite commits 7,000 times a second and the CPU is the limit. Most server
+disks take 300 to 2,000 us. `slow_disk.c` is preloaded into every process of the benchmark, so both
+sides of each ratio see the same delay.
 """
 
 import os
@@ -16,7 +16,7 @@ SOURCE = Path(__file__).with_suffix(".c")
 
 
 def run_again(sync_us: int) -> None:
-    """Replaces this process, unless it runs so already. Needs a C compiler, as `cc`."""
+    """Re-execute this process with the delay, unless it already has it. Requires `cc`."""
     if not sync_us or os.environ.get(VARIABLE) == str(sync_us):
         return
     library = Path(tempfile.gettempdir()) / f"primacy-slow-disk-{os.getuid()}.so"

@@ -1,21 +1,20 @@
-"""The SQLite engine against SQLite itself, in one run on one disk.
+"""Compare the SQLite engine with plain SQLite, in one run on one disk.
 
     python benchmarks/sqlite.py [--json] [--seconds 2] [--rounds 5] [--sync-us 400] [DIRECTORY]
 
-`engine_batch_N`      N one-row transactions per group: row images, all checks, an append to the log
-                      and one fdatasync, COMMIT at synchronous=NORMAL. Its peer: plain SQLite at
-                      synchronous=FULL, N inserts per COMMIT. Ratio of transactions per second;
-                      more is better.
-`replica_apply_cpu`   CPU of decoding and applying the records, against the primary's CPU for making
-                      them (execute, capture, log) in groups of 64; a replica that is behind makes
-                      groups of its own, `GROUP_BYTES` each. Ratio; less is better.
-`semisync_...`        the whole server with two replicas: `sqlite_server.py`.
+`engine_batch_N`: groups of N one-row transactions, with row images, all checks, a log append, one
+fdatasync and a COMMIT at synchronous=NORMAL. The baseline is plain SQLite at synchronous=FULL with
+N inserts per COMMIT. The ratio compares transactions per second; higher is better.
 
-The quicker the disk, the more of both is CPU, and the lower are the ratios: what a sync takes here
-is printed at the end, and `--sync-us` makes it take longer (`slow_disk.py`).
+`replica_apply_cpu`: the CPU time to decode and apply records, divided by the primary's time to
+execute, capture and log them in groups of 64; lower is better. A lagging replica forms its own
+groups of `GROUP_BYTES`.
 
-The two take turns in short slices, so that another load on the machine meets both; the median of
-the rounds counts. A benchmark is no test: it never fails on a time.
+`semisync_...`: the whole server with two replicas. See `sqlite_server.py`.
+
+On a faster disk, CPU time dominates and the ratios are lower. The sync time is printed at the end,
+and `--sync-us` increases it (see `slow_disk.py`). The two sides alternate in short slices so that
+other load affects both, and the median round is reported. A slow result is not an error.
 """
 
 import argparse
@@ -52,7 +51,7 @@ NODE = NodeId("a")
 
 
 class Figure(NamedTuple):
-    """One line of the answer."""
+    """One line of the results."""
 
     name: str
     value: float
@@ -62,7 +61,7 @@ class Figure(NamedTuple):
 
 
 class Floor:
-    """What SQLite gives by itself with the same durability and the same group commit."""
+    """The baseline: plain SQLite with the same durability and group commit."""
 
     def __init__(self, directory: Path) -> None:
         self._connection = apsw.Connection(str(directory / "floor.db"))
@@ -81,7 +80,7 @@ class Floor:
 
 
 class Engine:
-    """The same by the writer and the log."""
+    """The same workload through the engine's writer and log."""
 
     def __init__(self, directory: Path) -> None:
         self._writer = Writer(
@@ -139,7 +138,7 @@ def against(
     seconds: float,
     rounds: int,
 ) -> list[Figure]:
-    """One figure for each size of a group. Both take turns."""
+    """Return one figure per group size, alternating between the engine and the baseline."""
     figures: list[Figure] = []
     for batch in BATCHES:
         rates = [
@@ -153,7 +152,7 @@ def against(
 
 
 def sync_took_us(directory: Path, *, rounds: int = 300) -> float:
-    """Of one small append: what the disk itself adds to each group."""
+    """Time the sync of one small append, which the disk adds to every group."""
     fd = os.open(directory / "sync", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     began = time.perf_counter()
     for _ in range(rounds):
@@ -195,7 +194,7 @@ def everything(directory: Path, *, seconds: float, rounds: int) -> list[Figure]:
 
 
 class Measure(Protocol):
-    """All figures of one script, in a directory of their own."""
+    """Measures all figures of one script in a scratch directory."""
 
     def __call__(self, directory: Path, *, seconds: float, rounds: int) -> list[Figure]: ...
 

@@ -1,11 +1,11 @@
-"""What the engine's design could reach in Python at best: the ceiling for `sqlite.py`.
+"""Measure the best that the engine's design could reach in Python, for `sqlite.py`.
 
     python benchmarks/sqlite_bare.py [--json] [--seconds 2] [--rounds 5] [--sync-us 400] [DIRECTORY]
 
-`bare_batch_N` is a loop that captures each row, packs it, writes all into a log that has its space,
-syncs once and commits at `synchronous=NORMAL`. It has no checksum, no position, no way to go on
-after a crash, and checks nothing. Its peer is that of `engine_batch_N`: plain SQLite at
-`synchronous=FULL` with the same group commit. An engine that does all this and more is slower.
+`bare_batch_N` captures and packs each row, writes the group to a preallocated log, syncs once and
+commits at `synchronous=NORMAL`. It has no checksums, positions, crash recovery or validation, so it
+is an upper bound for the engine. As for `engine_batch_N`, the baseline is plain SQLite at
+`synchronous=FULL` with the same group commit.
 """
 
 import os

@@ -1,15 +1,14 @@
-"""What a SQLite node's size costs: `sqlite_growth.py [--gigabytes 2] [--json]`.
+"""Measure how a SQLite node slows with size: `sqlite_growth.py [--gigabytes 2] [--json]`.
 
-`insert_cost`, `update_cost`
-    One client that commits one row at a time: appended, or changed at random. The server's CPU time
-    of a commit with all gigabytes there, and with next to nothing there as its peer. Of the sizes
-    in between the largest ratio is shown as `..._worst`. The bar is 1.2.
-`restart`
-    Seconds from a start after kill -9, in the middle of writes and with nothing in the page cache,
-    to the first commit that is answered. Its peer: the same of the small database. The bar is 5 s.
+`insert_cost`, `update_cost`: the server's CPU time per commit while one client appends rows or
+updates random ones, at full size compared with a nearly empty database. `..._worst` is the largest
+ratio over the sizes in between. The target is 1.2.
 
-One real server process on a real disk. It takes two and a half times the gigabytes of space in
-`--directory`, and gives them back.
+`restart`: the seconds from startup to the first acknowledged commit, after kill -9 under load and
+with a cold page cache, compared with the small database. The target is 5 s.
+
+The benchmark runs one server on a real disk and temporarily needs 2.5 times the database size in
+`--directory`.
 """
 
 import argparse
@@ -41,9 +40,9 @@ INSERT = "INSERT INTO t(name, balance, body) VALUES(?, ?, ?)"
 UPDATE = "UPDATE t SET balance = balance + 1 WHERE id = ?"
 BODY_BYTES = 2_000
 FILL_ROWS = 2_000
-"""Of one commit while it is filled."""
+"""Rows per commit while the database is being filled."""
 SMALL_ROWS = 4_000
-"""So that there is something to be changed at random."""
+"""Rows in the small database, for the random updates to choose from."""
 STEPS = 4
 LOG_KEEP_BYTES = 256 << 20
 WAIT_S = 120.0
@@ -64,7 +63,7 @@ class Cost(NamedTuple):
 
 
 class Server:
-    """One process, its primary from the start."""
+    """A server process that starts as primary."""
 
     def __init__(self, folder: Path, port: int) -> None:
         self.folder = folder
@@ -82,7 +81,7 @@ class Server:
             self._process = subprocess.Popen(command, stderr=events)
 
     def wait(self) -> None:
-        """Until it listens."""
+        """Wait until the server is listening."""
         until_s = time.monotonic() + WAIT_S
         while True:
             try:
@@ -103,7 +102,7 @@ class Server:
         return primacy.connect(self.url, isolation_level=None, timeout_s=WAIT_S)
 
     def cpu_s(self) -> float:
-        """Of all its threads so far."""
+        """The CPU time used so far by all of the server's threads."""
         assert self._process is not None
         stat = Path(f"/proc/{self._process.pid}/stat").read_text()
         fields = stat.rpartition(")")[2].split()
@@ -114,7 +113,7 @@ class Server:
         return sum(path.stat().st_size for path in (self.folder / "data").glob("db.sqlite*"))
 
     def forget_cached(self) -> None:
-        """As after a restart of the host."""
+        """Drop the data files from the page cache, as a reboot would."""
         for path in (self.folder / "data").rglob("*"):
             if path.is_file():
                 fd = os.open(path, os.O_RDONLY)
@@ -162,7 +161,7 @@ class Growth:
         return Cost(1e6 * cpu_s / self._commits, 1000 * statistics.median(took_s))
 
     def restart_s(self) -> float:
-        """Killed while a client writes."""
+        """Kill the server while a client is writing, and time its recovery."""
         is_writing = threading.Event()
 
         def write() -> None:
@@ -174,7 +173,7 @@ class Growth:
         client = threading.Thread(target=write)
         client.start()
         is_writing.wait(WAIT_S)
-        time.sleep(0.2)  # Some hundred commits: the moment is no matter.
+        time.sleep(0.2)  # Allow a few hundred commits. The exact time does not matter.
         self._server.kill()
         client.join()
         self._server.forget_cached()
@@ -206,7 +205,7 @@ def _measured(server: Server, *, size_bytes: int, commits: int) -> list[Figure]:
     inserts: list[Cost] = []
     updates: list[Cost] = []
     with closing(server.connect()) as connection:
-        growth.insert_cost(connection)  # Warm.
+        growth.insert_cost(connection)  # Warm up.
         for step in range(STEPS + 1):
             growth.fill(connection, until_bytes=size_bytes * step // STEPS)
             inserts.append(growth.insert_cost(connection))

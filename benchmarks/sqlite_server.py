@@ -1,16 +1,14 @@
-"""The SQLite server over TCP, with replicas and without: the second part of `sqlite.py`.
+"""Measure the SQLite server over TCP, with and without replicas, as part of `sqlite.py`.
 
-N clients, each with one one-row INSERT under way at a time:
+Each of N clients has one single-row INSERT in progress at a time.
 
-`semisync_N_vs_commit_per_request`
-    A primary with two replicas, one acknowledgement for each commit. Its peer: a server with the
-    same protocol that executes and commits each request by itself, at synchronous=FULL, in its
-    event loop. Ratio of transactions per second; more is better.
-`semisync_256_vs_no_replicas`
-    The same against the same server without replicas.
+`semisync_N_vs_commit_per_request`: a primary with two replicas and one acknowledgement per commit.
+The baseline server speaks the same protocol and commits each request separately in its event loop,
+at synchronous=FULL. The ratio compares transactions per second; higher is better.
 
-Every server and the clients are processes of their own, on whatever cores there are; the two
-servers that are compared take turns.
+`semisync_256_vs_no_replicas`: the same primary compared with one that has no replicas.
+
+The servers and the clients run in separate, unpinned processes. The compared servers alternate.
 """
 
 import asyncio
@@ -69,7 +67,7 @@ class Load(NamedTuple):
 
 
 class _Client(asyncio.Protocol):
-    """Asks again as soon as it is answered."""
+    """Sends the next request as soon as it receives a response."""
 
     def __init__(self, took_s: list[float]) -> None:
         self._took_s = took_s
@@ -108,7 +106,7 @@ async def _load(port: int, clients: int, seconds: float) -> Load:
     made = [
         await loop.create_connection(lambda: _Client(took_s), HOST, port) for _ in range(clients)
     ]
-    await asyncio.sleep(0.2)  # Warm.
+    await asyncio.sleep(0.2)  # Warm up.
     took_s.clear()
     began = time.perf_counter()
     await asyncio.sleep(seconds)
@@ -179,7 +177,7 @@ def _member(name: str) -> Member:
 
 
 class Node(NamedTuple):
-    """One server: alone, or with a door for replicas."""
+    """One server, with or without a replication port."""
 
     name: str
     directory: Path
@@ -260,7 +258,7 @@ def _create_table(port: int) -> None:
 
 
 class Row(NamedTuple):
-    """One line of the answer: rates per second of ours and of the peer."""
+    """One line of the results: our rate and the baseline's, per second."""
 
     name: str
     value: float

@@ -1,9 +1,9 @@
-"""Group commit of the write-ahead log against a bare write and `fdatasync` on the same disk.
+"""Compare the write-ahead log's group commit with a plain write and `fdatasync`.
 
     python benchmarks/wal.py [DIRECTORY]
 
-Prints, for several numbers of writes under way at a time, writes per second and the ratio to the
-floor: one record of the same size, written and synced, again and again.
+For several numbers of concurrent writes, print the writes per second and the ratio to the baseline,
+which repeatedly writes and syncs one record of the same size on the same disk.
 """
 
 import os

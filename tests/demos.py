@@ -8,8 +8,10 @@ from collections.abc import Sequence
 import pytest
 
 OF_NO_SERVER = ("agent", "guard", "one-way", "store-cut", "store-leader", "replica-agent")
-"""What happens to agents, guards and the store, whichever servers run: on SQLite's, which start
-sooner. All other faults are MariaDB's too."""
+"""Faults that do not depend on the engine.
+
+They are tested only on SQLite, which starts faster. All other faults also run on MariaDB.
+"""
 
 WITHIN_S = 900
 """About 20 s for each fault, and as much again for a busy machine."""
@@ -19,7 +21,7 @@ RESULT = {"fault", "outage_s", "acknowledged", "lost", "late", "primary", "healt
 
 
 def demo(*arguments: str) -> tuple[int, dict[str, object], str]:
-    """One that takes too long is asked to end, so that it cleans up and shows how far it got."""
+    """Run the demo. On timeout, ask it to stop so that it cleans up and shows its progress."""
     with subprocess.Popen(
         [sys.executable, "-m", "primacy.cli.main", "demo", "--json", *arguments],
         stdout=subprocess.PIPE,
@@ -37,7 +39,7 @@ def demo(*arguments: str) -> tuple[int, dict[str, object], str]:
 
 
 def nothing_is_lost_by(engine: str, faults: Sequence[str], profile: str, *more: str) -> None:
-    """And nothing is late, and all is well afterwards."""
+    """Assert that the faults cause no lost or late write and leave the cluster healthy."""
     asked = ("--engine", engine, "--fault", ",".join(faults), "--profile", profile)
     code, told, timeline = demo(*asked, *more)
     results = told["results"]
@@ -53,8 +55,10 @@ def nothing_is_lost_by(engine: str, faults: Sequence[str], profile: str, *more: 
 
 
 def _worst_first(wrong: Sequence[dict[str, object]], timeline: str) -> str:
-    """Whoever shows a part of a long message shows its beginning: the first fault that went wrong,
-    or the end if none did, and the whole behind it."""
+    """Put the first failed round, or else the last round, before the full timeline.
+
+    Long failure messages are often truncated to their beginning.
+    """
     opening, *rounds = timeline.split("--- fault: ")
     worst = next(
         (part for each in wrong for part in rounds if part.startswith(f"{each['fault']} ")), ""
@@ -63,7 +67,7 @@ def _worst_first(wrong: Sequence[dict[str, object]], timeline: str) -> str:
 
 
 def a_promoted_laggard_fails(engine: str) -> None:
-    """The control: a demo that could not fail would show nothing."""
+    """Assert that the demo can fail, as a negative control."""
     code, told, timeline = demo("--engine", engine, "--fault", "laggard", "--promote-laggard")
     assert code != 0, timeline[-3000:]
     assert told["ok"] is False

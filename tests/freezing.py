@@ -1,4 +1,4 @@
-"""SIGSTOP to a process with many threads."""
+"""Stopping a multithreaded process with SIGSTOP."""
 
 import asyncio
 import os
@@ -7,8 +7,11 @@ from pathlib import Path
 
 
 async def freeze(pid: int) -> None:
-    """Returns once every thread stands still. The signal reaches one of them, which stops the
-    others when it next runs: on a busy machine they answer for a while after `kill`."""
+    """Send SIGSTOP and wait until every thread has stopped.
+
+    One thread receives the signal and stops the others when it next runs, so on a busy machine the
+    process can keep responding for a while.
+    """
     os.kill(pid, signal.SIGSTOP)
     async with asyncio.timeout(20.0):
         while any(_runs(task) for task in Path(f"/proc/{pid}/task").iterdir()):

@@ -1,4 +1,4 @@
-"""Writes that get into the log of a primary, and that nobody acknowledges."""
+"""Writes that reach the primary's log and wait for an acknowledgement."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -16,8 +16,10 @@ class Watched(Protocol):
 
 
 async def until_it_waits(node: Watched, write: Coroutine[object, object, R]) -> asyncio.Task[R]:
-    """What its client will hear: give it more time than the test takes, for one that gives up
-    early may do so before its statement has arrived."""
+    """Start the write and return its task once it is waiting.
+
+    Give the write a timeout longer than the test, or it may expire before the statement arrives.
+    """
     writing = asyncio.create_task(write)
     await node.until(lambda seen: seen.sending.waiting_commits == 1)
     assert not writing.done()

@@ -1,12 +1,11 @@
-"""Random sequences of engine calls, with servers killed and frozen and agents that die in the
-middle, by the rules of the contract and of the promotion rule. By hand:
+"""Random sequences of valid engine calls, while servers are killed or frozen and agents crash.
 
     python -m tests.conformance.engine.breaking --engine sqlite --seed 1 --rounds 30
 
-Checks    No acknowledged row is missing on a later primary, and no refused one is there. What a
-          node has sealed for it never undercuts, unless it was cut or rewound. All nodes are equal
-          in the end. One node opens its doors in an epoch: by construction.
-Assumes   A durability record of one acknowledgement: `members` are those that may give it.
+Checks that later primaries have every acknowledged row and no rejected row, that a node never falls
+below its sealed position unless it is truncated or rewound, and that all nodes end up equal. By
+construction, only one node enables writes in each epoch. The modelled durability record requires
+one acknowledgement from `members`. Rule numbers refer to docs/protocols/failover.md.
 """
 
 import argparse
@@ -34,7 +33,7 @@ T = TypeVar("T")
 WRITERS = 3
 ROUND_S = 90.0
 GIVES_UP_S = 2.0
-"""A client that is not answered by then."""
+"""How long a client waits for a response."""
 
 
 class Breaker:
@@ -47,7 +46,7 @@ class Breaker:
         self.refused: set[int] = set()
         self.unknown_count = 0
         self.done: list[str] = []
-        """What happened, for whoever looks for the cause."""
+        """The steps taken so far, for diagnosing a failure."""
         self._primary: NodeId | None = None
         self._record: NodeId | None = None
         """The primary of the durability record."""
@@ -63,7 +62,7 @@ class Breaker:
     # -- clients
 
     async def write(self) -> None:
-        """To whoever leads, or to any node: what is acknowledged must last."""
+        """Keep writing to the primary or to a random node. Acknowledged rows must survive."""
         while not self._is_over:
             node = self._primary
             if node is None or self._rng.random() < 0.1:
@@ -81,7 +80,7 @@ class Breaker:
     # -- rounds
 
     async def play(self, rounds: int) -> None:
-        """With agents that soon give up a server: it is frozen for no longer."""
+        """Run the rounds with short health timeouts, because servers are frozen only briefly."""
         await self._stage.ready()
         async with self._stage.impatient(*MEMBERS):
             await self._play(rounds)
@@ -109,7 +108,7 @@ class Breaker:
                     ), f"{node} differs from {self._led()}"
 
     async def _round(self) -> None:
-        """One agent calls at a time: it acts, something happens, and it goes on or gives up."""
+        """Start one agent action, inject a fault, and let the action finish or cancel it."""
         act = self._rng.choice(
             [self._whole, self._whole, self._switch_over, self._rejoin_all, self._leave]
         )
@@ -131,7 +130,7 @@ class Breaker:
             await self._stale()
         await self._until_led()
 
-    async def _tried(self, act: Coroutine[Any, Any, None]) -> None:  # Any: asyncio's own.
+    async def _tried(self, act: Coroutine[Any, Any, None]) -> None:
         try:
             await act
         except (PrimacyError, TimeoutError) as error:
@@ -140,13 +139,13 @@ class Breaker:
     async def _nothing(self) -> None:
         await asyncio.sleep(0.1)
 
-    # -- troubles
+    # -- faults
 
     async def _crash(self) -> None:
         for node in self._rng.sample(MEMBERS, self._rng.choice([1, 1, 1, 2, 3])):
             if self._stage[node].guardian is not None:
                 self._note(f"  kill -9 {node}")
-                with suppress(ProcessLookupError):  # The act has just stopped it.
+                with suppress(ProcessLookupError):  # The action has just stopped it.
                     await self._stage.crash(node)
 
     async def _freeze(self) -> None:
@@ -154,7 +153,7 @@ class Breaker:
         if self._stage[node].guardian is not None:
             self._note(f"  freeze {node}")
             for_s = self._rng.choice([0.05, 0.2, 1.5])
-            with suppress(ProcessLookupError):  # The act has just stopped it.
+            with suppress(ProcessLookupError):  # The action has just stopped it.
                 async with self._stage.frozen(node):
                     await asyncio.sleep(for_s)
 
@@ -164,8 +163,7 @@ class Breaker:
             await patiently_a_while(partial(self._stage.new_agent, node))
 
     async def _stale(self) -> None:
-        """A primary that sleeps through a failover wakes up, with its clients, and is not asked
-        anything for a while."""
+        """Freeze the primary during a failover, then let it run unmanaged with its clients."""
         node = self._primary
         if node is None or self._stage[node].guardian is None:
             return
@@ -177,10 +175,10 @@ class Breaker:
         await asyncio.sleep(0.5)
         self._sleeper = None
 
-    # -- what a brain does while all is well
+    # -- sync set changes
 
     async def _leave(self) -> None:
-        """A member leaves the record, as rule 2 has it."""
+        """Remove a member from the durability record, following rule 2."""
         primary = self._primary
         if primary is None or len(self._members) < 2:
             return
@@ -199,7 +197,7 @@ class Breaker:
         if self._primary == primary:
             del self._members[node]
 
-    # -- what a brain does about it
+    # -- recovery from faults
 
     async def _until_led(self) -> None:
         while not await self._is_led():
@@ -219,8 +217,8 @@ class Breaker:
         return self._primary
 
     async def _fail_over(self, *, but: NodeId | None = None) -> None:
-        """The promotion rule, 4 and 5, and then rule 3."""
-        stage, self._primary = self._stage, None  # Its lease has ended, whatever it still does.
+        """Elect a primary by rules 4 and 5, then apply rule 3."""
+        stage, self._primary = self._stage, None  # The old lease has expired.
         epoch = stage.next_epoch()
         found: dict[NodeId, Position] = {}
         for node in self._rng.sample(MEMBERS, len(MEMBERS)):
@@ -258,8 +256,8 @@ class Breaker:
         self._sealed[node] = seen.received
         return seen.received
 
-    async def _twice(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:  # Any: asyncio's own.
-        """Sometimes its caller loses patience first, and asks again."""
+    async def _twice(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Make the call, sometimes after a first attempt that is cancelled."""
         if self._rng.random() < 0.3:
             task = asyncio.create_task(call())
             await asyncio.wait([task], timeout=self._rng.choice([0.0, 0.01, 0.05]))
@@ -270,7 +268,7 @@ class Breaker:
         return await patiently_a_while(call)
 
     async def _counts(self, node: NodeId) -> bool:
-        """It is a member in the very life that the record names."""
+        """Return whether the record lists the node with its current incarnation."""
         return (
             node in self._members
             and (await self._stage.seen(node)).incarnation == self._members[node]
@@ -282,7 +280,7 @@ class Breaker:
         torn = [node for node in others if (await stage.seen(node)).is_torn]
         for node in sorted(others, key=lambda each: each in torn):
             if node in torn and attached:
-                continue  # A named life ends once another record stands.
+                continue  # A listed incarnation may end only after the record is replaced.
             try:
                 await self._rejoin(node, winner, acknowledge=True)
                 await stage.until(
@@ -302,10 +300,10 @@ class Breaker:
         await self._check(winner)
 
     async def _silence(self, node: NodeId) -> None:
-        """It may hold the row and will not be named: it must not acknowledge."""
+        """Stop acknowledgements from a node that may have the row but will not be listed."""
         await self._stage[node].kill()
 
-    async def _name(self, members: Any) -> None:  # Any: a list or tuple of nodes.
+    async def _name(self, members: Any) -> None:
         self._members = {node: (await self._stage.seen(node)).incarnation for node in members}
 
     async def _check(self, primary: NodeId) -> None:
@@ -314,7 +312,7 @@ class Breaker:
         assert acked <= rows, f"acknowledged and lost: {sorted(acked - rows)}"
         assert not refused & rows, f"refused and there: {sorted(refused & rows)}"
 
-    # -- what an operator or a brain does while all is well
+    # -- actions of an operator or the planner on a healthy cluster
 
     async def _switch_over(self) -> None:
         primary, stage = self._led(), self._stage
@@ -327,7 +325,7 @@ class Breaker:
         await self._fail_over()
 
     async def _until_whole(self) -> None:
-        """An agent plans again and again: what is unavailable now is asked for once more."""
+        """Repair the cluster, retrying unavailable operations as an agent would."""
         while True:
             try:
                 return await self._whole()
@@ -340,11 +338,14 @@ class Breaker:
         for node in MEMBERS:
             kept_out = (await self._stage.seen(self._led())).sending.excluded
             if node != self._led() and (node not in self._members or node in kept_out):
-                await self._take_in(node)  # Named or not: who took it out may have been stopped.
+                # The node may still be listed if its removal was interrupted.
+                await self._take_in(node)
 
     async def _rejoin_all(self) -> None:
-        """Who does not follow, does so again, without acknowledging. Whoever is kept out cannot:
-        `_take_in` lets him in first."""
+        """Reattach detached replicas without acknowledgements.
+
+        Excluded nodes are left to `_take_in`, which admits them first.
+        """
         for node in self._rng.sample(MEMBERS, len(MEMBERS)):
             kept_out = (await self._stage.seen(self._led())).sending.excluded
             if node == self._primary or node in kept_out:
@@ -356,7 +357,7 @@ class Breaker:
                 await self._rejoin(node, self._led(), acknowledge=await self._counts(node))
 
     async def _rejoin(self, node: NodeId, primary: NodeId, *, acknowledge: bool) -> None:
-        """By whatever way it can; cut, rewound or cloned where it must be."""
+        """Make the node follow `primary`, truncating, rewinding or cloning it if necessary."""
         stage, seen = self._stage, await self._stage.seen(node)
         if seen.is_torn:
             await self._clone(node, primary)
@@ -378,7 +379,7 @@ class Breaker:
             await stage.attach(primary, node, acknowledge=acknowledge)
         except Conflict as error:
             self._note(f"  {node} is {error}"[:300])
-            if not found.count:  # Of epochs that were begun and never recorded.
+            if not found.count:  # It has epochs that were begun but never recorded.
                 await self._clone(node, primary)
                 await stage[node].start(as_primary=True)
             else:
@@ -404,7 +405,7 @@ class Breaker:
 
 
 async def patiently_a_while(call: Callable[[], Awaitable[T]]) -> T:
-    """An agent plans again and again; this one for a few seconds."""
+    """Retry the call for a few seconds, as an agent would."""
     for _ in range(40):
         try:
             return await call()
@@ -414,7 +415,7 @@ async def patiently_a_while(call: Callable[[], Awaitable[T]]) -> T:
 
 
 async def break_it(engine: str, seed: int, rounds: int) -> str:
-    """What is wrong, and how it came to it; empty where nothing is."""
+    """Return the failure and the steps that led to it, or an empty string on success."""
     with folder_for_all() as root:
         harness = await MAKERS[engine](root)
         breaker = Breaker(Stage(harness), random.Random(seed))

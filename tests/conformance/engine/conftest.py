@@ -1,7 +1,7 @@
-"""Every engine, behind one fixture: the suite in this folder runs against each.
+"""A fixture that runs the tests in this directory against every engine.
 
-The nodes of one engine serve all its tests, in one event loop: making a cluster costs more than
-most tests, and mending one that a test left behind is a test as well.
+All tests of an engine share its nodes and one event loop. Creating a cluster takes longer than most
+tests, and repairing it between tests exercises the engine too.
 """
 
 import asyncio
@@ -24,9 +24,9 @@ from tests.integration.mysql.conftest import SMALL, mysql_settings
 from primacy.engines import guardclient
 
 WITHIN_S = 120.0
-"""For a whole test: a machine under load is slow, a hung test is not."""
+"""The timeout for a whole test, long enough for a loaded machine."""
 
-Scene = Callable[[Stage], Coroutine[Any, Any, None]]  # Any: what asyncio yields inside.
+Scene = Callable[[Stage], Coroutine[Any, Any, None]]
 
 
 async def mariadb(root: Path) -> Harness:
@@ -79,13 +79,13 @@ MAKERS = {"mysql": mysql, "postgresql": postgresql, "mariadb": mariadb, "sqlite"
     ],
 )
 def run(request: pytest.FixtureRequest) -> Iterator[Callable[[Scene], None]]:
-    """Plays a scene on the engine's stage."""
+    """Return a function that runs a scenario on the engine's shared cluster."""
     with folder_for_all() as root, asyncio.Runner() as runner:
         harness = runner.run(MAKERS[request.param](root))
         stage = Stage(harness)
 
         async def within(scene: Scene) -> None:
-            # A guard that is slow to answer is no dead one.
+            # Do not mistake a slow guard for a dead one.
             with patch.object(guardclient, "ANSWER_WITHIN_S", WITHIN_S):
                 async with asyncio.timeout(WITHIN_S):
                     await scene(stage)

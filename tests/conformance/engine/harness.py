@@ -1,4 +1,4 @@
-"""What the suite asks of an engine beside the contract: nodes, a client, rough hands."""
+"""What the suite needs besides the engine contract: nodes, a client and fault injection."""
 
 import asyncio
 from collections.abc import Sequence
@@ -11,14 +11,14 @@ from primacy.engines.api import Engine
 from primacy.model import NodeId
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
-"""A cluster that all tests share; `Stage.ready` mends it."""
+"""The members of the shared cluster, which `Stage.ready` repairs between tests."""
 D, E = NodeId("d"), NodeId("e")
-"""Spare nodes without a disk: each test makes of them what it needs."""
+"""Spare nodes, which have no data until a test creates it."""
 MEMBERS, SPARES = (A, B, C), (D, E)
 
 
 class Answer(Enum):
-    """What a client was told of its write."""
+    """The outcome of a write as the client sees it."""
 
     ACKNOWLEDGED = "it is committed"
     REFUSED = "it is not committed, and will not be"
@@ -26,7 +26,7 @@ class Answer(Enum):
 
 
 class Rubbish:
-    """Folders that nobody needs: a disk takes milliseconds to remove each file, so others do it."""
+    """Removes directories in the background, because each file takes milliseconds."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -44,75 +44,74 @@ class Rubbish:
 
 
 class Harness(Protocol):
-    """Five nodes of one engine. Rows are whole numbers in one table."""
+    """Five nodes of one engine. Rows are integers in one table."""
 
     observed_within_s: float
-    """What `observe` of a server that does not answer may take, of an agent without patience."""
+    """How long `observe` may take on an unresponsive server when the short timeouts apply."""
 
     @property
     def why_applier_cannot_be_held(self) -> str:
-        """Empty where `applier_held` works."""
+        """Return the reason, or an empty string if `applier_held` is supported."""
         ...
 
     def engine(self, node: NodeId) -> Engine: ...
 
     def restart_agent(self, node: NodeId) -> None:
-        """Another engine object over the same files, as after a crash of the agent. Not attached
-        yet."""
+        """Create a new, unattached engine over the same files, as after an agent crash."""
         ...
 
     def be_patient(self, node: NodeId, *, is_patient: bool) -> None:
-        """From the next agent on: how soon it takes a silent server for a hung one."""
+        """Choose the long or the short health timeout, effective at the next agent restart."""
         ...
 
     async def make(self, node: NodeId) -> None:
-        """ABSENT -> STOPPED, as `initialise` does it, and cheaper."""
+        """Take the node from ABSENT to STOPPED, like `initialise` but faster."""
         ...
 
     async def wipe(self, node: NodeId) -> None:
-        """The server and every file of the node are gone, its notes too: another disk."""
+        """Remove the server and all files, including the node state, as if the disk were new."""
         ...
 
     def root(self, node: NodeId) -> Path:
-        """All files of the node. It need not be there."""
+        """Return the directory for all of the node's files. It may not exist."""
         ...
 
     def data(self, node: NodeId) -> Path:
-        """Its data directory."""
+        """Return the node's data directory."""
         ...
 
     def pid(self, node: NodeId) -> int:
-        """Of the server that runs."""
+        """Return the process id of the running server."""
         ...
 
     async def publish_more(self, node: NodeId, count: int) -> None:
-        """As if the node, whose server is down, had published a log that is longer by `count`."""
+        """Raise the published log position of a stopped node by `count`."""
         ...
 
     def serving(self, node: NodeId) -> AbstractAsyncContextManager[None]:
-        """The node gives clones inside."""
+        """Let the node serve clones within the context."""
         ...
 
     def applier_held(self, node: NodeId) -> AbstractAsyncContextManager[None]:
-        """Inside, the node receives the next rows and does not apply them."""
+        """Within the context, the node receives rows but does not apply them."""
         ...
 
     async def define(self, node: NodeId) -> None:
-        """As an administrator, on the first primary: the table, and whoever writes to it."""
+        """Create the table and the client's account on the first primary."""
         ...
 
     async def change(self, node: NodeId, statement: str) -> None:
-        """As an administrator: SQL that every engine understands; `{t}` is the table."""
+        """Run portable SQL as an administrator. `{t}` is replaced by the table name."""
         ...
 
     async def write(self, node: NodeId, row: int, *, within_s: float) -> Answer:
-        """As a client that is connected to this very node."""
+        """Insert a row as a client connected directly to the node."""
         ...
 
     async def read(self, node: NodeId) -> Sequence[int]:
-        """All rows that this node shows, in order."""
+        """Return all rows visible on the node, in order."""
         ...
 
     async def close(self) -> None:
-        """End what was started."""
+        """Stop everything that the harness started."""
         ...

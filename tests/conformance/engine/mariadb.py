@@ -1,4 +1,4 @@
-"""MariaDB for the suite: the nodes of its own integration tests, five of them."""
+"""The MariaDB harness, built from five nodes of the MariaDB integration tests."""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -23,7 +23,7 @@ IMPATIENT = replace(TIMING, health_s=1.0)
 
 
 class MariaDbHarness:
-    """See the protocol. Rows are the keys of `shop.t`."""
+    """Implements `Harness`. Rows are the keys of `shop.t`."""
 
     why_applier_cannot_be_held = ""
 
@@ -36,7 +36,7 @@ class MariaDbHarness:
         self.observed_within_s = 2 * IMPATIENT.health_s
 
     async def make_template(self) -> None:
-        """What every other node is made from."""
+        """Create the data directory from which all nodes are copied."""
         node = MEMBERS[0]
         await make_template(self._nodes[node])
         self.data(node).rename(self._template)

@@ -1,4 +1,4 @@
-"""SQLite for the suite: the nodes of its own integration tests, five of them."""
+"""The SQLite harness, built from five nodes of the SQLite integration tests."""
 
 import asyncio
 import shutil
@@ -21,12 +21,12 @@ from primacy.model import NodeId, Position
 
 TABLE = "t"
 TIMING = replace(PATIENT, disable_writes_s=3.0)
-"""A test waits for doors that cannot be closed."""
+"""One test waits for the attempt to disable writes to time out."""
 IMPATIENT = replace(TIMING, health_s=1.0)
 
 
 class SqliteHarness:
-    """See the protocol. Rows are the keys of `t`."""
+    """Implements `Harness`. Rows are the keys of `t`."""
 
     why_applier_cannot_be_held = ""
 
@@ -76,7 +76,7 @@ class SqliteHarness:
 
     @asynccontextmanager
     async def applier_held(self, node: NodeId) -> AsyncIterator[None]:
-        """For as long as SQLite waits for a lock: then the replica says that it cannot apply."""
+        """Lock the database. After SQLite's busy timeout, the replica reports an error."""
         path = database_in(self.data(node), self._settings(node).database)
         holder = sqlite3.connect(path, isolation_level=None)
         try:

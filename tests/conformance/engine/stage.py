@@ -1,4 +1,4 @@
-"""The cluster that the tests share, and the moves of a brain: lead, hand over, mend."""
+"""The cluster shared by the tests, and the planner's steps: promotion, switchover and repair."""
 
 import asyncio
 import os
@@ -19,16 +19,16 @@ T = TypeVar("T")
 
 UNTIL_S = 20.0
 LEASE_S = 3600.0
-"""No deadline passes in a test that does not arm one itself."""
+"""Long enough that only deadlines set by a test itself expire."""
 
 
 class Stage:
-    """Three nodes of one engine, of which `a` leads, and two without a disk."""
+    """Three nodes of one engine with `a` as primary, and two spare nodes without data."""
 
     def __init__(self, harness: Harness) -> None:
         self.harness = harness
         self.epoch = Epoch(0)
-        """The newest that was begun or sealed for."""
+        """The highest epoch that has been begun or sealed."""
         self.branches: list[Branch] = []
         self._leader: NodeId | None = None
         self._pages: dict[NodeId, tuple[Guardian, Epoch]] = {}
@@ -48,7 +48,7 @@ class Stage:
         slack = self[A].capabilities.distance(8) if self.is_physical else 0
         return before <= now <= Position(before.epoch, before.sequence + slack)
 
-    # -- looking
+    # -- observation
 
     async def seen(self, node: NodeId) -> Observation:
         return await self[node].observe()
@@ -56,7 +56,7 @@ class Stage:
     async def until(
         self, node: NodeId, holds: Callable[[Observation], object], *, within_s: float = UNTIL_S
     ) -> Observation:
-        """Observe until the claim holds."""
+        """Observe the node until the condition holds."""
         seen = await self.seen(node)
         try:
             async with asyncio.timeout(within_s):
@@ -76,7 +76,7 @@ class Stage:
             await self.until(node, lambda seen: seen.applied >= end)
 
     async def equal(self, source: NodeId, *replicas: NodeId) -> list[int]:
-        """All show the same rows, every promised one among them."""
+        """Assert that the nodes have the same rows, including all that must survive."""
         await self.caught_up(source, *replicas)
         rows = list(await self.harness.read(source))
         assert self._promised <= set(rows), "an acknowledged row is lost"
@@ -87,12 +87,12 @@ class Stage:
     # -- clients
 
     def row(self) -> int:
-        """A number that no other row has."""
+        """Return an unused row number."""
         self._row += 1
         return self._row
 
     async def write(self, node: NodeId, *, is_promised: bool = True) -> int:
-        """One acknowledged row. `is_promised`: it is in every later history."""
+        """Write an acknowledged row. If `is_promised`, it must survive every failover."""
         row = self.row()
         assert await self.harness.write(node, row, within_s=10.0) is Answer.ACKNOWLEDGED
         if is_promised:
@@ -101,8 +101,10 @@ class Stage:
 
     @asynccontextmanager
     async def writing(self, node: NodeId) -> AsyncIterator[tuple[int, "asyncio.Task[Answer]"]]:
-        """A write that waits for an acknowledgement: the row and the task of its answer. What was
-        not answered at the end is given up."""
+        """Start a write that waits for an acknowledgement, and yield its row and task.
+
+        The write is abandoned if it is still waiting on exit.
+        """
         row = self.row()
         task = asyncio.create_task(self.harness.write(node, row, within_s=30.0))
         try:
@@ -119,7 +121,7 @@ class Stage:
         os.kill(self.harness.pid(node), number)
 
     async def crash(self, node: NodeId) -> Observation:
-        """The server dies, and nobody asked for it."""
+        """Kill the server without going through the engine."""
         self.signal(node, signal.SIGKILL)
         return await self.until(node, lambda seen: seen.state is ServerState.STOPPED)
 
@@ -134,14 +136,16 @@ class Stage:
                 os.kill(pid, signal.SIGCONT)
 
     async def new_agent(self, node: NodeId) -> bool:
-        """The agent has died, and its successor looks for the server."""
+        """Restart the agent and let it attach to the server."""
         self.harness.restart_agent(node)
         return await self[node].attach()
 
     @asynccontextmanager
     async def impatient(self, *nodes: NodeId) -> AsyncIterator[None]:
-        """Inside, their agents soon take a silent server for a hung one. All others wait for it: a
-        busy machine keeps any server from answering for seconds."""
+        """Give these nodes a short health timeout within the context.
+
+        The others keep the long one, because a busy machine can stall any server for seconds.
+        """
         await self._relieve(nodes, is_patient=False)
         try:
             yield
@@ -155,13 +159,13 @@ class Stage:
                 self._pages[node] = self._guardian(node), self._pages[node][1]
 
     async def fresh(self, node: NodeId, *, as_primary: bool = False) -> None:
-        """A running server with empty data."""
+        """Wipe the node and start a server with empty data."""
         await self.harness.wipe(node)
         await self.harness.make(node)
         await self[node].start(as_primary=as_primary)
 
     async def up(self, node: NodeId) -> None:
-        """A seal may leave a server down."""
+        """Start the server if it is stopped, as it may be after a seal."""
         if (await self.seen(node)).state is ServerState.STOPPED:
             await self[node].start(as_primary=True)
 
@@ -171,15 +175,17 @@ class Stage:
             raise Conflict("the database has no guard", hint="Start it.")
         return guardian
 
-    # -- the moves of a brain
+    # -- the planner's steps
 
     def next_epoch(self) -> Epoch:
         self.epoch = Epoch(self.epoch + 1)
         return self.epoch
 
     async def begin(self, primary: NodeId, *, acks: int = 1) -> int:
-        """Win the next epoch and begin it, doors closed, as the hands of an agent do. `primary`
-        must be sealed for it, lead already, or be ready to."""
+        """Begin the epoch with writes disabled, as the executor does.
+
+        `primary` must be sealed for the epoch, be primary already, or be ready for promotion.
+        """
         epoch, engine = self.epoch, self[primary]
         await engine.drain()
         await self.arm(primary)
@@ -192,14 +198,16 @@ class Stage:
         guardian = self._guardian(primary)
         _, earlier = self._pages.pop(primary, (None, self.epoch))
         if earlier < self.epoch:
-            with suppress(Conflict):  # Of another server's page.
+            with suppress(Conflict):  # The epoch was on an earlier server's page.
                 await guardian.close(earlier)
         await guardian.arm(self.epoch, time.clock_gettime(time.CLOCK_BOOTTIME) + LEASE_S)
         self._pages[primary] = guardian, self.epoch
 
     async def open(self, primary: NodeId) -> None:
-        """Once a write would find whoever is to acknowledge it. MariaDB waits for that as well, but
-        not long: then an agent calls again."""
+        """Enable writes once enough replicas are acknowledging.
+
+        MariaDB also waits for them, but only briefly, and relies on the agent to retry.
+        """
         await self.until(
             primary, lambda seen: not seen.sending.acks or seen.sending.acknowledging_count
         )
@@ -212,7 +220,7 @@ class Stage:
         self._leader = primary
 
     async def lead(self, primary: NodeId, *followers: NodeId, acks: int = 1) -> int:
-        """A whole failover to a node that can be sealed for it; who leads steps down first."""
+        """Seal the nodes and promote `primary`, demoting it first if it is already primary."""
         if primary == self._leader:
             await self.step_down(primary)
         epoch = self.next_epoch()
@@ -232,8 +240,10 @@ class Stage:
             await self[node].follow(primary, self.epoch, acknowledge=acknowledge)
 
     async def is_parted(self, primary: NodeId, node: NodeId, *, acknowledge: bool = True) -> bool:
-        """Told to follow, `node` finds that its log is no prefix of the primary's: at once, or when
-        that one comes to answer."""
+        """Make `node` follow `primary`, and return whether their logs have diverged.
+
+        The engine may report this at once or only when the primary responds.
+        """
         try:
             await self.attach(primary, node, acknowledge=acknowledge)
         except Conflict:
@@ -244,7 +254,7 @@ class Stage:
         return seen.replication.is_diverged
 
     async def step_down(self, node: NodeId) -> None:
-        """Who leads with open doors, and nobody waits."""
+        """Demote the node if it accepts writes. No commit may be waiting."""
         self._leader = None
         if not (await self.seen(node)).is_read_only:
             await self[node].close_doors()
@@ -257,23 +267,23 @@ class Stage:
             await self.up(node)
 
     async def hand_over(self, source: NodeId, target: NodeId, *others: NodeId) -> None:
-        """A switchover."""
+        """Switch over from `source` to `target`."""
         await self.step_down(source)
         last = await self.end(source)
         await self.until(target, lambda seen: seen.received >= last)
         await self.lead(target, source, *others)
 
     async def fail_over(self, target: NodeId, *others: NodeId, acks: int = 1) -> None:
-        """Whoever led is gone, or to be."""
+        """Promote `target` without involving the old primary."""
         self._leader = None
         await self.lead(target, *others, acks=acks)
 
     async def save_diverged(self, node: NodeId) -> Diverged:
-        """What a stopped node has that the present history has not."""
+        """Save the stopped node's transactions that are not in the current history."""
         return await self[node].save_diverged(self.branches)
 
     async def rejoin(self, node: NodeId, found: Diverged) -> None:
-        """A stopped node follows again, by whatever the engine needs: a cut, or a rewind."""
+        """Make a stopped node follow again, truncating or rewinding as the engine requires."""
         leader = self.leader
         await self[node].start(as_primary=found.count == 0)
         if await self.is_parted(leader, node):
@@ -298,8 +308,10 @@ class Stage:
     # -- between two tests
 
     async def ready(self, *, but: NodeId | None = None) -> None:
-        """`a` leads with its doors open, b and c follow it and acknowledge, no spare but `but` has
-        a disk."""
+        """Make `a` a writable primary with b and c acknowledging.
+
+        All spare nodes except `but` are wiped.
+        """
         for node in SPARES:
             if node != but:
                 await self.harness.wipe(node)
@@ -338,7 +350,7 @@ class Stage:
         )
 
     async def _mend(self) -> None:
-        """A failover to whoever has most; who is not as it was made has another disk."""
+        """Fail over to the most advanced node and back to `a`, or else rebuild the cluster."""
         try:
             await self._gather()
             if self.leader != A:
@@ -372,7 +384,7 @@ class Stage:
                 node,
                 lambda seen: seen.received >= Position(epoch, first) or seen.replication.error,
             )
-            if seen.replication.error:  # The winner was cloned, and has no log from the beginning.
+            if seen.replication.error:  # The winner is a clone and lacks the start of the log.
                 raise Conflict(seen.replication.error, hint="Make all of them anew.")
         await self.open(winner)
 
@@ -394,7 +406,7 @@ class Stage:
 
 
 async def patiently(call: Callable[[], Awaitable[T]]) -> T:
-    """As an agent does whose last call was cancelled: what that one began may not have ended."""
+    """Retry the call, because work started by a cancelled call may still be running."""
     async with asyncio.timeout(UNTIL_S):
         while True:
             try:
@@ -404,8 +416,10 @@ async def patiently(call: Callable[[], Awaitable[T]]) -> T:
 
 
 async def cancelled(call: Callable[[], Awaitable[object]], after_s: float) -> None:
-    """Call it and lose patience: cancelled `after_s` later, unless it was through by then. It may
-    be too early to call it again: whoever helped it has not heard of the end yet."""
+    """Make the call and cancel it after `after_s` unless it has finished.
+
+    An immediate retry may fail, because the peer may not have noticed the cancellation yet.
+    """
 
     async def answered() -> None:
         await call()

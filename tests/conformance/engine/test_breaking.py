@@ -1,4 +1,4 @@
-"""A few rounds of `breaking.py`; more of them are run by hand."""
+"""A few rounds of `breaking.py`. Run that module directly for more."""
 
 import random
 from collections.abc import Callable

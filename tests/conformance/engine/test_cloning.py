@@ -1,4 +1,4 @@
-"""A copy of another node's data: whole, with a new incarnation, or not at all."""
+"""A clone is all or nothing, and gives the node a new incarnation."""
 
 from collections.abc import Callable
 
@@ -15,7 +15,7 @@ Run = Callable[[Scene], None]
 
 
 def quiet(_: Progress) -> None:
-    """Nobody looks."""
+    """Ignore progress reports."""
 
 
 def test_a_clone_follows_where_its_donor_stood_and_can_lead(run: Run) -> None:
@@ -34,7 +34,7 @@ def test_a_clone_follows_where_its_donor_stood_and_can_lead(run: Run) -> None:
         assert seen.incarnation
         assert seen.incarnation != (await stage.seen(A)).incarnation
         await stage.write(A)
-        for after_s in (0.0, 0.05, 0.15, 0.25):  # A start that was given up is called again.
+        for after_s in (0.0, 0.05, 0.15, 0.25):  # A cancelled start can be retried.
             await cancelled(lambda: stage[D].start(as_primary=False), after_s)
         await stage[D].start(as_primary=False)
         await stage.attach(A, D)
@@ -62,7 +62,7 @@ def test_a_clone_keeps_the_old_data_until_told_and_the_note_for_ever(run: Run) -
         await stage.caught_up(A, B, C)
         before = await stage.seen(C)
         async with stage.harness.serving(B):
-            await stage[C].clone(B, quiet)  # A replica gives one, too.
+            await stage[C].clone(B, quiet)  # A replica can be a donor too.
         seen = await stage.seen(C)
         assert seen.state is ServerState.STOPPED
         assert seen.has_old_data
@@ -88,7 +88,7 @@ def test_of_a_clone_that_was_given_up_the_old_data_stand(run: Run) -> None:
             for after_s in (0.0, 0.05, 0.4):
                 await cancelled(lambda: stage[C].clone(A, quiet), after_s)
         seen = await stage.until(C, lambda seen: seen.state is not ServerState.HUNG)
-        if not seen.has_old_data:  # Else one was through.
+        if not seen.has_old_data:  # Otherwise one attempt completed.
             assert seen.incarnation == before.incarnation
             assert seen.sealed_epoch == before.sealed_epoch
         await stage.up(C)
@@ -108,7 +108,7 @@ def test_a_clone_without_a_donor_changes_nothing(run: Run) -> None:
                 await stage[C].clone(nobody, quiet)
         if not stage.is_physical:  # A physical copy comes from the server's own port.
             with pytest.raises(Unavailable):
-                await stage[C].clone(B, quiet)  # Its door is shut.
+                await stage[C].clone(B, quiet)  # b is not serving clones.
         async with stage.harness.serving(B):
             await stage[B].kill()
             with pytest.raises(Unavailable):

@@ -1,4 +1,4 @@
-"""A disk without space: it is said while it is so, whoever asks, and no longer."""
+"""A full disk is reported for exactly as long as it is full."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -15,7 +15,7 @@ from primacy.local.disks import SmallDisk, why_no_disk
 
 Run = Callable[[Scene], None]
 LOOKS_FOR_SPACE_S = 80.0
-"""A thread of MariaDB that found none sleeps for a minute, whatever the others do meanwhile."""
+"""A MariaDB thread that finds the disk full sleeps for a minute before it retries."""
 
 WHY_NOT = why_no_disk(supports_user_namespace=False)
 pytestmark = pytest.mark.skipif(WHY_NOT != "", reason=f"no disk can be mounted: {WHY_NOT}")
@@ -40,12 +40,12 @@ def test_a_full_disk_is_seen_loses_nothing_and_is_forgotten_with_space(run: Run)
             await stage[D].start(as_primary=False)
             await stage.attach(A, D)
             await stage.caught_up(A, D)
-            async with stage.impatient(D):  # Its server may hang for as long as there is no space.
+            async with stage.impatient(D):  # The server may hang while the disk is full.
                 await disk.fill()
                 seen = await stage.until(D, lambda seen: seen.is_disk_full)
                 assert seen.state in (ServerState.RUNNING, ServerState.STOPPED, ServerState.HUNG)
                 for _ in range(3):
-                    await stage.write(A)  # The others acknowledge; nobody waits for this one.
+                    await stage.write(A)  # The other replicas acknowledge it.
                 disk.free()
                 await stage.until(D, lambda seen: not seen.is_disk_full)
                 if (await stage.seen(D)).state is not ServerState.RUNNING:

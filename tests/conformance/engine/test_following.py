@@ -1,4 +1,4 @@
-"""A node as a replica: the seal note, following, acknowledging, positions."""
+"""The replica role: sealing, following, acknowledgements and positions."""
 
 import asyncio
 import itertools
@@ -19,7 +19,7 @@ Run = Callable[[Scene], None]
 
 
 async def acknowledging(stage: Stage, count: int) -> None:
-    """So many of the two that follow `a` do."""
+    """Wait until `count` replicas of `a` are acknowledging."""
     await stage.until(
         A,
         lambda seen: seen.sending.receivers == {B, C} and seen.sending.acknowledging_count == count,
@@ -31,7 +31,7 @@ def test_a_replica_follows_shows_it_and_takes_no_writes(run: Run) -> None:
         await stage.ready()
         await stage.write(A)
         await stage.equal(A, B, C)
-        # One that stood still finds its primary silent, and attaches again.
+        # A replica that was stalled times out on its primary and reconnects.
         seen = await stage.until(B, lambda seen: seen.replication.is_receiving)
         assert seen.replication.upstream == A
         assert seen.replication.is_applying
@@ -108,14 +108,14 @@ def test_an_epoch_below_the_note_is_refused(run: Run, agent: str) -> None:
         assert (seen.sealed_epoch, seen.received) == (stage.epoch, sealed.received)
         assert seen.is_read_only
         assert not seen.replication.is_receiving
-        await stage.write(A)  # By c's acknowledgement.
+        await stage.write(A)  # c acknowledges it.
         assert (await stage.seen(B)).received == sealed.received
 
     run(scene)
 
 
 def test_who_follows_an_epoch_is_not_sealed_for_it(run: Run) -> None:
-    """A seal counts for exactly its epoch: one that was overtaken would count a second time."""
+    """A seal is valid for one epoch only. A superseded seal must not count again."""
 
     async def scene(stage: Stage) -> None:
         await stage.ready()
@@ -189,7 +189,7 @@ def test_a_seal_says_how_far_the_log_goes_and_not_how_far_it_is_applied(run: Run
         await stage[B].drain()
         assert (await stage.seen(B)).applied == end
         assert set(rows) <= set(await stage.harness.read(B))
-        await stage[B].drain()  # Called again.
+        await stage[B].drain()  # The call is idempotent.
         await stage[C].seal(stage.epoch)
         assert await stage.begin(B, acks=1) == end.sequence + 1
 
@@ -208,7 +208,7 @@ def test_what_was_received_and_not_applied_survives_the_server(run: Run) -> None
             await stage[B].kill()
         await stage[B].start(as_primary=True)
         await stage[B].salvage()
-        await stage[B].salvage()  # Called again.
+        await stage[B].salvage()  # The call is idempotent.
         seen = await stage.seen(B)
         assert not seen.needs_salvage
         assert seen.received >= end
@@ -240,7 +240,7 @@ def test_a_seal_finds_what_was_not_applied_although_the_start_was_given_up(
 
 
 def test_a_seal_finds_what_was_not_applied_although_the_agent_is_another(run: Run) -> None:
-    """It came while the server did not answer, and could not ask it for anything."""
+    """The new agent starts while the server is unresponsive, so it cannot query it."""
 
     async def scene(stage: Stage) -> None:
         if stage.harness.why_applier_cannot_be_held:
@@ -262,7 +262,7 @@ def test_a_seal_finds_what_was_not_applied_although_the_agent_is_another(run: Ru
 
 
 def test_no_seal_below_what_was_published_until_it_is_there_again(run: Run) -> None:
-    """A member that lost the end of its log has acknowledged it: it may not count without it."""
+    """A member that lost acknowledged records must not count until it has them again."""
 
     async def scene(stage: Stage) -> None:
         await stage.ready()

@@ -1,4 +1,4 @@
-"""A node as a primary: epochs, doors, acknowledgements, markers, heartbeats."""
+"""The primary role: epochs, enabling writes, acknowledgements, markers and heartbeats."""
 
 import asyncio
 from collections.abc import Callable
@@ -82,7 +82,7 @@ def test_an_epoch_row_waits_for_nobody_and_begins_behind_closed_doors(run: Run) 
         epoch = stage.next_epoch()
         await stage[B].seal(epoch)
         async with asyncio.timeout(UNTIL_S):
-            await stage.begin(B, acks=1)  # Nobody is attached.
+            await stage.begin(B, acks=1)  # No replica is attached.
         seen = await stage.seen(B)
         assert seen.is_read_only
         assert not seen.sending.receivers
@@ -93,7 +93,7 @@ def test_an_epoch_row_waits_for_nobody_and_begins_behind_closed_doors(run: Run) 
         assert (await stage.seen(B)).is_read_only, "an acknowledged row opens no door"
         assert await stage.harness.write(B, stage.row(), within_s=5) is Answer.REFUSED
         await stage.open(B)
-        await stage[B].open_doors()  # Called again.
+        await stage[B].open_doors()  # The call is idempotent.
         await stage.write(B)
         await stage.equal(B, C)
 
@@ -130,7 +130,7 @@ def test_no_count_is_lowered_while_commits_wait_unless_the_record_allows_it(run:
             assert (await stage.seen(A)).sending.acks == 0
         for node in (B, C):
             await stage[A].exclude(node)
-        await stage.write(A, is_promised=False)  # Nobody is asked.
+        await stage.write(A, is_promised=False)  # No acknowledgement is required.
         for _ in range(2):
             await stage[A].set_acks(1)
             assert (await stage.seen(A)).sending.acks == 1
@@ -138,7 +138,7 @@ def test_no_count_is_lowered_while_commits_wait_unless_the_record_allows_it(run:
             for _ in range(2):
                 with pytest.raises(Conflict):
                     await stage[A].set_acks(0)
-            await stage[A].set_acks(1)  # As it is.
+            await stage[A].set_acks(1)  # The current value is accepted.
             seen = await stage.seen(A)
             assert (seen.sending.acks, seen.sending.waiting_commits) == (1, 1)
             assert not answer.done()
@@ -191,7 +191,7 @@ def test_an_acknowledgement_may_mean_that_readers_see_the_write(run: Run) -> Non
         async with stage.harness.applier_held(B), stage.writing(A) as (row, answer):
             end = await stage.end(A)
             assert (await stage.until(B, lambda seen: seen.received >= end)).applied < end
-            await stage[A].set_acks(1)  # What it means stays as it was.
+            await stage[A].set_acks(1)  # This leaves `ack_on` unchanged.
             assert (await stage.seen(A)).sending.ack_on == "applied"
             assert not answer.done(), "it is received, and not applied"
             await stage[A].set_ack_on("received")
@@ -240,13 +240,14 @@ def test_who_is_excluded_is_gone_when_it_returns_and_acknowledges_nothing(run: R
             assert not answer.done(), "however often they try"
             await stage.until(C, lambda seen: not seen.replication.acknowledges)
             for _ in range(2):
-                await stage[A].admit(C)  # Before it is silent it would acknowledge at once.
+                await stage[A].admit(C)  # Until it is told not to, c would acknowledge at once.
             await stage.attach(A, C, acknowledge=False)
             seen = await stage.until(A, lambda seen: seen.sending.receivers == {C})
             assert seen.sending.excluded == {B}
             assert not answer.done(), "c is back, and silent"
             await stage[A].admit(B)
-            await stage.attach(A, B)  # Not c: MariaDB never acknowledges what it received silently.
+            # Use b, because MariaDB never acknowledges what c received with acknowledgements off.
+            await stage.attach(A, B)
             assert await answer is Answer.ACKNOWLEDGED
         await stage.attach(A, C)
         await stage.equal(A, B, C)
@@ -384,8 +385,10 @@ def test_only_a_log_that_stands_still_is_given_up(run: Run) -> None:
 
 
 async def appended(stage: Stage, end: int) -> int:
-    """The sequence of a marker behind `end`. A log that is busy at the moment gets none, since its
-    end is as good: whoever wants the row asks again."""
+    """Write a marker after `end` and return its sequence.
+
+    A busy log returns its current end instead of writing a marker, so this retries.
+    """
     async with asyncio.timeout(UNTIL_S):
         while (marker := await stage[A].write_marker()) <= end:
             assert marker == end

@@ -1,4 +1,4 @@
-"""A server's life: ABSENT, STOPPED, RUNNING, HUNG, and a directory of somebody else."""
+"""The server lifecycle: ABSENT, STOPPED, RUNNING, HUNG and foreign data directories."""
 
 import asyncio
 import signal
@@ -148,7 +148,7 @@ def test_a_server_that_crashed_is_stopped_and_starts_with_all_that_it_had(run: R
 
 
 async def timed(look: Coroutine[object, object, Observation]) -> tuple[Observation, float]:
-    """And how long it took, but for the time in which this process stood still."""
+    """Return the observation and its duration, excluding stalls of this process."""
     looking, took_s = asyncio.create_task(look), 0.0
     while not looking.done():
         began_s = time.monotonic()
@@ -203,7 +203,7 @@ def test_an_agent_that_starts_finds_the_server_of_the_one_before_it(run: Run) ->
         assert await stage.new_agent(A)
         guardian = stage[A].guardian
         assert guardian is not None
-        await guardian.close(stage.epoch)  # It has said hello: the guard obeys it.
+        await guardian.close(stage.epoch)  # The guard accepts the new agent.
         assert not (await stage.seen(A)).is_read_only, "the doors are as they were"
         assert (await stage.seen(A)).sending.acks == 1
 
@@ -230,7 +230,7 @@ def test_a_start_that_was_cancelled_is_called_again(run: Run, after_s: float) ->
 
 
 def test_a_source_whose_commits_wait_is_killed_by_a_stop(run: Run) -> None:
-    """A clean stop would commit what nobody acknowledged, or tell the client so."""
+    """A clean shutdown would commit an unacknowledged write, or report it as committed."""
 
     async def scene(stage: Stage) -> None:
         await stage.ready()

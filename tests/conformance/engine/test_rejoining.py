@@ -1,4 +1,4 @@
-"""The way back of a node whose log the new history may not continue: found, saved, taken back."""
+"""Rejoining: diverged transactions are detected, saved and undone."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +15,7 @@ Run = Callable[[Scene], None]
 
 
 async def unacknowledged(stage: Stage) -> int:
-    """`a` dies with a commit that nobody has acknowledged, nor will: the others are sealed."""
+    """Kill `a` with a commit that the sealed replicas can never acknowledge."""
     await stage.ready()
     await stage.write(A)
     await stage.caught_up(A, B, C)
@@ -29,7 +29,7 @@ async def unacknowledged(stage: Stage) -> int:
 
 
 async def asynchronous(stage: Stage, *statements: str, rows: int = 3) -> list[int]:
-    """`a` writes without acknowledgements what nobody else has, and dies; `b` goes on."""
+    """Commit unreplicated writes on `a`, kill it and promote `b`."""
     await stage.ready()
     await stage.lead(A, B, C, acks=0)
     await stage.write(A)
@@ -55,7 +55,7 @@ def test_an_old_primarys_unacknowledged_commit_is_counted_saved_and_cut(run: Run
         await stage.fail_over(B, C)
         await stage.write(B)
         with pytest.raises(Conflict):
-            await stage[B].save_diverged(stage.branches)  # It runs.
+            await stage[B].save_diverged(stage.branches)  # The server is running.
         found = await stage.save_diverged(A)
         assert (found.count, found.own_count, found.is_certain) == (1, 0, True)
         assert found.epoch == stage.epoch
@@ -112,7 +112,7 @@ def test_an_old_primary_that_leads_again_keeps_what_nobody_acknowledged(run: Run
 
 
 def test_an_old_primary_that_nobody_told_holds_its_agent_up_by_no_commit(run: Run) -> None:
-    """The new one holds the commit that still waits here: their logs do not part."""
+    """The new primary has the commit that still waits on the old one, so the logs agree."""
 
     async def scene(stage: Stage) -> None:
         await stage.ready()
@@ -221,7 +221,7 @@ def test_a_rewind_that_was_given_up_is_done_again_or_shows_that_it_was_begun(
                 for call in (stage.attach(B, A), stage[A].seal(stage.next_epoch())):
                     with pytest.raises(Conflict):
                         await call
-                return  # Only a clone makes something of these data again.
+                return  # Only a clone can repair this node.
             await stage.up(A)
             if await stage.is_parted(B, A):
                 await stage[A].rewind(found, B, stage.epoch)

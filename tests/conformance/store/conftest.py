@@ -1,4 +1,4 @@
-"""Every store, behind one fixture: the suite in this folder runs against each."""
+"""A fixture that runs the tests in this directory against every store."""
 
 import asyncio
 import random
@@ -23,13 +23,13 @@ from primacy.model import NodeId
 from primacy.telemetry import ignore
 
 WITHIN_S = 60.0
-"""For a whole test: a machine under load is slow, a hung test is not."""
+"""The timeout for a whole test, long enough for a loaded machine."""
 
 TTL_MIN_S = 0.2
 TIMING = Timing(heartbeat_s=0.05, election_timeout_min_s=0.3, election_timeout_max_s=0.6)
 
 MakeStore = Callable[[Path], AbstractAsyncContextManager[DeclaredStore]]
-Scenario = Callable[[DeclaredStore], Coroutine[Any, Any, None]]  # Any: what asyncio yields inside.
+Scenario = Callable[[DeclaredStore], Coroutine[Any, Any, None]]
 
 
 @asynccontextmanager

@@ -13,12 +13,12 @@ from primacy.coordination.lease_keeper import LeaseKeeper
 from primacy.coordination.lock import Lock
 from primacy.errors import Conflict, LeaseLost
 
-Run = Callable[[Callable[[Any], Coroutine[Any, Any, None]]], None]  # Any: what asyncio yields.
+Run = Callable[[Callable[[Any], Coroutine[Any, Any, None]]], None]
 CLOCK = SystemClock()
 TTL_S = 10.0
-"""Of a lease that nobody is to lose, however long the machine stands still."""
+"""Long enough that a stalled machine does not lose the lease."""
 FREED_WITHIN_S = 8.0
-"""And not by the end of its lease."""
+"""Shorter than the TTL, so that lease expiry cannot be what frees the lock."""
 
 
 def test_a_lock_has_one_holder_at_a_time_and_its_tokens_grow(run: Run) -> None:
@@ -81,7 +81,7 @@ def test_a_cancelled_wait_leaves_the_line(run: Run) -> None:
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.3), Lock(store, "l", clock=CLOCK, ttl_s=TTL_S):
                     raise AssertionError("two holders")
-            async with asyncio.timeout(FREED_WITHIN_S):  # Its last word may still be on its way.
+            async with asyncio.timeout(FREED_WITHIN_S):  # Its cleanup may still be in progress.
                 while len((await store.range("primacy/locks/l/", is_prefix=True)).items) != 1:
                     await asyncio.sleep(0.01)
 

@@ -1,4 +1,4 @@
-"""What every store promises: keys, transactions, leases and watches."""
+"""The contract of every store: keys, transactions, leases and watches."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -25,9 +25,9 @@ from primacy.errors import LeaseLost, Rejected
 from primacy.model import Revision
 
 TTL_S = 2.5
-"""Of a lease that is to end: a slow machine must get to its use before."""
+"""The TTL of a lease that should expire, long enough for a slow machine to use it first."""
 
-Run = Callable[[Callable[[Any], Coroutine[Any, Any, None]]], None]  # Any: what asyncio yields.
+Run = Callable[[Callable[[Any], Coroutine[Any, Any, None]]], None]
 
 
 def put(key: str, value: bytes = b"v", lease: LeaseId | None = None) -> Txn:
@@ -160,7 +160,7 @@ def test_a_revoked_lease_takes_its_keys_in_one_revision(run: Run) -> None:
         await store.txn(Txn(then=tuple(Put(key, b"", lease.lease) for key in "ab")))
         before = (await store.range("a")).revision
         await store.revoke(lease.lease)
-        await store.revoke(lease.lease)  # Ending an ended lease is no error.
+        await store.revoke(lease.lease)  # Revoking is idempotent.
         (batch,) = await first_changes(store, "", 1, is_prefix=True, from_revision=before + 1)
         assert [(change.key, change.after) for change in batch.changes] == [
             ("a", None),
@@ -236,7 +236,7 @@ def test_status_names_the_leader_and_the_revision(run: Run) -> None:
     async def scenario(store: Store) -> None:
         written = await store.txn(put("k"))
         status = await store.status()
-        while status.leader is None:  # Members that stood still elect one again.
+        while status.leader is None:  # A stall can cause a new election.
             await asyncio.sleep(0.01)
             status = await store.status()
         assert status.revision <= written.revision

@@ -1,4 +1,4 @@
-"""A real store of three members, and the command line pointed at it; no agents, no databases."""
+"""A real three-member store for CLI tests, without agents or databases."""
 
 import asyncio
 import json
@@ -26,13 +26,16 @@ NODES = ("a", "b", "c")
 READY_WITHIN_S = 30.0
 COMMAND_WITHIN_S = 60.0
 LEASE_S = 9.0
-"""All members are in this process: whenever it stands still for longer than a fifth of that, they
-elect another leader, and a status may just then show none."""
+"""All members run in this process.
+
+A stall of more than a fifth of the lease causes an election, during which the status may show no
+leader.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A command line that has ended."""
+    """The result of a finished command."""
 
     code: int
     out: str
@@ -103,7 +106,7 @@ class Shop:
         return StoreClient(places, SystemClock(), random.Random(1), within_s=READY_WITHIN_S)
 
     def line(self, *arguments: str) -> list[str]:
-        """A command line; what follows `--` stays behind it."""
+        """Build a command line, keeping the arguments after `--` at the end."""
         given = list(arguments)
         at = given.index("--") if "--" in given else len(given)
         given[at:at] = ["--config", str(self.config)]
@@ -121,7 +124,7 @@ class Shop:
 
     @contextmanager
     def running(self, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
-        """A command that goes on, until the block ends."""
+        """Run a command in the background until the block exits."""
         process = subprocess.Popen(
             self.line(*arguments), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )
@@ -135,7 +138,7 @@ class Shop:
 
 @dataclass(slots=True)
 class Stop:
-    """How a member's thread is asked to end."""
+    """Signals a member's thread to stop."""
 
     ready: threading.Event = field(default_factory=threading.Event)
     loop: asyncio.AbstractEventLoop | None = None
@@ -156,7 +159,7 @@ async def serve(settings: StoreSettings, stop: Stop) -> None:
     try:
         await server.run()
     except asyncio.CancelledError:
-        return  # The test asked for it.
+        return  # The test stopped this member.
 
 
 @pytest.fixture(scope="module")

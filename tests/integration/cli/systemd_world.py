@@ -1,7 +1,7 @@
-"""A real systemd, as process 1 of a world of its own.
+"""A real systemd, running as process 1 in its own namespaces.
 
-Its units, its /run and its control groups are empty but for what a test puts there; files, network
-and programs are this machine's. When the world ends, whatever ran in it has ended before.
+Its units, /run and control groups contain only what a test puts there. It shares the host's files,
+network and programs. All its processes are stopped on exit.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ COMMAND_WITHIN_S = 120.0
 
 TARGETS = """basic default emergency final local-fs multi-user network network-online rescue
 shutdown sysinit umount"""
-"""What units name, or systemd itself: each is reached at once here."""
+"""Targets that the units or systemd refer to. Here each is reached immediately."""
 
 INSIDE = r"""
 set -e
@@ -41,17 +41,19 @@ mount --bind "$1/etc" /etc/systemd/system
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root container=test \
     /usr/lib/systemd/systemd --system --unit=default.target --log-target=console --show-status=no
 """
-"""Run in new namespaces of its own, in a control group of its own. `container` keeps systemd from
-changing the kernel's settings."""
+"""Runs in new namespaces and its own control group.
+
+`container` keeps systemd from changing kernel settings.
+"""
 
 GROUPS = tuple(
     Path("/sys/fs/cgroup") / each for each in ("systemd", "unified", "")
-)  # Of the old layout two, of the new one the last.
+)  # cgroup v1 uses the first two, and v2 the last.
 
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """Enter it by the number of its systemd."""
+    """The namespaces, entered through the process id of their systemd."""
 
     pid: int
 
@@ -72,7 +74,7 @@ class World:
 
 @contextlib.contextmanager
 def systemd_world(folder: Path) -> Iterator[World]:
-    """Skips the test, with the reason, where the machine allows no such world."""
+    """Start systemd, or skip the test if this machine does not allow it."""
     if not SYSTEMD.exists() or shutil.which("nsenter") is None:
         pytest.skip("systemd or nsenter is not installed")
     for place in ("lib", "etc"):
@@ -94,7 +96,7 @@ def systemd_world(folder: Path) -> Iterator[World]:
             try:
                 yield _ready(unshared, folder / "log")
             finally:
-                unshared.kill()  # And with it process 1, and with that all others.
+                unshared.kill()  # This kills process 1, and therefore all the others.
 
 
 def _ready(unshared: "subprocess.Popen[bytes]", log: Path) -> World:
@@ -129,7 +131,7 @@ def _own_groups(name: str) -> Iterator[list[Path]]:
 
 
 def _remove(group: Path) -> None:
-    """From its leaves: a group whose processes are just gone may be busy for a moment."""
+    """Remove a control group bottom-up, retrying while it is still busy."""
     deadline_s = time.monotonic() + READY_WITHIN_S
     inner = sorted(group.rglob("*/"), key=lambda each: -len(each.parts))
     for each in (*inner, group):

@@ -39,8 +39,8 @@ from primacy.replication.records import (
 
 pytestmark = [
     pytest.mark.integration,
-    # A member's loop that is stopped between a connection's arrival and its acceptance leaves that
-    # socket to the garbage collector: asyncio's doing, and harmless in a process that ends.
+    # If a loop stops while accepting a connection, asyncio leaves the socket to the garbage
+    # collector. This is harmless in an exiting process.
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
 
@@ -48,12 +48,12 @@ LINE_WITHIN_S = 60.0
 
 
 class ShopLike(Protocol):
-    """What the fixture offers (conftest.py beside this file)."""
+    """The interface of the `shop` fixture in conftest.py."""
 
     folder: Path
 
-    def run(self, *arguments: str) -> Any: ...  # Any: the fixture's own value.
-    def running(self, *arguments: str) -> Any: ...  # Any: as above.
+    def run(self, *arguments: str) -> Any: ...
+    def running(self, *arguments: str) -> Any: ...
     def client(self) -> StoreClient: ...
     def start(self, node: NodeId) -> None: ...
     def stop(self, node: NodeId) -> None: ...
@@ -68,7 +68,7 @@ def told(shop: ShopLike, *ops: Put | Delete) -> None:
 
 
 async def first_value(store: Store, key: str) -> bytes:
-    """Waits until the key is there."""
+    """Wait until the key exists and return its value."""
     async with asyncio.timeout(LINE_WITHIN_S):
         found = await store.range(key)
         if found.items:
@@ -150,7 +150,7 @@ def test_status_shows_what_the_store_says_of_each_node(shop: ShopLike) -> None:
     assert shown["store"]["leader"] in {"a", "b", "c"}
     assert shown["nodes"][1]["is_in_sync_set"] is True
     text = shop.run("status")
-    assert text.code == 1  # Node a has not reported: something needs a look.
+    assert text.code == 1  # The cluster is unhealthy because node a has not reported.
     assert "cluster shop: primary a, epoch 3" in text.out
     assert "0-1-40" in text.out
 
@@ -295,7 +295,7 @@ def test_an_election_passes_on_when_its_winner_ends(shop: ShopLike) -> None:
 def test_without_a_majority_the_command_is_stopped_and_the_status_says_so(
     shop: ShopLike,
 ) -> None:
-    # The last test of this file: it takes two of three members away, and brings them back.
+    # This test stops two of the three shared members and restarts them afterwards.
     try:
         with shop.running(
             "lock", "lost", "--ttl", "4", "--", "sh", "-c", "echo held; exec sleep 600"
@@ -317,6 +317,6 @@ def test_without_a_majority_the_command_is_stopped_and_the_status_says_so(
 
 
 def has_exited(pidfd: int) -> bool:
-    """Waits for it: a pidfd becomes readable when its process has exited."""
+    """Wait for the process to exit, which makes its pidfd readable."""
     readable, _, _ = select.select([pidfd], [], [], LINE_WITHIN_S)
     return bool(readable)

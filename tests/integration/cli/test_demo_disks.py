@@ -60,7 +60,7 @@ except OSError as error:
 
 @can_mount
 def test_a_file_that_is_still_open_keeps_no_disk_in_its_place(tmp_path: Path) -> None:
-    """A killed server's last requests are the kernel's for a moment: a demo failed by that."""
+    """The kernel can keep a killed server's files open for a moment."""
     disk = SmallDisk(tmp_path, SystemClock())
     with (tmp_path / "busy").open("wb"):
         disk.close(is_kept=False)

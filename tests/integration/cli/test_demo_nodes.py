@@ -1,4 +1,4 @@
-"""Which processes a demo takes for its own, and would kill; and agents that cannot start."""
+"""How the demo identifies the processes it may kill, and handles agents that cannot start."""
 
 import asyncio
 import random
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 
 A = NodeId("a")
 WAITS = "import sys; print('up', flush=True); sys.stdin.read()"
-"""Its word is waited for: a process that has just begun has no command line yet."""
+"""Tests wait for its output, because a newly started process has no command line yet."""
 STARTS_A_CHILD = (
     "import subprocess, sys\n"
     f"argv = [sys.executable, '-c', {WAITS!r}, sys.argv[1]]\n"
@@ -63,7 +63,7 @@ def test_stopping_spares_a_cluster_whose_directory_has_the_same_prefix(cluster):
 def test_who_was_just_starting_ends_with_the_cluster_and_a_reader_of_its_files_does_not(
     cluster: LocalCluster,
 ) -> None:
-    """A guard whose agent is killed while it starts it stands in no file yet."""
+    """If an agent is killed while starting its guard, no file records the guard yet."""
     argv = [sys.executable, "-c", STARTS_A_CHILD, str(cluster.root)]
     pipe = subprocess.PIPE
     with (

@@ -1,4 +1,4 @@
-"""The relay of a demo on real sockets: who hears whom, while directions are cut and healed."""
+"""The demo's relay on real sockets, with one-way and two-way partitions."""
 
 import random
 import select
@@ -23,33 +23,33 @@ pytestmark = [
 A, B = NodeId("a"), NodeId("b")
 WITHIN_S = 30.0
 SILENT_FOR_S = 0.3
-"""What is cut must not arrive meanwhile. A slow machine can only pass this too easily."""
+"""How long to check that nothing crosses a partition. A slow machine cannot cause a failure."""
 
 
 @dataclass(slots=True)
 class Wire:
-    """b's door, and a relay through which a reaches it."""
+    """A listener on node b, and the relay through which node a reaches it."""
 
     network: RelayNetwork
     listener: socket.socket
     port: int
-    """Of b's door."""
+    """The port on which b listens."""
     kept: ExitStack
 
     def call(self) -> socket.socket:
-        """As a: one more connection to b."""
+        """Open a new connection from a to b."""
         where = (self.network.seen(B, A), self.port)
         return self.kept.enter_context(socket.create_connection(where, timeout=WITHIN_S))
 
     def accept(self) -> tuple[socket.socket, str]:
-        """As b: the connection, and whom it seems to come from."""
+        """Accept a connection on b, and return it with its apparent source address."""
         assert hears(self.listener), "nobody calls"
         line, (host, _) = self.listener.accept()
         line.settimeout(WITHIN_S)
         return self.kept.enter_context(line), host
 
     def joined(self) -> tuple[socket.socket, socket.socket]:
-        """a's end and b's of a connection that carries both ways."""
+        """Return a's and b's ends of a working connection."""
         near = self.call()
         far, _ = self.accept()
         for one, other in ((near, far), (far, near)):
@@ -128,7 +128,7 @@ def test_one_direction_is_cut_and_the_other_is_not(wire: Wire) -> None:
 
 
 def test_against_a_cut_only_a_first_window_comes_through(wire: Wire) -> None:
-    """Nothing acknowledges it. A member that went on hearing its leader would show old news."""
+    """TCP acknowledgements are dropped. A member that still heard its leader would be stale."""
     near, far = wire.joined()
     wire.network.cut(B, A)
     heard = 0

@@ -1,4 +1,4 @@
-"""What the demo does to a SQLite server, on a real one: clients, checksums, the hands of faults."""
+"""The demo's clients, checksums and fault helpers against a real SQLite server."""
 
 import asyncio
 import subprocess
@@ -35,7 +35,7 @@ def until(holds: Callable[[], object]) -> None:
 
 
 class Alone:
-    """The only node of a cluster, without an agent: a primary that waits for nobody."""
+    """A single primary without an agent or replicas."""
 
     def __init__(self, root: Path) -> None:
         self.cluster = LocalCluster(root, clock=SystemClock(), names=(A,))
@@ -54,7 +54,7 @@ class Alone:
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """By the client that is attached directly: there is no router."""
+        """Run a writer that connects directly, because there is no router."""
         path = self.cluster.root / "writers.json"
         spec = self.database.writers()
         direct = tuple(each for each in spec.writers if each.door == A)
@@ -80,7 +80,7 @@ def alone(tmp_path: Path) -> Iterator[Alone]:
 
 
 def test_acknowledged_rows_are_there_after_a_crash_and_clients_go_on(alone: Alone) -> None:
-    alone.database.prepare(A)  # Again: nothing changes.
+    alone.database.prepare(A)  # The call is idempotent.
     with alone.writing():
         until(lambda: len(alone.acknowledged()) > 3)
         alone.server.kill()

@@ -1,5 +1,4 @@
-"""A router whose process begins with few open files, as a system's default has it, or without a
-place on the disk."""
+"""A router that starts with a low open-file limit or a full disk."""
 
 import os
 import resource
@@ -41,7 +40,7 @@ store_port = {4}
 
 
 def answers_of(port: int) -> list[bytes]:
-    """What each of many clients is told that come at once."""
+    """Connect many clients at once and return the response to each."""
     with ExitStack() as stack:
         clients = [
             stack.enter_context(socket.create_connection(("127.0.0.1", port), WITHIN_S))
@@ -52,7 +51,7 @@ def answers_of(port: int) -> list[bytes]:
 
 @contextmanager
 def routing(folder: Path, *, hard: int) -> Iterator[int]:
-    """A router of its own process; yields its rw port."""
+    """Run a router process and yield its read-write port."""
     ports = free_ports(5)
     folder.mkdir(exist_ok=True)
     config = folder / "primacy.toml"
@@ -80,13 +79,13 @@ def routing(folder: Path, *, hard: int) -> Iterator[int]:
 def test_every_client_hears_why_it_is_refused(
     tmp_path: Path, hard: int, expected: bytes, fewest: int
 ) -> None:
-    """Those that wait make room after half a second: how many are one too many is chance."""
+    """Queued clients time out after half a second, so the number rejected varies."""
     with routing(tmp_path, hard=hard) as port:
         assert sum(expected in each for each in answers_of(port)) >= fewest
 
 
 def test_its_folders_can_be_entered_by_a_server_of_another_user(tmp_path: Path) -> None:
-    """Also where a hardened host gives root a narrow umask."""
+    """This must hold even if root has a restrictive umask."""
     before = os.umask(0o077)
     try:
         with routing(tmp_path / "new", hard=4096):
@@ -98,7 +97,7 @@ def test_its_folders_can_be_entered_by_a_server_of_another_user(tmp_path: Path) 
 
 @pytest.fixture
 def full_disk(tmp_path: Path) -> Iterator[Path]:
-    """What the router writes to."""
+    """Put the router's run directory on a full disk."""
     run = tmp_path / "state/a/run"
     run.mkdir(parents=True)
     made = subprocess.run(

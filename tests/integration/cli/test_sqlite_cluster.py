@@ -27,7 +27,7 @@ pytestmark = pytest.mark.integration
 NODES = tuple(NodeId(name) for name in "abc")
 WITHIN_S = 60.0
 LEASE_S = 5.0
-"""An agent that stands still for 3 s does not lose it: an epoch more would be nobody's."""
+"""Long enough that a 3 s stall of an agent does not cause an unexpected failover."""
 
 EXTRAS = ("pymysql", "psycopg", "aiohttp", "grpc", "sqlalchemy", "django")
 ALONE = (
@@ -76,7 +76,7 @@ class Cluster:
             check=False,
         )
 
-    def status(self) -> dict[str, Any]:  # Any: JSON, as it comes.
+    def status(self) -> dict[str, Any]:
         found: dict[str, Any] = json.loads(self.run("status", "--json").stdout)
         return found
 
@@ -108,7 +108,7 @@ class Cluster:
                 try:
                     os.kill(self.pid(node, part), signal.SIGKILL)
                 except (OSError, ValueError):
-                    continue  # It does not run.
+                    continue  # The process is not running.
             sqlite_settings(self.config, node).page.unlink(missing_ok=True)
 
 
@@ -149,7 +149,7 @@ def test_a_cluster_without_mariadb_serves_fails_over_and_tells(cluster: Cluster)
 
 
 def test_a_server_that_hangs_while_it_starts_does_not_keep_the_lead(cluster: Cluster) -> None:
-    """All come back from a loss of power; the replicas are slow, and the old primary wins."""
+    """After a cluster-wide power loss, the replicas start late and the old primary wins."""
     before = cluster.status()["primary"]
     assert cluster.sql("-c", "CREATE TABLE t (a)").returncode == 0
     old = {cluster.pid(node, "db") for node in NODES}
@@ -173,7 +173,7 @@ def test_a_server_that_hangs_while_it_starts_does_not_keep_the_lead(cluster: Clu
     assert cluster.status()["primary"] != before
 
 
-def _behind(status: dict[str, Any]) -> list[int]:  # Any: JSON, as it comes.
+def _behind(status: dict[str, Any]) -> list[int]:
     return [each["behind_bytes"] for each in status["nodes"] if each["role"] == "replica"]
 
 

@@ -28,7 +28,7 @@ engine = "sqlite"
 lease_ttl_s = 12.0
 failovers_before_back_off = 1000
 """
-"""A lease that an agent is back within, whatever else this machine does."""
+"""The lease is long enough for an agent to restart on a busy machine."""
 
 
 def agent_of(node: NodeId) -> str:
@@ -40,7 +40,7 @@ def guard_of(node: NodeId) -> str:
 
 
 class Units:
-    """What an operator types on each host."""
+    """Runs the commands that an operator would run on each host."""
 
     def __init__(self, world: World, config: Path) -> None:
         self._world = world

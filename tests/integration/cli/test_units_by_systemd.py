@@ -30,7 +30,7 @@ def placed(folder: Path, python: Path) -> UnitPaths:
 
 
 def objections(folder: Path, units: dict[str, str]) -> list[str]:
-    """What it has to say of these files; of the host's own units it may say more."""
+    """Return systemd's complaints about these units, ignoring those about the host's own."""
     for name, text in units.items():
         (folder / name).write_text(text)
     done = subprocess.run(

@@ -14,8 +14,8 @@ ASKED_WITHIN_S = 60
 
 def asked(
     live: Live, node: NodeId, path: str, *, body: object = None, token: str | None = None
-) -> tuple[int, Any]:  # JSON.
-    """Status and JSON of one agent's answer."""
+) -> tuple[int, Any]:
+    """Send a request to an agent and return the HTTP status and the decoded JSON."""
     request = urllib.request.Request(f"http://{live.cluster.nodes[node].address('api_port')}{path}")
     if body is not None:
         request.data = json.dumps(body).encode()

@@ -25,7 +25,7 @@ from primacy.model import NodeId
 READY_WITHIN_S = 120.0
 HAPPENS_WITHIN_S = 90.0
 WRITES_EVERY_S = 0.2
-"""Of each client: enough to see what is lost, and little beside all that starts and ends here."""
+"""The interval between a client's writes: enough to detect loss without adding much load."""
 LOG_LINES_TOLD = 80
 LOG_COLUMNS_TOLD = 300
 
@@ -43,8 +43,7 @@ innodb_buffer_pool_mb = 32
 
 
 SETTINGS = settings(lease_ttl_s=5.0)
-"""An agent that stands still for 3 s keeps its lease: by the default of 3 s it loses it, and a test
-finds another epoch than its own."""
+"""With the default lease, a 3 s stall of an agent would cause an unexpected failover."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -83,7 +82,7 @@ class Live:
 
     @property
     def password(self) -> str:
-        """Of MariaDB's clients."""
+        """The password of the MariaDB clients."""
         assert isinstance(self.database, MariaDbDemo)
         return self.database.password
 
@@ -97,7 +96,7 @@ class Live:
         await self.until(lambda: not self.scene.ailments(), "everything is healthy")
 
     async def written_after(self, wall_s: float) -> None:
-        """A write through a router that was sent after `wall_s` has been acknowledged."""
+        """Wait until a write sent through a router after `wall_s` is acknowledged."""
         await self.until(
             lambda: any(line.sent_s > wall_s and line.door == "rw" for line in self.acknowledged()),
             "a later write is acknowledged",
@@ -110,7 +109,7 @@ class Live:
         assert [line for line in lines if line.row not in held] == []
 
     def sql(self, node: NodeId, statement: str) -> str:
-        """As the database's root, over its own socket."""
+        """Run a statement as the database's root user over the Unix socket."""
         socket = self.cluster.nodes[node].state_dir / "run" / "db.sock"
         done = subprocess.run(
             ["mariadb", "-uroot", f"--socket={socket}", "--batch", "--execute", statement],
@@ -149,7 +148,7 @@ async def live_cluster(
     witnesses: tuple[str, ...] = (),
     cluster_of: type[LocalCluster] = LocalCluster,
 ) -> AsyncIterator[Live]:
-    """Ready, with writers at work; every process is gone when it ends."""
+    """Start a cluster with writers, and stop all its processes on exit."""
     root = Path(tempfile.mkdtemp(prefix="primacy-test-"))
     root.chmod(0o755)  # The server runs as another user.
     clock = SystemClock()
@@ -191,7 +190,7 @@ async def live_cluster(
 
 
 def tell_logs(cluster: LocalCluster) -> None:
-    """What the agents said last: pytest shows it where a test fails."""
+    """Print the end of each agent's log, which pytest shows if the test fails."""
     for node in cluster.nodes.values():
         sys.stderr.write(f"---- {node.name}: {node.log}\n")
         for line in node.log.read_text(errors="replace").splitlines()[-LOG_LINES_TOLD:]:
@@ -210,14 +209,14 @@ Story = Callable[[Live], Awaitable[None]]
 
 
 class Shared:
-    """One cluster for the tests of a file, one after another: a cluster takes longer to start than
-    most of them to run. Each finds it healthy, with whatever history the others left.
+    """One cluster shared by the tests of a file, because starting it is slower than most tests.
 
-    After a test that failed, and for other settings, the next one gets a new cluster.
+    Each test finds it healthy, with the history left by earlier tests. It is replaced after a
+    failed test or when the settings differ.
     """
 
     def __init__(self) -> None:
-        self._runner = asyncio.Runner()  # What watches the cluster lives on from test to test.
+        self._runner = asyncio.Runner()  # The observer keeps running between tests.
         self._clusters = AsyncExitStack()
         self._live: Live | None = None
         self._settings = ""

@@ -1,4 +1,4 @@
-"""`primacy demo` on MariaDB: in its own file, as it takes as long as many others."""
+"""`primacy demo` on MariaDB. It has a separate file because it is slow."""
 
 import random
 
@@ -8,7 +8,7 @@ from primacy.demo.faults.catalogue import named, programme
 
 
 def test_no_fault_that_can_happen_here_loses_a_write() -> None:
-    """One after another on one cluster; what needs root is left out elsewhere."""
+    """The faults run in sequence on one cluster. Without root, those that need it are skipped."""
     able = programme("all", engine="mariadb", rounds=1, rng=random.Random(1)).rounds
     names = [named(each) for each in able]
     nothing_is_lost_by("mariadb", [each for each in names if each not in OF_NO_SERVER], "default")

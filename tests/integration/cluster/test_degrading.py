@@ -1,4 +1,4 @@
-"""`on_timeout = "degrade"` on real servers: what is recorded first, the way back, the way out."""
+"""`on_timeout = "degrade"` on real servers: degrading, recovering and failing over."""
 
 import asyncio
 import json
@@ -19,7 +19,7 @@ def stop_databases(live: Live, *nodes: NodeId) -> None:
 
 
 def go_on(live: Live, *nodes: NodeId) -> None:
-    """A server that was killed for hanging meanwhile is another process, and is not stopped."""
+    """Resume the servers. One that was killed as hung has been replaced and is not stopped."""
     for node in nodes:
         if "database" in live.cluster.pids(node):
             live.cluster.signal_part(node, "database", signal.SIGCONT)
@@ -37,8 +37,10 @@ async def degraded(live: Live) -> None:
 
 
 async def nothing_acknowledged_before_the_record(live: Live, stopped_at_s: float) -> None:
-    """The ledger first, then a linearizable read of the record: what the ledger had by then was
-    acknowledged before the record that is read."""
+    """Assert that no write is acknowledged before the degraded state is recorded.
+
+    The ledger is read first, so its entries precede the linearizable read of the record.
+    """
     async with asyncio.timeout(30):
         while True:
             late = [each for each in live.acknowledged() if each.sent_s > stopped_at_s]
@@ -55,7 +57,7 @@ def test_a_degradation_is_recorded_first_ends_by_itself_and_binds_the_next_prima
     async def story(live: Live) -> None:
         primary, replicas, epoch = live.primary, live.replicas, live.epoch
         stop_databases(live, *replicas)
-        await live.until(  # For a second. Whoever looks later finds the record.
+        await live.until(  # Commits block for only a second, so accept the record too.
             lambda: (
                 bool(live.scene.view().nodes[primary].blocked_on) or durability(live).is_degraded
             ),
@@ -136,14 +138,14 @@ def test_a_lossy_policy_set_on_the_running_cluster_loses_what_it_says_and_says_s
 
 
 def _ended(live: Live) -> str:
-    """What became of the first of what diverged; empty while nothing did."""
+    """Return the outcome of the first divergence, or an empty string if there is none."""
     told = live.command("diverged", "list", "--json")
     found = json.loads(told.stdout)["diverged"] if told.returncode == 0 else []
     return str(found[0]["ended"]) if found else ""
 
 
 async def same_rows(live: Live) -> None:
-    """All nodes come to hold what the primary holds now: one may apply it later than another."""
+    """Wait until every node has the rows that the primary has now."""
     primary = set(await asyncio.to_thread(live.database.rows, live.primary))
     await live.until(
         lambda: all(primary <= set(live.database.rows(node)) for node in live.scene.nodes),

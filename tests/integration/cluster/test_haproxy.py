@@ -1,4 +1,4 @@
-"""A real HAProxy, configured as docs/guides/haproxy.md says; an operator who uses HTTP alone."""
+"""A real HAProxy configured as in docs/guides/haproxy.md, and operation over HTTP alone."""
 
 import asyncio
 import json
@@ -29,14 +29,14 @@ HAPPENS_WITHIN_S = 60
 
 @dataclass(frozen=True, slots=True)
 class Balancer:
-    """HAProxy's two doors."""
+    """HAProxy's read-write and read-only ports."""
 
     live: Live
     primary: int
     replicas: int
 
     def ask(self, port: int, *statements: str) -> list[int]:
-        """The numbers that the statements show, through one new connection."""
+        """Run the statements on one new connection and return their numeric results."""
         with (
             pymysql.connect(
                 host="127.0.0.1",
@@ -55,7 +55,7 @@ class Balancer:
             return [int(row[0]) for row in cursor.fetchall()]
 
     def node(self, port: int) -> NodeId | None:
-        """Whose server is behind the door; None: HAProxy has none."""
+        """Return the node behind the port, or None if HAProxy has no backend for it."""
         try:
             (database_port,) = self.ask(port, "SELECT @@port")
         except pymysql.err.Error:
@@ -64,7 +64,7 @@ class Balancer:
         return next(each.name for each in nodes if each.ports["database_port"] == database_port)
 
     def writes(self, row: int) -> bool:
-        """A write through the door of the primary is acknowledged, or stands already."""
+        """Insert the row. Return whether it was acknowledged or already exists."""
         try:
             self.ask(self.primary, f"INSERT IGNORE INTO {TABLE} VALUES ({row}, 'haproxy', 0)")
         except pymysql.err.Error:
@@ -184,12 +184,12 @@ async def _the_command_line_over_http(live: Live, token_file: Path) -> None:
 
 
 def _is_answered(live: Live, node: NodeId, path: str, wanted: int) -> bool:
-    """A server that has just stood still for a second is not healthy."""
+    """Check the status once. Callers poll, because a brief stall makes a server unhealthy."""
     return asked(live, node, path)[0] == wanted
 
 
 async def _no_surprises(live: Live) -> None:
-    """Of every agent's health check the right one says yes; and nothing makes a real agent fail."""
+    """Check that each agent's health routes match its role and that no request makes it fail."""
     for node in live.cluster.nodes:
         for path, is_wanted in (("/primary", node == live.primary), ("/read-only", True)):
             wanted = 200 if is_wanted else 503

@@ -1,4 +1,4 @@
-"""A store that is busy with itself and a clone under way cost no lease, not even a short one."""
+"""Even a short lease survives a busy store and a running clone."""
 
 import shutil
 
@@ -9,7 +9,7 @@ from primacy.coordination.api import TXN_PARTS_MAX, Put, Txn
 
 KEYS = 100_000
 VALUE = b"x" * 200
-"""With the keys: more than the size of log after which a member writes a snapshot."""
+"""Large enough that the keys together make a member write a snapshot."""
 
 
 @pytest.mark.alone

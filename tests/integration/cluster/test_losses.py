@@ -1,4 +1,4 @@
-"""What is lost together: both replicas, the store's majority, writes without acknowledgement."""
+"""Losing both replicas, the store's majority, or unreplicated writes."""
 
 import asyncio
 import json
@@ -62,7 +62,7 @@ def test_without_the_stores_majority_the_primary_ends_and_returns_by_itself(shar
 
 
 def _is_said_over_http(live: Live, node: NodeId) -> bool:
-    """Health is answered by the agent that is left; the status by what its member remembers."""
+    """Return whether the surviving agent serves health checks and its member's stale status."""
     is_primary, said = asked(live, node, "/primary")
     is_running, _ = asked(live, node, "/health")
     is_alive, _ = asked(live, node, "/liveness")
@@ -77,7 +77,7 @@ def test_a_primary_whose_data_directory_is_gone_gives_the_lead_up_and_is_cloned(
     async def story(live: Live) -> None:
         old, epoch = live.primary, live.epoch
         data = live.database.data_directory(old)
-        data.rename(data.with_name("gone"))  # Its agent lives, and would renew its lease.
+        data.rename(data.with_name("gone"))  # Its agent could still renew the lease.
         await live.until(lambda: live.epoch > epoch, "another primary is elected")
         await live.until(lambda: live.scene.primary is not None, "its doors are open")
         await live.healed()
@@ -100,7 +100,7 @@ def test_what_somebody_wrote_on_a_replica_is_saved_told_and_undone(shared: Share
         told = json.loads(live.command("diverged", "list", "--json").stdout)["diverged"]
         listed = [each for each in told if each["is_errant"]]
         assert [(each["node"], each["count"]) for each in listed] == [(replica, 1)]
-        # Taken back row by row; or copied over, where the primary let it in too late for that.
+        # The node is rewound, or cloned if the primary admitted it too late for a rewind.
         assert listed[0]["ended"] in ("rewound", "cloned")
         assert "errant" in (Path(listed[0]["path"]).parent / "readable.sql").read_text()
         shown = live.command("status")
@@ -113,7 +113,7 @@ def test_what_somebody_wrote_on_a_replica_is_saved_told_and_undone(shared: Share
 
 
 def test_who_drops_the_tables_of_the_agents_takes_nobodys_lead(shared: Shared) -> None:
-    """On all nodes, through the log."""
+    """The DROP replicates to all nodes."""
 
     async def story(live: Live) -> None:
         epoch, lives = live.epoch, _incarnations(live)
@@ -136,11 +136,11 @@ def _incarnations(live: Live) -> dict[NodeId, Incarnation | None]:
 
 
 def test_both_replicas_get_copies_although_commits_wait_for_them(shared: Shared) -> None:
-    """A backup of the primary ends only once no commit is under way."""
+    """A backup of the primary cannot finish while a commit is in progress."""
 
     async def story(live: Live) -> None:
         epoch, replicas = live.epoch, live.replicas
-        # At once: one that had its copy already would leave the primary nobody to wait for.
+        # Break both at once. Otherwise the first to be cloned would unblock the primary.
         making = [
             asyncio.to_thread(live.sql, replica, f"CREATE DATABASE mistake_of_{replica}")
             for replica in replicas
@@ -149,7 +149,7 @@ def test_both_replicas_get_copies_although_commits_wait_for_them(shared: Shared)
         await live.until(lambda: live.epoch > epoch, "the primary begins anew")
         await live.healed()
         await live.nothing_lost()
-        # Where one of them leads next, both lacking nothing, its mistake is a part of the history.
+        # If one of them becomes the next primary, its errant write becomes part of the history.
         left = {live.sql(node, "SHOW DATABASES LIKE 'mistake%'") for node in live.scene.nodes}
         assert len(left) == 1
 
@@ -163,8 +163,8 @@ def test_lost_transactions_without_acknowledgements_are_counted_saved_and_shown(
         old, replicas, epoch = live.primary, live.replicas, live.epoch
         for replica in replicas:
             await freeze(live.cluster.pids(replica)["database"])
-        _hang_up(live, old)  # A stopped process would still find all in its socket.
-        # A change of definitions has no reverse: this node is cloned, not rewound.
+        _hang_up(live, old)  # A stopped replica would still find the data in its socket.
+        # DDL cannot be undone, so this node will be cloned instead of rewound.
         assert "ERROR" not in live.sql(old, f"ALTER TABLE {TABLE} ADD COLUMN lost INT")
         await live.written_after(live.clock.wall_s() + 0.5)
         live.cluster.kill_host(old)
@@ -191,7 +191,7 @@ def test_lost_transactions_without_acknowledgements_are_counted_saved_and_shown(
 
 
 def _hang_up(live: Live, node: NodeId) -> None:
-    """End the connections of those who read this node's log."""
+    """Close the connections of the node's replicas."""
     reading = "SELECT ID FROM information_schema.PROCESSLIST WHERE COMMAND LIKE 'Binlog Dump%'"
     for thread in live.sql(node, reading).split()[1:]:
         live.sql(node, f"KILL {thread}")

@@ -1,5 +1,4 @@
-"""An operator's commands against a cluster under load: a new copy, a changed file with
-its rolling restart, a report."""
+"""Operator commands under load: reinit, a configuration change with restarts, and a report."""
 
 import asyncio
 import json
@@ -16,7 +15,7 @@ from primacy.model import NodeId
 from primacy.replication.records import NodeStatus
 
 PATIENT = settings(lease_ttl_s=6.0)
-"""Agents are restarted while everything else runs: how fast is not the question here."""
+"""A long lease, because these tests restart agents under load and do not test their speed."""
 
 
 def test_a_new_copy_a_changed_file_and_a_report_under_load(tmp_path: Path) -> None:
@@ -47,7 +46,7 @@ async def reinit(live: Live) -> None:
 
 
 async def apply(live: Live) -> None:
-    """A changed file: on every host, and then in force, node by node."""
+    """Distribute a changed configuration file and apply it node by node."""
     primary, before = live.primary, live.scene.view().nodes
     new = live.cluster.root / "new.toml"
     old = live.cluster.config_path.read_text()
@@ -69,7 +68,7 @@ async def apply(live: Live) -> None:
 
 
 def _have_restarted(live: Live, before: Mapping[NodeId, NodeStatus]) -> bool:
-    """As the nodes report: that may reach this process after the command has ended."""
+    """Check the nodes' status reports, which may arrive after the command has finished."""
     after = live.scene.view().nodes
     return all(
         after[node].agent != before[node].agent

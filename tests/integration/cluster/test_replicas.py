@@ -1,4 +1,4 @@
-"""Replicas that break, and a planned change under the eyes of clients."""
+"""Broken replicas, and a switchover as clients see it."""
 
 import asyncio
 import shutil
@@ -42,7 +42,7 @@ def test_a_broken_replica_and_a_wiped_one_are_cloned_anew_while_writes_go_on(
 
 
 def test_a_replica_that_broke_while_its_primary_died_is_cloned_by_the_next(shared: Shared) -> None:
-    """It cannot be attached to anybody: its own tail comes first, and cannot be applied."""
+    """The replica cannot follow any primary, because it cannot apply its own relay log first."""
 
     async def story(live: Live) -> None:
         broken, epoch = live.replicas[0], live.epoch
@@ -64,7 +64,7 @@ def test_a_replica_that_broke_while_its_primary_died_is_cloned_by_the_next(share
 
 
 def _break_applier(live: Live, node: NodeId) -> None:
-    """A row of its own that the next rows of a client will meet."""
+    """Write a row on the replica that will conflict with a client's next rows."""
     newest = max(line.row for line in live.acknowledged() if line.door == "rw")
     values = ", ".join(f"({newest + ahead}, 'x', 0)" for ahead in range(200, 400))
     told = live.sql(node, f"SET sql_log_bin = 0; INSERT INTO {TABLE} VALUES {values}")
@@ -73,7 +73,7 @@ def _break_applier(live: Live, node: NodeId) -> None:
 
 @dataclass
 class Watcher:
-    """Opens a connection every few milliseconds, and keeps one session open beside."""
+    """Opens a connection every few milliseconds, and also keeps one session open."""
 
     host: str
     port: int
@@ -142,8 +142,8 @@ def test_a_switchover_costs_new_connections_nothing_and_a_session_one_error(shar
                 await asyncio.to_thread(thread.join)
         assert live.epoch == epoch + 1
         assert live.primary == target
-        # One that was shaking hands when the clients were held is an open session: the opener
-        # has at most one of those. Nobody meets a closed door, and nobody is refused.
+        # A connection that was in its handshake when the switchover began counts as an open
+        # session, and there is at most one. No new connection is refused.
         assert len(watcher.errors_on_new) <= 1, watcher.errors_on_new
         assert all("2013" in error for error in watcher.errors_on_new), watcher.errors_on_new
         assert len(watcher.errors_in_session) <= 1, watcher.errors_in_session

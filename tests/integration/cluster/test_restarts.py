@@ -1,12 +1,14 @@
-"""Agents that go and come back under a running database, and agents that stay away."""
+"""Agents that restart or stay down while their database is running."""
 
 import signal
 
 from tests.integration.cluster.conftest import Live, Shared, settings
 
 TTL_S = 15.0
-"""As long as three agents and an election of the store's leader may take on a busy machine: the
-default is for the benchmarks."""
+"""Long enough to restart three agents and elect a store leader on a busy machine.
+
+The benchmarks cover the default lease.
+"""
 PATIENT = settings(lease_ttl_s=TTL_S)
 
 
@@ -19,7 +21,7 @@ def test_an_agent_that_restarts_adopts_its_running_primary(shared: Shared) -> No
         killed_at_s = live.clock.wall_s()
         await live.written_after(
             killed_at_s + TTL_S + 1.0
-        )  # Beyond the lease of the agent that died.
+        )  # After the dead agent's lease would have expired.
         assert (live.primary, live.epoch) == (primary, epoch)
         assert live.cluster.pids(primary)["database"] == database
         await live.nothing_lost()

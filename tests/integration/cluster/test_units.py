@@ -7,8 +7,10 @@ from tests.integration.cluster.conftest import live_cluster, run, settings
 from primacy.local.units import UnitCluster
 
 PATIENT = settings(lease_ttl_s=12.0)
-"""A program may take seconds to start where tests share a machine. How long it takes by itself, and
-with the default lease, is printed by benchmarks/agent_upgrade.py."""
+"""A process may take seconds to start on a shared machine.
+
+See benchmarks/agent_upgrade.py for the timing with the default lease.
+"""
 
 
 def test_an_agent_is_stopped_and_upgraded_under_a_primary_that_goes_on() -> None:

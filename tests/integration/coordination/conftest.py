@@ -22,7 +22,7 @@ CLOCK = SystemClock()
 
 
 class Cluster:
-    """`run` it as a context; then `start` and `stop` members by name."""
+    """Enter `running()`, then `start` and `stop` members by name."""
 
     def __init__(self, directory: Path, *, snapshot_entries: int = 10_000) -> None:
         self.nodes = [NodeId(name) for name in "abc"]
@@ -33,7 +33,7 @@ class Cluster:
         self.addresses = dict(zip(self.nodes, free_addresses(3), strict=True))
         self.events: list[tuple[NodeId, Event]] = []
         self.followed: dict[NodeId, NodeId] = {}
-        """Whom each member was last heard to follow."""
+        """The leader that each member last reported."""
         self.servers: dict[NodeId, StoreServer] = {}
         self._running: dict[NodeId, asyncio.Task[None]] = {}
         self._tasks = asyncio.TaskGroup()

@@ -33,13 +33,13 @@ def put(key: str, value: bytes = b"v", lease: LeaseId | None = None) -> Txn:
     return Txn(then=(Put(key, value, lease or LeaseId(0)),))
 
 
-def run(scenario: Any) -> None:  # Any: what asyncio yields inside.
+def run(scenario: Any) -> None:
     asyncio.run(asyncio.wait_for(scenario, WITHIN_S))
 
 
 def test_writes_go_on_and_take_effect_once_while_leaders_die(cluster: Any) -> None:
     async def count(client: StoreClient, rounds: int) -> None:
-        """A counter by compare-and-swap: a write done twice or lost would show in it."""
+        """Increment a counter by compare-and-swap, which reveals lost or repeated writes."""
         for number in range(rounds):
             old, new = b"%d" % number, b"%d" % (number + 1)
             result = await client.txn(Txn((holds_value("n", old),), (Put("n", new),)))
@@ -91,7 +91,7 @@ def test_a_watch_goes_on_without_gap_or_repeat_while_members_die(cluster: Any) -
 def test_what_was_acknowledged_is_there_after_all_members_were_stopped(small_log: Any) -> None:
     async def scenario() -> None:
         async with small_log.running(), small_log.client() as client:
-            lease = await client.grant(WITHIN_S)  # However long the writes take.
+            lease = await client.grant(WITHIN_S)  # It must outlast the writes.
             for number in range(350):
                 await client.txn(put(f"k{number:03d}", b"v", lease.lease))
             for node in small_log.nodes:
@@ -138,7 +138,7 @@ def test_a_text_where_bytes_belong_is_refused_at_once_and_harms_nobody_else(clus
     text: Any = "node-a"
 
     async def scenario() -> None:
-        # A client that soon gives up a member that is slow would open another connection to it.
+        # With a short timeout, the client would open another connection to a slow member.
         async with cluster.running(), cluster.client(attempt_s=WITHIN_S) as client:
             await client.txn(put("k"))
             open_before = connections_of(client)
@@ -153,7 +153,7 @@ def test_a_text_where_bytes_belong_is_refused_at_once_and_harms_nobody_else(clus
 
 
 class Silent(asyncio.Protocol):
-    """A member that hears and says nothing."""
+    """A member that receives requests and never responds."""
 
     def __init__(self, asked: asyncio.Event) -> None:
         self._asked = asked
@@ -165,7 +165,7 @@ class Silent(asyncio.Protocol):
 def test_who_waits_for_a_silent_member_is_answered_by_the_leader_that_another_names(
     cluster: Any,
 ) -> None:
-    """Nothing but the word of the member on this host ends the wait here."""
+    """Only a notification from the local member can end the wait in this test."""
 
     async def scenario() -> None:
         async with cluster.running():
@@ -175,7 +175,7 @@ def test_who_waits_for_a_silent_member_is_answered_by_the_leader_that_another_na
             silent, asked = NodeId("silent"), asyncio.Event()
             loop = asyncio.get_running_loop()
             door = await loop.create_server(lambda: Silent(asked), "127.0.0.1", 0)
-            # All members', for another one may lead by the time that this one is asked.
+            # List all members, because the leader may change before the request.
             addresses = {silent: Address("127.0.0.1", door.sockets[0].getsockname()[1])}
             addresses |= cluster.addresses
             patient = StoreClient(
@@ -235,7 +235,7 @@ def test_a_client_that_does_not_speak_the_protocol_is_cut_and_others_go_on(clust
             door = cluster.addresses[cluster.nodes[0]]
             reader, writer = await asyncio.open_connection(door.host, door.port)
             writer.write(b"GET / HTTP/1.1\r\n\r\n" * 10)
-            with contextlib.suppress(ConnectionError):  # Reset, or closed: either is a cut.
+            with contextlib.suppress(ConnectionError):  # A reset counts as closed too.
                 assert await reader.read() == b""
             writer.close()
             await client.txn(put("k"))
@@ -250,7 +250,7 @@ def test_a_client_that_ends_before_it_has_read_all_is_no_news(cluster: Any) -> N
             _, writer = await asyncio.open_connection(door.host, door.port)
             at_once = struct.pack("ii", 1, 0)
             writer.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_LINGER, at_once)
-            writer.close()  # With a reset.
+            writer.close()  # This sends a reset.
             _, writer = await asyncio.open_connection(door.host, door.port)
             writer.write(b"GET / HTTP/1.1\r\n\r\n" * 10)
             while "store-client-corrupt" not in {event.name for _, event in cluster.events}:
@@ -277,7 +277,7 @@ def test_a_watch_that_is_not_read_is_cut_and_loses_nothing_but_its_connection(
             async with asyncio.TaskGroup() as tasks:
                 for part in range(16):
                     tasks.create_task(fill(client, part))
-            # By the door for its backlog, or by the kernel for its closed window: either is told.
+            # Either the listener drops it for its backlog, or the kernel for its zero window.
             told = {"store-watch-cut", "store-client-lost"}
             while not any(event.name in told for _, event in cluster.events):
                 await asyncio.sleep(0.05)
@@ -301,7 +301,7 @@ def test_a_client_that_does_not_read_its_answers_is_cut_before_they_fill_the_mem
             await client.txn(put("k", b"v" * (1 << 20)))
             door = cluster.addresses[await cluster.leader()]
             _, writer = await asyncio.open_connection(door.host, door.port, limit=1024)
-            read = Read(Range("k"), is_serializable=True)  # Answered whoever leads by then.
+            read = Read(Range("k"), is_serializable=True)  # This needs no leader.
             for number in range(100):
                 writer.write(encode_frame(payload_of(Request(number, read))))
             while not any("were not read" in str(event) for _, event in cluster.events):

@@ -23,7 +23,7 @@ WITHIN_S = 30.0
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    """Of member a alone."""
+    """A separate file system for member a."""
     image, place = tmp_path / "image", tmp_path / A
     with image.open("wb") as file:
         file.truncate(64 << 20)

@@ -1,4 +1,4 @@
-"""Many callers of the store at once, and a host that does not even refuse a connection."""
+"""Many concurrent store calls while one host silently drops connection attempts."""
 
 import asyncio
 import random
@@ -24,7 +24,7 @@ CALLERS = 30
 
 @pytest.fixture
 def silent() -> Iterator[Address]:
-    """As a host that lost its power: the kernel drops what comes for a full queue."""
+    """Simulate a powered-off host with a full accept queue, so that the kernel drops SYNs."""
     with ExitStack() as stack:
         door = stack.enter_context(socket.socket())
         door.bind(("127.0.0.1", 0))
@@ -42,7 +42,7 @@ def test_callers_turn_to_the_leader_together_and_not_one_after_the_other(
     async def scenario() -> None:
         async with cluster.running():
             await cluster.leader()
-            addresses = {SILENT: silent, **cluster.addresses}  # Another one may lead by then.
+            addresses = {SILENT: silent, **cluster.addresses}  # The leader may change.
             async with StoreClient(addresses, CLOCK, random.Random(1), within_s=20.0) as store:
                 store.led_by(SILENT)
                 async with asyncio.timeout(CALLERS * CONNECT_S / 2), asyncio.TaskGroup() as tasks:

@@ -16,11 +16,12 @@ pytestmark = pytest.mark.integration
 WITHIN_S = 60.0
 WATCHES = 200
 SOCKETS_MAX = 20
-"""Both ends are in this process: a client's requests and watches of three members, and the first
-reads of a member that was asked whether it leads."""
+"""Counts both ends of the client's request and watch connections to three members, and of the first
+reads that look for the leader.
+"""
 
 CHANGES = 700
-"""More than a watch may have unread on a connection that it shares."""
+"""More than the unread backlog allowed for a watch on a shared connection."""
 
 
 def put(key: str) -> Txn:
@@ -34,7 +35,7 @@ def sockets() -> int:
 async def keys_of(
     client: StoreClient, prefix: str, count: int, *, before: Callable[[], Awaitable[object]]
 ) -> list[str]:
-    """What a watch tells to a reader who does something else first, once the watch has begun."""
+    """Return what a watch delivers to a reader that does other work before reading."""
     found: list[str] = []
 
     def add(batch: WatchBatch) -> bool:

@@ -12,7 +12,7 @@ from primacy.engines.guard_supervisor import guard_spec
 from primacy.engines.guardchild import GuardSpec
 
 STUBBORN = ("/bin/sh", "-c", "trap '' TERM HUP; sleep 100000 & wait; sleep 100000")
-"""A program that any user may execute, which the interpreter of a virtual environment is not."""
+"""Uses /bin/sh, because other users may not be able to run the virtual environment's Python."""
 
 
 PATIENT_S = 20.0
@@ -20,8 +20,7 @@ PATIENT_S = 20.0
 
 @pytest.fixture(autouse=True)
 def patient_agent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An agent soon gives up a guard that is silent, for it has a lease to keep. Here a silent one
-    is only kept from a processor."""
+    """Lengthen the agent's timeout for the guard, which may be starved of CPU in tests."""
     monkeypatch.setattr(guardclient, "ANSWER_WITHIN_S", PATIENT_S)
     monkeypatch.setattr(guard_supervisor, "GUARD_LEAVES_WITHIN_S", PATIENT_S)
 

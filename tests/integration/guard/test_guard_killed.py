@@ -1,4 +1,4 @@
-"""The guard alone is killed, as root and as a plain user: 200 ms later there is no database."""
+"""Killing the guard kills the database within 200 ms, as root and as an ordinary user."""
 
 import ctypes
 import json
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.integration
 WITHIN_S = 20.0
 PLAIN_UID = 65534
 CAP_IPC_LOCK = struct.pack("<5I", 0x02000001, 1 << 14, 0, 0, 0)
-"""As `setcap cap_ipc_lock=ep` writes it, for a server that locks its memory."""
+"""The attribute that `setcap cap_ipc_lock=ep` writes for a server that locks its memory."""
 GUARD_AS_PLAIN_USER = f"""
 import ctypes, os, sys
 import encodings.ascii  # Loaded before the drop: the interpreter may lie where only root reads.
@@ -43,7 +43,7 @@ main(sys.argv[1:])
 
 @pytest.fixture
 def open_directory() -> Iterator[Path]:
-    """On tmpfs, and the plain user's where there is one to drop to."""
+    """A directory on tmpfs, owned by the unprivileged user when the tests run as root."""
     with tempfile.TemporaryDirectory(prefix="primacy-test-", dir="/dev/shm") as name:
         directory = Path(name)
         if os.geteuid() == 0:
@@ -52,7 +52,7 @@ def open_directory() -> Iterator[Path]:
 
 
 def start(spec: GuardSpec, directory: Path, *, as_plain_user: bool) -> tuple[Watched, Watched]:
-    """The guard and its database, watched."""
+    """Start a guard and return handles for it and its database."""
     spec_path = directory / "spec.json"
     spec_path.write_bytes(spec.encode())
     spec_path.chmod(0o644)
@@ -67,7 +67,7 @@ def start(spec: GuardSpec, directory: Path, *, as_plain_user: bool) -> tuple[Wat
     assert process.stdout is not None
     answer = json.loads(process.stdout.readline())
     process.stdout.close()
-    process.returncode = 0  # From here on the test itself watches it, and reaps it.
+    process.returncode = 0  # From here on, the test monitors and reaps the process.
     assert answer["ok"], answer
     guard = watch(answer["guard"][0], started=answer["guard"][1])
     database = watch(answer["database"][0], started=answer["database"][1])
@@ -88,8 +88,10 @@ def exits(process: Watched, *, within_s: float) -> bool:
 
 
 def is_doomed(name: ProcessName) -> bool:
-    """SIGKILL is upon it: it comes to no instruction of its own any more, however long a busy
-    machine keeps it from a processor to die on."""
+    """Return whether SIGKILL is pending.
+
+    The process then runs no more of its own code, even if a busy machine delays its exit.
+    """
     try:
         status = Path(f"/proc/{name.pid}/status").read_text()
     except (FileNotFoundError, ProcessLookupError):
@@ -99,8 +101,7 @@ def is_doomed(name: ProcessName) -> bool:
 
 
 def kill_guard_and_look(guard: Watched, database: Watched) -> float:
-    """SIGKILL the guard; 200 ms after its death the database must be gone. Returns when it was, in
-    ms."""
+    """Kill the guard and assert that the database dies within 200 ms. Return the time in ms."""
     killed_at = time.monotonic()
     guard.kill(signal.SIGKILL)
     assert exits(guard, within_s=WITHIN_S)
@@ -108,7 +109,7 @@ def kill_guard_and_look(guard: Watched, database: Watched) -> float:
         is_doomed(database.name) and exits(database, within_s=WITHIN_S)
     )
     took_ms = (time.monotonic() - killed_at) * 1000
-    database.kill()  # Nothing stays behind, whatever the test finds.
+    database.kill()  # Clean up even if the test fails.
     os.waitpid(guard.name.pid, 0)
     guard.close()
     database.close()
@@ -156,7 +157,7 @@ def test_when_a_plain_users_guard_is_killed_its_database_is_gone(
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a program rights")
 @pytest.mark.parametrize("right", ["capabilities", "set-user-ID"])
 def test_a_program_that_would_outlive_its_guard_is_not_started(tmp_path: Path, right: str) -> None:
-    """The kernel clears the death signal, too, where a program gains rights by its file."""
+    """The kernel also clears the death signal when an executable grants privileges."""
     program = Path(shutil.copy(shutil.which("sleep") or "", tmp_path / "server"))
     if right == "capabilities":
         os.setxattr(program, "security.capability", CAP_IPC_LOCK)
@@ -169,7 +170,7 @@ def test_a_program_that_would_outlive_its_guard_is_not_started(tmp_path: Path, r
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can drop a uid")
 def test_the_kernel_clears_the_death_signal_at_a_change_of_uid_so_the_order_matters() -> None:
-    """The trap that the guard's order avoids, shown on this kernel."""
+    """Demonstrates the kernel behaviour that dictates the guard's order of calls."""
     reader, writer = os.pipe()
     pid = os.fork()
     if pid == 0:

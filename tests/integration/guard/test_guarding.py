@@ -1,4 +1,4 @@
-"""Guard and agent's side, with real processes and real signals."""
+"""The guard and its supervisor in the agent, with real processes and signals."""
 
 import asyncio
 import fcntl
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.integration
 CLOCK = SystemClock()
 WITHIN_S = 20.0
 SOON_S = 2.0
-"""A deadline that is to pass: on a slow machine not before the test has got to what comes first."""
+"""A deadline that should expire, but not before a slow machine has done the earlier steps."""
 E1, E2 = Epoch(1), Epoch(2)
 
 
@@ -40,7 +40,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 async def freeze(guarded: GuardSupervisor) -> None:
-    """SIGSTOP to a guard that waits in poll(), and not in the middle of a round."""
+    """Stop the guard while it waits in poll(), and not in the middle of an iteration."""
     stat = Path(f"/proc/{guarded.guard.name.pid}/stat")
 
     def state() -> bytes:
@@ -57,7 +57,7 @@ def in_s(seconds: float) -> float:
 
 @asynccontextmanager
 async def started(spec: GuardSpec) -> AsyncIterator[GuardSupervisor]:
-    """A guard whose database has forked its child; all of it is gone afterwards."""
+    """Start a guard and wait for its database to fork a child. Stop them all on exit."""
     guarded = await start_guard(spec)
     database = guarded.database.name
     try:
@@ -72,7 +72,7 @@ async def started(spec: GuardSpec) -> AsyncIterator[GuardSupervisor]:
         guarded.detach()
 
 
-def run(scenario: Coroutine[Any, Any, None]) -> None:  # Any: what a coroutine yields to its loop.
+def run(scenario: Coroutine[Any, Any, None]) -> None:
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(scenario)
 
@@ -239,7 +239,7 @@ def test_a_frozen_guard_lets_nothing_pass_and_kills_when_it_thaws(stubborn_spec:
             await freeze(guarded)
             await until(lambda: not reader.permits(E1))
             page = reader.read()
-            assert page.state is PageState.OPEN  # The clock alone refuses.
+            assert page.state is PageState.OPEN  # Only the expired deadline blocks writes.
             assert not guarded.exited.is_set()
             guarded.guard.kill(signal.SIGCONT)
             async with asyncio.timeout(WITHIN_S):
@@ -280,7 +280,7 @@ def test_a_new_agents_hello_drops_the_earlier_ones(stubborn_spec: GuardSpec) -> 
                 await obeyed(onlooker.send("close", {"epoch": 1}))
             await freeze(old)
             pending = asyncio.ensure_future(old.extend(E1, in_s(900)))
-            await asyncio.sleep(0)  # It is sent when its task begins.
+            await asyncio.sleep(0)  # Let the task send the request.
             with socket.socket(socket.AF_UNIX) as successor:
                 successor.connect(str(stubborn_spec.socket_path))
                 successor.sendall(b'{"op": "hello", "pid": 1}\n')
@@ -320,7 +320,7 @@ asyncio.run(main())
 
 
 async def agent_that_dies(spec: GuardSpec, *, deadline_s: float) -> None:
-    """An agent in a process of its own, killed when its epoch is open."""
+    """Run an agent process and kill it once its epoch is open."""
     spec_file = spec.status_path.parent / "asked.json"
     spec_file.write_bytes(spec.encode())
     agent = await asyncio.create_subprocess_exec(
@@ -419,7 +419,7 @@ def _locks(file: BinaryIO) -> bool:
 def test_what_the_next_agent_reads_is_on_the_disk(
     stubborn_spec: GuardSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a power loss half a specification would keep the node from ever starting again."""
+    """A specification torn by a power loss would prevent the node from ever starting again."""
     synced: list[str] = []
 
     def fsync(fd: int) -> None:
@@ -448,7 +448,7 @@ def test_a_second_guard_for_the_same_page_is_refused(stubborn_spec: GuardSpec) -
 
 
 def test_a_start_ends_what_an_earlier_one_left_and_nobody_knows(stubborn_spec: GuardSpec) -> None:
-    """As where the launcher was killed between the start of the guard and its answer."""
+    """This happens if the launcher is killed after starting the guard but before replying."""
 
     async def scenario() -> None:
         folder = stubborn_spec.status_path.parent

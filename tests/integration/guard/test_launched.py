@@ -1,4 +1,4 @@
-"""A guard that the launcher starts: the agent commands it as ever, and its unit ends it."""
+"""A guard started by the launcher obeys the agent as usual and stops with the launcher's unit."""
 
 from pathlib import Path
 

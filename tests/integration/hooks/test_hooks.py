@@ -1,4 +1,4 @@
-"""Hooks as real processes: told of each change, ended in time, heard in the log."""
+"""Hooks as real processes: notification of changes, timeouts and logged output."""
 
 import asyncio
 import sys
@@ -84,13 +84,13 @@ def test_it_runs_once_for_each_change_and_in_their_order(tmp_path: Path) -> None
             await until(lambda: len(named(events, "hook-ended")) == 4)
 
     asyncio.run(story())
-    # The first as well: the agent before may have ended as a primary.
+    # The initial role is reported too, because the previous agent may have been primary.
     assert out.read_text().split() == ["none", "primary", "none", "replica"]
 
 
 def test_one_that_hangs_is_killed_with_its_children_and_the_next_one_runs(tmp_path: Path) -> None:
     child = tmp_path / "child"
-    timeout_s = 2.5  # By then the first has a child, and the second has ended.
+    timeout_s = 2.5  # Enough for the first hook to fork and the second to finish.
     text = f"[ $PRIMACY_ROLE = replica ] && exit 3\nsleep 600 & echo $! > {child}\nwait"
 
     async def story() -> None:

@@ -40,17 +40,22 @@ TIMING = Timing(
     lock_wait_s=600.0,
     peer_s=20.0,
 )
-"""A server that stands still for seconds, or waits for its disk, is not hung: else a test reads
-what the files say of it, or a seal kills it. Tests of one that hangs have a time of their own."""
+"""Long timeouts, so that a stalled server is not considered hung.
+
+Otherwise its state would be read from its files, or a seal would kill it. Tests of hung servers set
+their own timeouts.
+"""
 SMALL_LOG = {"innodb_log_file_size": "8M"}
-"""The default is written, copied and removed by every test."""
+"""Every test writes, copies and removes the redo log, so keep it small."""
 STEADY = {**SMALL_LOG, "slave_net_timeout": "60"}
-"""By default a replica leaves a primary that stands still for 2 s, and is away for a moment when
-that wakes up: just when a test looks who receives and who acknowledges."""
+"""By default a replica disconnects from a primary that stalls for 2 s.
+
+That would disturb tests that check which replicas are receiving and acknowledging.
+"""
 SECRET = b"a secret for tests only, 32 bytes"
 ANSWERED_WITHIN_S = 60.0
 WITHIN_S = 120.0
-"""For a whole test."""
+"""The timeout for a whole test."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -65,7 +70,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @dataclass
 class Node:
-    """One server and what tests ask of it."""
+    """One server with test helpers."""
 
     settings: MariaDbSettings
     events: list[Event] = field(default_factory=list)
@@ -80,7 +85,7 @@ class Node:
         self.engine = kind(self.settings, SystemClock(), self.events.append)
 
     def session(self, who: Login | None = None) -> Session:
-        """A connection of its own: over TCP for an application, else as the maintenance account."""
+        """Return a new session: over TCP for `who`, or else as the maintenance account."""
         where: Path | Address = self.settings.layout.socket
         if who is not None:
             where = self.settings.peers[self.settings.node]
@@ -101,7 +106,7 @@ class Node:
     async def until(
         self, is_so: Callable[[Observation], bool], *, within_s: float = ANSWERED_WITHIN_S
     ) -> Observation:
-        """Observe until the claim holds."""
+        """Observe the node until the condition holds."""
         seen = await self.engine.observe()
         async with asyncio.timeout(within_s):
             while not is_so(seen):
@@ -125,7 +130,7 @@ async def _ask(session: Session, statement: str, within_s: float) -> list[Row]:
 
 
 class Trio:
-    """The nodes a, b and c; inside the context everything that was started is ended."""
+    """The nodes a, b and c. Leaving the context stops all their processes."""
 
     def __init__(
         self,
@@ -177,7 +182,7 @@ class Trio:
             node.settings.page.unlink(missing_ok=True)
 
     def make(self, node: NodeId) -> None:
-        """As `initialise` does it, from a copy that was made once for all tests."""
+        """Initialise the node by copying the shared template."""
         directory = self[node].engine.components.directory(self[node].settings)
         directory.prepare()
         directory.clear_incoming().rmdir()
@@ -191,7 +196,7 @@ class Trio:
             await self[node].engine.start(as_primary=False)
 
     async def lead(self, primary: NodeId, epoch: int, *replicas: NodeId, acks: int = 1) -> int:
-        """Seal all, begin the epoch, let the replicas follow, open the doors."""
+        """Seal the nodes, begin the epoch, attach the replicas and enable writes."""
         for node in (primary, *replicas):
             await self[node].engine.seal(Epoch(epoch))
         await self[primary].engine.drain()
@@ -199,13 +204,13 @@ class Trio:
         for node in replicas:
             await self[node].engine.follow(primary, Epoch(epoch), acknowledge=acks > 0)
         await self[primary].engine.set_acks(acks)
-        if acks:  # The doors wait for that, too, but not long: then an agent calls again.
+        if acks:  # The engine waits for this only briefly, and relies on the agent to retry.
             await self[primary].until(lambda seen: seen.sending.acknowledging_count > 0)
         await self[primary].engine.open_doors()
         return first
 
     async def up(self, *, acks: int = 1) -> None:
-        """a leads epoch 1, b and c follow; an application has a table."""
+        """Make a the primary of epoch 1 with replicas b and c, and create a table."""
         await self.start()
         await self.lead(A, 1, B, C, acks=acks)
         await self[A].sql("CREATE USER app@'%' IDENTIFIED BY 'app'")
@@ -221,7 +226,7 @@ class Trio:
 
 
 def run(story: Awaitable[None], within_s: float = WITHIN_S) -> None:
-    """One test in one event loop, with an end."""
+    """Run a test in one event loop with a timeout."""
 
     async def bounded() -> None:
         async with asyncio.timeout(within_s):
@@ -231,7 +236,7 @@ def run(story: Awaitable[None], within_s: float = WITHIN_S) -> None:
 
 
 async def make_template(node: Node) -> None:
-    """Data as `initialise` makes them, and as the first start changes them."""
+    """Initialise a data directory and start its server once."""
     await node.engine.initialise()
     await node.engine.start(as_primary=False)
     await node.engine.stop()
@@ -239,15 +244,17 @@ async def make_template(node: Node) -> None:
 
 @contextmanager
 def folder_for_all() -> Iterator[Path]:
-    """The server runs as another user: it must be able to pass through. Not under pytest's own
-    folder, whose parent every pytest that starts closes to others again."""
+    """Yield a directory that the server's user can enter.
+
+    `tmp_path` is unsuitable, because each pytest run makes its parent private again.
+    """
     with tempfile.TemporaryDirectory(prefix="primacy-mariadb-") as found:
         Path(found).chmod(0o755)
         yield Path(found)
 
 
 def patient_with_guards() -> AbstractContextManager[object]:
-    """After 2 s without an answer no server would start."""
+    """Lengthen the 2 s timeout for the guard, which could otherwise make a start fail."""
     return patch.object(guardclient, "ANSWER_WITHIN_S", ANSWERED_WITHIN_S)
 
 

@@ -1,4 +1,4 @@
-"""Who acknowledges, as the servers themselves show it: switched on, cut off, uninvited."""
+"""Which replicas acknowledge: enabling, excluding, and unknown replication clients."""
 
 import asyncio
 import signal
@@ -37,8 +37,10 @@ def test_a_member_that_is_locked_out_is_not_silent_before_its_switch_is_off(trio
 
 
 def test_an_application_leaves_room_for_replicas(trio: Trio) -> None:
-    """While commits wait it opens one connection after another. If it had them all, no replica
-    could come back, and the commits would wait for ever."""
+    """An application opens more connections while its commits wait.
+
+    If it took them all, no replica could reconnect and the commits would wait forever.
+    """
 
     async def story() -> None:
         async with trio, AsyncExitStack() as sessions:
@@ -87,7 +89,7 @@ def test_a_switch_that_was_turned_behind_the_agents_back_is_seen_and_turned_agai
 def test_commits_go_on_when_acknowledgements_are_asked_for_after_the_members_came_in(
     trio: Trio,
 ) -> None:
-    """The way back from k = 0: members first, then k, under a writer that never stops."""
+    """Under constant writes, enable the members first and then require acknowledgements."""
 
     async def story() -> None:
         async with trio:
@@ -127,7 +129,7 @@ async def grant(trio: Trio, stray: NodeId) -> None:
 
 
 async def attach(trio: Trio, stray: NodeId, *, acknowledges: bool) -> None:
-    """`stray` reads a's log as `stray_NODE`; cut off, it tries again each second, for ever."""
+    """Make `stray` replicate from a as the user `stray_NODE`, reconnecting every second."""
     account, where = f"stray_{stray}", trio[A].settings.peers[A]
     await trio[stray].sql(f"SET GLOBAL rpl_semi_sync_slave_enabled = {int(acknowledges)}")
     await trio[stray].sql(
@@ -199,7 +201,7 @@ def test_of_two_strangers_the_one_that_only_reads_is_let_in_again(trio: Trio) ->
 def test_what_was_published_binds_until_it_is_there_again_or_no_history_reaches_it(
     trio: Trio,
 ) -> None:
-    """A member that lost the end of its relay log has acknowledged it: it must not seal below."""
+    """A member that lost acknowledged relay log records must not seal at a lower position."""
 
     def publish(position: Position) -> None:
         notes = NodeStateFile(trio[C].settings.layout.notes)

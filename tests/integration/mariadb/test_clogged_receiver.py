@@ -1,4 +1,4 @@
-"""A replica whose primary takes no more acknowledgements: behind a cut network, say."""
+"""A replica whose primary stops reading acknowledgements, as in a network partition."""
 
 import ctypes
 import os
@@ -10,13 +10,13 @@ from tests.freezing import freeze
 from tests.integration.mariadb.conftest import A, B, Node, Trio, run
 
 COMMITS = 300
-"""Their acknowledgements, some 27 bytes each, are more than the smallest buffers take."""
+"""Enough acknowledgements, at about 27 bytes each, to overflow the smallest socket buffers."""
 PIDFD_GETFD = 438
 LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def sockets_of(node: Node) -> Iterator[socket.socket]:
-    """The server's own, to look at and to set."""
+    """Yield duplicates of the server's sockets, to inspect and configure them."""
     pidfd = os.pidfd_open(node.pid)
     for number in os.listdir(f"/proc/{node.pid}/fd"):  # noqa: PTH208 -- names of numbers
         copy = LIBC.syscall(PIDFD_GETFD, pidfd, int(number), 0)
@@ -24,7 +24,7 @@ def sockets_of(node: Node) -> Iterator[socket.socket]:
             continue  # Closed meanwhile.
         try:
             found = socket.socket(fileno=copy)
-        except OSError:  # A file.
+        except OSError:  # Not a socket.
             os.close(copy)
             continue
         with found:
@@ -34,14 +34,14 @@ def sockets_of(node: Node) -> Iterator[socket.socket]:
 
 
 def take_little(primary: Node) -> None:
-    """Of whoever connects from now on."""
+    """Shrink the primary's receive buffer for new connections."""
     for each in sockets_of(primary):
         if each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
             each.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
 
 
 def hold_little(replica: Node, port: int) -> None:
-    """Of what is on its way to that port."""
+    """Shrink the send buffers of the replica's connections to `port`."""
     for each in sockets_of(replica):
         is_listening = each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
         if not is_listening and each.getpeername()[1] == port:
@@ -49,7 +49,7 @@ def hold_little(replica: Node, port: int) -> None:
 
 
 def test_a_receiver_that_cannot_acknowledge_does_not_say_that_it_receives(trio: Trio) -> None:
-    """Its thread would wait a minute for room in the connection, and so would the primary."""
+    """The receiver thread would block on the full socket for a minute, stalling the primary."""
 
     async def story() -> None:
         async with trio:

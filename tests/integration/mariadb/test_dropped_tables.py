@@ -1,4 +1,4 @@
-"""Somebody drops the database `primacy`, on all nodes through the log."""
+"""A user drops the database `primacy`, and the DROP replicates to all nodes."""
 
 import pytest
 from tests.integration.mariadb.conftest import A, B, C, Node, Trio, run
@@ -12,7 +12,7 @@ HISTORY = "SELECT epoch, node FROM primacy.epochs ORDER BY epoch"
 
 
 async def in_step(trio: Trio, primary: NodeId, *epochs: dict[str, object]) -> None:
-    """Everybody has this history, and what is written now."""
+    """Check that every node has these epoch rows and receives new writes."""
     await trio[primary].engine.beat()
     await trio[primary].engine.write_marker()
     await trio.caught_up(primary, A, B, C)
@@ -34,7 +34,7 @@ async def still_know_where_they_are(*nodes: Node) -> None:
 def test_the_primary_makes_it_anew_for_all(
     trio: Trio, dropped: str, agent: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Not at once: whoever loads a dump does."""
+    """The repair is normally delayed, because loading a dump recreates the tables itself."""
     monkeypatch.setattr(source, "RESTORED_AFTER_S", 0.0)
 
     async def story() -> None:
@@ -57,7 +57,7 @@ def test_the_primary_makes_it_anew_for_all(
 
 
 def test_its_successor_does_where_the_primary_dies_at_once(trio: Trio) -> None:
-    """All agents forget, too; and the old primary comes back without the tables."""
+    """The agents lose their state too, and the old primary returns without the tables."""
 
     async def story() -> None:
         async with trio:

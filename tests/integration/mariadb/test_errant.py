@@ -1,4 +1,4 @@
-"""Somebody writes on a replica, past `read_only`: it is seen, counts for nothing, and is undone."""
+"""Writes that bypass `read_only` on a replica are detected, ignored in elections and undone."""
 
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -15,7 +15,7 @@ FIRST = [Branch(epoch=Epoch(1), node=A, first_sequence=1)]
 
 
 async def strayed(trio: Trio) -> None:
-    """b holds rows 1 to 3, and two that nobody else has."""
+    """Give b rows 1 to 3 and two errant rows."""
     await trio.up()
     for number in range(1, 4):
         await trio[A].app(f"INSERT INTO shop.t VALUES ({number}, {number})")
@@ -66,8 +66,10 @@ def test_what_a_replica_wrote_by_itself_is_seen_at_once_saved_and_taken_back(tri
 
 
 def test_flush_on_a_detached_replica_is_rewound_without_a_copy(trio: Trio) -> None:
-    """The server logs that, and ANALYZE TABLE, although it changes nothing; `read_only` does not
-    keep a monitoring account from it."""
+    """FLUSH and ANALYZE TABLE change no data but are logged.
+
+    A monitoring account can run them despite `read_only`.
+    """
 
     async def story() -> None:
         async with trio:

@@ -1,4 +1,4 @@
-"""Leading: epoch rows, acknowledgements, doors, the sync set, the way back of an old primary."""
+"""The primary role: epoch rows, acknowledgements, enabling writes, the sync set and rejoining."""
 
 import asyncio
 from dataclasses import replace
@@ -93,7 +93,7 @@ def test_beginning_an_epoch_again_returns_the_same_row(trio: Trio) -> None:
 
 
 def test_an_epoch_whose_row_was_written_and_not_heard_of_is_begun_all_the_same(trio: Trio) -> None:
-    """Else a node that was once cut could never return, once its own record stands (seed 1124)."""
+    """Otherwise a once-truncated node could never be re-elected under its own durability record."""
 
     def forget() -> None:
         notes = NodeStateFile(trio[A].settings.layout.notes)
@@ -120,7 +120,7 @@ def test_an_epoch_whose_row_was_written_and_not_heard_of_is_begun_all_the_same(t
 
 
 def test_an_old_primary_that_is_killed_comes_back_clean(trio: Trio) -> None:
-    """Its commit that nobody acknowledged is saved, counted and cut; the rest it shares."""
+    """Its unacknowledged commit is saved, counted and truncated. The rest of its log is kept."""
 
     async def story() -> None:
         async with trio:
@@ -153,7 +153,7 @@ def test_an_old_primary_that_is_killed_comes_back_clean(trio: Trio) -> None:
 
 
 def test_an_old_primary_whose_log_was_cut_seals_for_what_is_left_of_it(trio: Trio) -> None:
-    """It said how far it went, it was cut, and who led next was gone before it could follow."""
+    """The node published its position and was truncated. Then its successor failed too."""
 
     async def story() -> None:
         async with trio:
@@ -175,8 +175,10 @@ def test_an_old_primary_whose_log_was_cut_seals_for_what_is_left_of_it(trio: Tri
 
 
 def test_an_old_primary_takes_its_own_events_back(trio: Trio) -> None:
-    """A cut goes behind what others hold: it removes all that was not committed here yet, although
-    a replica has it. The new primary sends it again, under this server's own id."""
+    """Truncation removes every uncommitted transaction, even one that a replica has.
+
+    The new primary sends it back with this server's own id.
+    """
 
     async def story() -> None:
         async with trio:
@@ -186,7 +188,7 @@ def test_an_old_primary_takes_its_own_events_back(trio: Trio) -> None:
             for node in (B, C):
                 await trio[node].engine.follow(A, Epoch(1), acknowledge=False)
             writing = await until_it_waits(trio[A], trio[A].app(insert(2)))
-            await trio.caught_up(A, B, C)  # Received by both, answered by none.
+            await trio.caught_up(A, B, C)  # Both receive it, but neither acknowledges.
             await trio[A].engine.kill()
             with pytest.raises(PrimacyError):
                 await writing
@@ -204,7 +206,7 @@ def test_an_old_primary_takes_its_own_events_back(trio: Trio) -> None:
 
 
 def test_an_old_primary_whose_whole_epoch_was_cut_seals_for_what_came_before(trio: Trio) -> None:
-    """After a power cut even the epoch's row may go; its log is that of a replica then."""
+    """A power loss can remove even the epoch row, which leaves the log of a replica."""
 
     async def story() -> None:
         async with trio:
@@ -262,7 +264,7 @@ def test_an_old_primary_without_extra_commits_has_nothing_diverged(trio: Trio) -
 
 
 def test_a_diverged_node_is_refused_and_says_so(trio: Trio) -> None:
-    """Asynchronous: a commit that no replica had cannot be cut any more."""
+    """With asynchronous replication, an unreplicated commit can no longer be truncated."""
 
     async def story() -> None:
         async with trio:
@@ -289,7 +291,7 @@ def test_a_diverged_node_is_refused_and_says_so(trio: Trio) -> None:
 
 
 def test_a_log_of_equal_length_from_another_branch_is_refused(trio: Trio) -> None:
-    """GTIDs tie where two primaries wrote as much; epochs do not."""
+    """Two primaries that wrote equally much have equal sequences but different epochs."""
 
     async def story() -> None:
         async with trio:
@@ -327,7 +329,7 @@ def test_a_switchover_moves_the_lead_and_loses_nothing(trio: Trio) -> None:
             await trio.caught_up(B, A, C)
             for node in (A, C):
                 assert await trio[node].number(COUNT) == 2
-            # And back again: it has led before.
+            # Switch back to the former primary.
             await trio[B].engine.close_doors()
             await trio.caught_up(B, A, C)
             await trio[B].engine.demote()
@@ -372,7 +374,7 @@ def test_closing_the_doors_ends_a_lock_of_all_tables_that_a_heartbeat_waits_for(
 ) -> None:
     async def story() -> None:
         async with trio:
-            impatient = replace(TIMING, health_s=4.0)  # So long its heartbeat waits.
+            impatient = replace(TIMING, health_s=4.0)  # The heartbeat's timeout.
             trio[A].settings = replace(trio[A].settings, timing=impatient)
             trio[A].restart_agent()
             await trio.up()
@@ -411,7 +413,7 @@ def test_an_excluded_node_is_gone_and_stays_away(trio: Trio) -> None:
 
 
 def test_who_was_excluded_in_an_earlier_reign_can_follow_the_next(trio: Trio) -> None:
-    """The lock is of this server and outlives its reign: it kept a follower out for seconds."""
+    """The account lock is local to the server and would otherwise outlast the epoch."""
 
     async def story() -> None:
         async with trio:

@@ -11,7 +11,7 @@ from primacy.model import NodeId
 
 
 def program(node: Node, *arguments: str, text: str = "") -> str:
-    """MariaDB's own, as the database's root."""
+    """Run a MariaDB client program as the database's root user."""
     name, *options = arguments
     argv = [name, "-uroot", f"--socket={node.settings.layout.socket}", *options]
     return subprocess.run(
@@ -29,7 +29,7 @@ async def hand_over(trio: Trio, old: NodeId, new: NodeId, epoch: int) -> None:
 def test_the_history_of_the_cluster_outlives_an_older_dump_of_it(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "RESTORED_WITHIN_S", WITHIN_S)  # Loading takes its time.
+    monkeypatch.setattr(server, "RESTORED_WITHIN_S", WITHIN_S)  # Loading is slow.
 
     async def story() -> None:
         async with trio:
@@ -56,7 +56,7 @@ def test_the_history_of_the_cluster_outlives_an_older_dump_of_it(
 def test_the_history_of_another_cluster_does_not_stay(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither in the tables nor in what a node has seen there: it would rank wrongly for ever."""
+    """A foreign epoch in the tables or the node state would corrupt the node's rank for good."""
     monkeypatch.setattr(server, "RESTORED_WITHIN_S", 1.0)
 
     async def story() -> None:
@@ -77,7 +77,7 @@ def test_the_history_of_another_cluster_does_not_stay(
 
 
 def test_a_dump_of_another_server_does_not_take_the_agents_accounts_for_good(trio: Trio) -> None:
-    """Each server that starts has them again, and whom it had locked out stays out."""
+    """A restart recreates the accounts, and excluded replicas stay excluded."""
 
     async def story() -> None:
         async with trio:

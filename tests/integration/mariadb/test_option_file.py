@@ -1,4 +1,4 @@
-"""What an operator's variable is to the server that reads our option file."""
+"""How the server reads user-supplied variables from the generated option file."""
 
 import os
 import pwd
@@ -39,7 +39,7 @@ def test_a_value_reaches_the_server_as_it_was_given(tmp_path: Path, given: str, 
 
 
 def test_only_the_server_reads_what_its_operator_has_set(tmp_path: Path) -> None:
-    """A passphrase may be among it."""
+    """The variables may include a passphrase."""
     secret = tmp_path / "primacy.secret"
     secret.touch(0o600)
     secret.write_text("0f" * 32)

@@ -24,7 +24,7 @@ from primacy.model import Epoch, Position
 
 @asynccontextmanager
 async def blocked_applier(node: Node) -> AsyncIterator[None]:
-    """A lock on the table that the next transaction changes; it ends with its connection."""
+    """Block the applier by locking the table that the next transaction changes."""
     holder = node.session()
     await holder.run(lambda c: rows(c, "LOCK TABLES shop.t WRITE"), within_s=10)
     try:
@@ -92,7 +92,7 @@ def test_a_seal_sees_the_epoch_of_a_row_that_is_not_applied(trio: Trio) -> None:
                 await write(trio[A], 1)
                 last = (await trio[A].engine.observe()).received
                 await trio[C].until(lambda seen: seen.received >= last)
-                # The same log goes on with the row of a later epoch.
+                # The same log continues with the row of a later epoch.
                 first = await trio[A].engine.begin_epoch(Epoch(2), A)
                 await trio[C].until(lambda seen: seen.received.sequence >= first)
                 sealed = await trio[C].engine.seal(Epoch(3))
@@ -147,7 +147,7 @@ def test_a_started_replica_says_that_it_needs_a_salvage(trio: Trio) -> None:
 
 
 def test_a_relay_log_that_cannot_be_applied_says_all_the_same_how_far_it_goes(trio: Trio) -> None:
-    """Others may hold as much: they must know, or nobody can lead while this node cannot."""
+    """Without this node's position, no other node could be elected while it is broken."""
 
     async def story() -> None:
         async with trio:
@@ -178,7 +178,7 @@ def test_a_relay_log_that_cannot_be_applied_says_all_the_same_how_far_it_goes(tr
 
 
 def test_a_relay_log_with_a_torn_end_is_salvaged_up_to_it(trio: Trio) -> None:
-    """As a disk that is full leaves it: nobody has acknowledged half an event."""
+    """A full disk leaves a partial event, which was never acknowledged."""
 
     async def story() -> None:
         async with trio:
@@ -288,7 +288,7 @@ def test_a_clone_follows_where_its_donor_stood(trio: Trio) -> None:
             await write(trio[A], 100)
             await trio.caught_up(A, C)
             assert await trio[C].number(COUNT) == 21
-            # Its log begins after the epoch's row, and is a part of the history all the same.
+            # The clone's log starts after the epoch row but still belongs to the history.
             await trio[C].engine.stop()
             branch = Branch(epoch=Epoch(1), node=A, first_sequence=first)
             assert (await trio[C].engine.save_diverged([branch])).count == 0
@@ -297,7 +297,7 @@ def test_a_clone_follows_where_its_donor_stood(trio: Trio) -> None:
             await trio[C].engine.start(as_primary=True)
             await trio[C].engine.follow(A, Epoch(1), acknowledge=True)
             await trio.caught_up(A, C)
-            # And it can lead.
+            # The clone can be promoted.
             await trio[A].engine.kill()
             await trio.lead(C, 2, B)
             await write(trio[C], 200)
@@ -342,7 +342,7 @@ def test_a_cancelled_clone_leaves_the_old_data(trio: Trio) -> None:
 
 
 def test_a_clone_that_is_asked_for_disturbs_no_command_of_its_donor(trio: Trio) -> None:
-    """A switchover closes the doors, and has to wait: then somebody wants a copy."""
+    """A clone is requested while a switchover is waiting to disable writes."""
 
     async def story() -> None:
         async with trio:
@@ -363,7 +363,7 @@ def test_a_receiver_that_freezes_or_dies_makes_room_for_another(trio: Trio) -> N
     async def story() -> None:
         async with trio:
             donor = trio[A]
-            # So long the first one has to be silent, and the others may not be.
+            # The first receiver must stay silent for this long, and the others must not.
             donor.settings = replace(donor.settings, timing=replace(TIMING, clone_silence_s=4.0))
             donor.restart_agent()
             await trio.up()

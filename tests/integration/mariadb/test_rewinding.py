@@ -1,4 +1,4 @@
-"""An old primary's own transactions: saved to be read and replayed, taken back, or in the way."""
+"""Saving and rewinding an old primary's diverged transactions, and what prevents a rewind."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -15,8 +15,11 @@ TABLE = "SELECT id, v FROM shop.t ORDER BY id"
 
 
 async def parted(trio: Trio, *lost: str, shared: str = "SELECT 1") -> Diverged:
-    """a leads without acknowledgements; b and c miss what it writes last, and go on without it.
-    The very last may not be committed in the tables when it is killed: a start then cuts that."""
+    """Let a commit writes that b and c miss, then fail over.
+
+    The last write may be uncommitted in the tables when a is killed, in which case startup
+    truncates it.
+    """
     await trio.up(acks=0)
     for number in range(1, 6):
         await trio[A].app(f"INSERT INTO shop.t VALUES ({number}, {number})")
@@ -71,7 +74,7 @@ def test_few_row_changes_are_taken_back_and_the_node_follows_again(trio: Trio) -
                     await trio[B].app(f"INSERT INTO shop.t VALUES ({number}, 1)")
 
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(write())  # The primary goes on while it is compared with.
+                tasks.create_task(write())  # The primary takes writes during the comparison.
                 await trio[A].engine.rewind(found, B, Epoch(2))
                 writing.set()
             seen = await trio[A].engine.observe()
@@ -102,8 +105,10 @@ def test_a_change_of_definitions_has_no_reverse(trio: Trio) -> None:
 
 
 def test_a_long_change_of_definitions_has_none_either(trio: Trio) -> None:
-    """`log_bin_compress` writes it as another kind of event; a rewind past it would leave a table
-    that nobody else has."""
+    """`log_bin_compress` logs long DDL as a different event type.
+
+    Rewinding past it would leave a table that no other node has.
+    """
 
     async def story() -> None:
         async with trio:
@@ -119,8 +124,7 @@ def test_a_long_change_of_definitions_has_none_either(trio: Trio) -> None:
 
 
 def test_what_stands_in_another_domain_is_in_the_way(trio: Trio) -> None:
-    """The reverse would take back as much of it as the log has, and the node would then ask for all
-    of it from its beginning."""
+    """A rewind would undo only the logged part of the domain, and then request all of it again."""
 
     async def story() -> None:
         async with trio:
@@ -134,7 +138,7 @@ def test_what_stands_in_another_domain_is_in_the_way(trio: Trio) -> None:
 
 
 def test_foreign_keys_that_change_other_tables_are_in_the_way(trio: Trio) -> None:
-    """Their changes are not in the log: a reverse of it would not bring them back."""
+    """Cascaded changes are not logged, so reversing the log would not restore them."""
 
     async def story() -> None:
         async with trio:
@@ -178,7 +182,7 @@ def test_a_rewind_that_does_not_match_the_primary_leaves_a_node_that_must_be_clo
 
 
 def test_an_old_primary_that_missed_two_epochs_parts_at_the_first(trio: Trio) -> None:
-    """Its log ends before the newest epoch begins, and is no part of that history all the same."""
+    """Its log ends before the newest epoch begins but has still diverged."""
 
     async def story() -> None:
         async with trio:
@@ -208,13 +212,13 @@ def test_an_old_primary_that_missed_two_epochs_parts_at_the_first(trio: Trio) ->
 
 
 def spoil(data: Path, *, but_the_last: int) -> None:
-    """Whoever reads these files now fails."""
+    """Corrupt the older binary logs, so that reading them fails."""
     for path in sorted(data.glob("binlog.0*"))[:-but_the_last]:
         path.write_bytes(b"no binary log" * 1000)
 
 
 def test_files_before_what_is_known_to_be_shared_are_not_read(trio: Trio) -> None:
-    """Neither of an old primary with a tail of its own, nor of a replica that only stopped."""
+    """This holds for both a diverged old primary and a replica that merely stopped."""
 
     async def story() -> None:
         async with trio:

@@ -1,4 +1,4 @@
-"""Whatever a transaction looks like in a relay log, a salvage applies all of it."""
+"""Salvaging a relay log applies every kind of transaction completely."""
 
 from dataclasses import replace
 
@@ -24,7 +24,7 @@ async def in_one_session(node: Node, *statements: str) -> None:
 
 
 async def only_in_the_relay_log(trio: Trio, *statements: str) -> None:
-    """a runs them; b has acknowledged them and not applied them; a is lost, b has crashed."""
+    """Run the statements on a. Crash a and b after b acknowledges but before it applies them."""
     async with blocked_applier(trio[B]):
         await in_one_session(trio[A], *statements)
         end = (await trio[A].engine.observe()).received
@@ -36,7 +36,7 @@ async def only_in_the_relay_log(trio: Trio, *statements: str) -> None:
 
 
 def test_a_transaction_goes_on_after_a_rollback_to_a_savepoint(trio: Trio) -> None:
-    """The log has such a rollback as a statement wherever the server cannot cut its cache."""
+    """The server logs the rollback as a statement when it cannot truncate its binlog cache."""
 
     async def story() -> None:
         async with trio:
@@ -60,8 +60,10 @@ def test_a_transaction_goes_on_after_a_rollback_to_a_savepoint(trio: Trio) -> No
 
 
 def test_a_row_may_be_as_long_as_the_server_takes(trio: Trio) -> None:
-    """Where the log is read it is one line of four times that length; where it is applied, one
-    statement that is longer than the server takes from others."""
+    """The decoded log has a line four times as long as the row.
+
+    Applying it takes a statement longer than the server accepts from other clients.
+    """
 
     async def story() -> None:
         async with trio:

@@ -1,4 +1,4 @@
-"""Events of the database go with the primary."""
+"""Scheduled events run on whichever node is primary."""
 
 import asyncio
 from dataclasses import replace
@@ -12,7 +12,7 @@ EVENT = "CREATE DEFINER = root@localhost EVENT shop.`100% sure` ON SCHEDULE EVER
 
 
 async def beats(node: Node, primary: Node) -> int:
-    """How many rows the server of `primary` has written by its event, as `node` has them."""
+    """Count the rows on `node` that the event on `primary` has written."""
     who = await primary.number("SELECT @@server_id")
     return await node.number(f"SELECT COUNT(*) FROM shop.beat WHERE who = {who}")
 
@@ -24,8 +24,11 @@ async def has_beaten(primary: Node) -> None:
 
 
 async def repair(node: Node) -> None:
-    """A look that finds the table locked leaves it to the next one: an applier says what it has
-    applied a moment before it lets go of it."""
+    """Poll until the table is repaired.
+
+    A poll skips the table while it is locked, and the applier reports progress just before it
+    unlocks.
+    """
     async with asyncio.timeout(60):
         while True:
             await node.engine.observe()
@@ -35,7 +38,7 @@ async def repair(node: Node) -> None:
 
 
 async def with_an_event(trio: Trio) -> None:
-    """a leads, and its event has run."""
+    """Make a the primary and wait until its event has run."""
     for node in trio.nodes.values():
         node.settings = replace(node.settings, further={**STEADY, "event_scheduler": "ON"})
         node.restart_agent()
@@ -66,7 +69,7 @@ def test_events_run_on_the_new_primary_and_no_longer_on_the_old_one(trio: Trio) 
 
 
 def test_events_go_on_where_the_doors_cannot_be_closed(trio: Trio) -> None:
-    """The event's own commit is what holds them open."""
+    """The event's own waiting commit prevents writes from being disabled."""
 
     async def story() -> None:
         async with trio:
@@ -82,7 +85,7 @@ def test_events_go_on_where_the_doors_cannot_be_closed(trio: Trio) -> None:
 
 
 def test_events_run_after_a_dump_has_made_their_table_anew(trio: Trio) -> None:
-    """In InnoDB, on the replicas too: their servers would crash at the next change of an event."""
+    """The dump makes it an InnoDB table, and replicas would crash at the next event change."""
 
     async def story() -> None:
         async with trio:

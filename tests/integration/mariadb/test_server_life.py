@@ -1,4 +1,4 @@
-"""A server's life: made, started under its guard, observed, frozen, ended."""
+"""The server lifecycle: initialisation, start under the guard, observation, hangs and shutdown."""
 
 import asyncio
 import signal
@@ -38,7 +38,7 @@ def test_an_initialised_server_starts_read_only_and_answers(trio: Trio) -> None:
 
 
 def test_a_command_after_a_long_silence_finds_a_connection(trio: Trio) -> None:
-    """The server has closed it meanwhile, as after `wait_timeout`."""
+    """The server has closed the idle connection, as it does after `wait_timeout`."""
 
     async def story() -> None:
         async with trio:
@@ -65,7 +65,7 @@ def test_a_command_after_a_long_silence_finds_a_connection(trio: Trio) -> None:
     ],
 )
 def test_a_server_that_is_locked_for_a_backup_does_not_hang(trio: Trio, lock: list[str]) -> None:
-    """It was killed, and replaced by another primary."""
+    """Reporting it as hung would cause a failover."""
 
     async def story() -> None:
         async with trio:
@@ -75,7 +75,7 @@ def test_a_server_that_is_locked_for_a_backup_does_not_hang(trio: Trio, lock: li
             await holder.run(lambda c: [rows(c, each) for each in lock], within_s=10)
             with pytest.raises(Unavailable):
                 await trio[A].sql("UPDATE primacy.heartbeat SET n = n + 1", within_s=0.5)
-            for _ in range(2):  # The second one writes again: so long ago was the first.
+            for _ in range(2):  # The first poll takes so long that the second writes again.
                 assert (await trio[A].engine.observe()).state is ServerState.RUNNING
                 await asyncio.sleep(HEALTH_WRITE_EVERY_S)
             holder.reset()
@@ -84,7 +84,7 @@ def test_a_server_that_is_locked_for_a_backup_does_not_hang(trio: Trio, lock: li
 
 
 def test_a_server_that_starts_deletes_no_temporary_table_of_another(trio: Trio) -> None:
-    """It does delete `#sql*` in its own folder: a shared one cost other servers their life."""
+    """A starting server deletes `#sql*` in its temporary directory, so it must not share one."""
 
     async def story() -> None:
         async with trio:

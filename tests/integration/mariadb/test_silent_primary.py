@@ -1,4 +1,4 @@
-"""Sealing while the primary says nothing: at once, and whatever it releases later was counted."""
+"""Sealing does not wait for an unresponsive primary and covers all that it later acknowledges."""
 
 import asyncio
 import signal
@@ -16,13 +16,16 @@ from primacy.engines.mariadb import replica
 from primacy.model import Epoch
 
 LONG_FAREWELL = "SET GLOBAL rpl_semi_sync_slave_kill_conn_timeout = 3600"
-"""The server looks every 2 s whether a thread that it stops has ended, and wakes it then: later
-than the last cut, so that a `receiver-cut` is one."""
+"""Makes a stopping receiver wait for the primary.
+
+The server wakes such a thread every 2 s, which is after the last forced disconnect, so a
+`receiver-cut` event shows that the disconnect worked.
+"""
 SEALED_WITHIN_S = 20.0
 INSERT = "INSERT INTO shop.t VALUES (1, 1)"
 LONG_BYTES = 20_000
 LONG_INSERT = f"INSERT /* {'x' * LONG_BYTES} */ INTO shop.t VALUES (1, 1)"
-"""The log has the statement beside its rows: so much cannot be mistaken for a heartbeat."""
+"""The statement is logged with its rows, and is too long to be mistaken for a heartbeat."""
 SENT_ALL = (
     "SELECT COUNT(*) AS n FROM information_schema.PROCESSLIST"
     " WHERE STATE LIKE 'Master has sent all binlog%'"
@@ -31,7 +34,7 @@ SENT_ALL = (
 
 @pytest.fixture(autouse=True)
 def cuts_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing else ends such a farewell, and a receiver that stands still itself begins it late."""
+    """Keep forcing disconnects, because a stalled receiver may begin its shutdown wait late."""
     monkeypatch.setattr(replica, "CUTS_MAX", 10_000)
 
 
@@ -62,8 +65,10 @@ async def until_receiver_is(node: Node, state: str) -> None:
 
 
 async def until_sent(node: Node, *, readers: int) -> None:
-    """All of `LONG_INSERT` waits in the buffers of so many frozen replicas. A commit waits for them
-    before the threads that send it have been woken."""
+    """Wait until `LONG_INSERT` is in the socket buffers of `readers` frozen replicas.
+
+    A commit starts waiting before the sender threads have woken.
+    """
     async with asyncio.timeout(SEALED_WITHIN_S):
         while sum(1 for size in unread(node.settings.port) if size > LONG_BYTES) < readers:
             await asyncio.sleep(0.01)
@@ -72,8 +77,10 @@ async def until_sent(node: Node, *, readers: int) -> None:
 
 
 async def until_acknowledged(node: Node, *, by: int) -> None:
-    """So many words of replicas wait in the buffers of this frozen server. A record is in a relay
-    log a moment before it is acknowledged, and a seal in between leaves it at that."""
+    """Wait until `by` acknowledgements are in the frozen server's socket buffers.
+
+    A record reaches the relay log first, and a seal at that moment would leave it unacknowledged.
+    """
     async with asyncio.timeout(SEALED_WITHIN_S):
         while sum(1 for size in unread(node.settings.port, LOCAL) if size) < by:
             await asyncio.sleep(0.01)
@@ -94,12 +101,12 @@ def is_to(address: str, port: int) -> bool:
 
 
 def test_a_seal_does_not_wait_for_a_frozen_primary(trio: Trio) -> None:
-    """Neither while the receiver is connected to it, nor once it tries to connect again."""
+    """This holds while the receiver is connected and while it is reconnecting."""
 
     async def story() -> None:
         async with trio:
             trio[C].settings = replace(trio[C].settings, further=SMALL_LOG)
-            trio[C].restart_agent()  # It gives a silent primary up soon, as by default.
+            trio[C].restart_agent()  # Use the short default timeout for a silent primary.
             await up(trio)
             async with frozen(trio[A]):
                 await seal(trio[B])
@@ -112,7 +119,7 @@ def test_a_seal_does_not_wait_for_a_frozen_primary(trio: Trio) -> None:
 
 
 def test_a_thawed_primary_cannot_release_a_commit_by_a_receiver_that_was_cut(trio: Trio) -> None:
-    """Its side of the connections still stands when it wakes up, and then ends."""
+    """The primary's ends of the connections are still open when it resumes."""
 
     async def story() -> None:
         async with trio:
@@ -140,8 +147,10 @@ def test_a_thawed_primary_cannot_release_a_commit_by_a_receiver_that_was_cut(tri
 
 
 def test_what_an_acknowledgement_on_its_way_releases_is_counted_by_the_seals(trio: Trio) -> None:
-    """It waits in the frozen primary's buffers, was sent by a member, and may count at the thaw:
-    unless the thread that sends finds the receiver gone before the one that hears has read it."""
+    """A member's acknowledgement waits in the frozen primary's buffers.
+
+    It takes effect when the primary resumes, unless the sender thread notices the disconnect first.
+    """
 
     async def story() -> None:
         async with trio:

@@ -1,6 +1,6 @@
-"""Writes to a log until it is killed, and says after each sync how far it is durable.
+"""Write to a log until killed, printing the durable index after each sync.
 
-python log_writer.py DIRECTORY SEED
+Usage: python log_writer.py DIRECTORY SEED
 """
 
 import random
@@ -16,7 +16,7 @@ FILE_BYTES = 200_000
 
 
 def payload_of(index: int) -> bytes:
-    """What the record of that index holds: nothing else is ever written."""
+    """Return the deterministic payload of the record at `index`."""
     return random.Random(index).randbytes(index * 37 % 3_000)
 
 

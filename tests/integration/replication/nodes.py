@@ -1,4 +1,4 @@
-"""Nodes of a cluster for the tests: real logs, doors and receivers, on real sockets and disks."""
+"""Test nodes with real logs, listeners and receivers, on real sockets and disks."""
 
 import asyncio
 import random
@@ -32,8 +32,7 @@ LIMITS = PullLimits(
     refused_s=0.1,
     stranger_s=1.0,
 )
-"""Both ends share an event loop, in which logs are synced, too. It may stand still for seconds, and
-no session ends."""
+"""Both ends and the log syncs share one event loop. Sessions must survive its stalls."""
 
 
 async def until(holds: Callable[[], object]) -> None:
@@ -43,7 +42,7 @@ async def until(holds: Callable[[], object]) -> None:
 
 
 class Node:
-    """One data node. `acks` has every acknowledgement that its door passed on."""
+    """One data node. `acks` collects the acknowledgements that its listener received."""
 
     def __init__(
         self,
@@ -65,7 +64,7 @@ class Node:
         self.acks: list[tuple[Member, Epoch, Report]] = []
         self.on_report: OnReport | None = None
         self.durable: list[Point] = []
-        """What an applier would have been told."""
+        """The durable positions that an applier would have been given."""
         self.identity = Identity(
             cluster=CLUSTER, node=self.name, secret=SECRET, log_version=VERSION
         )
@@ -178,7 +177,7 @@ class Node:
 
 
 def logs_are_equal(*nodes: Node) -> bool:
-    """Byte for byte, from the first record to the last that all keep."""
+    """Compare the logs byte for byte over the range that all of them retain."""
     begin = max(each.log.first.index for each in nodes)
     contents = [everything(each.log, begin) for each in nodes]
     return all(each == contents[0] for each in contents)
@@ -193,17 +192,17 @@ def everything(log: Log, after: int) -> bytes:
 
 
 class Wire:
-    """Stands between a receiver and its source: cuts after so many bytes, or lets nothing pass."""
+    """A proxy between a receiver and its source that can reset or stall connections."""
 
     def __init__(self, target: Address) -> None:
         self.target = target
         self.address = free_addresses(1)[0]
         self.cut_after: int | None = None
-        """Bytes from the source; then both connections are reset."""
+        """Reset both connections after this many bytes from the source."""
         self.flows = asyncio.Event()
         self.flows.set()
         self.pause_s = 0.0
-        """Between two pieces of 64 KiB from the source."""
+        """The delay between 64 KiB chunks from the source."""
         self.cuts = 0
         self.passed = 0
 
@@ -224,7 +223,7 @@ class Wire:
                 tasks.create_task(self._pump(near, to_far, both, is_counted=False))
                 tasks.create_task(self._pump(far, to_near, both, is_counted=True))
         except* OSError:
-            pass  # One end is gone; the other one is told below.
+            pass  # One end has closed. The other is closed below.
         finally:
             for writer in both:
                 writer.transport.abort()

@@ -1,6 +1,6 @@
-"""What a loss of power may leave of a killed process's files: in part, what no sync covered.
+"""Simulate a power loss by discarding some unsynced data of a killed process.
 
-Does not  Take anything that was durable: that is what the tests ask for.
+Data that was synced is never removed.
 """
 
 import random
@@ -11,15 +11,15 @@ from primacy.replication.log import inspection
 
 WAL_HEAD_BYTES, FRAME_HEAD_BYTES = 32, 24
 _CHECKPOINTED_OFFSETS = (96, 128)
-"""In SQLite's index of its WAL: how many frames are in the database file, or may be in part."""
+"""Offsets in the WAL index of the counts of frames that are, or may be, checkpointed."""
 
 
 def lose_log_tail(directory: Path, durable: int, rng: random.Random) -> None:
-    """What no sync covered reached the disk in part, or not at all."""
+    """Discard a random part of the log after the last sync."""
     last = inspection.verify(directory).files[-1]
     path = directory / last.file
     found = inspection.find_index(directory, durable)
-    begin = last.durable_offset  # By its marks: of a sync, maybe, that was not reported any more.
+    begin = last.durable_offset  # The log's marks may show a sync that was never reported.
     if found.file == last.file:
         begin = max(begin, found.offset + found.header.length)
     data = bytearray(path.read_bytes())
@@ -35,13 +35,13 @@ def lose_log_tail(directory: Path, durable: int, rng: random.Random) -> None:
 
 
 def lose_wal_tail(database: Path, rng: random.Random) -> int:
-    """Cut at a random byte behind what a checkpoint has synced. Returns how many bytes went."""
+    """Truncate the WAL at a random byte after the checkpoint. Return the bytes removed."""
     wal = database.with_name(database.name + "-wal")
     size_bytes = wal.stat().st_size if wal.exists() else 0
     if size_bytes <= WAL_HEAD_BYTES:
         return 0
     shared = database.with_name(database.name + "-shm")
-    if not shared.exists():  # The last to close removes it before the WAL: all is checkpointed.
+    if not shared.exists():  # The last connection removes it after a complete checkpoint.
         return 0
     index = shared.read_bytes()
     frames = max(struct.unpack_from("=I", index, at)[0] for at in _CHECKPOINTED_OFFSETS)

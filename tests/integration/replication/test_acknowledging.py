@@ -23,7 +23,7 @@ EPOCH = Epoch(1)
 
 
 class Primary:
-    """A node that leads. Its log is appended to by threads only, as the server's is."""
+    """A primary. As in the server, only worker threads append to its log."""
 
     def __init__(self, node: Node, requirement: Requirement) -> None:
         self.node = node
@@ -74,7 +74,7 @@ def test_an_opening_and_commits_wait_for_the_policy(tmp_path: Path) -> None:
             assert primary.leading.held(Requirement(acks=2)) == 0
             await c.follow(a, EPOCH)
             await until(lambda: primary.leading.held(Requirement(acks=2)) == row.index)
-            assert not waiting.done()  # The record of this epoch does not stand yet.
+            assert not waiting.done()  # The epoch's durability record is not written yet.
             primary.leading.open()
             await waiting
             for number in range(50):

@@ -1,4 +1,4 @@
-"""A replica that needs what is damaged in its source's files is told so: it gets a copy then."""
+"""A replica that needs damaged records of its source gets an error, so that it can be cloned."""
 
 import asyncio
 import errno
@@ -19,13 +19,13 @@ PLACES = {"in its length": 1, "in its payload": 100}
 
 
 def serve_again(node: Node) -> None:
-    """What was appended last is not at hand any more."""
+    """Restart serving, which empties the cache of recent records."""
     node.pull_server.withdraw()
     node.pull_server.serve(SourceEpoch(Epoch(1), (Hop(node.name),)))
 
 
 async def with_damage(tmp_path: Path, byte: int) -> None:
-    """Log a of 30 records in several files; one of them is not what was written."""
+    """Give node a a log of 30 records in several files, with one record corrupted."""
     async with Node("a", tmp_path, file_bytes=4096).running() as a:
         a.lead(1)
         for number in range(30):
@@ -54,7 +54,7 @@ def test_a_replica_that_needs_a_damaged_record_is_told_to_look_elsewhere(
             await until(lambda: b.state is ReceiverState.PURGED)
             assert "log-000000000001.bin, offset " in b.receiver.status.reason
             assert a.pull_server.counts.damage in b.receiver.status.reason
-            assert b.log.end.index in (0, DAMAGED - 1)  # By where in a batch the damage was met.
+            assert b.log.end.index in (0, DAMAGED - 1)  # It depends on the batch boundaries.
 
     asyncio.run(story())
 

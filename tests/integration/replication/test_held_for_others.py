@@ -1,4 +1,4 @@
-"""A node that was cloned from a replica turns to the primary, however long the copy took."""
+"""A node cloned from a replica can follow the primary, however long the clone took."""
 
 import asyncio
 from collections.abc import Callable
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.integration
 
 
 async def copy_for_c(a: Node, b: Node) -> Point:
-    """b follows a and has given c a copy that ends there: a knows that c will need what follows."""
+    """Simulate cloning c from the replica b, so that a retains the log that c will need."""
     a.lead(1)
     await b.follow(a, 1)
     copied = a.write(1, b"the last that is in the copy")
@@ -36,7 +36,7 @@ def test_a_primary_keeps_its_log_for_copies_that_its_replicas_give(tmp_path: Pat
             for number in range(100):
                 a.write(1, b"%d" % number * 100)
             await until(lambda: a.last_ack(b) == a.log.end.index)
-            await asyncio.sleep(2 * a.limits.heartbeat_s)  # Its holds move with each.
+            await asyncio.sleep(2 * a.limits.heartbeat_s)  # Holds advance with each heartbeat.
             await asyncio.to_thread(a.log.purge, keep_bytes=0, before_index=a.log.end.index)
             directory = tmp_path / "c"
             Log.begin(directory, at=copied, gtids=gtids, limits=LogLimits(), events=ignore).close()
@@ -53,7 +53,7 @@ def test_a_primary_keeps_its_log_for_copies_that_its_replicas_give(tmp_path: Pat
 def test_a_replica_that_comes_back_still_holds_for_its_copies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At no moment is the log kept for the replica alone: a purge may come at any."""
+    """The hold for the clone must never lapse, because a purge can run at any time."""
     held: list[int] = []
 
     def noting(hold: Callable[[str, int], None]) -> Callable[[str, int], None]:

@@ -21,7 +21,7 @@ ENTRY_BYTES = 200_000
 
 
 def written_until_it_fails(log: Log) -> int:
-    """The last index that was said to be durable."""
+    """Write until the disk fails, and return the last index reported as durable."""
     log.append([epoch_entry(A, schema_hash=0, commit_time_us=0)], epoch=ONE, source=A)
     durable = log.sync().index
     for _ in range(200):
@@ -34,7 +34,7 @@ def written_until_it_fails(log: Log) -> int:
 
 
 def test_what_a_restart_finds_after_a_failed_sync_is_durable(failing_disk: FailingDisk) -> None:
-    """A replica would acknowledge it, and a loss of power would take it, and the node with it."""
+    """Otherwise a replica would acknowledge records that a power loss could still remove."""
     directory = failing_disk.place / "log"
     limits = LogLimits(file_bytes=1 << 30)
     with Log.open(directory, limits=limits, events=ignore) as log:

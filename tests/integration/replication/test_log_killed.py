@@ -1,4 +1,4 @@
-"""A process that writes a log is killed at any moment: what it called durable is there."""
+"""Records reported as durable survive when the writer is killed at a random moment."""
 
 import random
 import signal
@@ -23,7 +23,7 @@ WRITER = Path(__file__).with_name("log_writer.py")
 
 
 def killed_writer(directory: Path, seed: int, rng: random.Random) -> int:
-    """Lets one write for some syncs; returns the last index that it called durable."""
+    """Kill a writer after a few syncs, and return the last index it reported as durable."""
     with subprocess.Popen(
         [sys.executable, str(WRITER), str(directory), str(seed)], stdout=subprocess.PIPE, text=True
     ) as writer:
@@ -34,14 +34,14 @@ def killed_writer(directory: Path, seed: int, rng: random.Random) -> int:
             assert line, "the writer ended by itself"
             durable = int(line)
         writer.send_signal(signal.SIGKILL)
-        rest = writer.stdout.read().splitlines()  # It went on until the kill reached it.
+        rest = writer.stdout.read().splitlines()  # It kept writing until the signal arrived.
         assert writer.wait(DEADLINE_S) == -signal.SIGKILL
         whole = [line for line in rest if line.isdigit()]
         return int(whole[-2]) if len(whole) > 1 else durable  # The last line may be half a number.
 
 
 def check(log: Log) -> None:
-    """Nothing is invented: each record holds what its index says, under its epoch's primary."""
+    """Assert that each record has the payload of its index and the source of its epoch."""
     after = log.first.index
     while data := log.read(after, bytes_max=1 << 20):
         for header, payload in decode(data):

@@ -55,7 +55,7 @@ def test_a_replica_gets_the_log_byte_for_byte_and_acknowledges(tmp_path: Path) -
 
 
 def test_a_replica_that_comes_back_for_many_small_writes_gets_them_all(tmp_path: Path) -> None:
-    """All of them are still at hand, piece by piece, and it is not level."""
+    """The replica is behind, and all the records it needs are still cached individually."""
 
     async def story() -> None:
         async with Node("a", tmp_path).running() as a, Node("b", tmp_path).running() as b:
@@ -68,7 +68,7 @@ def test_a_replica_that_comes_back_for_many_small_writes_gets_them_all(tmp_path:
             await b.follow(a, 1)
             await until(lambda: a.last_ack(b) == a.log.end.index)
             assert logs_are_equal(a, b)
-            assert a.pull_server.counts.reads > 0  # In batches: a frame for each would be slower.
+            assert a.pull_server.counts.reads > 0  # Batches are faster than one frame per record.
 
     asyncio.run(story())
 
@@ -141,7 +141,7 @@ def test_when_stop_returns_nothing_more_is_written_or_acknowledged(tmp_path: Pat
     asyncio.run(story())
 
 
-# ---- turned away -----------------------------------------------------------------------------
+# ---- rejected connections
 
 
 def test_wrong_secret_other_cluster_newer_version_and_wrong_epochs_are_refused(
@@ -189,7 +189,7 @@ def test_noise_at_the_door_harms_nobody(tmp_path: Path) -> None:
             for size in (1, 9, 10, 100, 5000, 200_000):
                 reader, writer = await asyncio.open_connection(a.address.host, a.address.port)
                 writer.write(rng.randbytes(size))
-                with contextlib.suppress(ConnectionResetError):  # What it had sent was not read.
+                with contextlib.suppress(ConnectionResetError):  # Closing with unread data resets.
                     async with asyncio.timeout(10):
                         assert await reader.read() == b""
                 writer.close()
@@ -199,11 +199,11 @@ def test_noise_at_the_door_harms_nobody(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
-# ---- forks, and what is gone --------------------------------------------------------------
+# ---- diverged and purged logs
 
 
 def test_a_fork_is_found_at_connect_and_never_applied(tmp_path: Path) -> None:
-    """a crashes with records that only b has, c wins, b's tail is no part of its history."""
+    """a crashes with records that only b has. c is promoted, so b has diverged."""
 
     async def story() -> None:
         async with (
@@ -228,7 +228,7 @@ def test_a_fork_is_found_at_connect_and_never_applied(tmp_path: Path) -> None:
             assert (parted.common, parted.own_end) == (shared, only_b)
             assert b.log.end == only_b
             assert "share 1/2" in b.receiver.status.reason
-            # Whoever rejoins it cuts the tail; then it follows.
+            # After its tail is truncated, as in a rejoin, b can follow.
             await b.receiver.stop()
             b.log.cut(shared.index)
             await b.follow(c, 2)
@@ -318,7 +318,7 @@ def test_a_replica_that_is_gone_for_good_does_not_keep_the_log(tmp_path: Path) -
             await b.follow(a, 1)
             await until(lambda: "receiver b" in a.log.holds)
             await asyncio.sleep(2 * limits.held_s)
-            assert "receiver b" in a.log.holds  # It is here.
+            assert "receiver b" in a.log.holds  # b is still connected.
             await b.receiver.stop()
             await until(lambda: not a.log.holds)
             assert not a.pull_server.receivers
@@ -377,7 +377,7 @@ def test_a_door_that_serves_as_many_as_it_can_says_so_and_lets_the_next_one_in(
     asyncio.run(story())
 
 
-# ---- cuts, slowness, cascades -----------------------------------------------------------------
+# ---- disconnects, slow networks and cascades
 
 
 def test_connections_cut_at_random_bytes_lose_and_repeat_nothing(tmp_path: Path) -> None:
@@ -432,7 +432,7 @@ def test_a_slow_replica_holds_up_neither_the_source_nor_the_others(tmp_path: Pat
 
 
 class WireClock(SystemClock):
-    """A second for each MiB that a wire lets pass: a machine that stands still is not silent."""
+    """Advances one second per MiB transferred, so that a stalled machine causes no timeout."""
 
     def __init__(self) -> None:
         self.wire: Wire | None = None
@@ -458,7 +458,7 @@ def test_a_record_that_takes_longer_than_silence_may_last_gets_through(tmp_path:
             end = a.write(1, b"x" * (2 << 20))
             await until(lambda: a.last_ack(b) == end.index)
             assert clock.now_s() - begun_s > 3 * limits.silence_s
-            assert not b.said("pull-state")[1:]  # One session, which streams.
+            assert not b.said("pull-state")[1:]  # The first session is still streaming.
 
     asyncio.run(story())
 
@@ -491,9 +491,9 @@ def test_a_cascade_serves_the_same_bytes_and_finds_another_way_when_its_middle_d
                 await until(lambda: c.log.durable == a.log.end)
                 assert logs_are_equal(a, b, c)
                 assert [each.node for each in c.receiver.status.path] == ["a", "b", "c"]
-                # Nobody acknowledges to the primary for somebody further down.
+                # Acknowledgements of cascading replicas are not forwarded to the primary.
                 assert {each[0].node for each in a.acks} == {"b"}
-                # A circle is refused by both of its halves.
+                # Both nodes reject a replication cycle.
                 await b.follow(c, 1)
                 await until(lambda: b.receiver.status.refusal is Refusal.CYCLE)
                 await b.follow(a, 1)
@@ -534,7 +534,7 @@ def test_a_new_epoch_ends_the_sessions_of_the_old_one_on_every_hop(tmp_path: Pat
 
 
 def test_damaged_records_of_a_source_are_not_written(tmp_path: Path) -> None:
-    """A source whose memory lies: the frames are sound, the records in them are not."""
+    """Simulates corrupt memory on the source: the frames are valid, but their records are not."""
 
     async def story() -> None:
         async with Node("a", tmp_path).running() as a, Node("b", tmp_path).running() as b:
@@ -566,7 +566,7 @@ def test_a_record_that_cannot_be_read_is_shown_where_it_is(
             a.lead(1)
             a.write(1, b"payload")
             monkeypatch.setattr(a.log, "read", damaged)
-            a.pull_server.withdraw()  # What was appended last is not at hand any more.
+            a.pull_server.withdraw()  # This empties the cache of recent records.
             a.pull_server.serve(source_epoch_of(a, 1))
             await b.follow(a, 1)
             await until(lambda: a.pull_server.counts.damage.startswith("file 1, behind 0"))
@@ -587,7 +587,7 @@ def test_what_a_disk_finishes_after_its_connection_was_lost_is_told(
             monkeypatch.setattr(b.log, "sync", lambda: may_sync.wait(10) and sync())
             end = a.write(1, b"last words")
             await until(lambda: b.log.end == end)
-            a.pull_server.withdraw()  # And nobody else leads for a while.
+            a.pull_server.withdraw()  # There is no primary for a while.
             await until(lambda: b.state is not STREAMING)
             may_sync.set()
             await until(lambda: b.log.durable == end)

@@ -1,4 +1,4 @@
-"""A log that is cut under its door: sessions end, and nothing of the tail that went is sent."""
+"""Truncating a log that is being served ends its sessions, and no removed record is sent."""
 
 import asyncio
 from pathlib import Path
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.integration
 def test_a_cut_under_a_door_ends_its_sessions_and_nothing_old_is_sent_afterwards(
     tmp_path: Path,
 ) -> None:
-    """By what was kept of the newest records in memory, by a read of the files, and by lag."""
+    """Covers the cache of recent records, reads from the files and a lagging replica."""
 
     async def story() -> None:
         async with (
@@ -49,7 +49,7 @@ def test_a_cut_under_a_door_ends_its_sessions_and_nothing_old_is_sent_afterwards
             assert a.log.holds["receiver b"] <= a.log.end.index
 
     def not_old(node: Node) -> bool:
-        """It had a part of the old tail on its way, or has the new one."""
+        """The node either had part of the old tail in flight or has the new one."""
         return node.state in (ReceiverState.DIVERGED, ReceiverState.STREAMING)
 
     asyncio.run(story())

@@ -24,7 +24,7 @@ KILLS = 8
 
 @asynccontextmanager
 async def process(*words: object) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Started, and said `ready`; killed at the end, whatever happens."""
+    """Start a process and wait for it to print `ready`. Always kill it on exit."""
     child = await asyncio.create_subprocess_exec(
         sys.executable,
         str(PROGRAM),
@@ -71,7 +71,7 @@ def test_a_receiver_that_is_killed_in_mid_batch_keeps_all_that_it_acknowledged(
 
 
 def test_a_source_that_is_killed_in_mid_batch_leaves_prefixes_only(tmp_path: Path) -> None:
-    """It comes back each time with a new epoch, as rule 5(a) lets it; nobody else has written."""
+    """The source returns with a new epoch each time, as rule 5(a) allows. No other node writes."""
 
     async def story() -> None:
         rng = random.Random(4)

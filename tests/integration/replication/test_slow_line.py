@@ -1,4 +1,4 @@
-"""A line on which every word of the source takes long: what it said is as old as that."""
+"""On a high-latency network, the age of the source's reports includes the delay."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -16,12 +16,12 @@ from primacy.replication.pull.follower import ReceiverState
 pytestmark = pytest.mark.integration
 
 DELAY_S = 0.3
-"""Several heartbeats, and less than the silence that ends a session."""
+"""Several heartbeat intervals, but less than the session timeout."""
 
 
 @asynccontextmanager
 async def slow_line(target: Address) -> AsyncIterator[Address]:
-    """An address that leads to `target`; what comes back from there is late."""
+    """Yield the address of a proxy that delays the responses of `target`."""
     address = free_addresses(1)[0]
     writers: list[asyncio.StreamWriter] = []
 
@@ -44,7 +44,7 @@ async def slow_line(target: Address) -> AsyncIterator[Address]:
         yield address
         for each in writers:
             each.transport.abort()
-            with suppress(ConnectionError):  # The other end may have been quicker.
+            with suppress(ConnectionError):  # The other end may have closed first.
                 await each.wait_closed()
 
 

@@ -1,4 +1,4 @@
-"""Real routers on real sockets, over the store in memory and databases that are toys."""
+"""Real routers on real sockets, with an in-memory store and fake databases."""
 
 import asyncio
 import contextlib
@@ -47,14 +47,14 @@ WITHIN_S = 30.0
 """Deadline of every wait in these tests; none is expected to come near it."""
 
 TTL_S = 60.0
-"""A router whose process stands still for longer than that cuts its sessions when it goes on."""
+"""A router that stalls for longer than this closes its sessions when it resumes."""
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 ANY = Address("127.0.0.1", 0)
 
 
 class SeveredStore:
-    """A store behind a line that can be cut: then calls fail and watches fall silent."""
+    """A store that can be partitioned, so that calls fail and watches deliver nothing."""
 
     def __init__(self, store: MemoryStore) -> None:
         self._store = store
@@ -113,7 +113,7 @@ class SeveredStore:
 
 
 class Page:
-    """What the deadline page would say."""
+    """A fake deadline page."""
 
     def __init__(self) -> None:
         self.open_epoch: int | None = None
@@ -203,7 +203,7 @@ class Client:
 
 
 class World:
-    """Three hosts on one: a router and a toy database each, and one store."""
+    """Three simulated hosts, each with a router and a fake database, and one store."""
 
     def __init__(self) -> None:
         self.store = MemoryStore(SystemClock())
@@ -269,7 +269,7 @@ class World:
             self.routers[node] = router
 
     async def lead(self, node: NodeId, epoch: int) -> None:
-        """The primary record, the durability record and the page, as after an opening."""
+        """Set the primary record, the durability record and the page, as after a promotion."""
         record = PrimaryRecord(node=node, incarnation=Incarnation("1"), epoch=Epoch(epoch))
         await self.put(PRIMARY_KEY, encoded(record))
         await self.open(node, epoch)
@@ -307,7 +307,7 @@ class World:
         return [event.name for event in self.events]
 
     async def until(self, claim: Callable[[], bool], what: str) -> None:
-        """Look until it holds. Fails with the name of what did not happen."""
+        """Poll until the condition holds, or fail with the message `what`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WITHIN_S):
                 while not claim():
@@ -316,12 +316,12 @@ class World:
 
 
 Told = Callable[[Coroutine[object, object, None]], None]
-"""Runs one story to its end."""
+"""Runs a scenario to completion."""
 
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> World:
-    """Whatever stands still for seconds: connections are made, and a switchover goes on."""
+    """Use long connection and switchover timeouts, so that stalls do not fail a test."""
     monkeypatch.setattr(session, "CONNECT_TIMEOUT_S", WITHIN_S)
     monkeypatch.setattr(listeners, "HEADER_TIMEOUT_S", WITHIN_S)
     monkeypatch.setattr(route, "SWITCHOVER_HOLD_S", 3 * WITHIN_S)
@@ -330,7 +330,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def told(request: pytest.FixtureRequest) -> Told:
-    """Runs one story on each kind of event loop."""
+    """Run a scenario on each kind of event loop."""
 
     def run(story: Coroutine[object, object, None]) -> None:
         with asyncio.Runner(loop_factory=request.param) as runner:

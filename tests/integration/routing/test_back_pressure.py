@@ -14,7 +14,7 @@ pytestmark = pytest.mark.integration
 A, B = NodeId("a"), NodeId("b")
 BIG_BYTES = 50_000_000
 MEMORY_MAX_BYTES = 8_000_000
-"""Two routers with a few buffers of 256 KiB each, the toy's and the test's own."""
+"""Allows a few 256 KiB buffers for each of two routers, the fake database and the test."""
 
 
 def test_fifty_megabytes_to_a_client_that_does_not_read_stay_with_the_database(

@@ -1,4 +1,4 @@
-"""A real MariaDB server and a real driver at the router's doors."""
+"""Routers between a real MariaDB server and a real driver."""
 
 import asyncio
 import contextlib
@@ -35,10 +35,9 @@ STARTED_WITHIN_S = 60.0
 
 @pytest.fixture
 def server() -> Iterator[Path]:
-    """A server of its own that takes PROXY headers from this host. Yields its directory.
+    """Run a server that accepts PROXY headers from this host, and yield its directory.
 
-    Not under tmp_path: each pytest that starts closes the parent of those to other users, and
-    the server is another user when the tests run as root.
+    Under root the server runs as another user, who cannot enter `tmp_path`.
     """
     with tempfile.TemporaryDirectory(prefix="primacy-router-") as found:
         Path(found).chmod(0o755)
@@ -47,7 +46,7 @@ def server() -> Iterator[Path]:
 
 def running(directory: Path) -> Iterator[Path]:
     data, temporary = directory / "data", directory / "tmp"
-    temporary.mkdir()  # Its own: a server that starts deletes the temporary tables of others.
+    temporary.mkdir()  # A starting server would delete others' tables in a shared directory.
     user = ["--user=mysql"] if os.geteuid() == 0 else []
     install = ["mariadb-install-db", "--no-defaults", f"--datadir={data}", *user]
     install.append(f"--tmpdir={temporary}")
@@ -85,7 +84,7 @@ def is_listening(path: Path) -> bool:
 
 
 async def prepared(directory: Path) -> int:
-    """Wait for the server, make two accounts, and say on which port it listens."""
+    """Wait for the server, create two accounts and return its port."""
     async with asyncio.timeout(STARTED_WITHIN_S):
         while not is_listening(directory / "s"):
             await asyncio.sleep(0.05)

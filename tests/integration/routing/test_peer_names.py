@@ -1,4 +1,4 @@
-"""Hosts that are named, and a name service that knows them only later."""
+"""Peer host names that cannot be resolved until after the router has started."""
 
 import asyncio
 import socket
@@ -19,7 +19,7 @@ class LateNames(asyncio.SelectorEventLoop):
 
     is_up = False
 
-    async def getaddrinfo(self, host: Any, port: Any, **asked: Any) -> Any:  # Any: as asyncio's.
+    async def getaddrinfo(self, host: Any, port: Any, **asked: Any) -> Any:
         if str(host).endswith(".example"):
             if not self.is_up:
                 raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")

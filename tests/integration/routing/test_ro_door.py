@@ -1,4 +1,4 @@
-"""The ro door: replicas within the bound, here first, and never a primary that nobody checks."""
+"""The read-only port: replicas within the lag limit, local first, never an unfenced primary."""
 
 import pytest
 from tests.integration.routing.conftest import TTL_S, Told, World
@@ -34,7 +34,7 @@ def test_a_replica_that_does_not_answer_is_passed_over(world: World, told: Told)
             await world.lead(A, 1)
             for node in (A, B, C):
                 await world.report(node)
-            await world.start(A, B)  # C's router is not running: its door is closed.
+            await world.start(A, B)  # C's router is not running.
             for _ in range(3):
                 assert await (await world.connect(A, PortKind.RO)).line() == b"i am b\n"
 
@@ -97,7 +97,7 @@ def test_a_replica_that_accepts_and_says_nothing_is_passed_over(world: World, to
             await world.lead(A, 1)
             for node in (A, B, C):
                 await world.report(node)
-            world.databases[B].is_greeting.clear()  # Its process stands still, not its kernel.
+            world.databases[B].is_greeting.clear()  # It accepts connections but hangs.
             await world.start(A, B, C)
             assert await (await world.connect(B, PortKind.RO)).line() == b"i am c\n"
 

@@ -1,4 +1,4 @@
-"""The rw door: to the primary wherever it is, and to nothing else."""
+"""The read-write port forwards only to the current primary."""
 
 import time
 from functools import partial
@@ -95,7 +95,7 @@ def test_a_record_whose_doors_are_not_open_yet_holds_the_connection(
 
 
 def test_the_page_is_looked_at_once_for_all_who_wait(world: World, told: Told) -> None:
-    """Hundreds wait at a failover, and would else keep the router busy as its primary opens."""
+    """Hundreds of clients may wait during a failover, and polling for each would load the router."""
 
     async def story() -> None:
         async with world:
@@ -134,7 +134,7 @@ def test_a_client_that_leaves_while_the_database_is_silent_takes_no_place(
     async def story() -> None:
         async with world:
             await world.lead(A, 1)
-            world.databases[A].is_greeting.clear()  # Its process stands still, not its kernel.
+            world.databases[A].is_greeting.clear()  # It accepts connections but hangs.
             await world.start(A, B, hold_s=4 * WITHIN_S)
             client = await world.connect(B)
             await world.until(lambda: world.databases[A].accepted == 1, "it has come through")
@@ -260,7 +260,7 @@ def test_routers_with_stale_views_never_send_a_connection_round_in_a_loop(
             world.lines[A].is_cut = True
             await world.lead(A, 2)
             await world.start(B, hold_s=0.5)
-            client = await world.connect(A)  # A believes in B, and B in A.
+            client = await world.connect(A)  # A and B each route to the other.
             assert b"no database for 0.5 s" in await client.rest()
             assert world.databases[A].accepted == world.databases[B].accepted == 0
 

@@ -1,6 +1,6 @@
-"""What the kernel is told to do about a host that is gone without a word.
+"""The socket options that detect a host that has silently disappeared.
 
-That it does so takes it half a minute: seen with a packet filter between router and replica.
+Detection itself takes half a minute and needs a packet filter, so only the options are checked.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ PROBES = (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
 
 
 class Owner:
-    """Of an end that is only looked at."""
+    """A stub owner for a connection that is only inspected."""
 
     def wake(self) -> None: ...
     def may_pass(self) -> bool:

@@ -44,15 +44,15 @@ pytestmark = pytest.mark.integration
 
 ANY = Address(LOOPBACK, 0)
 PATIENT = RoutePolicy(ttl_s=60.0, status_age_max_s=600.0, lag_max_transactions=10)
-"""Nodes are reported once. Whoever stands still for seconds finds its sessions as they were."""
+"""Long limits, because each node reports only once and sessions must survive stalls."""
 LIFE = Incarnation("1")
 PATIENCE = "connect_timeout_s=60&timeout_s=60"
-"""Of a client that waits for a failover or a switchover."""
+"""Timeouts for a client that waits through a failover or a switchover."""
 
 
 @dataclass
 class Front:
-    """A router before each server."""
+    """A router in front of each server."""
 
     trio: Trio
     store: MemoryStore
@@ -92,7 +92,7 @@ class Front:
         return await primacy.connect_async(f"primacy://{hosts}/db?{options}", isolation_level=None)
 
     async def record(self, node: NodeId, epoch: int) -> None:
-        """The agent's two records, after its doors have opened."""
+        """Write the primary and durability records, as an agent does at promotion."""
         primary = PrimaryRecord(node=node, incarnation=LIFE, epoch=Epoch(epoch))
         durability = DurabilityRecord(
             epoch=Epoch(epoch), primary=Member(node, LIFE), acks=1, members=()
@@ -101,7 +101,7 @@ class Front:
         await self.put(DURABILITY_KEY, encoded(durability))
 
     async def report(self, *nodes: NodeId) -> None:
-        """Each node's status as it is; a replica's once it follows."""
+        """Publish each node's status, waiting for replicas to follow first."""
         for node in nodes:
             seen = await self.trio[node].until(
                 lambda seen: not seen.is_read_only or seen.replication.is_receiving
@@ -127,7 +127,7 @@ class Front:
 
 @asynccontextmanager
 async def front(folder: Path, *, is_up: bool = True, **changes: object) -> AsyncIterator[Front]:
-    """`is_up`: a leads epoch 1, with a table and its records."""
+    """Start the routers. With `is_up`, a is the recorded primary of epoch 1 and has a table."""
     async with Trio(folder) as trio, asyncio.TaskGroup() as tasks:
         made = Front(trio, MemoryStore(SystemClock()), tasks)
         try:
@@ -270,7 +270,7 @@ def test_an_answer_after_the_deadline_passes_no_router(tmp_path: Path) -> None:
 def test_a_switchover_holds_new_clients_and_old_ones_write_on_behind_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(route, "SWITCHOVER_HOLD_S", 60.0)  # As long as this one may take.
+    monkeypatch.setattr(route, "SWITCHOVER_HOLD_S", 60.0)  # Allow a slow switchover.
 
     async def story() -> None:
         async with front(tmp_path, hold_s=60.0) as given:

@@ -1,4 +1,4 @@
-"""What a router says of itself to others on its host."""
+"""The status that a router publishes to other processes on its host."""
 
 from pathlib import Path
 

@@ -74,7 +74,7 @@ class Members:
         await ready
 
     async def kill(self, node: NodeId) -> None:
-        """Nothing more is sent, written or said: what the disk holds is what remains."""
+        """Stop the member abruptly, leaving only what is on its disk."""
         task = self._of.pop(node)
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -94,12 +94,12 @@ class Members:
         return next(each for each in self.running.values() if _leads(each))
 
     async def replicate(self, commands: list[bytes]) -> None:
-        """Until every running member has applied them all."""
+        """Propose the commands and wait until every running member has applied them."""
         for begin in range(0, len(commands), 50):
             part = commands[begin : begin + 50]
             while not self._hold(part):
                 leader = await self.leader()
-                known = {*leader.state, *_logged(leader)}  # Else a slow disk had it applied twice.
+                known = {*leader.state, *_logged(leader)}  # Avoid duplicates on a slow disk.
                 missing = tuple(each for each in part if each not in known)
                 if missing:
                     assert leader.host.post(Propose(missing, 1))

@@ -23,7 +23,7 @@ pytestmark = [
 
 
 def written_until_it_fails(directory: Path) -> int:
-    """How many entries were asked for."""
+    """Write until the disk fails, and return the number of entries attempted."""
     wal = Wal.open(directory)
     said: queue.SimpleQueue[int | Exception] = queue.SimpleQueue()
     wal.start(said.put, said.put)
@@ -45,7 +45,7 @@ def recovered(directory: Path) -> list[Entry]:
 
 
 def test_what_a_restart_finds_after_a_failed_sync_is_durable(failing_disk: FailingDisk) -> None:
-    """The kernel had dropped it and still showed it: a member answered for what was not there."""
+    """After a failed sync, the page cache can still show data that never reached the disk."""
     disk = failing_disk
     asked = written_until_it_fails(disk.place)
     disk.mend()

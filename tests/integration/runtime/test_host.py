@@ -1,4 +1,4 @@
-"""The host with a machine of a few lines: order, time, failure of the disk, and stalls."""
+"""The member host with a minimal state machine: ordering, timers, disk failures and stalls."""
 
 import asyncio
 import math
@@ -38,7 +38,7 @@ DEADLINE_S = 10.0
 
 @dataclass(frozen=True)
 class Do:
-    """What the test wants done."""
+    """An instruction from the test to the state machine."""
 
     effects: tuple[object, ...] = ()
 
@@ -49,7 +49,7 @@ class Done:
 
 
 class Recorder:
-    """Writes down every event, and does what it is told."""
+    """Records every event and carries out the test's instructions."""
 
     def __init__(self) -> None:
         self.wake_at_s = math.inf

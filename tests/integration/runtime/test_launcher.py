@@ -1,5 +1,4 @@
-"""The launcher as a process: what it starts is its own, outlives the one who asked, and ends with
-its unit."""
+"""The launcher's children outlive the process that requested them and stop with its unit."""
 
 import json
 import os
@@ -85,7 +84,7 @@ def test_the_environment_is_what_was_asked_for_and_the_output_goes_where_it_shou
         launch(what, launcher=path)
         os.close(writer)
         with os.fdopen(reader, "rb") as output:
-            assert output.read() == b"ONLY=this\n"  # Ends: nobody else holds the pipe.
+            assert output.read() == b"ONLY=this\n"  # EOF shows that the pipe did not leak.
 
 
 def test_killed_it_takes_nothing_with_it_and_the_next_one_knows_what_runs(tmp_path: Path) -> None:
@@ -113,11 +112,11 @@ def test_a_child_that_exits_is_reaped_and_forgotten(tmp_path: Path) -> None:
 
 
 def test_a_child_that_exits_at_once_does_not_end_it(tmp_path: Path) -> None:
-    """It was once dead before the launcher waited for it, which then waited for nobody any more."""
+    """The child may exit before the launcher starts waiting for it."""
     path = tmp_path / "launcher.sock"
     with launcher(path):
         for _ in range(30):
-            with suppress(Conflict):  # "It exited at once" is an answer, too.
+            with suppress(Conflict):  # The launcher may report the immediate exit.
                 launch(Launch(argv=["/bin/true"], environment={}), launcher=path)
         assert not is_gone(sleeping(path))
 

@@ -1,4 +1,4 @@
-"""A process whose standard error nobody reads goes on."""
+"""A process keeps running when its standard error is not being read."""
 
 import fcntl
 import os

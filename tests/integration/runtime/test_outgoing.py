@@ -1,4 +1,4 @@
-"""Connections of another process that wait for a silent host are cut; all others stay."""
+"""Closing another process's connections to an unresponsive host, and no others."""
 
 import socket
 import subprocess
@@ -46,7 +46,7 @@ print("heard", accepted.recv(10), flush=True)
 
 @contextmanager
 def child(program: str, *arguments: object) -> Iterator[tuple["subprocess.Popen[str]", Watched]]:
-    """It has said its first line when `watch` is given back."""
+    """Start a child process and wait for its first line of output."""
     with subprocess.Popen(
         [sys.executable, "-c", program, *map(str, arguments)], stdout=subprocess.PIPE, text=True
     ) as process:
@@ -66,7 +66,7 @@ def line_of(process: "subprocess.Popen[str]") -> str:
 
 @pytest.fixture
 def silent() -> Iterator[Address]:
-    """A host that lets itself be connected to, and says nothing."""
+    """A host that accepts connections and never responds."""
     with socket.socket() as listener:
         listener.bind((HOST, 0))
         listener.listen(1)
@@ -84,7 +84,7 @@ def test_who_waits_for_an_answer_hears_the_end(silent: Address, host: str) -> No
 
 
 def test_who_waits_to_be_let_in_is_refused() -> None:
-    """A full queue of a listener: the kernel drops who knocks, as a cut network does."""
+    """With a full accept queue, the kernel drops connection attempts as a partition would."""
     with socket.socket() as listener, socket.socket() as first, socket.socket() as second:
         listener.bind((HOST, 0))
         listener.listen(0)

@@ -110,7 +110,7 @@ def test_a_stranger_is_cut_and_counted(first: bytes) -> None:
 
 
 def test_a_peer_that_refuses_this_member_is_asked_ever_more_seldom() -> None:
-    """Each attempt is three lines in two logs."""
+    """Each attempt writes three lines to two logs."""
 
     async def story() -> None:
         addresses = {A: free_addresses(1)[0], B: free_addresses(1)[0]}

@@ -1,5 +1,7 @@
-"""A donor's clone door over real files, and a way to it that breaks. The donor's server is played
-by its storage and log: what its control socket would ask of them."""
+"""A donor's clone listener over real files, and an unreliable relay to it.
+
+The donor's server is replaced by direct calls to its storage and log.
+"""
 
 import asyncio
 import threading
@@ -42,12 +44,12 @@ def settings_of(
         clone_addresses=clone_addresses,
         state_dir=root,
         cluster_secret=SECRET,
-        timing=Timing(peer_s=WITHIN_S),  # Both ends may stand still: they are one process.
+        timing=Timing(peer_s=WITHIN_S),  # Both ends stall if this process does.
     )
 
 
 class PlayedServer:
-    """What a server does for a clone door."""
+    """Implements the server calls that a clone listener needs."""
 
     def __init__(self, primary: Primary) -> None:
         self.primary = primary
@@ -104,7 +106,7 @@ def sums_of(path: Path, tables: Sequence[str]) -> Sums:
 
 
 class Site:
-    """A donor, a, with its door open; and a receiver, b, that reaches it through a relay."""
+    """A listening donor, a, and a receiver, b, that reaches it through a relay."""
 
     def __init__(self, root: Path, primary: Primary | None = None) -> None:
         door, self.relayed = free_addresses(2)
@@ -171,16 +173,16 @@ async def site(root: Path, primary: Primary | None = None) -> AsyncIterator[Site
 
 
 class Relay:
-    """Between receiver and donor: cuts each connection after so many bytes, as a network does."""
+    """A proxy between the receiver and the donor that can drop connections."""
 
     def __init__(self, listen: Address, to: Address) -> None:
         self._listen = listen
         self._to = to
         self.cuts: list[int] = []
-        """Of the connections that come next: after so many bytes to the receiver."""
+        """For each upcoming connection, the bytes delivered to the receiver before it drops."""
         self.connections = 0
         self.damages_at = -1
-        """The byte that is changed on the way, counted over all connections."""
+        """The offset of the byte to corrupt, counted over all connections."""
         self._passed_bytes = 0
 
     @asynccontextmanager
@@ -212,7 +214,7 @@ class Relay:
                 writer.write(self._damaged(data))
                 await writer.drain()
         except ConnectionError:
-            pass  # The receiver has gone: that is what some tests want.
+            pass  # Some tests make the receiver disconnect.
         finally:
             asking.cancel()
             for each in (writer, back):

@@ -26,7 +26,7 @@ STAR: Mapping[str, str] = MappingProxyType({})
 async def cluster(
     settings: str, *, names: Sequence[str] = ("a", "b", "c"), upstreams: Mapping[str, str] = STAR
 ) -> AsyncIterator[Live]:
-    """Ready; every process is gone when it ends."""
+    """Start a cluster, and stop all its processes on exit."""
     root = Path(tempfile.mkdtemp(prefix="primacy-test-"))
     clock = SystemClock()
     nodes = LocalCluster(root, clock=clock, names=names, settings=settings, upstreams=upstreams)
@@ -46,7 +46,7 @@ async def cluster(
 
 
 async def connected(live: Live, *nodes: NodeId) -> AsyncConnection:
-    """To the primary among them; of one, to that whatever it is."""
+    """Connect to the primary among `nodes`, or to a single node whatever its role."""
     doors = [live.cluster.nodes[node].address("database_port") for node in nodes]
     options = "target=any" if len(nodes) == 1 else "connect_timeout_s=30"
     url = f"primacy://{','.join(map(str, doors))}/db?{options}"
@@ -54,7 +54,7 @@ async def connected(live: Live, *nodes: NodeId) -> AsyncConnection:
 
 
 async def write(live: Live, *statements: str) -> str:
-    """To the primary. Returns the token of the last."""
+    """Run the statements on the primary and return the token of the last."""
     connection = await connected(live, *live.scene.nodes)
     for each in statements:
         await connection.execute(each)
@@ -63,7 +63,7 @@ async def write(live: Live, *statements: str) -> str:
 
 
 async def rows(live: Live, node: NodeId, token: str) -> list[int]:
-    """As the node shows them, once it has applied what the token names."""
+    """Return the node's rows once it has applied `token`."""
     connection = await connected(live, node)
     connection.token = token
     found = [int(n) async for (n,) in await connection.execute("SELECT n FROM t ORDER BY n")]

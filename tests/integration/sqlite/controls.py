@@ -46,7 +46,7 @@ def until(holds: Callable[[], object]) -> None:
 
 
 class Line:
-    """One connection of an agent."""
+    """An agent's control connection."""
 
     def __init__(self, path: Path) -> None:
         self.socket = socket.socket(socket.AF_UNIX)
@@ -65,14 +65,14 @@ class Line:
         return number
 
     def send_at_once(self, *requests: Request) -> list[int]:
-        """The server hears them in one turn of its loop: no time passes between them."""
+        """Send the requests so that the server receives them in one iteration of its loop."""
         numbers = [self._number + place for place in range(1, len(requests) + 1)]
         self._number += len(requests)
         self.socket.sendall(b"".join(map(request_frame, numbers, requests)))
         return numbers
 
     def receive(self, number: int) -> Reply:
-        """The replies of others are kept for them."""
+        """Return the reply to request `number`, buffering any other replies."""
         while number not in self._replies:
             data = self.socket.recv(65536)
             assert data, "the server has closed the connection"
@@ -90,7 +90,7 @@ class Line:
 
 
 class Controlled:
-    """One node."""
+    """One server process and its control connection."""
 
     def __init__(self, folder: Path, name: str, **spec: Any) -> None:
         self.name = NodeId(name)
@@ -117,7 +117,7 @@ class Controlled:
         self._process: subprocess.Popen[bytes] | None = None
         self._line: Line | None = None
 
-    # ---- its life --------------------------------------------------------------------------
+    # ---- lifecycle
 
     def start(self) -> "Controlled":
         with (self.folder / "events").open("ab") as events:
@@ -151,7 +151,7 @@ class Controlled:
         return self._process.wait(timeout=WAIT_S)
 
     def wait(self) -> int:
-        """Until it has exited by itself."""
+        """Wait for the server to exit by itself."""
         assert self._process is not None
         return self._process.wait(timeout=WAIT_S)
 
@@ -164,7 +164,7 @@ class Controlled:
         if line is not None:
             line.close()
 
-    # ---- what an agent asks ----------------------------------------------------------------
+    # ---- agent requests
 
     @property
     def line(self) -> Line:
@@ -200,7 +200,7 @@ class Controlled:
         self.do(request)
 
     def lead(self, epoch: int, *others: "Controlled", acks: int, ack_on: AckOn = "received") -> int:
-        """As the brain has it: the row, who follows, how many count, the doors."""
+        """Write the epoch row, attach the replicas, set `acks` and enable writes."""
         row = self.do(Reign(epoch=Epoch(epoch)))
         self.do(SetAcks(acks=acks, ack_on=ack_on))
         for each in others:
@@ -210,7 +210,7 @@ class Controlled:
         return row
 
     def holders(self, index: int) -> int:
-        """How many have it and say so."""
+        """Count the replicas that have acknowledged `index`."""
         attached = self.shown().attached
         return sum(each.acknowledges and each.received.index >= index for each in attached)
 

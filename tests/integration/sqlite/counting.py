@@ -1,12 +1,12 @@
-"""Clients that count through failovers of a whole cluster: real agents, guards, routers, servers.
+"""Clients that increment a counter through failovers of a real cluster.
 
-Sixteen clients add one to the same row through the routers, each call with a key of its own, sent
-again with the same key until it is answered. One primary after another is lost meanwhile. Half of
-the clients now and then hang up in the middle of a call, and come back for its answer later.
+Sixteen clients increment one row through the routers while primaries fail one after another. Each
+call has its own idempotency key and is retried until it is answered. Half of the clients sometimes
+disconnect during a call and retry it later.
 
-Promises  Each call took effect once: the answers are the numbers from 1 to the number of calls,
-          none twice and none left out; each is higher than all that were answered before its call
-          was made; the counter is the number of calls, on every node.
+Each call must take effect exactly once. The results must be the numbers from 1 to the number of
+calls, each higher than all results received before its call began, and every node's counter must
+equal the number of calls.
 """
 
 import argparse
@@ -37,19 +37,21 @@ from primacy.model import NodeId
 
 CLIENTS = 16
 PAUSE_S = 0.01
-"""Between two calls of a client, and before it repeats one: the cluster shares their cores."""
+"""The pause between calls and before retries, which leaves CPU time for the cluster."""
 IMPATIENT_S, PATIENT_S = 0.1, 30.0
-"""How long the driver goes on by itself. Every other client gives up sooner than a failover takes,
-and repeats the call itself, by another connection."""
+"""Driver timeouts.
+
+Half of the clients time out before a failover ends and retry on a new connection.
+"""
 HANG_UP_SHARE = 0.15
-"""Of an impatient client's attempts: those that it does not wait for."""
+"""The share of an impatient client's attempts that it abandons."""
 HANG_UP_MAX_S = 0.01
-"""About as long as a call takes: some have taken effect by then, and some not."""
+"""About the duration of a call, so that only some abandoned calls have taken effect."""
 AWAY_MAX_S = 0.8
-"""Until it comes back for the answer: the primary may be another one by then."""
+"""The longest delay before a retry. The primary may change in this time."""
 READY_WITHIN_S, ANSWERED_WITHIN_S = 60.0, 60.0
 ANSWERS_BETWEEN = 4 * CLIENTS
-"""At least so many calls are answered between two failovers."""
+"""The minimum number of calls completed between two failovers."""
 LOG_LINES_TOLD = 60
 
 INCREMENT = "UPDATE counter SET n = n + 1 RETURNING n"
@@ -77,21 +79,24 @@ class HungUp(Exception):
 
 @dataclass(slots=True)
 class Tally:
-    """What the clients were answered."""
+    """The results that the clients received."""
 
     numbers: set[int] = field(default_factory=set)
     at_s: list[float] = field(default_factory=list)
     newest: int = 0
     repeats: int = 0
-    """Attempts that clients made behind the first one; the driver's own are not seen here."""
+    """Retries by the clients, excluding the driver's internal retries."""
     settled: int = 0
     """Calls that had taken effect before the attempt that was answered."""
     settled_elsewhere: int = 0
-    """Of them: those that another node answered than the one that was asked first."""
+    """Those settled calls that were answered by a different node than the first one tried."""
 
     def take(self, number: int, *, made_at: int, sent_at: int, is_elsewhere: bool = False) -> None:
-        """`made_at`, `sent_at`: the newest number when the call was made, and when the attempt was
-        sent that was answered."""
+        """Record a result.
+
+        `made_at` and `sent_at` are the highest results seen when the call began and when its
+        successful attempt was sent.
+        """
         if number in self.numbers:
             raise Doubled(f"{number} was answered to two calls: a write was lost")
         if number <= made_at:
@@ -103,7 +108,7 @@ class Tally:
         self.at_s.append(time.monotonic())
 
     def longest_gap_s(self, *, after_s: float) -> float:
-        """Between two answers; the first of which may have come before `after_s`."""
+        """Return the longest gap between results, including one that spans `after_s`."""
         first = next((n for n, at_s in enumerate(self.at_s) if at_s >= after_s), len(self.at_s))
         within = self.at_s[max(0, first - 1) :]
         return max((later - sooner for sooner, later in itertools.pairwise(within)), default=0.0)
@@ -150,7 +155,7 @@ class Client:
         self._connection: AsyncConnection | None = None
 
     async def run(self, stop: asyncio.Event) -> None:
-        """The call that is under way when it is to stop is made to its end."""
+        """Make calls until `stop` is set, always completing the current one."""
         while not stop.is_set():
             async with asyncio.timeout(ANSWERED_WITHIN_S):
                 await self._call()
@@ -209,8 +214,7 @@ class Client:
 
 
 async def agent(stage: FaultContext, node: NodeId) -> None:
-    """SIGKILL of the agent alone: its guard ends the primary at the deadline. Back when another
-    leads."""
+    """Kill only the agent, so that its guard kills the primary. Restart it after the failover."""
     epoch = stage.epoch
     try:
         stage.cluster.signal_part(node, "agent", signal.SIGKILL)
@@ -267,7 +271,7 @@ class Counting:
         )
 
     async def _lose(self, fault: Run) -> float:
-        """Until the cluster is whole again."""
+        """Inject the fault and wait until the cluster is healthy again."""
         stage = self._stage
         await self._answered(ANSWERS_BETWEEN)
         await stage.healed()
@@ -286,7 +290,7 @@ class Counting:
                 await self._clock.sleep(PAUSE_S)
 
     async def _counters(self) -> dict[NodeId, int]:
-        """Of each server, once it has applied what the primary had."""
+        """Return each server's counter once it has caught up with the primary."""
         found, token = {}, ""
         nodes = self._stage.scene.nodes
         first = self._stage.scene.primary
@@ -304,7 +308,7 @@ class Counting:
         return await primacy.connect_async(url, isolation_level=None)
 
     def _url(self, port: str, *, first: int = 0) -> str:
-        """All hosts, from another one on for each client."""
+        """Return a URL of all hosts, rotated to start at `first`."""
         nodes = list(self._stage.cluster.nodes.values())
         turned = [nodes[(first + n) % len(nodes)] for n in range(len(nodes))]
         doors = [node.address(port) for node in turned]
@@ -319,7 +323,7 @@ class Counting:
 async def staged(
     root: Path, *, seed: int
 ) -> AsyncIterator[tuple[FaultContext, SqliteDemo, SystemClock]]:
-    """Three nodes, whole and led; every process is gone when it ends."""
+    """Start a healthy three-node cluster, and stop all its processes on exit."""
     clock = SystemClock()
     cluster = LocalCluster(
         root, clock=clock, names=("a", "b", "c"), settings=f"{SETTINGS}\n{SqliteDemo.settings}"
@@ -364,7 +368,7 @@ async def staged(
 
 
 async def count(root: Path, *, failovers: int, seed: int) -> Counted:
-    """`Doubled` where a call did not take effect exactly once."""
+    """Run the workload. Raise `Doubled` if a call did not take effect exactly once."""
     async with staged(root, seed=seed) as (stage, database, clock):
         counted = await Counting(stage, database, clock).play(failovers)
         counted.check()
@@ -379,7 +383,7 @@ def main() -> None:
     folder = Path(tempfile.mkdtemp(prefix="primacy-counting-"))
     started_s = time.monotonic()
     counted = asyncio.run(count(folder, failovers=asked.failovers, seed=asked.seed))
-    shutil.rmtree(folder)  # Kept where something was wrong.
+    shutil.rmtree(folder)  # After a failure the directory is kept.
     print(f"{counted.told()}; {time.monotonic() - started_s:.0f} s")  # noqa: T201  # A command.
 
 

@@ -1,9 +1,8 @@
-"""A server killed at random points of a load, and perhaps its host's power lost with it: what it
-recovers is what its log says, and what its clients were told.
+"""Kill a loaded server at random points, sometimes with a power loss, and check its recovery.
 
-Promises  After each kill: every table, rowid and counter equals those of a file that the whole log
-          was replayed into; every write that was acknowledged is there, and none that was refused;
-          each keyed call took effect once; no transaction is there in part.
+After each kill, all tables, rowids and counters must equal those of a full replay of the log. Every
+acknowledged write must be present and every rejected write absent. Each call with an idempotency
+key must have taken effect once, and no transaction may be partly applied.
 """
 
 import argparse
@@ -36,7 +35,7 @@ from primacy.replication.log.record import ORIGIN_POINT, Point
 
 PARKED_S = 60.0
 FOUND_S = 30.0
-"""How long a call looks for a server that is killed, damaged and started again meanwhile."""
+"""How long a call retries while the server is killed and restarted."""
 ACCOUNTS = 8
 WEALTH = 1_000
 BLOB_BYTES, LARGE_BYTES = 3_000, 400_000
@@ -60,7 +59,7 @@ END;
 
 @dataclass(slots=True)
 class Ledger:
-    """What clients were told. Each list is appended to by any of them."""
+    """The outcomes that the clients saw. All clients append to these lists."""
 
     acknowledged: list[int] = field(default_factory=list)
     refused: list[int] = field(default_factory=list)
@@ -75,7 +74,7 @@ class Ledger:
         return told + len(self.others)
 
     def check(self, connection: Connection) -> None:
-        """What the database says, against what they were told."""
+        """Compare the database with the recorded outcomes."""
         found = {n for (n,) in connection.execute("SELECT n FROM plain")}
         assert set(self.acknowledged) <= found, "acknowledged, and lost"
         assert not found & set(self.refused), "refused, and applied"
@@ -93,7 +92,7 @@ class Ledger:
 
 
 class Clients:
-    """Work while the gate is open; `park` waits until none has a request under way."""
+    """Clients that run while the gate is open. `park` waits until all are idle."""
 
     def __init__(self, connect: Callable[[], Connection], seed: int) -> None:
         self.ledger = Ledger()
@@ -195,7 +194,7 @@ class Clients:
         self.ledger.transfers.append(number)
 
     def _mixed(self, connection: Connection, rng: random.Random) -> None:
-        """Nobody counts these: the log says what they did."""
+        """Run writes that are checked only against the log, and not against the ledger."""
         size = LARGE_BYTES if self.is_large else BLOB_BYTES
         sql, values = rng.choice(
             [
@@ -224,7 +223,7 @@ class Clients:
 
 
 def committed_in(database: Path) -> Point:
-    """What a killed server had committed, looked at in a copy: a look would move the WAL."""
+    """Return a killed server's committed position. Reads a copy, to leave the WAL untouched."""
     with tempfile.TemporaryDirectory() as name:
         for path in database.parent.glob(f"{database.name}*"):
             shutil.copy(path, name)
@@ -233,7 +232,7 @@ def committed_in(database: Path) -> Point:
 
 
 class Crashes:
-    """One directory, killed again and again."""
+    """Repeatedly crashes a server on one data directory."""
 
     def __init__(self, folder: Path, *, seed: int, logging: Logging) -> None:
         self.counts: Counter[str] = Counter()
@@ -263,7 +262,7 @@ class Crashes:
             self._oracle.close()
 
     def crash(self) -> None:
-        """A kill in the middle of the load, perhaps one more while it recovers; then the check."""
+        """Kill the server under load, and sometimes again during recovery, then check it."""
         rng, clients = self._rng, self._clients
         clients.is_large = rng.random() < 0.15
         enough = clients.ledger.count + rng.randrange(1, 60)
@@ -273,12 +272,12 @@ class Crashes:
             clients.check()
             assert time.monotonic() < deadline_s, f"no progress: {self._server.events[-2000:]}"
             time.sleep(0.001)
-        time.sleep(rng.random() * 0.01)  # A random point: nothing is waited for.
+        time.sleep(rng.random() * 0.01)  # Choose a random moment.
         self._kill("kills")
         clients.close_gate()
         if rng.random() < 0.2:
             self._server.spawn()
-            time.sleep(rng.random() * 0.4)  # As before.
+            time.sleep(rng.random() * 0.4)  # Choose a random moment.
             self._kill("kills while it started")
         if rng.random() < 0.5:
             self._server.spec["epoch"] += 1
@@ -302,7 +301,7 @@ class Crashes:
                 self._lose_log()
 
     def _lose_log(self) -> None:
-        """Behind what was durable: what the database ever had, as no COMMIT comes before that."""
+        """Discard log data after the committed position. A COMMIT always follows the sync."""
         before = inspection.verify(self._log).records
         lose_log_tail(self._log, self._durable.index, self._rng)
         lost = before - inspection.verify(self._log).records
@@ -315,7 +314,7 @@ class Crashes:
         self.counts["WAL bytes cut"] += lost_bytes
 
     def compare(self) -> None:
-        """With a file that the log was replayed into record by record, and with the clients."""
+        """Compare the database with a record-by-record replay and with the ledger."""
         records = [
             (each.header, each.payload)
             for each in inspection.records(self._log, after=self._oracle.position.index)
@@ -329,7 +328,7 @@ class Crashes:
             self._clients.ledger.check(connection)
 
     def compare_whole(self) -> None:
-        """Once more, with a file that all records were replayed into at once."""
+        """Compare the database with a replay of all records at once."""
         path = self._folder / "whole.sqlite"
         with closing(Applier(path, self._settings)) as applier:
             applier.apply([(each.header, each.payload) for each in inspection.records(self._log)])
@@ -346,14 +345,14 @@ def crashes(folder: Path, *, seed: int, logging: Logging) -> Iterator[Crashes]:
     try:
         yield made
     except BaseException:
-        with contextlib.suppress(db.Error):  # Its clients find no server: a consequence.
+        with contextlib.suppress(db.Error):  # Client errors would hide the original failure.
             made.close()
         raise
     made.close()
 
 
 def crash_often(folder: Path, *, kills: int, seed: int, logging: Logging) -> Counter[str]:
-    """Raises where something was lost, doubled or made up."""
+    """Run the crashes, and raise if a write was lost, duplicated or invented."""
     with crashes(folder, seed=seed, logging=logging) as made:
         while made.counts["kills"] + made.counts["kills while it started"] < kills:
             made.crash()
@@ -380,7 +379,7 @@ def main() -> None:
         found = crash_often(
             folder, kills=min(left, KILLS_OF_A_DIRECTORY), seed=seed, logging=logging
         )
-        shutil.rmtree(folder)  # Kept where something was wrong.
+        shutil.rmtree(folder)  # After a failure the directory is kept.
         total += found
         took = f"{time.monotonic() - started:.0f} s"
         print(f"seed {seed} {logging.value}: {dict(found)} in {took}", flush=True)  # noqa: T201  # A command.

@@ -47,20 +47,20 @@ class Served:
 
     @property
     def memory_mb(self) -> int:
-        """The most that it had in memory."""
+        """The server's peak memory use."""
         assert self._process is not None
         status = Path(f"/proc/{self._process.pid}/status").read_text()
         return int(status.partition("VmHWM:")[2].split()[0]) >> 10
 
     @property
     def worked_s(self) -> float:
-        """Of processor time, so far."""
+        """The server's CPU time so far."""
         assert self._process is not None
         fields = Path(f"/proc/{self._process.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def spawn(self) -> subprocess.Popen[bytes]:
-        """Begins to start."""
+        """Start the process without waiting for it to be ready."""
         self._path.write_text(json.dumps(self.spec))
         with (self.folder / "events").open("ab") as events:
             self._process = process = subprocess.Popen(
@@ -90,7 +90,7 @@ class Served:
             self._process = None
 
     def stop(self) -> int:
-        """Asked to; its exit code."""
+        """Stop the server cleanly and return its exit code."""
         if self._process is None:
             return 0
         self._process.terminate()
@@ -99,7 +99,7 @@ class Served:
         return code
 
     def wait(self) -> int:
-        """Until it has exited by itself."""
+        """Wait for the server to exit by itself."""
         assert self._process is not None
         return self._process.wait(timeout=START_S)
 
@@ -114,7 +114,7 @@ class Served:
 
 
 class Raw:
-    """A client that speaks frames, and may speak them wrongly."""
+    """A client that sends raw frames, including invalid ones."""
 
     def __init__(self, port: int) -> None:
         self.socket = socket.create_connection((LOOPBACK, port), START_S)
@@ -125,7 +125,7 @@ class Raw:
         self.socket.sendall(message if isinstance(message, bytes) else frame_of(message))
 
     def receive(self) -> FromServer | None:
-        """None: the server has closed the connection."""
+        """Return the next message, or None if the server has closed the connection."""
         while not self._inbox:
             try:
                 data = self.socket.recv(65536)

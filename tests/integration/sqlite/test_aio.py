@@ -1,4 +1,4 @@
-"""The same driver, awaited."""
+"""The asyncio driver."""
 
 import asyncio
 from collections.abc import Iterator

@@ -22,10 +22,10 @@ SETUP = """
     INSERT INTO t VALUES (1, 'one', 1), (2, 'two', 2.5), (3, NULL, x'00ff');
 """
 
-Work = Callable[[Any], object]  # Any: either kind of connection.
+Work = Callable[[Any], object]  # Takes a sqlite3 or a primacy connection.
 
 
-def rows_of(sql: str, parameters: Any = ()) -> Work:  # Any: as the APIs take them.
+def rows_of(sql: str, parameters: Any = ()) -> Work:
     def work(connection: Any) -> object:
         cursor = connection.execute(sql, parameters)
         names = [each[0] for each in cursor.description] if cursor.description else None
@@ -34,17 +34,17 @@ def rows_of(sql: str, parameters: Any = ()) -> Work:  # Any: as the APIs take th
     return work
 
 
-def changed_by(sql: str, parameters: Any = ()) -> Work:  # Any: as the APIs take them.
+def changed_by(sql: str, parameters: Any = ()) -> Work:
     def work(connection: Any) -> object:
         cursor = connection.execute(sql, parameters)
         is_insert = sql.startswith(("INSERT", "REPLACE"))
-        lastrowid = cursor.lastrowid if is_insert else None  # sqlite3's is of an earlier one then.
+        lastrowid = cursor.lastrowid if is_insert else None  # Otherwise sqlite3's value is stale.
         return cursor.fetchall(), cursor.rowcount, lastrowid, connection.in_transaction
 
     return work
 
 
-def many(sql: str, rows: Any) -> Work:  # Any: as the APIs take them.
+def many(sql: str, rows: Any) -> Work:
     def work(connection: Any) -> object:
         cursor = connection.executemany(sql, rows)
         return cursor.rowcount, cursor.lastrowid, connection.in_transaction
@@ -56,7 +56,7 @@ def steps(*works: Work) -> Work:
     return lambda connection: [tried(work, connection) for work in works]
 
 
-def savepoints(connection: Any) -> object:  # Any: either kind.
+def savepoints(connection: Any) -> object:
     connection.execute("BEGIN")
     connection.execute("INSERT INTO t (a) VALUES ('outer')")
     connection.execute("SAVEPOINT s")
@@ -67,7 +67,7 @@ def savepoints(connection: Any) -> object:  # Any: either kind.
     return connection.execute("SELECT a FROM t ORDER BY id").fetchall()
 
 
-def with_block(connection: Any) -> object:  # Any: either kind.
+def with_block(connection: Any) -> object:
     with connection:
         connection.execute("INSERT INTO t (a) VALUES ('kept')")
     try:
@@ -79,7 +79,7 @@ def with_block(connection: Any) -> object:  # Any: either kind.
     return connection.execute("SELECT a FROM t ORDER BY id").fetchall()
 
 
-def fetches(connection: Any) -> object:  # Any: either kind.
+def fetches(connection: Any) -> object:
     cursor = connection.cursor()
     cursor.execute(
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 2500) SELECT i FROM n"
@@ -90,27 +90,27 @@ def fetches(connection: Any) -> object:  # Any: either kind.
     return found, len(rest), rest[-1], cursor.fetchone(), cursor.fetchmany(), cursor.fetchall()
 
 
-def two_cursors(connection: Any) -> object:  # Any: either kind.
+def two_cursors(connection: Any) -> object:
     one, other = connection.cursor(), connection.cursor()
     one.execute("SELECT id FROM t ORDER BY id")
     other.execute("SELECT a FROM t ORDER BY id")
     return one.fetchone(), other.fetchone(), one.fetchone(), other.fetchone()
 
 
-def closed_cursor(connection: Any) -> object:  # Any: either kind.
+def closed_cursor(connection: Any) -> object:
     cursor = connection.execute("SELECT 1")
     cursor.close()
     cursor.close()
     return cursor.fetchone()
 
 
-def rows_by_name(connection: Any) -> object:  # Any: either kind.
+def rows_by_name(connection: Any) -> object:
     connection.row_factory = sqlite3.Row if isinstance(connection, sqlite3.Connection) else db.Row
     row = connection.execute("SELECT id AS Number, a FROM t WHERE id = 1").fetchone()
     return row["number"], row[1], row.keys(), tuple(row)
 
 
-def level_none(connection: Any) -> object:  # Any: either kind.
+def level_none(connection: Any) -> object:
     connection.execute("INSERT INTO t (a) VALUES ('before')")
     connection.isolation_level = None
     connection.execute("INSERT INTO t (a) VALUES ('after')")
@@ -119,7 +119,7 @@ def level_none(connection: Any) -> object:  # Any: either kind.
     return state, connection.execute("SELECT count(*) FROM t").fetchone()
 
 
-def script(connection: Any) -> object:  # Any: either kind.
+def script(connection: Any) -> object:
     connection.executescript("""
         CREATE TABLE s (x);
         CREATE TRIGGER r AFTER INSERT ON s BEGIN INSERT INTO t (a) VALUES (new.x); END;
@@ -128,13 +128,13 @@ def script(connection: Any) -> object:  # Any: either kind.
     return connection.execute("SELECT a FROM t ORDER BY id DESC LIMIT 1").fetchall()
 
 
-def copied(connection: Any) -> object:  # Any: either kind.
+def copied(connection: Any) -> object:
     connection.row_factory = sqlite3.Row if isinstance(connection, sqlite3.Connection) else db.Row
     rows = connection.execute("SELECT id FROM t")
     return connection.executemany("INSERT INTO parent VALUES (?)", rows).rowcount
 
 
-def after_an_error_among_the_rows(connection: Any) -> object:  # Any: either kind.
+def after_an_error_among_the_rows(connection: Any) -> object:
     cursor = connection.execute(
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1500) "
         "SELECT CASE i WHEN 1400 THEN abs(-9223372036854775808) ELSE i END FROM n"
@@ -143,8 +143,8 @@ def after_an_error_among_the_rows(connection: Any) -> object:  # Any: either kin
     return failed, connection.execute("SELECT 1").fetchall()
 
 
-def keys_and_indexes(connection: Any) -> object:  # Any: either kind.
-    """Of tables that are newer than what the server's readers know."""
+def keys_and_indexes(connection: Any) -> object:
+    """Inspect tables that were created after the server's readers loaded the schema."""
     connection.execute("CREATE TABLE new (p REFERENCES parent (id), q UNIQUE)")
     asked = [
         "PRAGMA foreign_key_list(new)",
@@ -259,11 +259,11 @@ CASES: dict[str, Work] = {
 DIFFERENT_CLASS = {
     "an integer too large": (OverflowError, db.DataError),
 }
-"""Where a Python error becomes one of the database API's."""
+"""Cases in which the driver raises a DB-API error instead of a built-in one."""
 
 
-def tried(work: Work, connection: Any) -> object:  # Any: either kind.
-    """What it answers, or which error it raises: the name of the database API's class."""
+def tried(work: Work, connection: Any) -> object:
+    """Return the result, or the name of the DB-API error class that was raised."""
     try:
         return work(connection)
     except (sqlite3.Error, db.Error) as error:
@@ -339,7 +339,7 @@ def test_an_error_names_sqlites_code_as_sqlite3_does(
 
 
 def test_two_threads_on_one_connection_are_told_apart(ours: Connection) -> None:
-    """sqlite3 refuses the other thread at any time; here only a call while another one waits."""
+    """sqlite3 rejects any use by another thread. This driver rejects only concurrent calls."""
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(ours.execute, endless)

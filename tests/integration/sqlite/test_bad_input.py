@@ -1,6 +1,6 @@
-"""What a server is not made for: a clear error each, nothing lost, and nobody else harmed.
+"""Bad input gets a clear error, loses no data and does not affect other clients.
 
-A client that vanishes in mid-transaction, and one that speaks nonsense: `test_server.py`.
+See `test_server.py` for clients that disconnect in a transaction or violate the protocol.
 """
 
 import asyncio
@@ -204,14 +204,14 @@ def test_a_file_that_was_damaged_while_the_server_was_down_is_told_of(
                     connection.execute("SELECT sum(length(a)) FROM t").fetchall()
                 with pytest.raises(db.Error, match="malformed"):
                     connection.execute("DELETE FROM t WHERE a = 1")
-            assert server.wait() == 1  # So that a replica whose file is whole can lead.
+            assert server.wait() == 1  # It exits so that an intact replica can take over.
             assert "the database file is damaged" in server.events.splitlines()[-1]
             return
         server.spawn()
         assert server.wait() == 2
         said = server.events.splitlines()[-1]
         assert path.name in said
-        assert "lone" in said  # Clone it.
+        assert "lone" in said  # The hint says to clone the node.
         assert "Traceback" not in server.events
         assert path.read_bytes() == bytes(data)
 
@@ -228,7 +228,7 @@ def test_a_file_that_somebody_writes_to_behind_a_primary_ends_it_and_nothing_is_
         assert server.wait() == 1
         assert "another program wrote to" in server.events.splitlines()[-1]
         records = list(inspection.records(tmp_path / "data" / "log"))
-        assert len(records) == 3  # The epoch, the table, and the row that was answered.
+        assert len(records) == 3  # The epoch, the table and the acknowledged row.
         server.start()
 
 
@@ -264,7 +264,7 @@ def test_a_database_that_is_ahead_of_its_log_does_not_follow(tmp_path: Path) -> 
             await writer.close()
             roles = nodes.servers["b"].roles
             await roles.rest()
-            roles.log.cut(1)  # Behind the server's back: it has applied record 2.
+            roles.log.cut(1)  # Remove record 2, which the server has already applied.
             with pytest.raises(Rejected, match="the database is at 1/2, its log ends at 1/1"):
                 await nodes.follow("b", "a", 1)
             assert roles.must_clone
@@ -285,8 +285,10 @@ def changed_by_a_stranger(path: Path) -> None:
 def test_a_disk_that_fills_stops_writes_loses_nothing_and_with_space_it_goes_on(
     tmp_path: Path, reserve_bytes: int
 ) -> None:
-    """Without a reserve the log itself finds no space, or the COMMIT behind it does not: then the
-    server ends, and replays when it is started again."""
+    """Without a reserve, either the log append or the following COMMIT runs out of space.
+
+    A failed COMMIT stops the server, which replays the log when it restarts.
+    """
     (tmp_path / "data").mkdir()
     disk = SmallDisk(tmp_path / "data", SystemClock())
     try:

@@ -1,4 +1,4 @@
-"""A cascade of real agents and servers: d gets the log by way of c, while c can give it."""
+"""Cascading replication with real agents: d replicates from c while c is available."""
 
 import asyncio
 import json
@@ -25,7 +25,7 @@ engine = "sqlite"
 lease_ttl_s = 6.0
 failovers_before_back_off = 1000
 """
-"""A lease that outlasts an agent's pause of seconds: the epochs here are counted."""
+"""The tests count epochs, so the lease must outlast a stall of several seconds."""
 
 
 async def attached(live: Live, node: NodeId, upstream: NodeId) -> None:
@@ -51,7 +51,7 @@ async def shown(live: Live) -> dict[str, Any]:
 
 
 async def add(live: Live, number: int) -> None:
-    """One more row, which every node shows that runs."""
+    """Insert a row and check that every running node has it."""
     token = await write(live, f"INSERT INTO t VALUES ({number})")
     for node in live.scene.nodes:
         if "database" in live.cluster.pids(node):
@@ -77,7 +77,7 @@ def test_a_replica_turns_to_the_primary_when_its_upstream_dies_and_back() -> Non
             await add(live, 2)
             await counted(live, A)
             live.cluster.signal_part(A, "database", signal.SIGSTOP)
-            await counted(live, D)  # Nobody else is left to acknowledge.
+            await counted(live, D)  # No other replica is left to acknowledge.
             token = await write(live, "INSERT INTO t VALUES (3)")
             assert await rows(live, D, token) == [1, 2, 3]
 

@@ -1,4 +1,4 @@
-"""Clones over real sockets and files: whole or resumed, never half, and held until they attach."""
+"""Clones over real sockets and files: atomicity, resumption and log retention."""
 
 import asyncio
 import os
@@ -33,14 +33,14 @@ MB = 1 << 20
 
 
 def fill(at: Site, size_bytes: int) -> None:
-    """A table of that size, of bytes that no two rows share."""
+    """Create a table of the given size in which all rows differ."""
     at.primary.run("CREATE TABLE t (n INTEGER PRIMARY KEY, b BLOB)")
     for number in range(max(1, size_bytes // MB)):
         at.primary.run("INSERT INTO t VALUES (?, ?)", number, os.urandom(min(MB, size_bytes)))
 
 
 def attach(at: Site, reached: Point) -> None:
-    """The clone becomes a replica: it takes from the log what came since."""
+    """Apply the donor's later log records to the clone, as a replica would."""
     data = at.receiver.layout.data
     with Log.open(data / "log", limits=LogLimits(), events=ignore) as log:
         assert log.end == reached
@@ -77,7 +77,7 @@ def test_a_clone_becomes_a_replica_that_is_equal(tmp_path: Path) -> None:
             at.primary.log.purge(keep_bytes=0, before_index=at.primary.log.end.index)
             attach(at, reached)
             (ticket,) = at.primary.log.holds
-            assert at.copies == [f"{ticket}.held"]  # The file is gone, the log is still held.
+            assert at.copies == [f"{ticket}.held"]  # The copy is gone, but the log is retained.
 
     asyncio.run(work())
 
@@ -105,14 +105,14 @@ def test_a_clone_of_100_mb_goes_on_where_its_connection_was_cut(tmp_path: Path) 
 def test_a_new_connection_waits_for_what_the_old_one_still_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both would count the same bytes into one digest."""
+    """Two concurrent reads would add the same bytes to one digest."""
     reads = Reads()
     monkeypatch.setattr(copies.Held, "piece", reads.piece)
 
     async def work() -> None:
         async with site(tmp_path) as at:
             fill(at, 2 * MB)
-            at.relay.cuts = [400]  # In the offer: the first piece is being read by then.
+            at.relay.cuts = [400]  # Drop it during the offer, while the first chunk is read.
             await at.fetch()
             assert at.relay.connections == 2
             assert reads.most == 1
@@ -123,7 +123,7 @@ def test_a_new_connection_waits_for_what_the_old_one_still_reads(
 def test_a_clone_that_is_cancelled_writes_nothing_more_and_is_gone_on_with(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its file is closed by then: another one may have its number."""
+    """A late write could go to another file that has reused the descriptor."""
     entered, go_on = threading.Event(), threading.Event()
     written: list[bool] = []
     real = clone_download.Download.write
@@ -147,7 +147,7 @@ def test_a_clone_that_is_cancelled_writes_nothing_more_and_is_gone_on_with(
             with pytest.raises(asyncio.CancelledError):
                 await clone
             cancelled.set()
-            assert written == [False]  # It had ended before its caller went on.
+            assert written == [False]  # The write finished before the caller continued.
             await at.fetch()
             assert at.server.copies == 1
 
@@ -155,7 +155,7 @@ def test_a_clone_that_is_cancelled_writes_nothing_more_and_is_gone_on_with(
 
 
 class Reads:
-    """The first takes a second, unless another comes meanwhile."""
+    """Delays the first read for a second, or until another read starts."""
 
     def __init__(self) -> None:
         self.most = 0
@@ -203,8 +203,10 @@ asyncio.run(fetch(settings, directory_of(settings), A, say, clock=SystemClock(),
 
 
 async def killed_receiver(at: Site, *, after_bytes: int) -> None:
-    """A receiver of its own process dies by kill -9 in the middle of a clone. It sends the signal
-    itself: from here it might come when all the rest has arrived."""
+    """Run a receiver process that dies by SIGKILL during a clone.
+
+    It signals itself, because a signal from here might arrive after the clone has finished.
+    """
     child = await asyncio.create_subprocess_exec(
         sys.executable,
         "-c",
@@ -226,7 +228,7 @@ def test_a_receiver_that_was_killed_goes_on_with_what_it_has(tmp_path: Path) -> 
             at.directory.make_empty()
             mark = at.directory.mark()
             await killed_receiver(at, after_bytes=8 * MB)
-            assert at.directory.mark() == mark  # The old data stand as they were.
+            assert at.directory.mark() == mark  # The old data is unchanged.
             assert at.directory.state()[0] is ServerState.STOPPED
             reached = await at.fetch()
             assert at.server.copies == 1
@@ -260,11 +262,11 @@ def test_what_lies_half_there_of_another_copy_is_thrown_away(tmp_path: Path) -> 
             fill(at, 6 * MB)
             await killed_receiver(at, after_bytes=3 * MB)
             await at.close_door()
-            await at.open_door()  # The donor's agent has started anew meanwhile.
+            await at.open_door()  # Simulate a restart of the donor's agent.
             reached = await at.fetch()
             at.directory.adopt_incoming()
             attach(at, reached)
-            await until(lambda: len(at.primary.log.holds) == 1)  # The sweep is beside the clone.
+            await until(lambda: len(at.primary.log.holds) == 1)  # Cleanup runs concurrently.
 
     asyncio.run(work())
 
@@ -292,7 +294,8 @@ def test_one_copy_at_a_time_and_the_other_is_told(tmp_path: Path) -> None:
     async def work() -> None:
         async with site(tmp_path) as at:
             fill(at, 3 * MB)
-            at.relay.cuts = [MB, *[0] * 1000]  # The first one cannot end before the other asks.
+            # Keep the first clone running until the second starts.
+            at.relay.cuts = [MB, *[0] * 1000]
             first = asyncio.create_task(at.fetch())
             await until(lambda: at.told("clone-cut"))
             other = settings_of(C, tmp_path / "c", at.donor.clone_addresses)

@@ -53,7 +53,7 @@ INSERT = "INSERT INTO t VALUES (?)"
 
 
 def insert(node: Controlled, number: int, *, within_s: float = WAIT_S) -> Exception | None:
-    """What a client hears; of one who is not to be answered `within_s` is short."""
+    """Insert a row and return the error, if any. Pass a short `within_s` to expect a timeout."""
     try:
         connection = node.connect(timeout_s=within_s, connect_timeout_s=within_s)
     except db.Error as error:
@@ -69,7 +69,7 @@ def insert(node: Controlled, number: int, *, within_s: float = WAIT_S) -> Except
 
 @contextmanager
 def waiting_insert(node: Controlled, number: int, *, at: int) -> Iterator[Future[Exception | None]]:
-    """It is in the log, as that record, and its client waits for the answer."""
+    """Start an insert that is logged at index `at` and waits for an acknowledgement."""
     with ThreadPoolExecutor(1) as threads:
         writing = threads.submit(insert, node, number)
         until(lambda: node.shown().waits_at == at)
@@ -217,7 +217,7 @@ def test_only_those_count_who_acknowledge_and_are_not_excluded(tmp_path: Path) -
         assert shown.excluded == ("b",)
         assert "b" not in {each.node for each in shown.attached}
         until(lambda: refusal_of(b) == "EXCLUDED")
-        until(lambda: acknowledging(a) == {"c": True})  # Only one had to be there before.
+        until(lambda: acknowledging(a) == {"c": True})  # Until now only one had to be attached.
         c.do(Acknowledge(wanted=False))
         until(lambda: acknowledging(a) == {"c": False})
         with waiting_insert(a, 1, at=3) as writing:
@@ -225,12 +225,12 @@ def test_only_those_count_who_acknowledge_and_are_not_excluded(tmp_path: Path) -
             assert writing.result() is None
         assert a.shown().waiting_commits == 0
         assert a.rows() == [1]
-        until(lambda: a.do(Marker()) == 4)  # While the writer is not free it is the log's end.
+        until(lambda: a.do(Marker()) == 4)  # A busy writer returns the end of the log instead.
         until(lambda: a.holders(4) == 1)
 
 
 def acknowledging(node: Controlled) -> dict[str, bool]:
-    """Who is attached, and whether it counts."""
+    """Map each attached replica to whether it acknowledges."""
     return {each.node: each.acknowledges for each in node.shown().attached}
 
 
@@ -252,7 +252,7 @@ def test_applied_tails_are_taken_back_and_compared_at_one_place(tmp_path: Path) 
         writer.close()
         until(lambda: b.shown().applied.index == 4)
         a.kill()
-        b.do(Rest())  # And c, which lacks the last record, is promoted nevertheless.
+        b.do(Rest())  # c is promoted although it lacks the last record.
         c.lead(2, acks=0)
         assert insert(c, 3) is None
         b.follow(c, 2)
@@ -383,11 +383,11 @@ def test_a_disk_that_fails_is_told_and_ends_the_process(tmp_path: Path) -> None:
         assert a.shown().log_failure == ""
         break_disk(a)
         assert isinstance(insert(a, 1), db.Error)
-        assert a.wait() == 1  # Although its last words cannot be written either.
+        assert a.wait() == 1  # It exits even though it cannot log the reason.
 
 
 def break_disk(node: Controlled) -> None:
-    """A limit on the size of files: the next write fails, as on a broken disk."""
+    """Simulate a broken disk with a file size limit, so that the next write fails."""
     process = node._process  # noqa: SLF001 - whose limits are set from outside.
     assert process is not None
     resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (1, 1))
@@ -417,7 +417,7 @@ def test_a_copy_that_does_not_fit_says_so_in_every_role(tmp_path: Path) -> None:
 
 
 def damage(node: Controlled) -> None:
-    """Behind everybody's back: the row that the primary is about to insert is there already."""
+    """Write directly into the replica's file the row that the primary will insert next."""
     connection = apsw.Connection(str(node.folder / "data" / "db.sqlite"))
     connection.execute("INSERT INTO t VALUES (1)")
     connection.close()
@@ -436,7 +436,7 @@ def test_an_observation_is_answered_while_the_role_changes(tmp_path: Path) -> No
         until(lambda: b.shown().durable == a.shown().durable)
         b.do(Rest())
         with closing(apsw.Connection(str(b.folder / "data" / "db.sqlite"))) as holder:
-            holder.execute("BEGIN IMMEDIATE")  # It cannot be over before anybody has looked.
+            holder.execute("BEGIN IMMEDIATE")  # Keep the promotion waiting until it is observed.
             reigning = Background(b, Reign(epoch=Epoch(2)))
             until(lambda: b.shown().under_way == "reign")
             seen = [b.shown()]

@@ -1,4 +1,4 @@
-"""Orders that nobody would give, in any order: each is answered, and no server ends by one."""
+"""Random control requests in any order are all answered and never crash a server."""
 
 import random
 from collections import Counter
@@ -41,11 +41,11 @@ pytestmark = pytest.mark.integration
 
 ORDERS = 250
 BLOCKED_S = 0.05
-"""A heartbeat may wait for as long as nobody acknowledges; everything else ends by itself."""
+"""A heartbeat may wait indefinitely for acknowledgements. All other requests finish."""
 
 
 class Chaos:
-    """Two servers that are told one thing after another by somebody who knows no rule."""
+    """Sends random requests to two servers, ignoring the failover protocol."""
 
     def __init__(self, pair: list[Controlled], seed: int) -> None:
         self.pair = pair
@@ -63,7 +63,7 @@ class Chaos:
         self.look()
 
     def look(self) -> bool:
-        """What is not answered yet is looked at again. Whether all is."""
+        """Poll the pending requests and return whether all have been answered."""
         left = []
         for line, number, request in self.under_way:
             try:
@@ -135,7 +135,7 @@ def test_whatever_is_asked_for_is_answered(seed: int, tmp_path: Path) -> None:
         chaos = Chaos(pair, seed)
         for _ in range(ORDERS):
             chaos.order()
-        for each in pair:  # Whatever became of them, a stop ends it in order.
+        for each in pair:  # A clean shutdown must work in any state.
             assert isinstance(each.shown(), Shown)
             assert each.stop() == 0
         until(chaos.look)

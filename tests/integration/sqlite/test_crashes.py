@@ -10,7 +10,7 @@ from primacy.engines.sqlite.storage.connection import Logging
 pytestmark = pytest.mark.integration
 
 KILLS = {Logging.ROW: 20, Logging.STATEMENT: 15, Logging.MIXED: 15}
-"""Fifty; `make soak-sqlite` takes five hundred."""
+"""Fifty kills in total. `make soak-sqlite` runs more."""
 
 
 @pytest.mark.parametrize("logging", list(Logging))

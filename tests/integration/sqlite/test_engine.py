@@ -1,4 +1,4 @@
-"""The SQLite engine with real servers under their guards: made, led, followed, failed over."""
+"""The SQLite engine with real guarded servers: initialisation, replication and failover."""
 
 import asyncio
 import signal
@@ -32,8 +32,7 @@ def trio(tmp_path: Path) -> Trio:
 
 @pytest.fixture
 def _patient_follow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It waits for the first word of an upstream, however long that takes: a `follow` that gives
-    up earlier does not raise what the upstream finds."""
+    """Make `follow` wait for the upstream's first response, so that it raises any rejection."""
     monkeypatch.setattr(engine, "ATTACHES_WITHIN_S", WITHIN_S)
 
 
@@ -199,7 +198,7 @@ def test_what_only_the_old_primary_has_in_its_data_is_taken_back_row_by_row(trio
             found = await trio[A].engine.save_diverged(trio.branches)
             assert (found.count, found.is_reversible) == (2, True)
             assert any("t" in each for each in found.tables)
-            await trio[A].engine.start(as_primary=False)  # It is applied: nothing is cut.
+            await trio[A].engine.start(as_primary=False)  # Applied records are not truncated.
             with pytest.raises(Conflict, match="no prefix of b's"):
                 await trio[A].engine.follow(B, Epoch(2), acknowledge=False)
             await trio[A].engine.rewind(found, B, Epoch(2))
@@ -254,7 +253,7 @@ def test_a_database_that_is_damaged_leads_nothing_and_its_log_counts(trio: Trio)
                 (trio[B].settings.layout.data / name).write_bytes(b"noise" * 1000)
             sealed = await trio[B].engine.seal(Epoch(2))
             assert (sealed.received, sealed.applied) == (held, ORIGIN)
-            assert sealed.replication.error is not None  # So it leads nothing.
+            assert sealed.replication.error is not None  # This prevents its promotion.
             with pytest.raises(Rejected):
                 await trio[B].engine.start(as_primary=True)
 
@@ -262,7 +261,7 @@ def test_a_database_that_is_damaged_leads_nothing_and_its_log_counts(trio: Trio)
 
 
 def test_a_database_of_another_history_than_its_log_leads_nothing(trio: Trio) -> None:
-    """A file that was put back alone. Its server would not start."""
+    """Only the database file was restored, so the server would refuse to start."""
 
     async def story() -> None:
         async with trio:
@@ -291,7 +290,7 @@ def test_an_agent_that_died_behind_a_copy_does_not_take_it_for_blank(trio: Trio)
             current_position = (await node.engine.observe()).received
             assert current_position == (await trio[A].engine.observe()).received
             notes = node.settings.layout.notes / "replication.json"
-            notes.unlink()  # As of a crash before they were bound.
+            notes.unlink()  # Simulate a crash before the node state was written.
             node.restart_agent()
             assert not await node.engine.attach()
             assert (await node.engine.observe()).received == current_position
@@ -356,7 +355,7 @@ def test_a_frozen_server_is_hung_within_the_deadline_and_its_log_is_read(trio: T
             trio[B].signal_server(signal.SIGSTOP)
             await trio[B].next_agent(health_s=1.0)
             seen = await trio[B].engine.observe()
-            assert "within 1.0 s" in seen.detail  # The deadline ended it, and nothing else did.
+            assert "within 1.0 s" in seen.detail  # The timeout was the cause.
             assert (seen.state, seen.incarnation) == (ServerState.HUNG, before.incarnation)
             sealed = await trio[B].engine.seal(Epoch(2))
             assert (sealed.state, sealed.received) == (ServerState.STOPPED, before.received)
@@ -468,7 +467,7 @@ def test_no_write_is_begun_before_the_page_is_open_and_past_the_deadline_the_gua
             await guardian.open(Epoch(1))
             await trio[A].write("CREATE TABLE t (id)")
 
-            # The next epoch is to be short: no write has to be done in time.
+            # Use a new epoch for the short deadline, so that no write has to beat it.
             assert await leader.close_doors() == row + 1
             await guardian.close(Epoch(1))
             await leader.demote()
@@ -476,7 +475,7 @@ def test_no_write_is_begun_before_the_page_is_open_and_past_the_deadline_the_gua
             await leader.set_acks(0)
             await leader.open_doors()
             await guardian.arm(Epoch(2), SystemClock().boottime_s() + 4.0)
-            with suppress(Conflict, OutcomeUnknown):  # Where the deadline was quicker.
+            with suppress(Conflict, OutcomeUnknown):  # The deadline may have passed.
                 await guardian.open(Epoch(2))
             await trio[A].until(lambda seen: seen.state is ServerState.STOPPED)
             assert (await log_end(trio[A].settings)).index == row + 2

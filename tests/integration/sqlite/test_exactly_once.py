@@ -11,7 +11,7 @@ from primacy.model import NodeId
 pytestmark = pytest.mark.integration
 
 FAILOVERS = len(FAULTS)
-"""Each way to lose a primary once; `make soak-sqlite` goes through twenty."""
+"""One failover for each kind of fault. `make soak-sqlite` runs more."""
 WITHIN_S = 240
 
 
@@ -30,7 +30,7 @@ def test_each_call_takes_effect_once_through_failovers(tmp_path: Path) -> None:
 def test_the_tally_finds_a_write_that_was_lost_and_one_that_was_doubled() -> None:
     tally = Tally()
     tally.take(2, made_at=0, sent_at=0)
-    tally.take(1, made_at=0, sent_at=2, is_elsewhere=True)  # It was there before it was sent.
+    tally.take(1, made_at=0, sent_at=2, is_elsewhere=True)  # An earlier attempt took effect.
     assert (tally.settled, tally.settled_elsewhere) == (1, 1)
     with pytest.raises(Doubled, match="two calls"):
         tally.take(2, made_at=0, sent_at=0)

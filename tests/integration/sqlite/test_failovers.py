@@ -1,8 +1,7 @@
-"""Failovers in a row under writers, each by another way to lose a primary: nothing that was
-answered is missing on any node at the end, and all nodes are equal.
+"""Repeated failovers under load lose no acknowledged write and leave all nodes equal.
 
-The steps are the brain's, in the order of docs/protocols/failover.md. The ways are drawn from a
-seed; a whole cluster, agents included, is what the demo shakes.
+The test performs the planner's steps, in the order of docs/protocols/failover.md, and chooses the
+faults from a seed. The demo covers whole clusters with agents.
 """
 
 import asyncio
@@ -72,7 +71,7 @@ async def crash(trio: Trio, lead: NodeId) -> None:
 
 
 async def crash_with_a_replica(trio: Trio, lead: NodeId) -> None:
-    """And the replica's log counts all the same."""
+    """Crash the primary and one replica, whose log must still count in the election."""
     other = next(node for node in NODES if node != lead)
     await crash(trio, other)
     await crash(trio, lead)
@@ -86,7 +85,7 @@ async def crash_with_all_agents(trio: Trio, lead: NodeId) -> None:
 
 
 async def cut_off(trio: Trio, lead: NodeId) -> None:
-    """Its last commits reach nobody."""
+    """Isolate the primary, so that its last commits reach no replica."""
     for node in NODES:
         if node != lead:
             await trio[lead].engine.exclude(node)
@@ -95,7 +94,7 @@ async def cut_off(trio: Trio, lead: NodeId) -> None:
 
 
 async def freeze(trio: Trio, lead: NodeId) -> None:
-    """Hung: its agent ends it when it rejoins."""
+    """Freeze the primary. It is killed when it rejoins."""
     trio[lead].signal_server(signal.SIGSTOP)
     await trio[lead].next_agent(health_s=1.0)
 
@@ -127,7 +126,7 @@ async def fail_over(trio: Trio, lead: NodeId, epoch: int) -> NodeId:
     sealed = {node: await trio[node].engine.seal(Epoch(epoch)) for node in others}
     new = max(sealed, key=lambda node: sealed[node].received)
     for node in others:
-        await trio[node].engine.start(as_primary=True)  # Where it runs, nothing is done.
+        await trio[node].engine.start(as_primary=True)  # This does nothing if it is running.
     await trio.open(new, epoch, *(node for node in others if node != new))
     return new
 
@@ -135,7 +134,7 @@ async def fail_over(trio: Trio, lead: NodeId, epoch: int) -> NodeId:
 async def rejoin(trio: Trio, old: NodeId, new: NodeId, epoch: int) -> None:
     is_running = (await trio[old].engine.observe()).state is ServerState.RUNNING
     if not is_running:
-        await trio[old].engine.kill()  # A frozen one, too.
+        await trio[old].engine.kill()  # This also kills a frozen server.
         await trio[old].next_agent()
     engine = trio[old].engine
     if not is_running:

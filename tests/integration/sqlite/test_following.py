@@ -1,5 +1,8 @@
-"""Clients follow the primary from server to server. Each failover here hands the same directory to
-another server under the next epoch: what the driver does is the same as with replicas."""
+"""Clients follow the primary from server to server.
+
+Each failover starts another server on the same directory with the next epoch. To the driver this
+looks the same as a promoted replica.
+"""
 
 import itertools
 import threading

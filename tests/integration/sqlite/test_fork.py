@@ -36,11 +36,11 @@ pytestmark = pytest.mark.integration
 
 CLIENTS = 6
 KILLS_MAX = 40
-"""Until one meets the moment between a replica's disk and the primary's; mostly two or three."""
+"""Attempts to kill the primary between a replica's sync and its own. Two or three are typical."""
 
 
 class Cluster:
-    """The primary is a process, to be killed; the replicas are here."""
+    """A primary in a separate process that can be killed, and replicas in this process."""
 
     def __init__(self, primary: Served, replicas: dict[str, SqliteServer]) -> None:
         self.primary = primary
@@ -71,8 +71,10 @@ class Cluster:
             return position.read(connection)
 
     async def lose_power_ahead_of(self, name: str) -> Point:
-        """Kill it again and again in the middle of writes, until that replica has a record more
-        than it had made durable. Returns how far it had."""
+        """Kill the primary until the replica has a record that the primary had not synced.
+
+        Return the primary's durable position.
+        """
         for _ in range(KILLS_MAX):
             await self.follow(name)
             await until(lambda: self.end_of(name).epoch == self.primary.spec["epoch"])
@@ -90,7 +92,7 @@ class Cluster:
 
 
 def written_until_killed(server: Served) -> None:
-    """Several clients at once, so that a group is always on its way."""
+    """Write from several clients, so that a group commit is always in progress."""
     is_killed = threading.Event()
     counts = [0] * CLIENTS
 
@@ -101,14 +103,14 @@ def written_until_killed(server: Served) -> None:
                     connection.execute("INSERT INTO t (a) VALUES ('before')")
                     counts[client] += 1
         except db.Error:
-            return  # As the kill finds them; whoever was told "done" is counted by the log.
+            return  # The server was killed. Acknowledged writes are checked through the log.
 
     threads = [threading.Thread(target=write, args=(client,)) for client in range(CLIENTS)]
     for thread in threads:
         thread.start()
     while sum(counts) < 40:
         assert any(thread.is_alive() for thread in threads)
-    is_killed.set()  # First: who begins another call now looks for the server in vain.
+    is_killed.set()  # Set this first, so that no client starts a call that cannot succeed.
     server.kill()
     for thread in threads:
         thread.join()
@@ -164,7 +166,7 @@ def test_the_fork_is_found_at_connect_and_never_applied(tmp_path: Path) -> None:
             with closing(primary.connect(isolation_level=None, timeout_s=10)) as writer:
                 for _ in range(20):
                     writer.execute("INSERT INTO t (a) VALUES ('after')")
-            # Found at connect, in words, with the place; nothing of it is in the log or applied.
+            # The divergence is reported with its position on connecting, and nothing is replicated.
             replica = await nodes.follow("b")
             await until(lambda: replica.receiver.status.state is ReceiverState.DIVERGED)
             parted = replica.receiver.status.parted
@@ -173,10 +175,10 @@ def test_the_fork_is_found_at_connect_and_never_applied(tmp_path: Path) -> None:
             assert str(shared.position) in replica.receiver.status.reason
             assert b.roles.log.read(shared.index, bytes_max=1 << 20) == own
             assert "after" not in str(contents_of(b.spec.database_path)["t"])
-            # Somebody else, who has no fork, is not troubled by it.
+            # A replica that has not diverged is unaffected.
             await nodes.follow("c")
             await until(lambda: nodes.end_of("c").epoch == primary.spec["epoch"])
-            # Saved, as SQL and as records, and counted.
+            # The diverged transactions are counted and saved as SQL and as records.
             await b.roles.rest()
             branch = Branch(
                 epoch=Epoch(primary.spec["epoch"]),
@@ -190,7 +192,7 @@ def test_the_fork_is_found_at_connect_and_never_applied(tmp_path: Path) -> None:
             saved = Path(found.path).read_text()
             assert saved.count("INSERT INTO") >= found.count
             assert "'before'" in saved
-            # Taken back to that place, it follows as any other.
+            # After a rewind to that position, it follows normally.
             back = rewind(
                 b.roles.log, b.spec.storage, database_path=b.spec.database_path, to=shared.index
             )

@@ -1,4 +1,4 @@
-"""A connection that was opened before a fork: by a web server that loads its application first."""
+"""Connections opened before a fork, as in a web server that preloads its application."""
 
 import os
 from contextlib import closing
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.integration
 
 
 def asked_by_a_child(connection: Connection, sql: str) -> str:
-    """What another process, forked here, is answered on the same connection."""
+    """Run `sql` on the inherited connection in a forked child and return the outcome."""
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:

@@ -1,5 +1,4 @@
-"""Old primaries come back, with real servers: what they alone have is saved, then cut, taken back
-or replaced by a copy; and all nodes are equal."""
+"""Old primaries rejoin: diverged records are saved, then truncated, rewound or cloned over."""
 
 import asyncio
 import signal
@@ -25,14 +24,16 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture
 def trio(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Trio:
-    """`follow` waits for the upstream's first word: it raises only what it has heard by then."""
+    """Make `follow` wait for the upstream's first response, so that it raises any rejection."""
     monkeypatch.setattr(sqlite_engine, "ATTACHES_WITHIN_S", WITHIN_S)
     return Trio(tmp_path)
 
 
 async def die_alone(trio: Trio, *sql: str, acks: int) -> None:
-    """a has what nobody else has, and is killed; b leads epoch 2, and c follows. With `acks`, the
-    one statement waits when a dies."""
+    """Kill a with unreplicated writes, and promote b in epoch 2 with c following.
+
+    If `acks` is set, the single statement is still waiting when a dies.
+    """
     await trio.up(acks=1)
     for number in range(5):
         await trio[A].write("INSERT INTO t VALUES (?)", number)
@@ -56,7 +57,7 @@ async def die_alone(trio: Trio, *sql: str, acks: int) -> None:
 
 
 async def come_back(trio: Trio, count: int) -> Diverged:
-    """What is saved, and the server started again."""
+    """Save a's diverged transactions and restart its server."""
     engine = trio[A].engine
     found = await engine.save_diverged(trio.branches)
     assert found.count - found.own_count == count
@@ -67,7 +68,7 @@ async def come_back(trio: Trio, count: int) -> Diverged:
 
 @asynccontextmanager
 async def writing(trio: Trio) -> AsyncIterator[None]:
-    """A client of the primary goes on inside."""
+    """Keep writing to the primary within the context."""
     is_over = asyncio.Event()
 
     async def write() -> None:
@@ -87,7 +88,7 @@ async def writing(trio: Trio) -> AsyncIterator[None]:
 
 
 async def are_equal(trio: Trio) -> None:
-    """All nodes, when everything is applied and nobody writes."""
+    """Assert that all nodes are equal once they have applied everything."""
     await trio[B].write("INSERT INTO t VALUES (101)")
     await trio.caught_up(B, A, C)
     for node in NODES:
@@ -121,7 +122,7 @@ LOST = (
 
 
 async def rejoin(trio: Trio, found: Diverged) -> None:
-    """Of a node that has applied it: the log is no prefix, and what is applied was not cut."""
+    """Check that a node that applied its diverged records cannot simply follow."""
     engine = trio[A].engine
     seen = await engine.observe()
     assert seen.applied.sequence >= found.parts_at
@@ -139,7 +140,7 @@ def test_what_was_applied_is_taken_back_and_compared(trio: Trio) -> None:
             await rejoin(trio, found)
             assert found.is_reversible
             incarnation = (await trio[A].engine.observe()).incarnation
-            async with writing(trio):  # The primary goes on while it is compared with.
+            async with writing(trio):  # The primary takes writes during the comparison.
                 await trio[A].engine.rewind(found, B, Epoch(2))
             seen = await trio[A].engine.observe()
             assert (seen.is_torn, seen.is_cut, seen.incarnation) == (False, True, incarnation)
@@ -154,7 +155,7 @@ def test_a_rewind_that_does_not_end_is_visible_and_the_node_is_cloned(trio: Trio
         async with trio, AsyncExitStack() as doors:
             await die_alone(trio, *LOST, acks=0)
             found = await come_back(trio, len(LOST))
-            with pytest.raises(Exception, match="does not answer"):  # No door at the primary.
+            with pytest.raises(Exception, match="does not answer"):  # b is not serving clones.
                 await trio[A].engine.rewind(found, B, Epoch(2))
             trio[A].restart_agent()
             await trio[A].engine.attach()
@@ -187,7 +188,7 @@ def test_what_has_no_reverse_is_replaced_by_a_copy(trio: Trio) -> None:
 
 
 async def copy(trio: Trio, donor: NodeId) -> None:
-    """As the brain does it: a new life of the node, its old data aside until it is well."""
+    """Clone a as the planner would. It gets a new incarnation, and its old data is set aside."""
     engine = trio[A].engine
     before = (await engine.observe()).incarnation
     note = trio[A].settings.layout.notes / NOTE_NAME
@@ -195,7 +196,7 @@ async def copy(trio: Trio, donor: NodeId) -> None:
     steps: list[Progress] = []
     await engine.clone(donor, steps.append)
     seen = await engine.observe()
-    note.write_bytes(noted)  # As where the agent dies before it has noted the new life.
+    note.write_bytes(noted)  # Simulate an agent crash before it saved the new incarnation.
     trio[A].restart_agent()
     engine = trio[A].engine
     await engine.attach()

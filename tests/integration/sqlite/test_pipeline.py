@@ -1,4 +1,4 @@
-"""The writer's thread on a real database and log: groups, and what happens when one cannot end."""
+"""The writer thread on a real database and log: group commit and its failures."""
 
 import asyncio
 import itertools
@@ -38,7 +38,7 @@ BOOM = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT m
 
 
 class Stage:
-    """One pipeline with its surroundings in the hand of the test."""
+    """A write pipeline whose dependencies the test controls."""
 
     def __init__(self, folder: Path, *, limits: Limits | None = None) -> None:
         self.path = folder / "db.sqlite"
@@ -163,7 +163,7 @@ def stage_waits(release: threading.Event) -> None:
 
 
 def interrupted(stage: Stage, asked: Asked) -> bool:
-    """Again and again, as the server's watch: one that comes before the statement is lost."""
+    """Interrupt the job. Callers repeat this, because an interrupt that comes too early is lost."""
     stage.committer.interrupt(asked.job)
     return stage.committer.running is not asked.job
 
@@ -266,7 +266,7 @@ def test_a_log_that_cannot_be_written_breaks_the_pipeline(stage: Stage) -> None:
 
 
 def with_damage(folder: Path) -> Stage:
-    """The pages of table `big` are noise; those of `t` are whole."""
+    """Return a pipeline in which table `big` is corrupt and table `t` is intact."""
     made = Stage(folder)
     for sql in (
         "CREATE TABLE t (a)",
@@ -306,7 +306,7 @@ def test_a_page_that_is_damaged_breaks_the_pipeline_and_nothing_of_its_group_is_
     state, why = stage.ended.get(timeout=WAIT_S)
     assert (state, "the database file is damaged" in why) == (State.BROKEN, True)
     assert stage.log.end.index == 5
-    stage.close()  # As the reign does when it hears of it.
+    stage.close()  # The primary role does this when it is notified.
     for each in (good, behind):
         again = each.answer
         assert isinstance(again, Failure)
@@ -445,7 +445,7 @@ def test_what_is_primacys_own_hears_of_the_end_of_the_reign(stage: Stage) -> Non
 
 
 def test_what_is_large_is_synced_in_parts(stage: Stage) -> None:
-    """A disk that does not answer for a second is taken for one that hangs."""
+    """A sync that takes a second would be mistaken for a hung disk."""
     synced: list[int] = []
     may_go_on = threading.Event()
 

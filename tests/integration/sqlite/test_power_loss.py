@@ -1,5 +1,7 @@
-"""Three real servers under load; one after another loses its power, primary or replica, and with it
-what its disk had not been told to keep. Who leads then is decided as the promotion rule has it."""
+"""Three loaded servers lose power in turn, and with it their unsynced data.
+
+The test chooses each new primary by the promotion rule.
+"""
 
 import random
 from contextlib import closing
@@ -39,7 +41,7 @@ class Powerless:
         )
 
     def lose_leader_alone(self, clients: Clients) -> None:
-        """Cut off before, and with records on its disk that nobody else has got."""
+        """Isolate the primary first, so that it fails with unreplicated records."""
         leader = self.leader
         clients.park()
         for each in self.members:
@@ -51,7 +53,7 @@ class Powerless:
         lose_wal_tail(database_of(leader), self._rng)
 
     def lose_power(self, victim: Controlled) -> None:
-        """Nothing comes back that was not synced: of it any part may have reached the disk."""
+        """Kill the server and discard a random part of its unsynced data."""
         victim.kill()
         database, log = database_of(victim), victim.folder / "data" / "log"
         durable = committed_in(database).index
@@ -63,7 +65,7 @@ class Powerless:
             lose_wal_tail(database, self._rng)
 
     def fail_over(self) -> None:
-        """The most advanced of the sealed ones: all that was acknowledged is with one of them."""
+        """Promote the most advanced sealed replica, which has every acknowledged write."""
         sealed = [each for each in self.members if each is not self.leader]
         for each in sealed:
             each.do(Rest())
@@ -104,8 +106,11 @@ def state_of(node: Controlled) -> Receiving | None:
 
 
 def lose_often(folder: Path, *, losses: int, losses_max: int, seed: int) -> Powerless:
-    """Raises where something was lost, doubled or made up, or two nodes differ. More than `losses`
-    times where no record was caught between write and sync by then: that is a matter of luck."""
+    """Raise if a write is lost, duplicated or invented, or if two nodes differ.
+
+    Runs beyond `losses` rounds if no power loss has yet hit a record between its write and its
+    sync.
+    """
     rng = random.Random(seed)
     with nodes(folder) as members:
         cluster = Powerless(members, seed)

@@ -1,5 +1,4 @@
-"""A whole cluster of agents and SQLite servers: a dead primary that alone has what clients were
-answered comes back, and is rewound or cloned by the brain."""
+"""In a real cluster, an old primary with unreplicated commits is rewound or cloned."""
 
 import json
 import signal
@@ -25,7 +24,7 @@ wait_s = 1.0
 
 
 async def part(live: Live, *lost: str) -> NodeId:
-    """The replicas stand still while the primary goes on, and lose what is in their sockets."""
+    """Make the primary diverge by freezing the replicas and discarding their socket buffers."""
     old, replicas, epoch = live.primary, live.replicas, live.epoch
     shared = ("CREATE TABLE t (n INTEGER PRIMARY KEY)", "INSERT INTO t VALUES (1)")
     token = await write(live, *shared)

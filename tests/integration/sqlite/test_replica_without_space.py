@@ -1,4 +1,4 @@
-"""A replica that cannot apply for lack of space: it says so, waits, and goes on by itself."""
+"""A replica with a full disk reports it, waits for space and resumes automatically."""
 
 import asyncio
 from pathlib import Path
@@ -30,7 +30,7 @@ def replica_of(nodes: Trio, name: str) -> Replica:
 
 
 async def limit_pages(replica: Replica, pages: int) -> None:
-    """SQLite says "database or disk is full" above so many, as on a disk without space."""
+    """Simulate a full disk by limiting the number of database pages."""
 
     def work(applier: Applier) -> None:
         applier._connection.pragma("max_page_count", pages)  # noqa: SLF001 - the limit is its own.
@@ -50,15 +50,15 @@ def test_a_replica_without_space_waits_unacknowledging_and_goes_on_by_itself(
             await writer.execute("CREATE TABLE t (n INTEGER PRIMARY KEY, x)")
             await count(nodes.url_of("b"), writer.token)
             b = replica_of(nodes, "b")
-            await limit_pages(b, 1)  # As many as it has: no more.
+            await limit_pages(b, 1)  # The limit becomes its current size.
             await writer.execute("INSERT INTO t VALUES (1, zeroblob(100000))")
             await until(lambda: b.trouble)
             assert "full" in b.trouble
             assert not b.must_clone
             assert b.staleness_s() is None
             assert not b.receiver.status.acknowledges
-            assert b.acknowledges  # It will by itself: nobody may take it for silent.
-            await nodes.follow("b", "a", 1)  # As an agent does that is not told yet.
+            assert b.acknowledges  # It will resume, so it must still count as acknowledging.
+            await nodes.follow("b", "a", 1)  # An agent that has not noticed yet does this.
             b.acknowledge(wanted=True)
             assert not b.receiver.status.acknowledges
             await writer.execute("INSERT INTO t VALUES (2, 'c acknowledges')")
@@ -85,7 +85,7 @@ def test_while_it_waits_its_acknowledgement_is_missed(tmp_path: Path) -> None:
             await count(nodes.url_of("b"), writer.token)
             b = replica_of(nodes, "b")
             await limit_pages(b, 1)
-            await writer.execute("INSERT INTO t VALUES (1, zeroblob(100000))")  # c has that.
+            await writer.execute("INSERT INTO t VALUES (1, zeroblob(100000))")  # c acknowledges it.
             await until(lambda: b.trouble)
             nodes.servers["a"].roles.require(Requirement(acks=2))
             other = await primacy.connect_async(nodes.url, isolation_level=None)
@@ -139,7 +139,7 @@ def test_a_copy_that_is_of_no_use_follows_nobody_again(
 def test_a_replica_on_a_full_disk_loses_nothing_and_catches_up_when_there_is_space(
     tmp_path: Path,
 ) -> None:
-    """Its log finds no space, or its database: whichever is first."""
+    """Either the log or the database may run out of space first."""
     (tmp_path / "b").mkdir()
     disk = SmallDisk(tmp_path / "b", SystemClock())
 

@@ -1,4 +1,4 @@
-"""A node that is to rest does not first apply all that its log holds."""
+"""A replica stops replicating without first applying its whole log."""
 
 import asyncio
 import threading
@@ -81,8 +81,10 @@ def test_whoever_is_to_rest_gives_a_replay_up_and_its_caller_hears_so(
 def test_an_election_does_not_wait_for_what_a_replica_is_just_applying(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """How far its log goes is answered at once, and it acknowledges to the next primary meanwhile.
-    Whoever needs the database to stand still waits."""
+    """The replica reports its position at once and can acknowledge to the next primary.
+
+    Only operations that need an idle database wait.
+    """
     may_go_on, apply = threading.Event(), Applier.apply
     slow: Applier | None = None
 

@@ -1,5 +1,7 @@
-"""An old primary's applied tail is taken back and compared with the primary at one place; what that
-cannot mend says why, so that the node is cloned."""
+"""Rewinding an old primary's applied records and comparing it with the new primary.
+
+A rewind that cannot succeed reports why, so that the node is cloned instead.
+"""
 
 import asyncio
 import shutil
@@ -30,7 +32,7 @@ pytestmark = pytest.mark.integration
 
 
 class OldServer:
-    """The server of the old primary, started again: it rests, is rewound, follows."""
+    """The old primary's restarted server, which is idle, then rewound, then following."""
 
     def __init__(self, data: Path, primary: Primary) -> None:
         self.path = data / "db.sqlite"
@@ -92,7 +94,7 @@ class OldServer:
 
 
 class Story:
-    """b led epoch 1 and has what nobody else has; a leads epoch 2 and goes on writing."""
+    """b has diverged records from epoch 1. a is the primary of epoch 2 and keeps writing."""
 
     def __init__(self, root: Path, *lost: str) -> None:
         old, new = root / "b" / "data", root / "a" / "data"
@@ -134,7 +136,7 @@ def told(
     *lost: str,
     meanwhile: Callable[[Story, OldServer], None] = lambda _story, _server: None,
 ) -> OldServer:
-    """The whole rewind; what it raises is raised."""
+    """Run a complete rewind and propagate its errors."""
     story = Story(root, *lost)
     server = OldServer(story.old_data, story.new)
 
@@ -166,7 +168,7 @@ def test_an_old_primary_is_rewound_and_equal_to_the_new_one(tmp_path: Path) -> N
 
 
 def test_a_place_that_the_primary_has_left_is_stood_at_all_the_same(tmp_path: Path) -> None:
-    """It goes on between its checksums and the follower's."""
+    """The primary takes writes between computing its checksums and the replica's."""
 
     class Ahead(OldServer):
         async def follow(

@@ -1,4 +1,4 @@
-"""Three servers in one event loop: one reigns, two follow, and the roles move on."""
+"""Role changes among a primary and two replicas in one event loop."""
 
 import asyncio
 import itertools
@@ -85,7 +85,7 @@ class Trio:
         )
 
     async def enthrone(self, name: str, epoch: int, *, acks: int, others: str) -> None:
-        """As the agent does: the row first, the others follow, and then the doors."""
+        """Promote as the agent does: write the epoch row, attach replicas, enable writes."""
         roles = self.servers[name].roles
         row = await roles.reign(Epoch(epoch))
         asked = Requirement(acks=acks)
@@ -100,7 +100,7 @@ class Trio:
 
 @asynccontextmanager
 async def trio(folder: Path) -> AsyncIterator[Trio]:
-    """Their event loop may stand still for seconds: none takes the others for gone then."""
+    """Run three servers with timeouts that tolerate stalls of their shared event loop."""
     secret = folder / "secret"
     secret.write_bytes(SECRET + b"\n")
     async with AsyncExitStack() as stack:
@@ -120,7 +120,7 @@ async def trio(folder: Path) -> AsyncIterator[Trio]:
 
 
 async def count(url: str, token: str) -> int:
-    """What a node shows to whoever has seen the token."""
+    """Count the rows that a node shows to a client with this token."""
     connection = await primacy.connect_async(
         f"{url}?target=any", isolation_level=None, timeout_s=WAIT_S
     )
@@ -146,7 +146,7 @@ def test_replicas_have_every_commit_that_was_answered_and_show_it(tmp_path: Path
             fresh.token = writer.token
             cursor = await fresh.execute("SELECT count(*) FROM t")
             assert (await cursor.fetchone(), fresh.server in "bc") == ((20,), True)
-            assert fresh.token == writer.token  # Who wrote it, not who shows it.
+            assert fresh.token == writer.token  # The token names the node that wrote.
             with pytest.raises(db.Unavailable, match="does not accept writes"):
                 await fresh.execute("INSERT INTO t VALUES (-1)")
             for each in (writer, fresh):
@@ -156,7 +156,7 @@ def test_replicas_have_every_commit_that_was_answered_and_show_it(tmp_path: Path
 
 
 class Traffic:
-    """Writers without keys and with them, until they are told to stop."""
+    """Writers with and without idempotency keys, which run until stopped."""
 
     def __init__(self, url: str) -> None:
         self.answered: set[int] = set()
@@ -166,7 +166,7 @@ class Traffic:
         self._numbers = itertools.count()
 
     async def _connected(self) -> AsyncConnection:
-        """A failover may take long."""
+        """Connect with timeouts long enough for a failover."""
         return await primacy.connect_async(
             self._url, isolation_level=None, timeout_s=WAIT_S, connect_timeout_s=WAIT_S
         )
@@ -196,8 +196,10 @@ class Traffic:
 
 
 async def fail_over(nodes: Trio, old: str, epoch: int) -> str:
-    """As the promotion rule has it: the others are sealed, and the most advanced of them leads. Who
-    led may have a tail that nobody else has: never committed there, it is cut off."""
+    """Seal the replicas and promote the most advanced.
+
+    The old primary's unreplicated records were never committed there, and are truncated.
+    """
     await nodes.servers[old].roles.abdicate("a failover")
     sealed = {
         name: (await nodes.servers[name].roles.rest()).position for name in NAMES if name != old
@@ -342,8 +344,10 @@ async def tried(writer: AsyncConnection, sql: str = "INSERT INTO t VALUES (1)") 
 async def given_up(
     nodes: Trio, writer: AsyncConnection, sql: str = "INSERT INTO t VALUES (1)", *, at: int
 ) -> Exception | None:
-    """What the client hears that loses its connection to a while its write, record `at`, waits: one
-    that gives up by the clock may do so before its statement has arrived."""
+    """Disconnect a client while its write waits at index `at`, and return its error.
+
+    A client timeout would be unreliable, because it could expire before the statement arrives.
+    """
     writing = asyncio.create_task(tried(writer, sql))
     await until(lambda: nodes.servers["a"].roles.log.durable.index == at)
     assert not writing.done()
@@ -369,7 +373,7 @@ def test_roles_are_one_at_a_time_and_epochs_only_grow(tmp_path: Path) -> None:
 
 
 def hold_replays(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
-    """Each piece that a replay applies waits for this."""
+    """Make each replay step wait for the returned event."""
     may_go_on, step = threading.Event(), Replay.step
 
     def held(replay: Replay) -> Point:
@@ -381,7 +385,7 @@ def hold_replays(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
 
 
 async def leave_a_tail(nodes: Trio) -> None:
-    """On b: durable in its log and not in its database."""
+    """Leave b with records that are durable in its log but not applied."""
     await nodes.enthrone("a", 1, acks=1, others="b")
     await nodes.follow("b", "a", 1, apply_until=1)
     writer = await primacy.connect_async(nodes.url_of("a"), isolation_level=None)
@@ -420,7 +424,7 @@ def test_a_reign_that_nobody_waits_for_any_more_has_its_end_and_no_second_writer
 def test_a_file_that_was_emptied_while_it_was_open_is_of_no_use_and_is_not_waited_for(
     tmp_path: Path, to: str
 ) -> None:
-    """SQLite says only that it is locked, by our own readers, and would say so for ever."""
+    """SQLite would only keep reporting that the server's own readers have locked the file."""
 
     async def work() -> None:
         async with trio(tmp_path) as nodes:
@@ -568,7 +572,7 @@ def test_a_copy_that_does_not_fit_stops_and_acknowledges_nothing_more(tmp_path: 
 def test_a_replica_whose_log_cannot_be_written_ends_its_process(tmp_path: Path) -> None:
     async def work() -> None:
         async with trio(tmp_path) as nodes:
-            # Whoever asks to follow does not stay: as the agent's requests.
+            # The requesting task ends, as it does for an agent's requests.
             await asyncio.create_task(nodes.enthrone("a", 1, acks=1, others="bc"))
             broken = nodes.servers["b"]
             make_read_only(broken.roles.log)
@@ -591,7 +595,7 @@ def make_read_only(log: Log) -> None:
 
 
 def damage(path: Path) -> None:
-    """Behind everybody's back: the row that the primary is about to insert is there already."""
+    """Write directly into the replica's file the row that the primary will insert next."""
     import apsw
 
     connection = apsw.Connection(str(path))

@@ -1,4 +1,4 @@
-"""A real server process: crashes, time limits, clients that vanish or speak nonsense."""
+"""A real server process: crashes, timeouts, disconnects and protocol violations."""
 
 import itertools
 import os
@@ -45,7 +45,7 @@ def until(holds: Callable[[], object]) -> None:
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Served]:
-    """It waits for a client that stands still in the middle of a transaction."""
+    """A server with transaction timeouts long enough for a stalled client."""
     with Served(tmp_path, limits={"transaction_idle_s": 60.0, "transaction_total_s": 60.0}) as made:
         yield made
 
@@ -134,7 +134,7 @@ def test_an_idle_transaction_is_rolled_back_and_others_go_on(tmp_path: Path) -> 
         closing(server.connect()) as idle,
     ):
         other.execute("CREATE TABLE t (a)")
-        idle.execute("INSERT INTO t VALUES ('idle')")  # Begins it: there is no pause before.
+        idle.execute("INSERT INTO t VALUES ('idle')")  # This also begins the transaction.
         assert idle.in_transaction
         other.execute("INSERT INTO t VALUES ('other')")  # Waits for the writer.
         with pytest.raises(db.Conflict, match="rolled back"):
@@ -302,7 +302,7 @@ def test_a_query_that_runs_for_ever_can_be_interrupted(
     before_s = server.worked_s
 
     def interrupt() -> None:
-        until(lambda: server.worked_s > before_s + 0.2)  # It runs: there is nothing else to do.
+        until(lambda: server.worked_s > before_s + 0.2)  # CPU use shows that the query is running.
         connection.interrupt()
 
     interrupting = threading.Thread(target=interrupt)
@@ -390,7 +390,7 @@ def test_a_key_that_has_expired_is_never_executed_again(tmp_path: Path) -> None:
         connection.close()
 
 
-# ---- the door ---------------------------------------------------------------------------------
+# ---- connections
 
 
 def test_users_log_in_with_their_password_and_nobody_else(tmp_path: Path) -> None:
@@ -496,7 +496,7 @@ def test_a_disk_that_is_about_full_stops_writes_and_not_reads(tmp_path: Path) ->
             with pytest.raises(db.Unavailable, match="its disk has"):
                 connection.execute("INSERT INTO t VALUES (1)")
         assert connection.execute("SELECT count(*) FROM t").fetchone() == (0,)
-        assert server.events.count("sql-disk-full") == 1  # Said once, and to every client.
+        assert server.events.count("sql-disk-full") == 1  # It is logged only once.
         connection.close()
 
 
@@ -549,7 +549,7 @@ def test_columns_have_their_new_names_after_a_change_of_the_schema(
     server: Served, connection: Connection
 ) -> None:
     def names(sql: str) -> set[tuple[str, ...]]:
-        """As each reader says them."""
+        """Return the distinct column names that the readers report."""
         described = (connection.execute(sql).description or () for _ in range(20))
         return {tuple(each[0] for each in columns) for columns in described}
 

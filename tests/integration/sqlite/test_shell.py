@@ -295,7 +295,7 @@ def test_whoever_has_no_home_has_a_shell_without_a_history(server: Served, tmp_p
 
 
 def typed_into_a_shell(server: Served, typed: str, *, home: Path) -> tuple[int, str]:
-    """Exit code, and all that stood on the terminal."""
+    """Run the shell on a terminal and return its exit code and output."""
     ours, theirs = pty.openpty()
     with subprocess.Popen(
         [sys.executable, "-m", "primacy.cli.main", "sql", server.url],
@@ -313,6 +313,6 @@ def typed_into_a_shell(server: Served, typed: str, *, home: Path) -> tuple[int, 
 def read_to_end(terminal: int) -> str:
     said = b""
     with os.fdopen(terminal, "rb", buffering=0) as file, contextlib.suppress(OSError):
-        while data := file.read(4096):  # At its end Linux says EIO.
+        while data := file.read(4096):  # Linux raises EIO at the end.
             said += data
     return said.decode()

@@ -1,4 +1,4 @@
-"""Clients that are in each other's way: one writer, few readers."""
+"""Clients that contend for the single writer and the few readers."""
 
 import asyncio
 import time
@@ -31,12 +31,12 @@ pytestmark = pytest.mark.integration
 def test_who_waits_for_the_writer_in_vain_hears_that_nothing_was_begun(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While the writer is held: an answer afterwards would come too late."""
+    """The response must arrive while the writer is still held."""
     limits = {"transaction_idle_s": 60.0, "transaction_total_s": 60.0}
     with Served(tmp_path, limits=limits) as server, closing(server.connect()) as holder:
         holder.execute("CREATE TABLE t (a)")
         holder.begin()
-        monkeypatch.setattr(core, "SERVER_SHARE", 0.05)  # It gives up long before its client.
+        monkeypatch.setattr(core, "SERVER_SHARE", 0.05)  # The server times out first.
         other = server.connect(isolation_level=None)
         with closing(other), pytest.raises(db.Unavailable, match="was not started"):
             other.execute("INSERT INTO t VALUES (1)")
@@ -101,8 +101,10 @@ def test_an_interrupt_is_not_lost_whenever_it_comes(tmp_path: Path) -> None:
 def test_an_interrupt_is_not_lost_on_a_reader_that_stands_still(
     tmp_path: Path, begin: Access
 ) -> None:
-    """One that an open cursor or a read-only transaction keeps, and whose next query comes with the
-    interrupt right behind it."""
+    """Covers a reader kept by a cursor or a read-only transaction.
+
+    The interrupt arrives immediately after its next query.
+    """
     with Served(tmp_path) as server, Raw(server.port) as raw:
         raw.receive()
         raw.send(Login(PROTOCOL_VERSION, "", "", b""))
@@ -133,7 +135,7 @@ def test_nothing_is_done_for_a_client_that_does_not_read_its_answers(tmp_path: P
         with closing(server.connect()) as other:
             for _ in range(
                 20
-            ):  # For a second or two: a client that reads nothing for three is cut.
+            ):  # Keep this under 3 s, after which a client that reads nothing is dropped.
                 other.execute(large).fetchone()
         assert server.memory_mb < 120
 
@@ -144,5 +146,5 @@ def test_an_application_may_be_busy_while_a_large_answer_arrives(tmp_path: Path)
         busy.send(Login(PROTOCOL_VERSION, "", "", b""))
         busy.receive()
         busy.send(Run(1, [Statement("SELECT zeroblob(8000000)", [[]])], is_read=True))
-        time.sleep(4)  # That is the case: nothing is read meanwhile.
+        time.sleep(4)  # The client deliberately reads nothing.
         assert isinstance(busy.receive(), Done)

@@ -1,4 +1,4 @@
-"""Three engines with real servers under their guards, and what tests ask of them."""
+"""Three engines with real guarded servers, and test helpers."""
 
 import asyncio
 import os
@@ -27,17 +27,17 @@ NODES = (A, B, C)
 SECRET = b"a secret for tests only, 32 bytes"
 WITHIN_S = 60.0
 LEASE_S = 3600.0
-"""Of the deadline page: no test outlives it."""
+"""The deadline on the page, which is longer than any test."""
 STORY_S = 120.0
 PATIENT = Timing(
     health_s=20.0, command_s=30.0, drain_s=30.0, disable_writes_s=20.0, stop_s=30.0, peer_s=20.0
 )
-"""A server, a disk or this process that stands still for seconds is no hung server."""
+"""Long timeouts, so that a stall of a few seconds is not mistaken for a hung server."""
 
 
 @dataclass
 class Node:
-    """One engine."""
+    """One engine with test helpers."""
 
     settings: SqliteSettings
     events: list[Event] = field(default_factory=list)
@@ -51,7 +51,7 @@ class Node:
         self.engine = SqliteEngine(self.settings, SystemClock(), self.events.append)
 
     async def next_agent(self, **limits_s: float) -> None:
-        """It takes over what runs, and is patient but for these limits: where they are to pass."""
+        """Attach a new agent that has long timeouts except for `limits_s`."""
         self.settings = replace(self.settings, timing=replace(PATIENT, **limits_s))
         self.restart_agent()
         await self.engine.attach()
@@ -71,7 +71,7 @@ class Node:
     async def until(
         self, is_so: Callable[[Observation], bool], *, within_s: float = WITHIN_S
     ) -> Observation:
-        """Observe until the claim holds."""
+        """Observe the node until the condition holds."""
         seen = await self.engine.observe()
         try:
             async with asyncio.timeout(within_s):
@@ -86,7 +86,7 @@ class Node:
         return await primacy.connect_async(f"{self.url}?{options}", isolation_level=None)
 
     async def write(self, sql: str, *parameters: object, within_s: float = 30.0) -> str:
-        """By the driver, answered. Returns the token."""
+        """Commit a write through the driver and return its token."""
         connection = await self.connect(f"timeout_s={within_s}&connect_timeout_s={within_s}")
         try:
             await connection.execute(sql, parameters)
@@ -102,7 +102,7 @@ class Node:
         return None
 
     async def count(self, *, token: str = "") -> int:
-        """Rows of `t`, as this node shows them to whoever has seen the token."""
+        """Count the rows of `t` that this node shows to a client with the token."""
         connection = await self.connect("target=any")
         try:
             connection.token = token
@@ -113,7 +113,7 @@ class Node:
 
 
 class Trio:
-    """The nodes a, b and c; inside the context everything that was started is ended."""
+    """The nodes a, b and c. Leaving the context stops all their processes."""
 
     def __init__(
         self, root: Path, names: Sequence[NodeId] = NODES, *, timing: Timing = PATIENT
@@ -122,7 +122,7 @@ class Trio:
             dict(zip(names, free_addresses(len(names)), strict=True)) for _ in range(3)
         )
         self.branches: list[Branch] = []
-        """Of the epochs that were begun, as the store has them."""
+        """The start of each epoch, as the store would record it."""
         self._patience = patch.object(guardclient, "ANSWER_WITHIN_S", WITHIN_S)
         self.nodes = {
             node: Node(
@@ -170,13 +170,13 @@ class Trio:
         await engine.start(as_primary=True)
 
     async def lead(self, primary: NodeId, epoch: int, *replicas: NodeId, acks: int = 1) -> int:
-        """Seal all, begin the epoch, let the replicas follow, open the doors."""
+        """Seal the nodes, begin the epoch, attach the replicas and enable writes."""
         for node in (primary, *replicas):
             await self[node].engine.seal(Epoch(epoch))
         return await self.open(primary, epoch, *replicas, acks=acks)
 
     async def open(self, primary: NodeId, epoch: int, *replicas: NodeId, acks: int = 1) -> int:
-        """From the claim to the open doors."""
+        """Perform the steps of a promotion that follow the election."""
         leader = self[primary].engine
         guardian = leader.guardian
         assert guardian is not None
@@ -193,7 +193,7 @@ class Trio:
         return first
 
     async def up(self, *, acks: int = 1) -> None:
-        """a leads epoch 1, b and c follow; there is a table."""
+        """Make a the primary of epoch 1 with replicas b and c, and create a table."""
         await self.start()
         await self.lead(A, 1, B, C, acks=acks)
         await self[A].write("CREATE TABLE t (id INTEGER PRIMARY KEY)")
@@ -205,7 +205,7 @@ class Trio:
 
 
 def run(story: Awaitable[None]) -> None:
-    """One test in one event loop, with an end."""
+    """Run a test in one event loop with a timeout."""
 
     async def bounded() -> None:
         async with asyncio.timeout(STORY_S):

@@ -1,4 +1,4 @@
-"""The API on a real socket, over the memory store; no agent, and a page that the test writes."""
+"""The API on a real socket, with an in-memory store, no agent and a test-controlled page."""
 
 import json
 import socket
@@ -55,19 +55,19 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Said:
-    """One answer."""
+    """An HTTP response."""
 
     status: int
     body: bytes
     headers: Mapping[str, str]
 
-    def json(self) -> Any:  # JSON.
+    def json(self) -> Any:
         return json.loads(self.body)
 
 
 @dataclass(slots=True)
 class Served:
-    """One API, and what it stands on."""
+    """A running API and its dependencies."""
 
     address: Address
     page: Path
@@ -127,8 +127,10 @@ def serving(
     is_awaited: bool = True,
     member: MemoryStore | None = None,
 ) -> Iterator[Served]:
-    """The agent's side is a loop in a thread, as in life; the API's is in a thread of its own.
-    `member`: another store for this node's own."""
+    """Run the agent's loop and the API in separate threads, as in production.
+
+    `member` replaces the node's local store member.
+    """
     clock = SystemClock()
     served = Served(
         address=address or Address("127.0.0.1", free_ports(1)[0]),

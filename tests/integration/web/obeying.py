@@ -1,4 +1,4 @@
-"""A cluster that does at once whatever it is asked for, over the memory store."""
+"""A fake cluster on the in-memory store that completes every request immediately."""
 
 import asyncio
 import threading
@@ -74,7 +74,7 @@ class Obedient:
         await self._store.txn(Txn(then=(Delete(key), Put(told_under, encoded(done)), *self._shown)))
 
     async def _records(self) -> list[Op]:
-        """All are well, and the policy that was set last is in force."""
+        """Return the records of a healthy cluster that has applied the latest policy."""
         found = (await self._store.range(POLICY_KEY)).items
         policy = decoded(DurabilityPolicy, found[0].value) if found else CONFIGURED
         other = B if self._primary == A else A
@@ -119,8 +119,10 @@ class Obedient:
 
 @contextmanager
 def cluster_that_obeys(store: Store) -> Iterator[list[Asked]]:
-    """Ends every request as done. Its own loop and thread: the memory store has no locks, and
-    needs none, since each of its calls is one step of Python."""
+    """Complete every request from a separate thread.
+
+    The in-memory store needs no locks for this, because its calls do not yield.
+    """
     is_over, is_there = threading.Event(), threading.Event()
     cluster = Obedient(store)
 

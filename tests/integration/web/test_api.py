@@ -1,4 +1,4 @@
-"""What an HTTP client sees: codes, bodies, limits, and who may ask for what."""
+"""The HTTP API: status codes, bodies, limits and authorisation."""
 
 import asyncio
 import socket
@@ -109,7 +109,7 @@ def test_metrics_are_text_for_prometheus(served: Served) -> None:
 
 
 class BusyMember(MemoryStore):
-    """It says how it is after a while."""
+    """A member that is slow to report its status."""
 
     async def status(self) -> StoreStatus:
         await asyncio.sleep(0.1)
@@ -117,7 +117,7 @@ class BusyMember(MemoryStore):
 
 
 def test_who_scrapes_while_another_does_gets_the_same_metrics(tmp_path: Path) -> None:
-    """And not those of the scrape before, or none."""
+    """The second scrape must not get stale or empty metrics."""
     said: list[Said] = []
     with serving(tmp_path, member=BusyMember(SystemClock())) as served:
         scrapes = [
@@ -144,7 +144,7 @@ def test_the_document_describes_every_path(served: Served) -> None:
     assert served.ask("/status", method="DELETE").status == 405
 
 
-# ---- asking
+# ---- requests
 
 
 def test_a_switchover_is_answered_when_it_has_ended(served: Served) -> None:
@@ -213,14 +213,14 @@ def test_a_wrong_body_is_refused(served: Served, path: str, body: object) -> Non
 
 
 def test_a_page_in_a_browser_cannot_ask(served: Served) -> None:
-    """What a form or a simple request of another site can send."""
+    """These are the content types that a cross-site form or simple request can send."""
     for kind in ("text/plain", "application/x-www-form-urlencoded", "multipart/form-data"):
         said = served.ask("/resume", method="POST", body=b"{}", headers={"Content-Type": kind})
         assert said.status == 415
 
 
 def test_a_name_that_leads_to_loopback_cannot_ask_without_a_token(served: Served) -> None:
-    """What a page whose own name was pointed to this host can send."""
+    """Protects against DNS rebinding."""
     for name, status in (
         ("evil.example", 403),
         ("evil.example:7104", 403),
@@ -235,7 +235,7 @@ def test_a_name_that_leads_to_loopback_cannot_ask_without_a_token(served: Served
         assert said.status == status, name
 
 
-# ---- who may
+# ---- authorisation
 
 
 CHANGES: dict[str, object] = {
@@ -284,7 +284,7 @@ def test_a_head_that_is_too_long_is_refused(served: Served) -> None:
 
 
 def test_whoever_is_slow_is_cut(served: Served) -> None:
-    """Connections that say nothing, half a head, or half a body."""
+    """Covers connections that send nothing, partial headers or a partial body."""
     head = "POST /pause HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     with served.connect() as late_body, served.connect() as quiet, served.connect() as late_head:
         late_body.sendall(f"{head}Content-Length: 10\r\n\r\n{{".encode())
@@ -295,7 +295,7 @@ def test_whoever_is_slow_is_cut(served: Served) -> None:
 
 
 def test_clients_that_keep_their_connections_keep_no_check_out(served: Served) -> None:
-    """Each has its answer, and goes on to send a body that nobody reads: it is never idle."""
+    """After its response, each client keeps sending an unread body, so it is never idle."""
     request = b"GET /openapi.json HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\nx"
     with ExitStack() as stack:
         crowd = [stack.enter_context(served.connect()) for _ in range(CONNECTIONS_MAX)]
@@ -306,8 +306,10 @@ def test_clients_that_keep_their_connections_keep_no_check_out(served: Served) -
 
 
 def test_whoever_reads_nothing_is_cut(served: Served) -> None:
-    """It asks again and again on one connection, and takes no answer. Whether it hears of its end
-    is the kernel's affair: its window is shut. The server's side of the connection is gone."""
+    """The client pipelines requests and reads no responses.
+
+    Its receive window is full and it may not see the close, so the test checks the server's end.
+    """
     with served.connect() as line:
         line.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         line.settimeout(1.0)
@@ -323,7 +325,7 @@ def _ask_for_ever(line: socket.socket) -> None:
 
 
 def is_connected(port: int, peer_port: int) -> bool:
-    """From the kernel's table: local and remote address, then the state."""
+    """Look up the connection's state in the kernel's TCP table."""
     rows = [row.split() for row in Path("/proc/net/tcp").read_text().splitlines()[1:]]
     return any(
         (int(local[-4:], 16), int(remote[-4:], 16), state) == (port, peer_port, "01")
@@ -332,7 +334,7 @@ def is_connected(port: int, peer_port: int) -> bool:
 
 
 def post_on(line: socket.socket, path: str, body: bytes) -> None:
-    """Whoever closes the line waits for no answer."""
+    """Send a POST request without waiting for the response."""
     head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     line.sendall(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
 
