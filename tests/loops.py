@@ -8,7 +8,7 @@ from primacy.local.programs import SEARCH_PATH, run, tried
 
 
 def why_no_loop() -> str:
-    """What is missing for a file system within a file."""
+    """Return why loop devices cannot be used, or an empty string if they can."""
     if os.geteuid() != 0:
         return "that needs root"
     missing = [
@@ -38,7 +38,7 @@ class FailingDisk:
 
 
 def forget_cached(directory: Path) -> None:
-    """What the kernel keeps of the files in it: as a loss of power does."""
+    """Drop the directory's files from the page cache, as a power loss would."""
     for path in directory.iterdir():
         if path.is_file():
             fd = os.open(path, os.O_RDONLY)

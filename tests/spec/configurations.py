@@ -1,7 +1,7 @@
-"""What TLC is asked to look at: bounds under which the specifications hold, and broken ones.
+"""TLC configurations: bounds at which the specifications hold, and broken variants.
 
-One giant configuration would take days. Each of these lets a part of the protocol happen in full
-and leaves the rest out (`Idle`); `docs/spec.md` says what each covers.
+A single complete configuration would take days. Each of these explores one part of the protocol
+fully and disables the rest (`Idle`). `docs/spec.md` describes what each covers.
 """
 
 from collections.abc import Mapping
@@ -62,12 +62,12 @@ class Bounds:
 
     spec: str
     parts: str = ""
-    """Of `failover`: which groups of actions take part."""
+    """The enabled groups of actions, for `failover`."""
     constants: Mapping[str, Value] = field(default_factory=dict)
     soak: Mapping[str, Value] = field(default_factory=dict)
-    """What is larger in a long run, by hand."""
+    """The larger constants of a soak run."""
     story: str = ""
-    """A predicate of `MC<spec>.tla`: states outside it are not searched on."""
+    """A predicate of `MC<spec>.tla`. States that violate it are not explored further."""
 
     def all_constants(self, broken: str = "", *, is_soak: bool = False) -> dict[str, Value]:
         more: dict[str, Value] = {"Broken": frozenset({broken}) if broken else frozenset[str]()}
@@ -162,11 +162,11 @@ VARIANTS: dict[str, tuple[str, Bounds]] = {
     "adoption-settles-swaps": (_LOST, failover("Adopt Exclude Mark")),
     "locked-out-is-not-silent": (_LOST, failover("Exclude Mark")),
     "degradation-is-recorded-first": (_LOST, failover("Relax", MayDegrade=True)),
-    # Rule 3: the opening.
+    # Rule 3: enabling writes.
     "opens-after-its-record": (_UNRECORDED, failover("RecordOwn")),
     "others-are-kept-out": (_UNRECORDED, failover("RecordOwn Return")),
     "waiting-commits-are-not-released": (_LOST, failover("Return", EpochMax=3)),
-    # Rule 4: the seal, and the note of a follower.
+    # Rule 4: the seal and the persisted epoch of a replica.
     "seal-is-noted": (_LOST, failover("FollowLate")),
     "old-sender-is-refused": (_LOST, failover("")),
     "seal-counts-for-its-epoch": (
@@ -216,4 +216,4 @@ VARIANTS: dict[str, tuple[str, Bounds]] = {
     "resource-compares-tokens": ("NoStaleWriteIsTaken", lock()),
     "leaving-names-its-token": ("OnlyTheOwnKeyGoes", lock()),
 }
-"""A rule that is switched off; the invariant that must break, and where TLC finds it."""
+"""For each disabled rule, the invariant that must fail and the bounds at which TLC finds it."""

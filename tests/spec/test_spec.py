@@ -15,7 +15,7 @@ WITHIN_S = 12 * 3600.0 if IS_SOAK else 1800.0
 pytestmark = pytest.mark.spec
 
 Recorder = Callable[[str, object], None]
-"""Pytest's `record_property`: what a worker records is shown by whoever started it."""
+"""Pytest's `record_property`, which passes values from a worker to the controlling process."""
 
 
 @pytest.mark.parametrize("name", PASSES)

@@ -18,16 +18,18 @@ SPEC = Path(__file__).parents[2] / "spec"
 NO_ERROR, VIOLATED = 0, 12
 JAVA = ("-Xmx1536m", "-Xss16m")
 QUICKLY = "-XX:TieredStopAtLevel=1"
-"""Compiles each method once, as it stands. The compiler that optimises pays in searches of ten
-seconds and more; in all others it takes as much time as the search."""
+"""Disables the optimising JIT compiler.
+
+It helps searches of ten seconds or more, but takes as long as a shorter search itself.
+"""
 
 Value = int | bool | str | frozenset[int] | frozenset[str]
-"""Of a constant. Text in a set is text; text alone is TLA+ as it stands."""
+"""A constant's value. A string in a set is a TLA+ string, and a bare string is TLA+ source."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """What TLC said."""
+    """The result of a TLC run."""
 
     status: int
     broken: str | None
@@ -43,7 +45,7 @@ class Outcome:
 
 
 def written(value: Value) -> str:
-    """A constant as a configuration file has it."""
+    """Format a constant for a TLC configuration file."""
     match value:
         case bool():
             return str(value).upper()
@@ -71,14 +73,14 @@ def jar() -> Path:
 
 
 def run(spec: str, config: str, folder: Path, *, within_s: float, is_long: bool = False) -> Outcome:
-    """`spec` is a module of `spec/`; `MC<spec>` beside it says what is symmetric."""
+    """Check the module `spec` in `spec/`. `MC<spec>` declares its symmetry."""
     java = shutil.which("java")
     assert java is not None, "no Java runtime: make servers (or install default-jre-headless)"
     config_path = folder / f"{spec}.cfg"
     config_path.write_text(config)
     runs_at_once = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     workers = max(1, (os.cpu_count() or 1) // runs_at_once)
-    # Several collectors for one worker take more from the neighbour than they give: half the speed.
+    # With one worker, parallel collection competes with the other runs and halves the speed.
     collector = "-XX:+UseSerialGC" if workers == 1 else "-XX:+UseParallelGC"
     options = (collector, *JAVA) if is_long else (collector, *JAVA, QUICKLY)
     began_s = time.monotonic()

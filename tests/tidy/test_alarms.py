@@ -1,4 +1,4 @@
-"""Alarms, their pages and the metrics that they name belong together."""
+"""Alerts, their runbooks and their metrics are consistent with each other."""
 
 import re
 from pathlib import Path
@@ -11,16 +11,16 @@ HEADINGS = ["What it means", "What to look at", "What to do"]
 OF_PROMETHEUS = {"up"}
 
 
-def rules() -> dict[str, dict[str, Any]]:  # YAML.
+def rules() -> dict[str, dict[str, Any]]:
     text = (DOCS / "alarms.yml").read_text()
-    tree: dict[str, Any] = yaml.safe_load(text)  # YAML.
+    tree: dict[str, Any] = yaml.safe_load(text)
     found = [rule for group in tree["groups"] for rule in group["rules"]]
     assert len({rule["alert"] for rule in found}) == len(found)
     return {rule["alert"]: rule for rule in found}
 
 
 def documented() -> set[str]:
-    """Every name that a query may use: a summary has a count and a sum."""
+    """Return the metric names that a query may use, including each summary's count and sum."""
     text = (DOCS / "metrics.md").read_text()
     names = set(re.findall(r"^\| `(primacy_[a-z_]+)`", text, re.MULTILINE))
     summaries = re.findall(r"^\| `(primacy_[a-z_]+)` \|[^|]*\| summary", text, re.MULTILINE)

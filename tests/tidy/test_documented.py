@@ -1,4 +1,4 @@
-"""Whatever command line a document shows is one that this version takes."""
+"""Every command line in the documentation is accepted by this version."""
 
 import itertools
 import re
@@ -51,14 +51,14 @@ def lines_of(text: str) -> Iterator[str]:
 
 
 def alternatives(line: str) -> Iterator[list[str]]:
-    """`log verify|dump` is two; what follows `--` or `#` is another's."""
+    """Expand `log verify|dump` into two commands. Ignore anything after `--` or `#`."""
     words = itertools.takewhile(lambda word: word.strip("-#"), line.split()[1:])
     for choice in itertools.product(*(word.split("|") for word in words)):
         yield list(choice)
 
 
 def problem_of(command: object, words: list[str]) -> str:
-    """Empty: there is such a command, and it has these options."""
+    """Describe an unknown command or option, or return an empty string."""
     commands = getattr(command, "commands", {})
     if words and words[0] in commands:
         return problem_of(commands[words[0]], words[1:])

@@ -1,4 +1,4 @@
-"""The rules of this repository that no linter knows."""
+"""Repository rules that the linters do not check."""
 
 import ast
 import re
@@ -63,7 +63,7 @@ def test_every_function_fits_on_a_screen() -> None:
 
 
 def body_length(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    """Lines from the first statement on: a signature that names its parts is no burden."""
+    """Count the lines of a function, excluding its signature and docstring."""
     after_docstring = node.body[1:] if ast.get_docstring(node) else node.body
     first = after_docstring[0] if after_docstring else node.body[0]
     return (node.end_lineno or first.lineno) - first.lineno + 1
@@ -118,7 +118,7 @@ def test_every_error_is_raised_somewhere_and_tested() -> None:
     names = [node.name for node in tree.body if isinstance(node, ast.ClassDef)]
     sources = "".join(path.read_text() for path in SOURCES)
     tests = "".join(path.read_text() for path in TESTS if path != Path(__file__))
-    names.remove("PrimacyError")  # The base of the tree: never raised itself.
+    names.remove("PrimacyError")  # The base class is never raised directly.
     unraised = [name for name in names if not re.search(rf"\b{name}\(", sources)]
     untested = [name for name in names if not re.search(rf"\b{name}\b", tests)]
     assert (unraised, untested) == ([], [])
@@ -189,9 +189,11 @@ GOES_ON_AFTER_A_GROUP = {
 
 
 def test_no_task_goes_on_after_a_group_that_failed_within_it() -> None:
-    """Until Python 3.13 the group's cancellation of its owner stays counted; before 3.11.3 (Debian
-    12 has 3.11.2) the owner's next `asyncio.timeout` ends the owner then, without a word. An agent
-    decided nothing any more after one clone that had failed."""
+    """Before Python 3.13, a failed task group leaves its parent's cancellation count raised.
+
+    Before 3.11.3 (Debian 12 has 3.11.2), the parent's next `asyncio.timeout` then cancels it
+    silently.
+    """
     found = {
         said(path)
         for path in SOURCES

@@ -21,7 +21,7 @@ def text(spec: str) -> str:
 
 
 def definitions(spec: str) -> dict[str, str]:
-    """Name -> body, of all that a module defines."""
+    """Map the name of each definition in a module to its body."""
     parts = re.split(r"^(\w+)(?:\([^)]*\))? ==", text(spec), flags=re.MULTILINE)
     return dict(zip(parts[1::2], parts[2::2], strict=True))
 
@@ -34,7 +34,7 @@ def actions(spec: str) -> set[str]:
 
 
 def rows(spec: str) -> Iterator[tuple[str, str]]:
-    """Action and functions, as the table has them."""
+    """Yield each action and its functions from the documented table."""
     document = (ROOT / TABLES[spec]).read_text()
     table = document.split("| action | function | what happens |", 1)[1].split("\n\n", 1)[0]
     yield from re.findall(r"^\| `(\w+)` \| ([^|]+) \|", table, re.MULTILINE)

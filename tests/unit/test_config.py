@@ -1,4 +1,4 @@
-"""One file gives one frozen value, or every mistake at once."""
+"""Parsing a configuration file gives a frozen value or reports all errors at once."""
 
 import tomllib
 from pathlib import Path
@@ -32,7 +32,7 @@ host = "10.0.0.3"
 
 
 def mistakes(text: str) -> dict[str, str]:
-    """Key -> value and rule."""
+    """Map each invalid key to its value and the rule that it breaks."""
     _, problems = parse(tomllib.loads(text), Path("/etc/primacy"))
     return {each.key: f"{each.value}: {each.rule}" for each in problems}
 

@@ -1,4 +1,4 @@
-"""What a running cluster takes over from a new file, and what it refuses: everything not named."""
+"""A running cluster accepts only the configuration changes that are explicitly allowed."""
 
 import tomllib
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A cluster of the SQLite engine: what its file may say, and what each value becomes."""
+"""The SQLite configuration keys and the engine settings derived from them."""
 
 import tomllib
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Errors answer "may I send this again?", and say what to do."""
+"""Errors say whether a retry is safe and what to do next."""
 
 import copy
 import pickle

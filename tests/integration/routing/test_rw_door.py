@@ -95,7 +95,7 @@ def test_a_record_whose_doors_are_not_open_yet_holds_the_connection(
 
 
 def test_the_page_is_looked_at_once_for_all_who_wait(world: World, told: Told) -> None:
-    """Hundreds of clients may wait during a failover, and polling for each would load the router."""
+    """Hundreds of clients may wait in a failover. Polling for each would load the router."""
 
     async def story() -> None:
         async with world:

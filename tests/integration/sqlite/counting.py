@@ -143,7 +143,7 @@ class Counted:
 
 
 class Client:
-    """`rng` says when it hangs up; None: never."""
+    """A client that disconnects at random, or never if `rng` is None."""
 
     def __init__(
         self, url: str, tally: Tally, clock: SystemClock, *, rng: random.Random | None

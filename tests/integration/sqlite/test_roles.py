@@ -196,10 +196,7 @@ class Traffic:
 
 
 async def fail_over(nodes: Trio, old: str, epoch: int) -> str:
-    """Seal the replicas and promote the most advanced.
-
-    The old primary's unreplicated records were never committed there, and are truncated.
-    """
+    """Seal the replicas and promote the most advanced. Truncate uncommitted old records."""
     await nodes.servers[old].roles.abdicate("a failover")
     sealed = {
         name: (await nodes.servers[name].roles.rest()).position for name in NAMES if name != old

@@ -368,7 +368,7 @@ def test_a_request_is_withdrawn_when_whoever_asked_has_left(
 
 
 def test_nobody_waits_for_the_turns_of_those_who_left(served: Served) -> None:
-    """At a hundred a second, what they asked for would take ten seconds."""
+    """At 100 requests per second, the abandoned requests would take ten seconds."""
     for _ in range(10 * int(REQUESTS_PER_S_MAX)):
         with served.connect() as impatient:
             impatient.sendall(b"GET /replica HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")

@@ -1,5 +1,4 @@
-"""The API for what an operator does beyond a failover: policies, diverged transactions, copies,
-restarts. Over HTTP and by the store it is the same."""
+"""Policies, diverged transactions, reinit and restarts, both over HTTP and through the store."""
 
 import asyncio
 from collections.abc import Coroutine, Iterator
@@ -27,7 +26,7 @@ R = TypeVar("R")
 WITHIN_S = 20.0
 
 
-def told(work: Coroutine[Any, Any, R]) -> R:  # Any: of a coroutine.
+def told(work: Coroutine[Any, Any, R]) -> R:
     async def story() -> R:
         async with ticking():
             return await work
@@ -36,7 +35,7 @@ def told(work: Coroutine[Any, Any, R]) -> R:  # Any: of a coroutine.
 
 
 def saved(served: Served, folder: Path, ident: str = "a-2-5") -> None:
-    """As node a would: a record, and the file beside the one that it names."""
+    """Write a divergence record and its readable file, as node a would."""
     (folder / READABLE_NAME).write_text("INSERT INTO shop.orders ...\n")
     record = DivergedRecord(
         ident=ident,
@@ -51,7 +50,7 @@ def saved(served: Served, folder: Path, ident: str = "a-2-5") -> None:
 
 @contextmanager
 def both(served: Served) -> Iterator[tuple[tuple[ClusterAccess, ClusterAccess], list[Asked]]]:
-    """A cluster that obeys, and the two ways to it."""
+    """Yield both ways to access a fake cluster, and the requests that it receives."""
     with cluster_that_obeys(served.store) as taken:
         yield (by_http(served), by_store(served)), taken
 
@@ -75,7 +74,7 @@ def test_a_policy_is_set_shown_and_reset_by_either_way(served: Served) -> None:
 
 
 def test_a_policy_that_is_not_in_force_in_time_stays_recorded(served: Served) -> None:
-    """Nobody is primary here."""
+    """The cluster has no primary to apply it."""
     for way in (by_http(served), by_store(served)):
         with pytest.raises(OutcomeUnknown, match="did not take effect within 3 s"):
             told(way.set_policy(PolicyChange(acks=0), within_s=3.0, tell=ignore_progress))
@@ -106,7 +105,7 @@ def test_the_rows_of_clients_are_shown_to_nobody_without_the_token(tmp_path: Pat
         assert served.ask("/diverged/show?id=a-2-5", headers=bearer).status == 200
         assert served.ask("/diverged/show?id=z", headers=bearer).status == 404
         assert served.ask("/diverged/show", headers=bearer).status == 400
-        (tmp_path / READABLE_NAME).unlink()  # As on every host but one.
+        (tmp_path / READABLE_NAME).unlink()  # Only one host has the file.
         said = served.ask("/diverged/show?id=a-2-5", headers=bearer)
         assert said.status == 503
         assert "Node a saved it" in said.json()["hint"]
@@ -154,7 +153,7 @@ def test_a_rolling_restart_says_what_it_did(served: Served, *, is_http: bool) ->
 
 
 def test_an_agent_does_not_restart_itself_on_the_way(served: Served) -> None:
-    """It could not tell how it ended. Another node's it can, and the witness's."""
+    """It could not report the outcome. It can restart other agents, including a witness's."""
     with both(served) as (ways, taken):
         for node in (None, "a"):
             wish = RestartOptions(node=node, databases=False, agents=True, timeout_s=WITHIN_S)
@@ -170,7 +169,7 @@ def test_an_agent_does_not_restart_itself_on_the_way(served: Served) -> None:
 
 
 def test_a_cluster_that_nobody_has_heard_of_is_left_alone(served: Served) -> None:
-    """Nodes that nobody has heard of are not well: nothing is begun."""
+    """Nodes that have never reported are unhealthy, so no restart begins."""
     said = served.post("/restart", {"databases": True, "timeout_s": 1})
     assert said.status == 409
     assert said.json()["error"] == "cannot start the restart: no primary accepts writes"

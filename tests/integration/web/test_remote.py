@@ -1,4 +1,4 @@
-"""A command's way over HTTP: the same answers as by the store, and the same branches of errors."""
+"""Commands get the same results and error classes over HTTP as through the store."""
 
 import asyncio
 import http.server
@@ -103,7 +103,7 @@ def test_both_ways_give_the_same_answers(served: Served) -> None:
 
 @asynccontextmanager
 async def ticking() -> AsyncIterator[None]:
-    """The memory store was made for one loop: woken from another thread, this one must go round."""
+    """Keep the loop awake, because the in-memory store cannot wake it from another thread."""
 
     async def tick() -> None:
         while True:
@@ -151,7 +151,7 @@ def test_nobody_there_means_that_nothing_was_asked() -> None:
 
 @contextmanager
 def stranger(status: int, body: bytes) -> Iterator[str]:
-    """Some other server: every request gets this answer. No body: the connection is cut."""
+    """Run a foreign HTTP server with a fixed response. An empty body closes the connection."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -169,7 +169,7 @@ def stranger(status: int, body: bytes) -> Iterator[str]:
             self.close_connection = True
 
         def log_message(self, *_arguments: object) -> None:
-            """Says nothing."""
+            """Suppress request logging."""
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         thread = threading.Thread(target=server.serve_forever)

@@ -1,4 +1,4 @@
-"""Whatever the OpenAPI document allows or forbids is sent, and no answer is a surprise."""
+"""Valid and invalid requests generated from the OpenAPI document get documented responses."""
 
 import subprocess
 import sys
@@ -12,8 +12,7 @@ COMMAND = "from schemathesis.cli import schemathesis; schemathesis()"
 
 
 def surprises(url: str, *, token: str, phases: str, examples: int, folder: Path) -> str:
-    """What schemathesis has to say; empty where all is well. It stops at nothing, and keeps what it
-    remembers in `folder`."""
+    """Return all failures that schemathesis finds, or an empty string. Its state is in `folder`."""
     done = subprocess.run(
         [
             sys.executable,

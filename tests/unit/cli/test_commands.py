@@ -13,7 +13,7 @@ NOT_FOR_THE_AGENT = ("rich", "starlette", "uvicorn", "primacy.sim", "primacy.dri
 
 
 def test_an_agent_starts_without_what_only_other_commands_need() -> None:
-    """A primary's next agent has to be there before the lease ends, on a busy host too."""
+    """A primary's agent must restart before the lease expires, even on a busy host."""
     script = (
         "import primacy.daemon.agent, primacy.engines.mariadb.engine;"
         " adapter_named('mariadb'); application('run')"

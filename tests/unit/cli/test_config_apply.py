@@ -1,4 +1,4 @@
-"""A file goes to every host, or to none: the keepers of three hosts against the memory store."""
+"""A configuration file reaches every host or none, tested with three hosts and a memory store."""
 
 import asyncio
 import fcntl
@@ -51,7 +51,7 @@ def record(text: str, base: str = FILE, version: int = 1) -> ConfigRecord:
 
 
 class Hosts:
-    """Three, each with its own file."""
+    """Three hosts, each with its own configuration file."""
 
     def __init__(self, root: Path) -> None:
         self.clock = SystemClock()
@@ -68,7 +68,7 @@ class Hosts:
 
 
 def story(hosts: Hosts, tell: Callable[[], Awaitable[None]], *nodes: NodeId) -> None:
-    """With keepers at work on these nodes (all, if none is named)."""
+    """Run the scenario with `ConfigSync` running on `nodes`, or on all nodes by default."""
 
     async def told() -> None:
         loop = asyncio.get_running_loop()
@@ -123,7 +123,7 @@ def test_every_host_has_the_new_file_and_the_old_one_beside_it(tmp_path: Path) -
 
 
 def test_while_nothing_is_asked_for_a_host_reads_once(tmp_path: Path) -> None:
-    """A watch also tells that nothing has happened: no reason to look again."""
+    """A watch's progress notification must not trigger another read."""
     hosts = Hosts(tmp_path)
     reads: list[str] = []
     read = hosts.store.range
@@ -169,7 +169,7 @@ SERVERS_TOO = FILE + "[mariadb]\ninnodb_buffer_pool_mb = 256\n"
 def test_an_apply_that_was_interrupted_is_gone_on_with(
     tmp_path: Path, text: str, left: tuple[str, ...]
 ) -> None:
-    """The file here is the new one then, and agents that run do not know it."""
+    """The local file is already the new one, but the running agents have not loaded it."""
     hosts = Hosts(tmp_path)
 
     async def still_to_do(written: str) -> tuple[str, ...]:
@@ -232,7 +232,7 @@ def test_a_host_that_is_silent_is_named(tmp_path: Path) -> None:
         with pytest.raises(Unavailable, match="not written within 0 s on"):
             await distribute(hosts.store, NODES, CHANGE, hosts.clock, within_s=0.05)
 
-    story(hosts, nothing)  # All have spoken, and then their agents end.
+    story(hosts, nothing)  # All hosts report, and then their agents stop.
     asyncio.run(tell())
 
 
@@ -242,7 +242,7 @@ def test_a_host_that_is_silent_is_named(tmp_path: Path) -> None:
 def test_after_a_host_that_could_not_write_there_is_a_way(
     tmp_path: Path, change: ConfigChange
 ) -> None:
-    """Some have the new file, and one has the old: either is brought to all."""
+    """When hosts have a mix of the old and new files, either can be applied to all."""
     hosts = Hosts(tmp_path)
     obstacle = hosts.paths[C].with_name("primacy.toml.new")
     obstacle.mkdir()
@@ -291,7 +291,7 @@ def test_a_file_that_cannot_be_read_ends_no_agent(tmp_path: Path, content: bytes
     ids=["not TOML", "a mistake", "an address", "a command"],
 )
 def test_a_keeper_trusts_nobody(tmp_path: Path, text: str, said: str) -> None:
-    """Whatever stands in the store passes the same rules on each host."""
+    """Each host validates the file that it finds in the store."""
     path = tmp_path / "primacy.toml"
     path.write_text(FILE)
     is_new, problem = take_over(path, record(text))
@@ -342,7 +342,7 @@ def test_a_link_to_the_file_stays_one(tmp_path: Path) -> None:
 
 
 def test_nodes_that_share_one_file_do_not_take_it_from_each_other(tmp_path: Path) -> None:
-    """All on one machine: each is told at once, and only one finds something to do."""
+    """Nodes on one machine are notified together, and only one has to write the file."""
     path = tmp_path / "primacy.toml"
     for _ in range(20):
         path.write_text(FILE)

@@ -1,4 +1,4 @@
-"""`primacy log` on a node's directory: what it says, and that it changes nothing."""
+"""The output of `primacy log` on a node's directory, which it must not modify."""
 
 import json
 import zlib
@@ -35,7 +35,7 @@ def say(capfd: pytest.CaptureFixture[str]) -> Say:
 
 @pytest.fixture
 def state(tmp_path: Path) -> Iterator[Path]:
-    """A state directory with a log in several files, closed; its bytes do not change."""
+    """A state directory with a closed log of several files, which the test must not change."""
     log = with_rows(tmp_path / "state" / "log", *range(40), file_bytes=2_000)
     log.append(start(B), epoch=Epoch(3), source=B)
     for second in range(10):
@@ -83,7 +83,7 @@ def test_damage_is_named_with_file_and_offset(state: Path, say: Say) -> None:
     assert code == 2
     report = json.loads(out)
     assert report["is_sound"] is False
-    assert report["files"][-1]["file"] == place.file  # What follows cannot be judged.
+    assert report["files"][-1]["file"] == place.file  # Later files cannot be verified.
     assert report["end"].startswith("1/14#")
     code, out, err = say("dump", directory)
     assert code == 2
@@ -145,7 +145,7 @@ def test_records_are_dumped_in_order_with_all_their_names(state: Path, say: Say)
 
 
 def test_a_record_is_found_by_each_of_its_names(state: Path, say: Say) -> None:
-    def found(*arguments: object) -> Any:  # Any: JSON.
+    def found(*arguments: object) -> Any:
         code, out, err = say("find", state, "--json", *arguments)
         assert (code, err) == (0, "")
         return json.loads(out)

@@ -1,4 +1,4 @@
-"""History and decisions, in words."""
+"""The text output for failover history and decisions."""
 
 from typing import Any
 
@@ -30,7 +30,7 @@ def decision(node: str, number: int) -> Decision:
     )
 
 
-def record(**changes: Any) -> EpochAnswer:  # Any: any field, by name.
+def record(**changes: Any) -> EpochAnswer:
     plain = HistoryRecord(
         epoch=Epoch(5),
         node=B,

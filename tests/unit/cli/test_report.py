@@ -1,4 +1,4 @@
-"""A support bundle holds what helps, and no secret: not in a file, a name, a log or a setting."""
+"""A support bundle has no secrets in its files, file names, logs or settings."""
 
 import tarfile
 from pathlib import Path
@@ -56,7 +56,7 @@ def config(tmp_path: Path) -> Config:
 
 def bundle(config: Config, tmp_path: Path) -> dict[str, str]:
     target = tmp_path / "out.tar.gz"
-    target.touch(0o644)  # An earlier one, that everybody could read.
+    target.touch(0o644)  # An existing, world-readable bundle.
     pieces = report.of_host(config, tmp_path / "primacy.toml")
     report.write(target, pieces, Redactor(report.secrets_of(config)))
     assert target.stat().st_mode & 0o777 == 0o600

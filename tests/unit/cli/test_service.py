@@ -1,4 +1,4 @@
-"""Two units per node: what they say, and that exactly what was written is removed again."""
+"""The contents, installation and removal of a node's two systemd units."""
 
 import configparser
 import json

@@ -1,4 +1,4 @@
-"""A script for `primacy sql`, taken apart."""
+"""Splitting scripts for `primacy sql`."""
 
 from primacy.cli.commands.sql import _parts
 

@@ -1,4 +1,4 @@
-"""Views to plan from: a cluster of three at rest, and what a row of a table says is different."""
+"""Builders for planner views: a healthy three-node cluster with fields overridden per test."""
 
 from typing import Any  # A table row overrides any field of the view.
 
@@ -36,8 +36,8 @@ def record(node: NodeId = A, epoch: Epoch = E1) -> PrimaryRecord:
     return PrimaryRecord(node=node, incarnation=INC[node], epoch=epoch)
 
 
-def status(node: NodeId, **more: Any) -> NodeStatus:  # Any: fields of the record.
-    fields: dict[str, Any] = {  # As above.
+def status(node: NodeId, **more: Any) -> NodeStatus:
+    fields: dict[str, Any] = {
         "node": node,
         "incarnation": INC.get(node),
         "state": "running",
@@ -60,8 +60,8 @@ def seal(node: NodeId, epoch: Epoch = E2, received: Position = AT, life: str = "
     )
 
 
-def seen(node: NodeId, **more: Any) -> Observation:  # Any: fields of the observation.
-    fields: dict[str, Any] = {  # As above.
+def seen(node: NodeId, **more: Any) -> Observation:
+    fields: dict[str, Any] = {
         "state": ServerState.RUNNING,
         "incarnation": INC[node],
         "received": AT,
@@ -70,8 +70,8 @@ def seen(node: NodeId, **more: Any) -> Observation:  # Any: fields of the observ
     return Observation(**fields)
 
 
-def store(**more: Any) -> StoreView:  # Any: fields of the store view.
-    fields: dict[str, Any] = {  # As above.
+def store(**more: Any) -> StoreView:
+    fields: dict[str, Any] = {
         "epoch": E1,
         "durability": durability(),
         "durability_mod": Revision(5),
@@ -83,12 +83,12 @@ def store(**more: Any) -> StoreView:  # Any: fields of the store view.
     return StoreView(**fields)
 
 
-def vacant(node: NodeId, **more: Any) -> View:  # Any: fields of the store view.
+def vacant(node: NodeId, **more: Any) -> View:
     return View(node=node, store=store(primary=None, vacant_for_s=0.1, **more), engine=seen(node))
 
 
-def primary(**more: Any) -> View:  # Any: fields of the view.
-    fields: dict[str, Any] = {  # As above.
+def primary(**more: Any) -> View:
+    fields: dict[str, Any] = {
         "node": A,
         "store": store(primary=record()),
         "engine": seen(A, is_read_only=False, sending=Sending(acks=1)),
@@ -98,9 +98,9 @@ def primary(**more: Any) -> View:  # Any: fields of the view.
     return View(**fields)
 
 
-def replica(node: NodeId = B, **more: Any) -> View:  # Any: fields of the view.
+def replica(node: NodeId = B, **more: Any) -> View:
     following = Replication(upstream=A, is_receiving=True, is_applying=True, acknowledges=True)
-    fields: dict[str, Any] = {  # As above.
+    fields: dict[str, Any] = {
         "node": node,
         "store": store(primary=record()),
         "engine": seen(node, following_epoch=E1, replication=following),

@@ -1,4 +1,4 @@
-"""Actions that fail are tried again, later each time, and say why they failed."""
+"""Failed actions are retried with increasing delays, and their errors are reported."""
 
 from primacy.cluster.backoff import NOT_FAILING, RETRY_AFTER_MAX_S, RETRY_AFTER_S
 

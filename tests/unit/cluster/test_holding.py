@@ -1,4 +1,4 @@
-"""The lease and its guard: who is late, the guard or this process, after time has leapt."""
+"""The primary's lease distinguishes a stalled guard from a stall of the agent itself."""
 
 import asyncio
 from collections.abc import Callable
@@ -21,7 +21,7 @@ WITHIN_S = 20.0
 
 
 class LeapingClock(SystemClock):
-    """Time passes while nobody looks: as for a process that was stopped."""
+    """A clock that can jump forward, as it does for a stopped process."""
 
     def __init__(self) -> None:
         self.ahead_s = 0.0
@@ -34,7 +34,7 @@ class LeapingClock(SystemClock):
 
 
 class Guard:
-    """It confirms what it is told, unless it is frozen."""
+    """A fake guard that confirms every request unless it is frozen."""
 
     def __init__(self) -> None:
         self.exited = asyncio.Event()
@@ -67,7 +67,7 @@ class Held:
         self.holding = PrimaryLease(
             node=NodeId("a"),
             store=MemoryStore(self.clock),
-            engine=cast(Engine, Server(self.guard)),  # A cast: it has what is asked of it here.
+            engine=cast(Engine, Server(self.guard)),  # It has the methods used here.
             clock=self.clock,
             events=self.events.append,
         )
@@ -88,9 +88,10 @@ class Held:
 
 @pytest.mark.parametrize("is_frozen", [False, True], ids=["the agent stood still", "the guard"])
 def test_a_lease_is_kept_by_a_guard_that_owes_nothing(*, is_frozen: bool) -> None:
-    """Half a ttl without a confirmation ends the renewing where the guard owes one. It owes none
-    where this process itself stood still and told it nothing. `make calm` found it: three of three
-    stops of half a second, with a lease of 1 s, were failovers."""
+    """Renewal stops after half a TTL only if the guard has an unconfirmed request.
+
+    If the agent itself stalled and sent nothing, stopping would cause an unnecessary failover.
+    """
 
     async def story() -> None:
         held = Held()

@@ -1,4 +1,4 @@
-"""What a node tells the others of itself."""
+"""The status and decisions that a node publishes."""
 
 import asyncio
 
@@ -25,11 +25,11 @@ def test_a_commit_on_its_way_to_a_replica_is_not_blocked(
 
 
 def ignore(_event: Event) -> None:
-    """Nobody looks at the log here."""
+    """Discard the event."""
 
 
 async def told_of(decisions: list[tuple[str, str, bool]]) -> list[str]:
-    """What of these stands in the store once the last does."""
+    """Publish the decisions and return those in the store once the last has arrived."""
     clock = SystemClock()
     store = MemoryStore(clock)
     publisher = Publisher(node=A, store=store, clock=clock, events=ignore)

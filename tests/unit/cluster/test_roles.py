@@ -1,4 +1,4 @@
-"""The role that hooks are told of: only what is finished."""
+"""Hooks are notified only of completed role changes."""
 
 from dataclasses import replace
 

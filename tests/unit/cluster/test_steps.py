@@ -1,4 +1,4 @@
-"""The account of an epoch that another agent of this node has won."""
+"""Step timing for an epoch that an earlier agent of this node won."""
 
 import pytest
 from tests.unit.cluster.situations import ACCEPTED, E1, E2, A, B, durability, store

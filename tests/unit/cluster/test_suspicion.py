@@ -1,5 +1,4 @@
-"""phi of a silence: sooner certain of a regular peer, patient with a slow one, never of everybody
-at once because the store is silent."""
+"""The phi failure detector adapts to each peer's regularity and ignores store outages."""
 
 import pytest
 from hypothesis import given
@@ -20,7 +19,7 @@ A, B = NodeId("a"), NodeId("b")
 
 
 def heard(every_s: list[float], own_every_s: float = 0.25) -> tuple[FailureDetector, float]:
-    """B is heard with these silences between; this node's own status comes all the time."""
+    """Deliver B's reports at these intervals, while this node's own arrive regularly."""
     found, now_s = FailureDetector(0.0), 0.0
     found.hear(B, now_s)
     for silence_s in every_s:
@@ -30,7 +29,7 @@ def heard(every_s: list[float], own_every_s: float = 0.25) -> tuple[FailureDetec
 
 
 def quiet(found: FailureDetector, now_s: float, for_s: float, own_every_s: float = 0.25) -> float:
-    """B says nothing for so long, and the store works."""
+    """Let `for_s` pass with a working store and no report from B."""
     end_s = now_s + for_s
     while now_s + own_every_s < end_s:
         now_s += own_every_s
@@ -76,7 +75,7 @@ def test_a_forgotten_peer_is_not_suspected() -> None:
 
 
 def test_the_paper_s_scale() -> None:
-    """phi 1, 2, 3: one silence in ten, a hundred, a thousand lasts as long."""
+    """A phi of 1, 2 or 3 means that one interval in 10, 100 or 1,000 lasts this long."""
     for phi, deviations in ((1.0, 1.2816), (2.0, 2.3263), (3.0, 3.0902)):
         assert phi_of(5.0 + deviations, mean_s=5.0, spread_s=1.0) == pytest.approx(phi, abs=0.001)
     assert phi_of(1e6, mean_s=1.0, spread_s=0.2) == PHI_MAX
@@ -97,7 +96,7 @@ def test_phi_only_grows_with_a_silence(every_s: list[float], first_s: float, mor
 def test_the_policy_gives_up_what_is_silent_for_long_and_spares_what_speaks(
     every_s: list[float], ttl_s: float, silent_s: float
 ) -> None:
-    """Whatever was heard before, patience is bounded on both sides."""
+    """The timeout has a lower and an upper bound, whatever the history."""
     policy = Policy(data_nodes=(A, B), lease_ttl_s=ttl_s)
     found, now_s = heard(every_s)
     now_s = quiet(found, now_s, silent_s)

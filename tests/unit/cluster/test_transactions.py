@@ -1,4 +1,4 @@
-"""What the transactions write, where a plan cannot show it."""
+"""Effects of the store transactions that planner tests cannot show."""
 
 from dataclasses import replace
 
@@ -46,7 +46,7 @@ def ends_acceptance(txn: Txn) -> bool:
 
 
 def test_a_claim_does_not_use_up_an_accepted_loss() -> None:
-    """Its winner may die before it opens; the next one then needs the acceptance too."""
+    """If the winner dies before enabling writes, the next one needs the acceptance too."""
     claim = Claim(epoch=E2, kind="failover", accepted_loss=(A,), reason="")
     assert not ends_acceptance(claim_txn(SEEN, claim, B, INC[B], LeaseId(3)))
 
@@ -102,8 +102,7 @@ def is_done(log: Log, txn: Txn) -> bool:
 
 
 def test_a_swap_of_a_former_agent_is_void_once_its_successor_has_settled() -> None:
-    """The one that was sent may be applied at any time: by then C may have been let back in, and
-    would acknowledge for a record that does not name it."""
+    """A delayed swap could apply after C is readmitted, leaving C acknowledging but unlisted."""
     log = led_by_a()
     late = shrinking(looked_at(log))
 
@@ -125,7 +124,7 @@ def test_a_successor_that_comes_second_looks_again() -> None:
 
 
 def vacant_log() -> tuple[Log, LeaseId]:
-    """A is gone, and a loss of what it alone has was accepted; B has a lease to claim with."""
+    """A has failed and its data loss is accepted. B has a lease with which to claim."""
     log = led_by_a()
     log.txn(Txn(then=(Delete(PRIMARY_KEY), Put(FAILOVER_KEY, encoded(ACCEPTED)))))
     granted = log.write(Grant(3.0)).reply

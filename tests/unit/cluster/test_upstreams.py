@@ -1,4 +1,4 @@
-"""A cascade: from whom a replica gets the log, and who is called up when too few acknowledge."""
+"""Choosing upstreams, and attaching cascading replicas directly when too few acknowledge."""
 
 from dataclasses import replace
 from typing import Any, Literal  # A table row overrides any field of a view.
@@ -20,7 +20,7 @@ LIFE = INC | {D: Incarnation("life-d")}
 CASCADE = replace(POLICY, data_nodes=(A, B, C, D), upstreams={D: C})
 
 
-def of_d(**more: Any) -> NodeStatus:  # Any: fields of the record.
+def of_d(**more: Any) -> NodeStatus:
     return status(D, **({"incarnation": LIFE[D], "upstream": C} | more))
 
 
@@ -33,8 +33,8 @@ def held_by(*members: NodeId) -> DurabilityRecord:
     return DurabilityRecord(epoch=E1, primary=Member(A, INC[A]), acks=1, members=named)
 
 
-def store(**more: Any) -> StoreView:  # Any: fields of the store view.
-    fields: dict[str, Any] = {  # As above.
+def store(**more: Any) -> StoreView:
+    fields: dict[str, Any] = {
         "epoch": E1,
         "primary": record(),
         "primary_lease": 7,
@@ -46,9 +46,7 @@ def store(**more: Any) -> StoreView:  # Any: fields of the store view.
     return StoreView(**fields)
 
 
-def d(
-    seen: Replication, passed_over: tuple[NodeId, ...] = (), **more: Any
-) -> View:  # Any: as above
+def d(seen: Replication, passed_over: tuple[NodeId, ...] = (), **more: Any) -> View:
     engine = Observation(
         state=ServerState.RUNNING,
         incarnation=LIFE[D],
@@ -60,7 +58,7 @@ def d(
     return View(node=D, store=store(**more), engine=engine, passed_over=frozenset(passed_over))
 
 
-def leading(**more: Any) -> View:  # Any: fields of the store view.
+def leading(**more: Any) -> View:
     engine = Observation(
         state=ServerState.RUNNING,
         incarnation=INC[A],
@@ -76,7 +74,7 @@ def leading(**more: Any) -> View:  # Any: fields of the store view.
 UNFIT = {"unfit_for_s": {B: 1.0, C: 1.0}}
 AWAY = {"nodes": {B: status(B), C: status(C, is_receiving=False), D: SILENT}}
 ELSEWHERE = {"nodes": {B: status(B), C: status(C, following_epoch=Epoch(9)), D: SILENT}}
-MOVES: dict[str, tuple[dict[str, Any], NodeId]] = {  # Any: fields of the view and of the store's.
+MOVES: dict[str, tuple[dict[str, Any], NodeId]] = {
     "its upstream": ({}, C),
     "the primary, while the upstream does not receive": (AWAY, A),
     "the primary, while the upstream follows another epoch": (ELSEWHERE, A),
@@ -174,7 +172,7 @@ THREE = replace(POLICY, upstreams={C: B})
 def test_who_is_to_stop_is_relieved_first_by_a_node_of_the_cascade(
     kind: Literal["restart-database", "reinit"], of: str
 ) -> None:
-    """Its restart waits until somebody else acknowledges."""
+    """The restart waits until another replica acknowledges."""
     task = NodeTask(request_id="r", node=B, kind=kind, of=of)
     more = {"durability": held_by(B), "tasks": {B: task}, "task_mods": {B: Revision(9)}}
     below = status(C, upstream=B, acknowledges=False)

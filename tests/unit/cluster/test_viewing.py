@@ -1,4 +1,4 @@
-"""What the records become in a view, where time has a say."""
+"""The time-dependent parts of building a view from the store's records."""
 
 import msgspec
 import pytest

@@ -43,7 +43,7 @@ from primacy.model import LogIndex, NodeId, Term
 
 SCRIPTS = sorted((Path(__file__).parent / "testdata" / "raft").glob("*.txt"))
 TIMING = Timing.for_lease(20.0)
-"""Heartbeat 1 s, elections after 4 to 6.67 s: numbers that a person can follow."""
+"""Readable timings: heartbeats every second, and elections after 4 to 6.67 s."""
 LIMITS = Limits(
     append_entries_max=3, inflight_messages_max=4, trailing_entries=2, uncommitted_bytes_max=4096
 )
@@ -53,7 +53,7 @@ NAMES = ("a", "b", "c", "d", "e")
 
 @dataclass
 class Disk:
-    """What was synced, and what was only written."""
+    """A simulated disk that separates synced from unsynced writes."""
 
     life: str
     hard: HardState = field(default_factory=HardState)
@@ -81,8 +81,10 @@ class SnapshotUnderWay:
 
 
 class Lab:
-    """A group under the test's thumb: nothing arrives, no write is synced and no time passes
-    unasked. Each public method is a command and yields the lines that it adds to a script."""
+    """A Raft group in which the test controls message delivery, syncs and time.
+
+    Each public method is a script command and yields its output lines.
+    """
 
     def __init__(self, rng: Callable[[], float] | None = None) -> None:
         self.now_s = 0.0
@@ -117,7 +119,7 @@ class Lab:
                 yield f"  {node} is back"
 
     def wipe(self, *nodes: str) -> Iterator[str]:
-        """Start again with a blank disk, in a new life."""
+        """Restart with an empty disk and a new incarnation."""
         for node in map(NodeId, nodes):
             self.members.pop(node, None)
             life = int(self.disks[node].life[2:]) + 1
@@ -135,12 +137,12 @@ class Lab:
         yield from ()
 
     def wait(self, seconds: str) -> Iterator[str]:
-        """Time passes; nobody notices."""
+        """Advance the clock without waking any member."""
         self.now_s += float(seconds)
         yield from ()
 
     def tick(self, *nodes: str) -> Iterator[str]:
-        """Let each wake as it asked to, at the time it asked for."""
+        """Wake each node at the time that it requested."""
         for node in map(NodeId, nodes):
             if node in self.members and self.members[node].wake_at_s < 1e9:
                 self.now_s = max(self.now_s, self.members[node].wake_at_s)
@@ -203,7 +205,7 @@ class Lab:
         yield from self._step(member.node, SnapshotSaved(meta))
 
     def settle(self, seconds: str = "0") -> Iterator[str]:
-        """Sync and deliver everything; then let time pass, for so long."""
+        """Sync and deliver everything, then run for `seconds`."""
         end_s = self.now_s + float(seconds)
         for _step in range(SETTLE_STEPS_MAX):
             unsynced = [node for node in self.members if self.disks[node].written]
@@ -220,7 +222,7 @@ class Lab:
         pytest.fail(f"not settled after {SETTLE_STEPS_MAX} steps")
 
     def quietly(self, seconds: str = "0") -> Iterator[str]:
-        """Settle, and tell only where everybody then stands."""
+        """Like `settle`, but print only the final state of each member."""
         list(self.settle(seconds))
         yield from self.show()
 
@@ -231,7 +233,7 @@ class Lab:
                 f" applied {member.applied_index}{'' if member.is_admitted else ', takes no part'}"
             )
 
-    # ---- inside -------------------------------------------------------------------------
+    # ---- helpers
 
     def _start(self, node: NodeId) -> None:
         disk = self.disks[node]
@@ -376,7 +378,7 @@ def shake(lab: Lab, verb: str, number: int) -> None:
         case "heal":
             list(lab.heal())
         case "wipe":
-            is_redundant = len(lab.voters) > 1  # A lone disk that is wiped is lost.
+            is_redundant = len(lab.voters) > 1  # Wiping the only voter would lose data.
             if (
                 is_redundant
                 and number % 11 == 0
@@ -402,13 +404,13 @@ def test_any_schedule_keeps_every_promise_and_then_finds_a_leader(
     if is_settled_first:
         list(lab.settle("20"))
     for verb, number in schedule:
-        shake(lab, verb, number)  # The history raises when a promise is broken.
+        shake(lab, verb, number)  # This raises if an invariant is violated.
     check_group(lab.members.values())
     recover(lab)
 
 
 def recover(lab: Lab) -> None:
-    """Repair everything but wiped disks: a leader must arise and all must catch up."""
+    """Repair everything except wiped disks, then require a leader and all to catch up."""
     list(lab.heal())
     list(lab.restart(*lab.voters))
     list(lab.settle("120"))

@@ -1,4 +1,4 @@
-"""The checker itself: what breaks a promise is named."""
+"""The Raft invariant checker reports each kind of violation."""
 
 import pytest
 
@@ -75,7 +75,7 @@ def test_a_vote_that_is_forgotten_within_its_term_is_named() -> None:
 
 
 def test_a_write_that_was_never_answered_may_have_replaced_what_was() -> None:
-    """The disk failed, and the write that cut the log at a newer leader's word was on it."""
+    """A write that truncates the log for a newer leader can reach a disk that then fails."""
     newer = Entry(Term(2), LogIndex(1), b"newer")
     for landed, is_broken in (((newer,), False), ((ONE, LATER), False), ((ONE,), True)):
         history = RaftHistory((A, B))

@@ -1,4 +1,4 @@
-"""The log alone: matching, truncation, compaction, and what a disk gives back."""
+"""The Raft log: matching, truncation, compaction and recovery."""
 
 import pytest
 

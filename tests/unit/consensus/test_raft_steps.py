@@ -428,7 +428,7 @@ def test_blank_members_do_not_elect_each_other_over_those_who_have_a_log() -> No
     assert isinstance(refused, PreVoteReply)
     assert isinstance(granted, PreVoteReply)
     assert (refused.is_granted, granted.is_granted) == (False, True)
-    hear(raft, B, append(*entries(1, 1), term=2), at_s=100.0)  # Now it has what they had.
+    hear(raft, B, append(*entries(1, 1), term=2), at_s=100.0)  # Now it has caught up.
     assert {type(each) for each in sent(raft.step(200.0, Tick()))} == {PreVoteRequest}
 
 
@@ -461,7 +461,7 @@ def restarted_from(effects: list[Effect[Message]], voters: tuple[NodeId, ...] = 
 
 
 def hard_in(effects: list[Effect[Message]]) -> HardState:
-    """The last that was written."""
+    """Return the last hard state that was persisted."""
     writes = [effect.hard for effect in effects if isinstance(effect, Persist) and effect.hard]
     return writes[-1]
 

@@ -1,4 +1,4 @@
-"""A log of one: entries for the store's state, one after the other."""
+"""A single-node log that applies entries to the store's state machine in order."""
 
 from dataclasses import dataclass, field
 
@@ -39,7 +39,7 @@ class Log:
         return self.apply(Write(self.session, self.sequence, 1, body))
 
     def fresh_write(self, body: Body) -> Applied:
-        """Like `write`, and earlier answers are let go."""
+        """Like `write`, but also release the session's earlier responses."""
         if self.session is None:
             return self.write(body)
         self.sequence += 1

@@ -1,4 +1,4 @@
-"""The line before a lock: nobody is first who has not seen all of it."""
+"""A lock's queue: a waiter must see the whole queue before it can be first."""
 
 import asyncio
 
@@ -47,7 +47,7 @@ def test_a_name_may_hold_anything_and_no_two_share_a_line() -> None:
         "\u00ff",
         "\udcff",
         "\ud800",
-    ]  # The last two: no UTF-8.
+    ]  # The last two cannot be encoded as UTF-8.
     lines = [line_prefix("locks", name) for name in names]
     assert len(set(lines)) == len(names)
     assert all(line.isascii() and line.count("/") == 3 for line in lines)

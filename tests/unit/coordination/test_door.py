@@ -1,4 +1,4 @@
-"""What a watch is told when its connection cannot take anything yet."""
+"""The store's listener: watches on congested connections, and the connection limit."""
 
 from types import SimpleNamespace
 from typing import Any  # The door's surroundings, as far as a watch meets them.
@@ -19,7 +19,7 @@ from primacy.telemetry import ignore
 
 
 class Told(Connection):
-    """It keeps what it was to send."""
+    """A connection that records its outgoing messages."""
 
     def __init__(self, listener: StoreListener) -> None:
         super().__init__(listener)

@@ -230,7 +230,7 @@ def test_a_session_keeps_a_bounded_number_of_answers(log: Any) -> None:
 
 
 def test_the_oldest_open_write_passes_however_many_answers_wait_for_it(log: Any) -> None:
-    """Its first attempt was lost; only its answer lets the others go."""
+    """Its first attempt was lost, and the other responses cannot be released without it."""
     log.apply(OpenSession())
     session = SessionId(log.kv.index)
     for n in range(2, sessions.ANSWERS_MAX + 2):
@@ -263,7 +263,7 @@ def test_what_is_over_a_limit_is_rejected(log: Any, body: Any) -> None:
 
 
 def test_what_one_transaction_reads_fits_an_answer(log: Any) -> None:
-    """A member could not send it, and ended; so did the next one that was asked."""
+    """A response that is too large to send must not crash the member."""
     for number in range(3):
         log.txn(put(f"large{number}", b"v" * (1 << 20)))
     for first in range(0, 5000, 100):
@@ -311,7 +311,7 @@ def test_a_snapshot_holds_keys_leases_renewals_and_sessions(log: Any) -> None:
     write = Write(log.session, log.sequence + 1, log.sequence + 1, Commit(put("once")))
     first = log.apply(write)
     pieces = log.kv.freeze()
-    log.txn(put("later"))  # After the freeze: not in it.
+    log.txn(put("later"))  # This must not be in the snapshot.
 
     log.kv = Kv.from_pieces(pieces)
     assert keys(log.kv) == ["held", "once"]

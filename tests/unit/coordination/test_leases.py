@@ -1,4 +1,4 @@
-"""When a lease ends: the leader's own stamp of the last applied renewal, plus ttl."""
+"""A lease expires one TTL after the leader's timestamp of its last applied renewal."""
 
 import pytest
 
@@ -37,7 +37,7 @@ def test_the_end_counts_from_the_append_and_not_from_applying(table: LeaseTable)
     assert stamps.next_end_s == 13.0
     assert stamps.ended(12.9) == []
     assert stamps.ended(13.0) == [Expire(LEASE, LogIndex(1))]
-    assert stamps.ended(14.0) == []  # Named once.
+    assert stamps.ended(14.0) == []  # An expiry is reported once.
 
 
 def test_a_renewal_moves_the_end(table: LeaseTable) -> None:
@@ -45,7 +45,7 @@ def test_a_renewal_moves_the_end(table: LeaseTable) -> None:
     stamps.appended(10.0, [entry(1)])
     grant(table, stamps, applied_at_s=10.0)
     stamps.appended(12.0, [entry(2)])
-    assert stamps.next_end_s == 13.0  # Appended is not applied.
+    assert stamps.next_end_s == 13.0  # The renewal is not applied yet.
     renew(table, stamps, 2, applied_at_s=12.5)
     assert stamps.next_end_s == 15.0
     assert stamps.left_s(14.0) == {LEASE: 1.0}
@@ -96,7 +96,7 @@ def test_a_renewal_after_a_refused_end_is_counted(table: LeaseTable) -> None:
     stamps.appended(10.0, [entry(1)])
     grant(table, stamps, applied_at_s=10.0)
     stamps.appended(12.9, [entry(2)])
-    stamps.ended(13.0)  # The renewal stands in the log and is not applied yet.
+    stamps.ended(13.0)  # The renewal is in the log but not applied yet.
     renew(table, stamps, 2, applied_at_s=13.1)
     assert stamps.ended(13.2) == []
     assert stamps.ended(15.9) == [Expire(LEASE, LogIndex(2))]

@@ -1,4 +1,4 @@
-"""A lock that is cancelled at any moment, given up under its guarded block, or slept through."""
+"""Locks under cancellation, release within a guarded block, and host suspension."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -26,7 +26,7 @@ from primacy.model import Revision
 
 WITHIN_S = 30.0
 STEPS_MAX = 100
-"""More turns of the loop than a lock that is free takes from its call to its end."""
+"""More loop iterations than it takes to acquire and release a free lock."""
 
 
 class FarStore:
@@ -160,7 +160,7 @@ def test_one_lock_that_two_tasks_enter_is_refused_to_the_second_and_free_after_t
 
 
 class DeafStore(FarStore):
-    """Its answers to grants are lost."""
+    """A store that loses its responses to lease grants."""
 
     async def grant(self, ttl_s: float) -> Lease:
         await super().grant(ttl_s)
@@ -191,7 +191,7 @@ def test_a_guarded_block_does_not_outlive_an_office_that_another_task_resigns() 
             leading = asyncio.create_task(lead())
             await is_leading.wait()
             async with office.guarding():
-                await office.resign()  # Whoever resigns knows: its own block goes on.
+                await office.resign()  # Resigning does not cancel the caller's own block.
                 assert await election.leader() is None
             with pytest.raises(LeaseLost, match="it was released"):
                 await leading
@@ -216,7 +216,7 @@ def test_a_holder_that_slept_past_its_lease_is_told_soon_however_long_the_lease(
 
 
 def test_a_guarded_block_that_ends_after_its_lease_does_not_end_well() -> None:
-    """It never came to an `await`, or its whole process stood still: nothing could cancel it."""
+    """The block could not be cancelled, because it never awaited or its process was stalled."""
 
     async def scenario() -> None:
         clock = SuspendableClock()
@@ -272,7 +272,7 @@ async def second_in(store: MemoryStore) -> KeyValue:
 
 
 class LeavingStore(FarStore):
-    """From some moment on it answers no write."""
+    """A store that can stop responding to writes."""
 
     is_away = False
 

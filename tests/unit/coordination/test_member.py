@@ -1,4 +1,4 @@
-"""Members of the store over a network of virtual time: who is answered, with what, and when."""
+"""The responses of store members on a simulated network with virtual time."""
 
 import random
 from collections import deque

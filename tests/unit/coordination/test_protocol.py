@@ -1,4 +1,4 @@
-"""What can be no request is refused before it is sent."""
+"""Invalid requests are rejected before they are sent."""
 
 import pytest
 

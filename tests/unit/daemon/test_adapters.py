@@ -1,4 +1,4 @@
-"""What the commands do differently for each engine; one engine needs nothing of another."""
+"""The engine adapters, and their independence from each other."""
 
 import subprocess
 import sys

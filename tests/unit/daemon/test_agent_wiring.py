@@ -1,4 +1,4 @@
-"""What the configuration becomes where it is more than a copy."""
+"""Agent settings that are derived from the configuration."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""How an agent ends: what is slow goes first, while the lease is still renewed."""
+"""Agent shutdown does the slow work first, while the lease is still being renewed."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

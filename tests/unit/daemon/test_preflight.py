@@ -1,4 +1,4 @@
-"""What stands in the way on this host is said before anything is started or written."""
+"""Preflight checks report problems on the host before anything is started or written."""
 
 import os
 import socket
@@ -108,12 +108,12 @@ def test_several_things_in_the_way_come_together(
 
 @pytest.fixture
 def agent(tmp_path: Path) -> Iterator[int]:
-    """The number of a process whose command line is that of an agent of node a."""
+    """Yield the pid of a process whose command line looks like node a's agent."""
     (tmp_path / "state/a/run").mkdir(parents=True)
     sleeper = [sys.executable, "-c", "print(flush=True); input()", "run", "--node", "a"]
     with subprocess.Popen(sleeper, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
-        process.stdout.readline()  # From now on its command line is its own.
+        process.stdout.readline()  # Wait until it has its own command line.
         yield process.pid
         process.communicate(b"\n")
 
@@ -129,7 +129,7 @@ def test_a_node_that_runs_already_is_said_to(config: Config, tmp_path: Path, age
 def test_a_number_that_was_given_again_is_nobody(
     config: Config, tmp_path: Path, agent: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In a container the next agent has the number of the one that was killed."""
+    """In a container, a new agent gets the same pid as the one that was killed."""
     odd = config.model_copy(
         update={"mariadb": config.mariadb.model_copy(update={"server": "no-such-server"})}
     )

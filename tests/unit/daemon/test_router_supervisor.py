@@ -1,4 +1,4 @@
-"""Whose process a pid file names, once its number was given to somebody else."""
+"""The router supervisor detects that the pid in a pid file has been reused."""
 
 import asyncio
 import subprocess
@@ -20,7 +20,7 @@ NODES = (("a", "127.0.0.1"), ("b", "127.0.0.1"), ("c", "127.0.0.1"))
 
 
 def first_event(folder: Path, pid: int, note: str) -> Event:
-    """Of the keeper of node a, whose router's file names that process. Its launcher is away."""
+    """Return the supervisor's first event when the pid file names `pid` and no launcher runs."""
     text = rendered(InitOptions(name="shop", engine="sqlite", nodes=NODES, state_dir="state"))
     events: list[Event] = []
     config, node = checked(text, folder), NodeId("a")
@@ -58,7 +58,7 @@ def test_only_a_router_of_this_node_is_ended_or_kept(
     program = [sys.executable, "-c", "print(flush=True); input()", *arguments]
     with subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
-        process.stdout.readline()  # From now on its command line is its own.
+        process.stdout.readline()  # Wait until it has its own command line.
         assert first_event(tmp_path, process.pid, note).name == expected
         is_left_alone = process.poll() is None
         process.communicate(b"\n")

@@ -1,4 +1,4 @@
-"""What an operator asks of a witness: to begin again, and nothing else."""
+"""The only operator task that a witness accepts is a restart of its agent."""
 
 import asyncio
 

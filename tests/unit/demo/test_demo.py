@@ -1,4 +1,4 @@
-"""What the demo would do, and how it judges what its clients were told. No process is started."""
+"""The demo's fault schedule and its evaluation of client results, without any processes."""
 
 import random
 from collections.abc import Collection

@@ -1,4 +1,4 @@
-"""The driver's core against scripted servers: who is found, and what is sent again."""
+"""The driver's core against scripted servers: discovery and retries."""
 
 from asyncio import CancelledError
 
@@ -63,7 +63,7 @@ def execute(world: World, session: Session, sql: str = WRITE, *, key: str = "") 
     return results
 
 
-# ---- finding ----------------------------------------------------------------------------------
+# ---- discovery
 
 
 def test_the_first_host_that_is_the_primary_is_taken() -> None:
@@ -125,7 +125,7 @@ def test_whoever_wants_a_replica_gets_one_and_else_the_primary() -> None:
     assert session.core.greeting.node == "a"
 
 
-# ---- what is sent again -----------------------------------------------------------------------
+# ---- retries
 
 
 def test_a_write_whose_answer_is_lost_is_not_sent_again() -> None:
@@ -181,7 +181,7 @@ def test_a_call_with_a_key_that_was_sent_is_in_doubt_whatever_comes_after_it() -
     session = (world := World(a)).session()
     with pytest.raises(OutcomeUnknown, match=r"doors are closed.*the same key"):
         execute(world, session, key=KEY)
-    with pytest.raises(Unavailable, match="doors are closed"):  # Never sent in vain: not applied.
+    with pytest.raises(Unavailable, match="doors are closed"):  # No attempt was in doubt.
         execute(world, session, key=KEY)
     with pytest.raises(Unavailable, match="doors are closed"):
         execute(world, session, "SELECT 1")
@@ -301,7 +301,7 @@ def test_a_key_covers_a_transaction_of_its_own_only() -> None:
         execute(world, session, key=KEY)
 
 
-# ---- the rest ---------------------------------------------------------------------------------
+# ---- other behaviour
 
 
 def test_rows_come_in_pages_and_a_lost_connection_ends_them() -> None:

@@ -1,4 +1,4 @@
-"""Which host is tried next, and what is said when none was found."""
+"""The order in which hosts are tried, and the error when none is suitable."""
 
 from primacy.driver.discovery import SILENCE, HostSelector
 from primacy.model import Address

@@ -1,4 +1,4 @@
-"""What carries out the core's effects, where something interrupts it."""
+"""The driver's socket layer when it is interrupted."""
 
 from collections.abc import Generator
 
@@ -9,7 +9,7 @@ from primacy.driver.sockets import BlockingRunner
 
 
 class Interrupted(Generator[Effect, bytes, None]):
-    """Steps that a signal's handler interrupts just before they go on."""
+    """Steps that a signal handler interrupts just before they resume."""
 
     gi_running, gi_suspended = False, True
 
@@ -32,7 +32,7 @@ def test_steps_hear_of_what_came_between_two_effects() -> None:
 
 
 def look() -> Steps[str]:
-    """As the core does before each request."""
+    """Check the connection, as the core does before each request."""
     try:
         yield Receive(0.0)
     except TimeoutError:

@@ -1,4 +1,4 @@
-"""URLs, parameters, rows, scripts: what a caller hands in, and what he gets."""
+"""The driver's handling of URLs, parameters, rows and scripts."""
 
 import enum
 import sqlite3

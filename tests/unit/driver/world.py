@@ -1,4 +1,4 @@
-"""A world without sockets for the driver's core: scripted servers, and a clock that only waits."""
+"""Scripted servers and a virtual clock, for testing the driver's core without sockets."""
 
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
@@ -37,11 +37,11 @@ T = TypeVar("T")
 
 
 class Gone(Exception):
-    """Said by a script: the server closes the connection instead of answering."""
+    """In a script, makes the server close the connection instead of responding."""
 
 
 class Silent(Exception):
-    """Said by a script: no answer ever comes."""
+    """In a script, makes the server never respond."""
 
 
 Answer = Callable[[FromClient], list[FromServer]]
@@ -53,14 +53,14 @@ def done(request: Run | End, *, is_in_transaction: bool = False, token: str = ""
 
 @dataclass
 class Server:
-    """One server. `answers` are used up, one for each request; then it serves as a server does."""
+    """A fake server that uses one of `answers` per request, and then responds normally."""
 
     name: str
     role: ServerRole = ServerRole.PRIMARY
     leader: str = ""
     is_up: bool = True
     is_frozen: bool = False
-    """Its kernel takes connections, and it says nothing."""
+    """The server accepts connections but never responds."""
     answers: list[Answer | type[BaseException]] = field(default_factory=list)
     heard: list[FromClient] = field(default_factory=list)
     accepted_count: int = 0
@@ -110,7 +110,7 @@ class World:
         self.servers = {Address(each.name, 3307): each for each in servers}
         self.now_s = 0.0
         self.oversleeps_s = 0.0
-        """What a pause takes beyond its time, on a busy machine."""
+        """Extra time added to each sleep, to simulate a busy machine."""
         self._server: Server | None = None
         self._decoder = FrameDecoder()
         self._arrived = b""
@@ -129,7 +129,7 @@ class World:
         )
 
     def close_by_server(self) -> None:
-        """While nobody asks: an idle connection that dies."""
+        """Close the idle connection from the server's side."""
         self._is_closed_by_server = True
         if self._server is not None:
             self._server.is_in_transaction = False

@@ -1,4 +1,4 @@
-"""The data directory of any engine: whose it is, and that it is replaced whole or not at all."""
+"""Ownership and atomic replacement of an engine's data directory."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -24,7 +24,7 @@ def directory(root: Path, *, node: str = "a", cluster: str = "shop") -> Director
 
 
 def filled(root: Path, word: str) -> None:
-    """An `incoming` that says what it is."""
+    """Create an `incoming` directory that contains `word`."""
     (directory(root).clear_incoming() / "content").write_text(word)
 
 
@@ -112,11 +112,11 @@ def test_the_old_data_stand_aside_until_they_are_forgotten(tmp_path: Path) -> No
 
 
 class PowerCut(Exception):
-    """Nothing more is done."""
+    """A simulated power loss."""
 
 
 def until_step(monkeypatch: pytest.MonkeyPatch, steps: int) -> None:
-    """Of what changes names; each that comes later is a power cut."""
+    """Allow `steps` directory changes, and raise `PowerCut` for each later one."""
     done = 0
 
     def counted(real: Callable[..., object]) -> Callable[..., object]:
@@ -139,7 +139,7 @@ def test_a_crash_at_any_step_leaves_the_old_data_or_the_new(
     steps: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own = directory(tmp_path)
-    for word in ("oldest", "old"):  # So that there is something aside already.
+    for word in ("oldest", "old"):  # This leaves old data already set aside.
         filled(tmp_path, word)
         own.adopt_incoming()
     filled(tmp_path, "new")
@@ -150,7 +150,7 @@ def test_a_crash_at_any_step_leaves_the_old_data_or_the_new(
         except PowerCut:
             assert steps < 4
         else:
-            assert steps >= 4  # The mark, what stood aside, and two renames.
+            assert steps >= 4  # The mark, the old data and two renames.
     found = directory(tmp_path)
     found.restore_old()
     assert found.state()[0] is ServerState.STOPPED
@@ -174,7 +174,7 @@ def test_what_stands_aside_is_not_forgotten_while_nothing_else_is_there(tmp_path
 def test_whether_a_disk_is_full_is_said_whatever_becomes_of_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is asked at every look: an error would end the agent, and not the database."""
+    """The state is read at every poll, so an error would stop the agent but not the database."""
     made = directory(tmp_path)
     assert not made.is_full(full_bytes=0)
     assert made.is_full(full_bytes=1 << 60)

@@ -1,4 +1,4 @@
-"""What a node has bound itself to: notes before deeds, and no way back."""
+"""Seals and published positions are persisted before they take effect and never regress."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ def promises(folder: Path) -> Seals:
 
 
 def on_disk(folder: Path) -> NodeState:
-    """As the next agent reads them."""
+    """Read the node state as a restarted agent would."""
     return NodeStateFile(folder).notes
 
 
@@ -53,7 +53,7 @@ def test_what_was_published_is_never_undercut(tmp_path: Path) -> None:
     node.publish(Position(Epoch(1), 10))
     with pytest.raises(Unavailable, match="published up to 1/10"):
         promises(tmp_path).publish(Position(Epoch(1), 9))
-    node.publish(Position(Epoch(2), 5))  # Another history, that of a later epoch.
+    node.publish(Position(Epoch(2), 5))  # A later epoch may have a lower sequence.
     assert on_disk(tmp_path).published == Position(Epoch(2), 5)
 
 
@@ -65,7 +65,7 @@ def test_a_cut_makes_void_what_this_node_led_itself_and_nothing_from_before(
     node.leads_from(735)
     node.publish(Position(Epoch(3), 741))
     with pytest.raises(Unavailable, match="published up to 3/741"):
-        node.publish(Position(Epoch(3), 739))  # Nothing has cut it: a part is missing.
+        node.publish(Position(Epoch(3), 739))  # It was not truncated, so data is missing.
     node.cut()
     with pytest.raises(Unavailable, match="published up to 3/741"):
         node.publish(Position(Epoch(2), 733))  # Others may count on 2/734.
@@ -106,7 +106,7 @@ def test_who_leads_notes_it_first_and_a_lost_answer_is_found_again(tmp_path: Pat
     node.lead(Epoch(2))
     assert (on_disk(tmp_path).led_epoch, on_disk(tmp_path).is_cut) == (2, True)
     node.leads_already_from(Epoch(2), 8)
-    node.leads_already_from(Epoch(2), 9)  # Noted already: the first word stands.
+    node.leads_already_from(Epoch(2), 9)  # The first value is kept.
     assert (on_disk(tmp_path).led_from, on_disk(tmp_path).is_cut) == (8, False)
 
 

@@ -1,4 +1,4 @@
-"""What an agent remembers of its server between two looks."""
+"""What an agent remembers about its server between polls."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ from primacy.errors import Unavailable
 
 
 class ManualClock:
-    """Time passes when the test says so."""
+    """A clock that the test advances."""
 
     def __init__(self) -> None:
         self.s = 100.0
@@ -26,7 +26,7 @@ class ManualClock:
 
 
 class Server:
-    """Fails to answer as often as it is told to."""
+    """A fake server that fails to respond a set number of times."""
 
     def __init__(self, failures: int) -> None:
         self.left = failures

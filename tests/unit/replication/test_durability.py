@@ -1,4 +1,4 @@
-"""The promotion rule as arithmetic: whoever may be promoted holds every acknowledged write."""
+"""The promotion rule: every eligible node has every acknowledged write."""
 
 import msgspec
 from hypothesis import given
@@ -96,7 +96,7 @@ def test_without_a_record_every_data_node_must_be_sealed() -> None:
 
 
 def test_without_a_record_equally_advanced_nodes_are_a_tie() -> None:
-    """Else nobody goes where the first by name is never promoted (seed 5067: a dead end)."""
+    """Otherwise no node would be elected if the first by name could not be promoted."""
     a, b = NodeId("a"), NodeId("b")
     sealed = [seal(a, 5), seal(b, 5)]
     first = judge_unknown_record(sealed[0], sealed, [a, b], priority={})
@@ -143,7 +143,7 @@ def test_a_lossy_promotion_says_what_allowed_it_also_in_a_tie() -> None:
 
 
 def test_of_equals_the_one_that_somebody_wrote_on_goes_last() -> None:
-    """Its priority does not help; more received does: that may have been acknowledged."""
+    """Priority does not outweigh this. A longer log does, since it may be acknowledged."""
     b, c = NodeId("b"), NodeId("c")
     record = record_of([b, c], 1)
     written_on, clean = msgspec.structs.replace(seal(b, 5), is_errant=True), seal(c, 5)

@@ -46,7 +46,7 @@ def modelled(gtids: GtidSet) -> Model:
 
 
 def text_of(written_intervals: dict[str, list[tuple[int, int]]]) -> str:
-    """As somebody may write it: any order, overlaps, blanks."""
+    """Format the set as a user might, unordered and with overlaps and whitespace."""
     return " ,\n".join(
         ":".join([source, *(f"{first} - {last}" for first, last in each)])
         for source, each in written_intervals.items()
@@ -97,11 +97,11 @@ PRINTED = {
     "": "",
     "  \n": "",
     "b@3:101-250,a@1:1-100": "a@1:1-100,b@3:101-250",
-    "b@12:1,b@3:1": "b@3:1,b@12:1",  # By epoch, as numbers.
+    "b@12:1,b@3:1": "b@3:1,b@12:1",  # Epochs sort numerically.
     "a@1:7:1-5:6": "a@1:1-7",
     "a@1:3-3": "a@1:3",
     f"{UUID.upper()}:1-5:7": f"{UUID}:1-5:7",
-    f"{UUID}:1-5,\n{UUID}:11-18": f"{UUID}:1-5:11-18",  # As MySQL breaks and repeats it.
+    f"{UUID}:1-5,\n{UUID}:11-18": f"{UUID}:1-5:11-18",  # MySQL's multi-line form.
     "007:1,7:2": "7:1-2",
     f"a@1:{NUMBER_MAX}": f"a@1:{NUMBER_MAX}",
 }
@@ -128,7 +128,7 @@ REFUSED = {
     f"{UUID}:tag:1-5": (38, "a number or an interval"),
     f"{UUID}0:1": (1, "expected a source"),
     "0-1-5": (1, "expected a source"),
-    "a@1:\u0661": (5, "a number or an interval"),  # A digit, and not one of ours.
+    "a@1:\u0661": (5, "a number or an interval"),  # A non-ASCII digit.
     "A@1:1": (1, "expected a source"),
 }
 

@@ -1,4 +1,4 @@
-"""Who pulls from whom: tables, and what holds for every policy."""
+"""The choice of upstreams: examples, and properties of every policy."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -106,7 +106,7 @@ def test_every_way_up_ends_at_the_primary(replicas: list[Replica], policy: Topol
 def test_no_order_of_moves_between_two_plans_closes_a_circle_and_all_of_them_end(
     replicas: list[Replica], before: TopologyPolicy, after: TopologyPolicy, rng: object
 ) -> None:
-    """Each node moves by itself, when it pleases; a path that leads through it refuses it."""
+    """Nodes switch independently in any order, and reject a path that includes themselves."""
     up = {node: each.upstream for node, each in plan(P, replicas, before).items()}
     goal = {node: each.upstream for node, each in plan(P, replicas, after).items()}
     order = sorted(goal)

@@ -1,4 +1,4 @@
-"""Routes as a table: who is asked, what is known, where it goes."""
+"""A table of routing decisions for each port and cluster state."""
 
 from dataclasses import replace
 
@@ -166,7 +166,7 @@ def test_ro_never_uses_a_replica_past_the_bound(unfit: Seen) -> None:
 
 
 def alone(node: NodeId, **changes: object) -> Seen:
-    """A replica that is sealed; its primary went fourteen seconds ago."""
+    """A sealed replica that lost its primary fourteen seconds ago."""
     known: dict[str, object] = {"is_receiving": False, "is_applying": False}
     known |= {"following_epoch": Epoch(4), "heartbeat": 8, "heartbeat_age_s": 14.0}
     return seen(node, **(known | changes))  # type: ignore[arg-type]  # As above.
@@ -191,7 +191,7 @@ def test_ro_goes_on_without_a_primary_to_those_that_have_what_there_is() -> None
 
 
 def test_a_replica_is_not_behind_for_heartbeats_that_the_primary_did_not_write() -> None:
-    """A client's transaction holds its writer, say."""
+    """For example, a client's transaction may be holding the primary's writer."""
     late = seen(B, heartbeat=7, heartbeat_age_s=20.0)
     for leader, expected in (
         (seen(A, heartbeat=7), ToDatabase(B, None)),

@@ -1,4 +1,4 @@
-"""Files that root writes where somebody else may put links."""
+"""Files that root writes in directories where another user can create links."""
 
 from collections.abc import Callable
 from pathlib import Path

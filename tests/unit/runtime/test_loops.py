@@ -1,4 +1,4 @@
-"""Which loop is taken."""
+"""The choice of event loop."""
 
 import asyncio
 import sys

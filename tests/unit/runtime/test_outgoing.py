@@ -1,4 +1,4 @@
-"""The kernel's list of TCP sockets, read."""
+"""Parsing the kernel's table of TCP sockets."""
 
 import ipaddress
 import sys

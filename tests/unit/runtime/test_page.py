@@ -196,7 +196,7 @@ def test_a_file_that_is_no_page_is_refused(path: Path) -> None:
 
 
 def test_nobody_else_can_lock_the_page(path: Path) -> None:
-    """Its lock says that a guard lives: whoever holds it keeps the database from starting."""
+    """The lock signals a running guard, so any holder could keep the database from starting."""
     path.touch(0o644)  # As earlier releases made it.
     PageWriter(path, guard=GUARD).release()
     assert path.stat().st_mode & 0o777 == 0o600

@@ -1,4 +1,4 @@
-"""A thread's work ends before its caller's cancellation goes on."""
+"""Cancelling a caller waits for its thread's work to finish."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""Recorded chance: draws that are told, files of choices, and the setup that they narrow."""
+"""Recorded random choices, their files and the simulation setup that they restrict."""
 
 import random
 

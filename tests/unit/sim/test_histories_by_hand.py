@@ -1,10 +1,10 @@
-"""Histories written by hand, in `testdata/histories`: wrong ones, each with what is wrong about it,
-and right ones that only look wrong.
+"""Fixed histories from `testdata/histories`: invalid ones, and valid ones that look invalid.
 
-One operation is `client called-answered words`; an answer at `?` never came.
+An operation is written `client called-answered words`. `?` marks a response that never came.
 
-    register  w V   r V   cas EXPECTED V ok|no        lock     acq TOKEN|no  rel TOKEN ok|no
-    queue     enq V   deq V   peek V                           use TOKEN ok|no  expire
+    register  w V   r V   cas EXPECTED V ok|no
+    lock      acq TOKEN|no   rel TOKEN ok|no   use TOKEN ok|no   expire
+    queue     enq V   deq V   peek V
     counter   add N =V   get =V
     store     put K V @REVISION   del K COUNT @R   get K V CREATE/MOD/VERSION @R   get K - @R
               cas K mod=N|ver=N|val=V V ok|no @R   new K V ok|no @R   both K=V K=V @R
@@ -52,7 +52,7 @@ from primacy.sim.checks.models import (
 )
 from primacy.sim.checks.store_model import StoreModel, check_store
 
-Asked = tuple[Any, Any]  # Any: a request and an answer of whichever object it is.
+Asked = tuple[Any, Any]  # A request and its response. The types depend on the object.
 
 
 def number(word: str) -> int | None:
@@ -187,7 +187,7 @@ def read(kind: str, text: str) -> list[Operation[Any, Any]]:
 
 
 def cases(name: str) -> list[tuple[str, str, str]]:
-    """Of a file of `testdata/histories`: the object, what is said of the history, the history."""
+    """Return the object, description and history of each case in a file."""
     lines = (Path(__file__).parent / "testdata/histories" / f"{name}.txt").read_text().splitlines()
     heads = [line.split(": ", 1) for line in lines[::2]]
     return [(kind, said, text) for (kind, said), text in zip(heads, lines[1::2], strict=True)]

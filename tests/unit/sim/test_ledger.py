@@ -1,4 +1,4 @@
-"""The ledger believes disks and the store, not what a primary or a replica says of itself."""
+"""The ledger relies on the disks and the store, and not on what nodes report."""
 
 from collections.abc import Callable
 from typing import Any, cast  # Engines of the tests are the few fields that the ledger looks at.
@@ -25,7 +25,7 @@ class Sender:
 
 
 class Server:
-    """As much of a server as the ledger looks at."""
+    """The parts of a server that the ledger reads."""
 
     def __init__(self, node: NodeId, *log: Record, synced: int | None = None) -> None:
         self.node = node
@@ -133,7 +133,7 @@ def test_an_acknowledgement_to_an_older_epoch_than_the_published_seal_is_named()
     b.files.sealed_epoch = E2
     ledger, failures = ledger_of(Server(A, WRITE), b, Server(C))
     ledger.sealed(seal(Position(E1, 1)))
-    b.files.sealed_epoch = Epoch(0)  # Whatever it says of itself now.
+    b.files.sealed_epoch = Epoch(0)  # The ledger must ignore this.
     ledger.on_acknowledge(cast(Any, b), cast(Any, ledger.engines[A]), E1)
     assert failures == ["old-epochs-are-refused"]
 

@@ -1,5 +1,4 @@
-"""The checker against a slower one that tries every order, and on histories that are right because
-something really did happen in an order."""
+"""The checker against a brute-force one, and on histories derived from sequential runs."""
 
 import importlib.util
 import random
@@ -36,11 +35,11 @@ from primacy.sim.checks.models import (
 )
 from primacy.sim.checks.store_model import StoreModel, check_store
 
-History = Sequence[Operation[Any, Any]]  # Any: requests and answers of whichever object it is.
+History = Sequence[Operation[Any, Any]]
 
 
 def generators() -> ModuleType:
-    """The benchmark's: histories of 16 clients that really happened."""
+    """Load the benchmark's generators of valid 16-client histories."""
     path = Path(__file__).parents[3] / "benchmarks/linearizability.py"
     spec = importlib.util.spec_from_file_location("linearizability_benchmark", path)
     assert spec is not None
@@ -52,7 +51,7 @@ def generators() -> ModuleType:
 
 made = generators()
 
-# ---- every order, one after the other
+# ---- brute force
 
 
 def is_linearizable_by_force(history: History, model: Model[Any, Any, Any]) -> bool:
@@ -178,7 +177,7 @@ def spoilt(rng: random.Random, answer: RangeResult | TxnResult) -> RangeResult |
     return TxnResult(is_success=answer.is_success, revision=revision, results=answer.results)
 
 
-# ---- what really happened
+# ---- histories from sequential runs
 
 
 STORE: Model[Any, Any, Any] = StoreModel()

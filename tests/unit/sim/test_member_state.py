@@ -1,4 +1,4 @@
-"""What the simulator holds the state and the files of a store member to."""
+"""The simulator's invariants for a store member's state and files."""
 
 import pytest
 
@@ -37,7 +37,7 @@ def apply(kv: SeenKv, command: Command) -> None:
 
 
 def written(*ops: Op) -> SeenKv:
-    """A lease, and then these, one revision each."""
+    """Grant a lease, then apply each operation as its own revision."""
     kv = SeenKv()
     apply(kv, OpenSession())
     bodies: list[Body] = [Grant(5.0), *(Commit(Txn(then=(op,))) for op in ops)]
@@ -60,7 +60,7 @@ def test_whoever_looks_hears_of_each_lease_that_ends_by_itself() -> None:
     heard: list[LeaseRecord] = []
     kv = written()
     kv.on_expired = heard.append
-    apply(kv, Expire(LEASE, LogIndex(1)))  # Renewed since: it goes on.
+    apply(kv, Expire(LEASE, LogIndex(1)))  # The lease has been renewed since.
     assert not heard
     apply(kv, Expire(LEASE, GRANTED_AT))
     assert heard == [LeaseRecord(LEASE, 5.0, GRANTED_AT)]

@@ -1,4 +1,4 @@
-"""A modelled server: whom it lets in as a receiver, and what a start makes of its log."""
+"""The simulated server: which receivers it admits, and how it recovers its log."""
 
 from typing import Any, cast  # The witness of the tests is the few calls that they look at.
 
@@ -18,7 +18,7 @@ LATE_S = 0.4
 
 
 class Witness:
-    """Who was counted; all else is let pass."""
+    """Records which acknowledgements were counted and ignores all other calls."""
 
     def __init__(self) -> None:
         self.counted: list[NodeId] = []
@@ -26,7 +26,7 @@ class Witness:
     def on_counted(self, _engine: ModelEngine, node: NodeId, _incarnation: str) -> None:
         self.counted.append(node)
 
-    def __getattr__(self, _name: str) -> Any:  # Any: every other call of a witness.
+    def __getattr__(self, _name: str) -> Any:
         return lambda *_arguments, **_more: None
 
 
@@ -79,8 +79,11 @@ def test_a_receiver_that_is_locked_out_tries_again_until_it_is_let_in() -> None:
 
 
 def test_a_connection_that_its_receiver_gave_up_counts_nothing_however_late_it_is_let_in() -> None:
-    """Seed 195 once: it was under way while the replica was locked out, and came to be let in after
-    the replica had said that it is silent. A server asks a password first, and nobody answers."""
+    """The connection starts while the replica is excluded and arrives after it has stopped
+    acknowledging.
+
+    A real server would ask for a password and get no response.
+    """
     pair = Pair()
     pair.source.files.excluded.add(B)
     pair.network.lags_s[B, A, "acks"] = LATE_S
@@ -102,7 +105,7 @@ def test_a_connection_that_its_receiver_gave_up_counts_nothing_however_late_it_i
 def test_only_a_server_that_led_takes_back_what_its_tables_have_not(
     led: Epoch, *, as_primary: bool, left: int
 ) -> None:
-    """Seed 5 once: a replica that had acknowledged a write lost it by a second start."""
+    """A second start must not discard a write that the replica has acknowledged."""
     files = Files()
     files.log = [Record(E1, sequence, Kind.WRITE, sequence) for sequence in (1, 2, 3)]
     files.synced = files.applied = files.committed = 3

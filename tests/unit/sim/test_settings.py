@@ -1,5 +1,8 @@
-"""What a seed draws: pinned for MariaDB, since each number of a seed that is on record anywhere
-means that run; and for both engines the same, but for what only one can do."""
+"""The settings that each seed draws.
+
+They are pinned for MariaDB, so that recorded seeds keep reproducing the same runs. Both engines
+draw the same settings, except for features that only one has.
+"""
 
 import random
 from typing import get_args
@@ -20,7 +23,7 @@ from primacy.sim.settings import (
 )
 
 DRAWN = {1: 834577419, 2: 2433173768, 7: 122286462, 65: 804532043, 195: 571520217, 1718: 4273546710}
-"""Of each seed: the checksum of all that is drawn."""
+"""The checksum of the drawn settings for each seed."""
 
 
 def checksum(setup: Setup) -> int:
@@ -42,7 +45,7 @@ def checksum(setup: Setup) -> int:
 
 @pytest.mark.parametrize("seed", DRAWN)
 def test_a_seed_draws_what_it_always_drew(seed: int) -> None:
-    random.seed(0)  # Nobody else's chance counts.
+    random.seed(0)  # The global generator must have no effect.
     draw(seed, "sqlite")
     assert checksum(draw(seed)) == DRAWN[seed]
 

@@ -1,4 +1,4 @@
-"""Delta debugging of choices, against runs that are rules: no world is needed to test it."""
+"""Delta debugging of choices, tested with predicates in place of simulation runs."""
 
 from collections.abc import Callable
 
@@ -37,7 +37,7 @@ def choices(count: int = 20, *, nodes: str = "abc", gap_s: float = 1.0) -> Choic
 
 
 class Rules:
-    """A run that breaks `broken` when the rule holds, at the last strike."""
+    """A fake run that violates `broken` at its last fault if the rule holds."""
 
     def __init__(self, rule: Rule, broken: str = "it-holds") -> None:
         self.rule = rule

@@ -1,4 +1,4 @@
-"""The model of the SQLite engine: what a start makes of its log, who is served, who counts."""
+"""The simulated SQLite engine: log recovery, serving replicas and counting acknowledgements."""
 
 from typing import (  # The witness of the tests is the few calls that they look at.
     Any,
@@ -33,7 +33,7 @@ class Witness:
     def __init__(self) -> None:
         self.seen: list[str] = []
 
-    def __getattr__(self, name: str) -> Any:  # Any: each call of a witness.
+    def __getattr__(self, name: str) -> Any:
         return lambda *_arguments, **_more: self.seen.append(name)
 
 
@@ -73,7 +73,7 @@ class Pair:
         files.applied = files.applied_max = applied
 
     def reigns(self, epoch: Epoch) -> None:
-        """`a`, with its doors open, for as many acknowledgements as it was told."""
+        """Promote `a` and enable writes, keeping its configured acknowledgement count."""
         self.does(self.a.begin_epoch(epoch, A))
         self.does(self.a.set_acks(1, may_release=True))
         self.does(self.a.open_doors())
@@ -84,7 +84,7 @@ class Pair:
         self.pass_s(0.3)
 
     def does(self, work: Any) -> None:
-        """A call of the engine, to its end."""
+        """Run an engine call to completion."""
         tasks: list[Any] = []
         self.loop.run_inside(lambda: tasks.append(self.loop.create_task(work)))
         self.pass_s(0.5)

@@ -1,4 +1,4 @@
-"""Histories that are checked while they are made: windows, lost answers, and what a break says."""
+"""Incremental checking of histories: windows, lost responses and violation messages."""
 
 from collections import Counter
 

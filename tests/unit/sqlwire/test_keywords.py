@@ -1,4 +1,4 @@
-"""What the first word of a statement says."""
+"""Classifying a statement by its first keyword."""
 
 from contextlib import suppress
 

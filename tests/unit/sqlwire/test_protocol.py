@@ -1,4 +1,4 @@
-"""The client's protocol: what goes in comes out, and what exceeds a limit is refused."""
+"""Client protocol messages round-trip, and those that exceed a limit are rejected."""
 
 import contextlib
 

@@ -49,7 +49,7 @@ def test_the_file_of_users_holds_what_was_made() -> None:
 
 
 def test_the_sums_are_those_of_rfc_7677() -> None:
-    """Its example, section 3."""
+    """Uses the example in section 3 of the RFC."""
     nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"
     said = (
         f"n=user,r=rOprNGfwEbeRWgbNEkqO,r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096,"

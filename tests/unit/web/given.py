@@ -1,4 +1,4 @@
-"""Facts of a node, for the tests of what is made of them."""
+"""Builders of node facts for the health and metrics tests."""
 
 from dataclasses import replace
 from typing import Any  # Any field of a value, by its name.
@@ -49,7 +49,7 @@ HISTORY = (
 )
 
 
-def observation(**changes: Any) -> Observation:  # Any: as above.
+def observation(**changes: Any) -> Observation:
     seen = Observation(
         state=ServerState.RUNNING,
         incarnation=LIFE,
@@ -62,7 +62,7 @@ def observation(**changes: Any) -> Observation:  # Any: as above.
     return replace(seen, **changes)
 
 
-def store_view(**changes: Any) -> StoreView:  # Any: as above.
+def store_view(**changes: Any) -> StoreView:
     primary = NodeStatus(node=A, state="running", received=Position(EPOCH, 120))
     seen = StoreView(
         epoch=EPOCH,
@@ -82,8 +82,8 @@ def shown(
     return AgentSnapshot(view=view, history=HISTORY, doing="", at_s=100.0)
 
 
-def replica(**changes: Any) -> Facts:  # Any: as above.
-    """b, well, 20 transactions behind a."""
+def replica(**changes: Any) -> Facts:
+    """Node b, a healthy replica 20 transactions behind a."""
     facts = Facts(
         cluster="shop",
         node=B,
@@ -97,8 +97,8 @@ def replica(**changes: Any) -> Facts:  # Any: as above.
     return replace(facts, **changes)
 
 
-def primary(**changes: Any) -> Facts:  # Any: as above.
-    """a, its doors open."""
+def primary(**changes: Any) -> Facts:
+    """Node a, a primary that accepts writes."""
     engine = observation(
         is_read_only=False,
         replication=Replication(),
@@ -107,18 +107,18 @@ def primary(**changes: Any) -> Facts:  # Any: as above.
     return replace(replica(node=A, shown=shown(A, engine=engine), page=OPEN), **changes)
 
 
-def witness(**changes: Any) -> Facts:  # Any: as above.
+def witness(**changes: Any) -> Facts:
     return replace(replica(node=C, is_witness=True, shown=None, page=PageFacts()), **changes)
 
 
-def member(node: NodeId, **changes: Any) -> StoreStatus:  # Any: as above.
+def member(node: NodeId, **changes: Any) -> StoreStatus:
     status = StoreStatus(
         node=node, leader=A, term=7, commit_index=50, applied_index=48, revision=Revision(30)
     )
     return msgspec.structs.replace(status, **changes)
 
 
-def router(**changes: Any) -> RouterStatus:  # Any: as above.
+def router(**changes: Any) -> RouterStatus:
     status = RouterStatus(
         node="a",
         is_rw_open=True,

@@ -1,4 +1,4 @@
-"""What a load balancer hears, as a table: the facts of a node, the question, yes or no."""
+"""A table of load balancer health checks and their results for each node state."""
 
 from dataclasses import replace
 
@@ -186,7 +186,7 @@ def test_the_answer_to(check: Check, facts: Facts, expected: str) -> None:
 
 
 def status_of(*, heartbeat: int) -> dict[NodeId, NodeStatus]:
-    """The newest heartbeat of the primary; the replica has applied the ninth."""
+    """Statuses in which the primary is at `heartbeat` and the replica has applied the ninth."""
     return {A: NodeStatus(node=A, heartbeat=heartbeat), B: NodeStatus(node=B, heartbeat=9)}
 
 

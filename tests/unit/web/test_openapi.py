@@ -1,4 +1,4 @@
-"""The OpenAPI document: committed as it is served, and about the routes that there are."""
+"""The committed OpenAPI document matches the served one and the actual routes."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Requests take turns: a burst at once, then one after another, and never more a second."""
+"""The rate limiter allows one burst and then a fixed number of requests per second."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from primacy.web.rate_limit import RateLimiter
 
 
 class Still(SystemClock):
-    """A clock that moves when somebody sleeps, or when the test says so."""
+    """A clock that advances only on sleeps or when the test sets it."""
 
     def __init__(self) -> None:
         self.at_s = 100.0

@@ -1,4 +1,4 @@
-"""A store one of whose members has just begun, for whoever follows it for long."""
+"""A store with a newly started member, for testing long-running watchers."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -10,7 +10,7 @@ from primacy.model import Revision
 
 
 class Forgetful(MemoryStore):
-    """Its first watch meets a member that knows no older changes."""
+    """The first watch reaches a member that has no older revisions."""
 
     has_forgotten = False
 

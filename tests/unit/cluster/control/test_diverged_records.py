@@ -1,4 +1,4 @@
-"""Diverged: listed, found, dismissed; its file where it is, and elsewhere the node that has it."""
+"""Listing, showing and dismissing diverged transactions, on their own node and on others."""
 
 import asyncio
 from pathlib import Path

@@ -62,7 +62,7 @@ def desk() -> ControlContext:
 
 
 async def act(at: ControlContext, stands: DurabilityRecord, policy_revision: int) -> None:
-    """The primary: what its brain goes by, and what it has recorded."""
+    """Publish the primary's applied policy revision and its durability record."""
     status = NodeStatus(node=A, incarnation=LIFE, policy_revision=policy_revision)
     await at.store.txn(
         Txn(
@@ -78,7 +78,7 @@ async def act(at: ControlContext, stands: DurabilityRecord, policy_revision: int
 async def set_and_brought_about(
     at: ControlContext, wish: PolicyChange, stands: DurabilityRecord
 ) -> PolicyAnswer:
-    """`set` while the primary takes the record up and brings it about."""
+    """Set a policy while a simulated primary applies it."""
     await act(at, SAFE, 0)
     async with asyncio.timeout(10), asyncio.TaskGroup() as tasks:
         setting = tasks.create_task(set_policy(at, wish, MARIADB, within_s=8))

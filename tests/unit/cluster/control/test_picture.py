@@ -1,4 +1,4 @@
-"""What the store says becomes a table, JSON, and sentences for an operator. No store is needed."""
+"""Rendering the cluster status as a table, as JSON and as a list of problems."""
 
 from dataclasses import replace
 from typing import Any
@@ -39,7 +39,7 @@ LIFE = Incarnation("life")
 NOW_S = 1_800_000_000.0
 
 
-def replica(node: NodeId, **changes: Any) -> NodeStatus:  # Any: any field, by name.
+def replica(node: NodeId, **changes: Any) -> NodeStatus:
     status = NodeStatus(
         node=node,
         incarnation=LIFE,
@@ -58,7 +58,7 @@ def replica(node: NodeId, **changes: Any) -> NodeStatus:  # Any: any field, by n
     return msgspec.structs.replace(status, **changes)
 
 
-def primary(**changes: Any) -> NodeStatus:  # Any: as above.
+def primary(**changes: Any) -> NodeStatus:
     status = replica(A, is_read_only=False, upstream=None, lease_left_s=2.2)
     status = msgspec.structs.replace(status, applied=status.received, is_receiving=False)
     return msgspec.structs.replace(status, **changes)
@@ -76,7 +76,7 @@ def store(node: NodeId) -> StoreStatus:
     )
 
 
-def well(**changes: Any) -> ClusterStatus:  # Any: as above.
+def well(**changes: Any) -> ClusterStatus:
     snapshot = ClusterStatus(
         cluster="shop",
         members=(A, B, C),
@@ -149,7 +149,7 @@ def test_a_blocked_primary_names_whom_its_writes_wait_for() -> None:
 
 
 def test_a_primary_that_writes_no_heartbeat_is_not_well() -> None:
-    """FLUSH TABLES WITH READ LOCK: all clients' writes wait, and nothing else shows it."""
+    """Under FLUSH TABLES WITH READ LOCK, this is the only sign that all writes are waiting."""
     at = primary().received
     nodes = {A: primary(), B: replica(B, applied=at, heartbeat_age_s=21.0)}
     assert health(well(nodes=nodes), A).startswith("has written no heartbeat for 21 s")

@@ -1,4 +1,4 @@
-"""What an operator is told of durability: the policy in force, what may be lost, what was saved."""
+"""Durability in the status output: the current policy, possible loss and saved transactions."""
 
 import msgspec
 from tests.unit.cluster.control.test_picture import (

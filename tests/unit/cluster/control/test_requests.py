@@ -1,4 +1,4 @@
-"""What an operator asks for, against the memory store: taken up, refused, withdrawn."""
+"""Operator requests against the in-memory store: accepted, rejected and withdrawn."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
@@ -61,7 +61,7 @@ def desk() -> ControlContext:
 
 
 async def value_of(at: ControlContext, key: str) -> bytes:
-    """Waits until somebody has written it."""
+    """Wait until the key exists and return its value."""
     found = await at.store.range(key)
     if found.items:
         return found.items[0].value
@@ -74,12 +74,10 @@ async def value_of(at: ControlContext, key: str) -> bytes:
 
 
 def told(
-    ask: Callable[
-        [ControlContext], Coroutine[Any, Any, T]
-    ],  # Any: what asyncio says of a coroutine.
+    ask: Callable[[ControlContext], Coroutine[Any, Any, T]],
     answer: Callable[[ControlContext], Awaitable[None]],
 ) -> T:
-    """`ask` while `answer` plays the cluster."""
+    """Run `ask` while `answer` simulates the cluster."""
 
     async def both() -> T:
         at = desk()
@@ -156,7 +154,7 @@ def test_a_request_whose_waiter_is_interrupted_is_withdrawn() -> None:
 
 
 class Leaping(SystemClock):
-    """Time passes as the test says."""
+    """A clock that the test can advance."""
 
     ahead_s = 0.0
 
@@ -165,7 +163,7 @@ class Leaping(SystemClock):
 
 
 class Unheard(MemoryStore):
-    """Whoever has asked can say nothing more: its host has lost its power."""
+    """Simulates a requester whose host loses power after it has made its request."""
 
     async def txn(self, txn: Txn) -> TxnResult:
         if any(isinstance(op, Delete) for op in txn.then):
@@ -174,7 +172,7 @@ class Unheard(MemoryStore):
 
 
 def test_a_request_whose_waiter_died_ends_by_itself_and_not_before_its_time() -> None:
-    """An accepted loss would else wait for the next outage, and cost writes that nobody gave up."""
+    """Otherwise an accepted loss would apply to the next outage and lose other writes."""
 
     async def story() -> None:
         clock = Leaping()
@@ -198,7 +196,7 @@ def test_a_request_that_was_taken_up_is_not_called_withdrawn() -> None:
         at = desk()
         asking = asyncio.get_running_loop().create_task(switchover(at, to=None, timeout_s=0.2))
         await value_of(at, SWITCHOVER_KEY)
-        await at.store.txn(Txn(then=(Delete(SWITCHOVER_KEY),)))  # Begun; and then no more news.
+        await at.store.txn(Txn(then=(Delete(SWITCHOVER_KEY),)))  # Accepted, but no outcome follows.
         with pytest.raises(OutcomeUnknown, match="was accepted"):
             await asking
 
@@ -215,9 +213,7 @@ def test_one_request_of_a_kind_at_a_time() -> None:
     asyncio.run(story())
 
 
-WRONG: dict[
-    str, tuple[Callable[[ControlContext], Coroutine[Any, Any, object]], str]
-] = {  # Any: as above.
+WRONG: dict[str, tuple[Callable[[ControlContext], Coroutine[Any, Any, object]], str]] = {
     "an unknown target": (lambda at: switchover(at, to="z", timeout_s=1), "nodes are a, b, c"),
     "a witness": (lambda at: switchover(at, to="w", timeout_s=1), "w is a witness"),
     "one never to be promoted": (lambda at: switchover(at, to="c", timeout_s=1), "never_promote"),
@@ -238,7 +234,7 @@ WRONG: dict[
 
 @pytest.mark.parametrize(("ask", "why"), WRONG.values(), ids=WRONG)
 def test_nothing_is_written_for(
-    ask: Callable[[ControlContext], Coroutine[Any, Any, object]],  # Any: as above.
+    ask: Callable[[ControlContext], Coroutine[Any, Any, object]],
     why: str,
 ) -> None:
     async def story() -> None:

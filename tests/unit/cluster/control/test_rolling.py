@@ -1,5 +1,4 @@
-"""A rolling restart against the memory store and a cluster that is played: the order, the waiting,
-and that it stops at the first node that does not heal."""
+"""Rolling restarts of a simulated cluster: order, waiting and stopping at an unhealthy node."""
 
 import asyncio
 import math
@@ -51,7 +50,7 @@ LONG_S = 20.0
 
 
 class Played:
-    """A cluster of three whose nodes do what they are asked, unless told otherwise."""
+    """Three simulated nodes that carry out requests, unless configured to misbehave."""
 
     def __init__(self) -> None:
         clock = SystemClock()
@@ -63,13 +62,13 @@ class Played:
         self.outside: set[NodeId] = set()
         self.ill: set[NodeId] = set()
         self.quiet: set[NodeId] = set()
-        """In the sync set, and not acknowledging yet."""
+        """Members of the sync set that are not acknowledging yet."""
         self.left_out_by_b: set[NodeId] = set()
-        """A new file gave them an upstream, and B is the first to lead with it."""
+        """Nodes that a new configuration makes cascading replicas once B is primary."""
         self.falls_ill: NodeId | None = None
-        """Does not apply any more once it was restarted."""
+        """The node that stops applying after its restart."""
         self.leads_after: NodeId | None = None
-        """While that one is restarted the primary dies, and B is the next."""
+        """The node during whose restart the primary fails over to B."""
         self.done: list[str] = []
 
     def status(self, node: NodeId) -> NodeStatus:
@@ -157,8 +156,8 @@ def _outcome(key: str, request_id: str) -> tuple[Op, Op]:
     return Delete(key), Put(f"{OUTCOMES_PREFIX}{request_id}", encoded(done))
 
 
-def told(cluster: Played, ask: Coroutine[Any, Any, Any]) -> None:  # Any: of a coroutine.
-    """`ask` while the cluster plays its part; its error is raised as it is."""
+def told(cluster: Played, ask: Coroutine[Any, Any, Any]) -> None:
+    """Run `ask` against the simulated cluster and propagate its error unwrapped."""
 
     async def both() -> None:
         await cluster.publish()
@@ -246,7 +245,7 @@ def test_it_begins_only_where_all_are_well(
     cluster.ill, cluster.outside = ill, outside
     if not said:
         found = asyncio.run(_ailments(cluster))
-        assert found == []  # A node that never counted holds nobody up.
+        assert found == []  # A node that was never in the sync set does not block.
         return
     with pytest.raises(Conflict, match=f"cannot start the restart: {said}"):
         told(cluster, restart(cluster.desk, parts=["restart-agent"], progress=Progress()))
@@ -254,7 +253,7 @@ def test_it_begins_only_where_all_are_well(
 
 
 def test_a_member_that_does_not_acknowledge_yet_holds_the_next_one_up() -> None:
-    """If the other member went now, commits would wait for ever, and the primary would give up."""
+    """Restarting the other member now would block commits until the primary stepped down."""
     cluster = Played()
     cluster.quiet = {C}
     assert asyncio.run(_ailments(cluster)) == ["c does not acknowledge yet"]
@@ -282,7 +281,7 @@ class Away(MemoryStore):
 
 
 def test_an_agent_is_stopped_only_where_the_store_keeps_its_majority() -> None:
-    """The one that began a moment ago may not vote yet, and a witness may be down."""
+    """A member that has just restarted may not be voting yet, and a witness may be down."""
     cluster = Played()
 
     def asked(away: Away, timeout_s: float) -> Coroutine[Any, Any, None]:

@@ -1,4 +1,4 @@
-"""The brain, one look at a time: from a view to the next step, as a table of situations."""
+"""The planner's next action for each view, as a table of situations."""
 
 from dataclasses import replace
 

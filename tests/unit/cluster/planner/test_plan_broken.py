@@ -32,7 +32,7 @@ SETTLED = replace(UNSETTLED, durability=durability(E2, A, C))
 
 
 def stuck(*, looks_parted: bool = False, **more: Any) -> Observation:
-    """A replica whose applier stopped in epoch 1, and that did not follow since."""
+    """A replica whose applier stopped in epoch 1 and that has not followed a primary since."""
     broken = Replication(upstream=A, error="1032: a row is missing", is_diverged=looks_parted)
     return seen(B, following_epoch=E1, replication=broken, **more)
 

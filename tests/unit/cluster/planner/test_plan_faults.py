@@ -1,4 +1,4 @@
-"""Nodes that are of no use for a while: a disk that is full, a server that does not start."""
+"""Planning for a node with a full disk or a server that does not start."""
 
 from dataclasses import replace
 
@@ -153,7 +153,7 @@ def test_a_server_that_cannot_start(
 
 
 def won_and_down(*, failed_starts: int, epoch: Epoch = E2, silent_s: float = 0.1) -> View:
-    """The recorded primary has won once more after an outage, and its server ends as it starts."""
+    """The recorded primary is re-elected after an outage, but its server exits at startup."""
     known = store(primary=record(A, epoch), epoch=epoch, silent_for_s={B: silent_s, C: silent_s})
     view = replace(opening(A), store=known, failures={"Start": failed_starts}, page=PageView())
     return replace(
@@ -164,7 +164,7 @@ def won_and_down(*, failed_starts: int, epoch: Epoch = E2, silent_s: float = 0.1
 
 
 def first_and_down(*, failed_starts: int, won_count: int) -> View:
-    """The same in a new cluster: nothing was ever opened, and this node goes first each time."""
+    """Like `won_and_down`, in a new cluster where this node wins every election."""
     view = won_and_down(failed_starts=failed_starts, epoch=Epoch(won_count))
     return replace(view, store=replace(view.store, durability=None, epoch_version=won_count))
 
@@ -196,7 +196,7 @@ def test_a_winner_whose_server_cannot_start(view: View, expected: type[do.Action
 
 
 def starting(*, for_s: float, epoch: Epoch = E2, b_is: str = "running") -> View:
-    """The same, and its server runs and does not answer: to its engine it is still stopped."""
+    """Like `won_and_down`, but the server hangs at startup and is still reported as stopped."""
     view = won_and_down(failed_starts=0, epoch=epoch)
     nodes = {B: status(B, state=b_is), C: status(C)}
     return replace(view, blocked_for_s=for_s, store=replace(view.store, nodes=nodes))
@@ -229,7 +229,7 @@ def test_without_acknowledgements_others_go_first_where_the_recorded_primary_can
         epoch=E1, primary=durability().primary, acks=0, members=(), is_lossy=True
     )
     asynchronous = replace(POLICY, acks=0)
-    # Epoch 2 was won by somebody, and nobody opened it: that alone is no reason to lose anything.
+    # Epoch 2 was won but never accepted writes. That alone does not justify losing data.
     view = vacant(A, epoch=E2, durability=lossy, silent_for_s={B: 0.1, C: 0.1})
     assert isinstance(plan(view, asynchronous).action, do.Claim)
     failing = replace(view, failures={"Start": STARTS_PER_CLAIM})

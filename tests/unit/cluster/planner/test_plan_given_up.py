@@ -1,4 +1,4 @@
-"""Nobody waits for ever: a primary whose data is gone, and nodes that sealed and never claim."""
+"""Avoiding endless waits for a primary without data, or for a sealed node that never claims."""
 
 from typing import Any  # A table row overrides any field of a view.
 
@@ -60,8 +60,8 @@ def of_three(acks: int, *members: NodeId) -> DurabilityRecord:
 
 
 def left_to_c(durability: DurabilityRecord, *accepted: NodeId, **more: Any) -> View:
-    """B has sealed with more than C has, and will not claim. `more`: fields of the store view."""
-    fields: dict[str, Any] = {  # As above.
+    """B has sealed ahead of C but will not claim. `more` overrides fields of the store view."""
+    fields: dict[str, Any] = {
         "durability": durability,
         "seals": {B: seal(B, received=AHEAD), C: seal(C)},
         "seal_mods": {B: Revision(8), C: Revision(9)},
@@ -73,8 +73,8 @@ def left_to_c(durability: DurabilityRecord, *accepted: NodeId, **more: Any) -> V
 
 
 BROKEN = msgspec.structs.replace(seal(B, received=AHEAD), is_broken=True)
-IS_HEARD: dict[str, Any] = {"silent_for_s": {}}  # As above.
-GIVEN_UP: dict[str, dict[str, Any]] = {  # As above.
+IS_HEARD: dict[str, Any] = {"silent_for_s": {}}
+GIVEN_UP: dict[str, dict[str, Any]] = {
     "has died": {},
     "was wiped": IS_HEARD | {"nodes": {B: status(B, state="absent", incarnation=None)}},
     "is another life": IS_HEARD | {"nodes": {B: status(B, incarnation="copied")}},

@@ -1,4 +1,4 @@
-"""A primary whose replicas are well and do not reach it: nothing is acknowledged, for ever."""
+"""Stepping down when healthy replicas cannot reach the primary and its commits are blocked."""
 
 from dataclasses import replace
 from typing import Any  # A table row overrides any field.
@@ -19,7 +19,7 @@ FOR_S = POLICY.unreached_after_s
 def out_of_reach(
     *, b: dict[str, Any] | None = None, blocked_for_s: float = FOR_S, **more: object
 ) -> View:
-    """`b` is otherwise with that replica; `more` is otherwise in the store."""
+    """`b` overrides fields of that replica's status, and `more` those of the store view."""
     lost = {"is_receiving": False}
     nodes = {B: status(B, **(lost | (b or {}))), C: status(C, **lost)}
     return primary(
@@ -64,7 +64,7 @@ def test_whom_it_keeps_out_itself_does_not_count() -> None:
 
 
 def copying(*, blocked_for_s: float = FOR_S, c: dict[str, Any] | None = None) -> View:
-    """Replica b wants a copy of the primary's data; so does c, if nothing else is said of it."""
+    """Replica b is cloning the primary, and so is c unless `c` overrides its status."""
     broken = {"error": "1032: no such row", "acknowledges": False, "is_applying": False, "donor": A}
     nodes = {B: status(B, **broken), C: status(C, **(broken if c is None else c))}
     return out_of_reach(nodes=nodes, unfit_for_s={}, blocked_for_s=blocked_for_s)

@@ -1,4 +1,4 @@
-"""Rule 5(c): a winner that died before it recorded its own D may lead again by itself."""
+"""Rule 5(c): a winner that died before writing its durability record may be re-elected alone."""
 
 from dataclasses import replace
 
@@ -25,7 +25,7 @@ from primacy.replication.records import DURABILITY_KEY, DurabilityRecord, decode
 
 E3 = Epoch(3)
 OF_B = msgspec.structs.replace(durability(), heirs=(Member(B, INC[B]),))
-"""D of epoch 1; B won epoch 2, and C has been copied from it since: another life than D names."""
+"""The record of epoch 1. B won epoch 2, and C has a new incarnation after cloning B."""
 
 
 def view_of(node: str, record: DurabilityRecord, **more: object) -> do.Plan:
@@ -68,7 +68,7 @@ def test_a_claim_names_its_winner_as_heir_and_changes_nothing_else_of_the_record
 
 
 def test_no_heir_is_named_without_a_record_nor_by_a_claim_that_may_lose() -> None:
-    """Whoever was given up may be back, with more, before this winner opens."""
+    """The abandoned node may return with more data before this winner enables writes."""
     view = vacant(B, durability=durability())
     claim = do.Claim(epoch=E2, kind="failover", reason="")
     accepting = msgspec.structs.replace(claim, accepted_loss=(C,))
@@ -79,7 +79,7 @@ def test_no_heir_is_named_without_a_record_nor_by_a_claim_that_may_lose() -> Non
 
 
 def test_one_that_is_behind_its_own_seal_does_not_come_by_a_shorter_log() -> None:
-    """The right is its seal's for this very epoch, and a seal is never below what was published."""
+    """The right requires a seal for this epoch, which is never below the published position."""
     stale = vacant(B, epoch=E2, durability=OF_B, seals={B: seal(B, E2)})
     short = replace(stale, engine=seen(B, received=Position(E1, 3), applied=Position(E1, 3)))
     assert isinstance(plan(short, POLICY).action, do.Seal)

@@ -1,4 +1,4 @@
-"""The opening of an epoch: who is kept from acknowledging before the own record stands."""
+"""Starting an epoch: which replicas are excluded before the new durability record is written."""
 
 from dataclasses import replace
 
@@ -41,7 +41,7 @@ def follower(node: NodeId, epoch: Epoch, *, acknowledges: bool = False) -> NodeS
 
 
 def opening(*, told: NodeStatus, untold: NodeStatus, excluded: frozenset[NodeId]) -> View:
-    """A has won epoch 2 again after its own epoch 1, and its row stands; B holds the row."""
+    """A is re-elected in epoch 2 and has written its epoch row, which B has received."""
     old = DurabilityRecord(
         epoch=E1, primary=Member(A, life(A)), acks=1, members=(Member(C, life(C)),)
     )
@@ -69,7 +69,7 @@ def opening(*, told: NodeStatus, untold: NodeStatus, excluded: frozenset[NodeId]
 
 
 def test_a_replica_that_was_never_told_of_the_epoch_is_cut_off_before_the_record_stands() -> None:
-    # Simulator seeds 65, 90 and 113: C's agent was down, its server attached by itself.
+    # C's agent is down, but its server has reconnected by itself.
     view = opening(
         told=follower(B, E2),
         untold=follower(C, E1, acknowledges=True),
@@ -114,7 +114,7 @@ def test_an_exclusion_of_an_earlier_epoch_ends_while_the_doors_are_still_closed(
 
 
 def stopped_with_a_tail(node: NodeId, stopped_for_s: float) -> View:
-    """A leads epoch 2 without a record of its own yet; this node's server is down and diverged."""
+    """A has won epoch 2 but has no durability record yet. `node` is stopped and diverged."""
     base = opening(told=follower(B, E1), untold=follower(C, E1), excluded=frozenset())
     return replace(
         base,
@@ -130,7 +130,7 @@ def stopped_with_a_tail(node: NodeId, stopped_for_s: float) -> View:
 
 
 def test_a_node_outside_the_old_record_is_cut_at_once_to_hold_the_new_row() -> None:
-    # Simulator seeds 5, 69 and 77: every possible holder waited for the record, and it for them.
+    # Otherwise the replicas would wait for the record while the record waits for them.
     step = plan(stopped_with_a_tail(B, 0.1), POLICY)
     assert isinstance(step.action, do.Start)
     assert not step.action.as_primary
@@ -142,7 +142,6 @@ def test_a_node_that_the_old_record_names_leaves_it_to_others_for_a_while_only()
 
 
 def test_a_winner_that_cannot_apply_what_it_received_gives_the_record_up() -> None:
-    # Found by changing the policy under faults: seed 14 of tests/sim/policies.py, acks 0 and 1.
     base = opening(told=follower(B, E1), untold=follower(C, E1), excluded=frozenset())
     broken = replace(
         base.engine,
@@ -155,7 +154,7 @@ def test_a_winner_that_cannot_apply_what_it_received_gives_the_record_up() -> No
 
 
 def test_a_winner_whose_relay_log_cannot_be_replayed_leaves_the_lead_to_an_heir() -> None:
-    """Found by seed 126: the recorded primary had followed a winner, and its applier had broken."""
+    """The recorded primary's applier broke while it followed a later winner."""
     base = opening(told=follower(B, E1), untold=follower(C, E1), excluded=frozenset())
     stuck = replace(base, engine=replace(base.engine, needs_salvage=True))
     for failures, action in ((HOPELESS_SALVAGES - 1, do.Salvage), (HOPELESS_SALVAGES, do.GiveUp)):

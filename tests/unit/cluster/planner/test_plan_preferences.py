@@ -35,7 +35,7 @@ BACK_TO_B = replace(POLICY, preferred=frozenset({B}), return_to_preferred=True)
 NEVER_C = replace(POLICY, never_promote=frozenset({C}))
 B_NEVER_C = replace(NEVER_C, data_nodes=(A, C))
 CALM = {"durability_for_s": 61.0, "switchover_for_s": 61.0}
-"""Nothing has moved for longer than the policy asks."""
+"""The cluster has been stable for longer than the policy requires."""
 
 UNRECORDED = vacant(
     B,

@@ -1,4 +1,4 @@
-"""The way back of a node that has what the new history has not: save, cut, rewind, clone."""
+"""Planning the rejoin of a diverged node: save, truncate, rewind or clone."""
 
 from dataclasses import replace
 from typing import Any  # A table row overrides any field of the view.
@@ -49,7 +49,7 @@ def members(*names: NodeId, acks: int = 1) -> DurabilityRecord:
     )
 
 
-def well(node: NodeId, **more: Any) -> NodeStatus:  # Any: fields of the record.
+def well(node: NodeId, **more: Any) -> NodeStatus:
     """A healthy replica of b in epoch 2."""
     base = status(
         A, following_epoch=E2, upstream=B, received=Position(E2, 12), applied=Position(E2, 12)
@@ -65,9 +65,9 @@ def leading() -> NodeStatus:
 OF_VIEW = ("lease", "error_for_s")
 
 
-def back(engine: Observation, found: Diverged | None = None, **more: Any) -> View:  # Any: as above.
+def back(engine: Observation, found: Diverged | None = None, **more: Any) -> View:
     """a led epoch 1; b leads epoch 2."""
-    fields: dict[str, Any] = {  # As above.
+    fields: dict[str, Any] = {
         "primary": record(B, E2),
         "epoch": E2,
         "durability": members(C, D),
@@ -86,7 +86,7 @@ STOPPED = seen(A, state=ServerState.STOPPED)
 RUNNING = seen(A, following_epoch=E2, replication=REFUSED)
 WRITTEN_ON = replace(RUNNING, is_errant=True, needs_salvage=True)
 ABSENT = Observation(state=ServerState.ABSENT)
-TWO_ARE_LEFT: dict[str, Any] = {  # Any: fields of the store view.
+TWO_ARE_LEFT: dict[str, Any] = {
     "durability": members(C),
     "nodes": {B: leading(), C: well(C)},
 }

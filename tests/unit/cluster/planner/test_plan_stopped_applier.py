@@ -1,4 +1,4 @@
-"""A node whose applier stopped before what it received: it seals and says so, and leads nothing."""
+"""A node whose applier has stopped seals, reports the error and is not promoted."""
 
 from dataclasses import replace
 
@@ -43,7 +43,7 @@ def test_its_seal_says_so_and_it_does_not_claim() -> None:
 
 
 def test_a_relay_log_that_could_not_be_applied_is_tried_again() -> None:
-    """It has said how far it goes: the others can go on meanwhile."""
+    """The node has published its position, so the others can proceed meanwhile."""
     seals = {**BOTH_SEALED, "seals": {B: broken_seal(), C: seal(C)}}
     stuck = replace(BROKEN, needs_salvage=True)
     action = plan(replace(vacant(B, **seals), engine=stuck), POLICY).action

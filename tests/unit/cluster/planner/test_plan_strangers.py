@@ -1,4 +1,4 @@
-"""Whoever acknowledged to the primary unrecorded is shut out of its replicas, too."""
+"""An unknown client that acknowledged to the primary is also locked out of the replicas."""
 
 from dataclasses import replace
 

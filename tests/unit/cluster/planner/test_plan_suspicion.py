@@ -1,4 +1,4 @@
-"""What a suspicion may change in a plan: how long somebody is waited for, and nothing else."""
+"""The failure detector affects only how long the planner waits for a node."""
 
 from dataclasses import replace
 

@@ -31,7 +31,7 @@ ROW = Position(E2, 11)
 
 
 def begun_by_a() -> SwitchoverRequest:
-    """As A records it when it finds a request for the best replica feasible."""
+    """A request for the best replica, as A records it once it has begun the switchover."""
     view = primary(store=store(primary=record(), switchover=ASKED))
     action = plan(view, POLICY).action
     assert isinstance(action, do.BeginHandover)
@@ -41,7 +41,7 @@ def begun_by_a() -> SwitchoverRequest:
 
 
 def led_by(node: NodeId, request: SwitchoverRequest) -> View:
-    """A later epoch with open doors, and the request still stands."""
+    """`node` accepts writes in a later epoch, and the request is still in the store."""
     others = [each for each in (A, B, C) if each != node]
     following = {"following_epoch": E2, "upstream": node, "received": ROW, "applied": ROW}
     known = store(
@@ -58,7 +58,7 @@ def led_by(node: NodeId, request: SwitchoverRequest) -> View:
 
 
 def test_whoever_took_over_does_not_hand_over_again() -> None:
-    """Its agent started anew before it could say that the request has ended."""
+    """The new primary's agent restarted before it could complete the request."""
     request = begun_by_a()
     assert request.target == C
     step = plan(led_by(C, request), POLICY)
@@ -73,7 +73,7 @@ def test_another_winner_still_hands_over_to_the_target() -> None:
 
 
 def test_doors_that_cannot_be_closed_end_the_request() -> None:
-    """Else it would be tried for ever: the one who asked cannot withdraw what has begun."""
+    """Otherwise it would be retried forever, because a begun request cannot be withdrawn."""
     view = primary(store=store(primary=record(), switchover=begun_by_a()))
     failed = {"OfferHandover": OFFERS_MAX - 1}
     assert isinstance(plan(replace(view, failures=failed), POLICY).action, do.OfferHandover)

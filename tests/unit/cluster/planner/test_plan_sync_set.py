@@ -50,11 +50,11 @@ def leading(
     transition: Transition | None = None,
     blocked_for_s: float = 0.0,
     unexpected_for_s: float = 0.0,
-    sending: dict[str, Any] | None = None,  # Any: fields of Sending.
-    **more: Any,  # Any: fields of the store view.
+    sending: dict[str, Any] | None = None,
+    **more: Any,
 ) -> View:
-    """A leads with open doors; `sending` and the store are overridden by field."""
-    fields: dict[str, Any] = {  # As above.
+    """A is a writable primary. The arguments override fields of `Sending` and the store view."""
+    fields: dict[str, Any] = {
         "receivers": frozenset({B, C}),
         "acknowledging_count": 2,
     } | (sending or {})
@@ -71,7 +71,7 @@ QUIET = {B: status(B, acknowledges=False), C: status(C, acknowledges=False)}
 C_OUT = {"excluded": frozenset({C}), "acknowledging_count": 1}
 
 SITUATIONS: dict[str, tuple[View, Policy, type[do.Action] | None]] = {
-    # who goes out is surely cut off
+    # a leaving member must be disconnected first
     "locked and still attached is not cut off": (
         leading(unfit_for_s={C: 5.0}, sending=C_OUT),
         POLICY,
@@ -144,7 +144,7 @@ SITUATIONS: dict[str, tuple[View, Policy, type[do.Action] | None]] = {
         DEGRADING,
         do.SetAcks,
     ),
-    # and the way back
+    # recovery from the degraded state
     "degraded, and a replica is back: it comes in while nothing waits for it": (
         leading(acks=0, stands=degraded(), nodes=QUIET, sending={"acknowledging_count": 0}),
         DEGRADING,
@@ -180,7 +180,7 @@ SITUATIONS: dict[str, tuple[View, Policy, type[do.Action] | None]] = {
         DEGRADING,
         do.SetAcks,
     ),
-    # another policy on a running cluster
+    # a policy change on a running cluster
     "the policy now asks for what is applied: no transition is needed": (
         leading(),
         replace(POLICY, ack_on="applied"),
@@ -216,7 +216,7 @@ SITUATIONS: dict[str, tuple[View, Policy, type[do.Action] | None]] = {
         POLICY,
         do.Mark,
     ),
-    # who acknowledges unasked
+    # unexpected acknowledgements
     "an unrecorded node that says it acknowledges is cut at once": (
         leading(stands=durability(E1, A, B), nodes={B: status(B), C: status(C)}),
         POLICY,

@@ -1,4 +1,4 @@
-"""What an operator asks of one node: done once, never at the cost of writes or of a primary."""
+"""An operator's task for a node runs once, without costing writes or the primary."""
 
 from dataclasses import replace
 from typing import Any  # A table row overrides any field of the view.
@@ -30,19 +30,19 @@ from primacy.replication.records import NodeTask, Pause
 LIVES = {"reinit": INC[B], "restart-database": "7", "restart-agent": "life-1"}
 
 
-def asked(kind: Any, *, of: str = "", node: Any = B, **more: Any) -> Any:  # Any: as above.
+def asked(kind: Any, *, of: str = "", node: Any = B, **more: Any) -> Any:
     task = NodeTask(request_id="x", node=node, kind=kind, of=of or LIVES[kind])
     fields = {"primary": record(), "tasks": {node: task}, "task_mods": {node: Revision(9)}}
     return store(**fields | more)
 
 
-def silent(**more: Any) -> Any:  # Any: fields of the observation.
+def silent(**more: Any) -> Any:
     """B follows and does not acknowledge: the record does not name it."""
     following = Replication(upstream=A, is_receiving=True, is_applying=True)
     return seen(B, following_epoch=E1, replication=following, **more)
 
 
-def loud(**more: Any) -> Any:  # Any: as above.
+def loud(**more: Any) -> Any:
     return replace(replica().engine, **more)
 
 
@@ -215,9 +215,9 @@ def test_the_outcome_says_whether_it_was_done(view: View, is_done: bool) -> None
     assert (action.is_done, action.mod, action.request_id) == (is_done, Revision(9), "x")
 
 
-def both_asked(kinds: tuple[Any, Any], **more: Any) -> Any:  # Any: as above.
-    """B was asked for the first of them, C for the second a moment later."""
-    lives: dict[str, Any] = {"reinit": INC, "restart-database": {B: "7", C: "7"}}  # As above.
+def both_asked(kinds: tuple[Any, Any], **more: Any) -> Any:
+    """Request the first task for B, and the second for C a moment later."""
+    lives: dict[str, Any] = {"reinit": INC, "restart-database": {B: "7", C: "7"}}
     tasks = {
         node: NodeTask(request_id=f"x{node}", node=node, kind=kind, of=lives[kind][node])
         for node, kind in zip((B, C), kinds, strict=True)
@@ -232,7 +232,7 @@ def test_of_two_copies_that_are_asked_for_the_first_is_made_first() -> None:
 
 
 def test_a_member_that_has_gone_leaves_although_the_other_one_is_to_be_copied() -> None:
-    """Else nobody could follow the primary if it died as well."""
+    """Otherwise no node could be promoted if the primary also failed."""
     gone = {"unfit_for_s": {B: 60.0}, "silent_for_s": {B: 60.0}}
     waits = asked("reinit", node=C, of=INC[C], **gone)
     gives = store(
@@ -266,7 +266,7 @@ def test_a_copy_that_has_to_wait_says_for_what() -> None:
 
 
 def test_only_the_life_that_was_named_is_given_up() -> None:
-    """A copy that has begun its life while the request stood is not copied again."""
+    """A node that got a new incarnation after the request was made is not cloned again."""
     view = replica(
         store=asked("reinit", durability=durability(E1, A, C)),
         engine=silent(incarnation=Incarnation("new"), received=Position(E1, 9)),

@@ -1,4 +1,4 @@
-"""A replica that somebody wrote on seals as one that holds no more than before, and leads last."""
+"""Errant writes do not advance a replica's seal, and rank it last among equals."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""To whom a receiver is attached, as the brain is told. Pure."""
+"""The upstream and position that a MariaDB replica reports to the planner."""
 
 import pytest
 
@@ -70,8 +70,8 @@ def seen_with(io_running: str, *, io_error_code: int = 0) -> NodeId | None:
 def test_a_receiver_that_was_stopped_is_attached_to_nobody(
     io_running: str, code: int, upstream: NodeId | None
 ) -> None:
-    # A primary returned while its replicas were sealed; they were told to follow it before its
-    # server answered. The half of that which was done looked like the whole, for ever.
+    # A replica may be told to follow a primary that is not responding yet. That incomplete
+    # attachment must not be reported as complete.
     assert seen_with(io_running, io_error_code=code) == upstream
 
 
@@ -88,7 +88,7 @@ PUBLISHED = {
 def test_a_node_that_follows_goes_on_to_stand_for(
     published: tuple[int, int], left: tuple[int, int]
 ) -> None:
-    """Whatever its own log has lost: until that is there again, it does not seal."""
+    """This holds even if its log has lost records. It cannot seal until it has them again."""
     own, said = Position(Epoch(5), 25), Position(Epoch(published[0]), published[1])
     bound = Attached(own, History(ROWS, end=31)).still_published(said)
     assert bound == Position(Epoch(left[0]), left[1])

@@ -1,4 +1,4 @@
-"""Which receiver is woken, and when."""
+"""When a stalled receiver is disconnected."""
 
 import asyncio
 from dataclasses import replace
@@ -16,7 +16,7 @@ PRIMARY = Address("127.0.0.1", 3306)
 
 
 class SetClock(SystemClock):
-    """It shows what it is set to."""
+    """A clock that the test sets."""
 
     def __init__(self) -> None:
         self.at_s = 100.0
@@ -26,7 +26,7 @@ class SetClock(SystemClock):
 
 
 class Connections:
-    """Of the server: how many have something on the way that does not arrive."""
+    """Fake server connections, some of which have undelivered data."""
 
     def __init__(self, clogged_count: int) -> None:
         self.clogged_count = clogged_count
@@ -66,7 +66,7 @@ def test_one_that_stands_still_is_woken_once_in_a_while() -> None:
 
 
 def test_one_whose_words_arrive_is_not_said_to_be_cut() -> None:
-    """It waits for its own disk."""
+    """The receiver is waiting for its own disk."""
     connections = Connections(clogged_count=0)
     assert not looked_at(connections, *[handling("f:1")] * 3, every_s=TIMEOUT_S)
 

@@ -1,4 +1,4 @@
-"""From the text of a log to what was lost: where histories part, what has a reverse, its words."""
+"""Finding diverged transactions in binary log text, and their reversibility and readable form."""
 
 from collections.abc import Sequence
 
@@ -150,7 +150,7 @@ def test_only_few_transactions_and_rows_are_reversed() -> None:
     assert "end" in obstacle(many[:1], Reading(is_whole=False, columns=reading.columns))
 
 
-# ---- where the histories part
+# ---- the point of divergence
 
 
 def branch(epoch: int, node: NodeId, first_sequence: int) -> Branch:
@@ -189,7 +189,7 @@ def test_the_place_before_a_sequence_and_the_parts_of_a_name() -> None:
     assert parts_of("`shop`.`odd``name`") == ("shop", "odd`name")
 
 
-# ---- for people
+# ---- readable output
 
 
 def test_it_reads_as_statements_and_rows() -> None:

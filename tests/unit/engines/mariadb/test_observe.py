@@ -1,4 +1,4 @@
-"""What a reading of the server says to the brain. Pure."""
+"""Converting the server's status into an observation for the planner."""
 
 from dataclasses import replace
 
@@ -89,7 +89,7 @@ def test_a_replica_is_silent_only_if_it_stays_so_when_it_connects_again(
     assert seen.replication.acknowledges is acknowledges
 
 
-# ---- what a replica wrote by itself
+# ---- errant transactions
 
 A1, A2, B1, C1, C2 = (10_000_001, 10_000_002, 20_000_001, 30_000_001, 30_000_002)
 EPOCHS = (

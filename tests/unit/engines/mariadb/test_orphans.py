@@ -1,4 +1,4 @@
-"""Relay logs that were cut in the middle of a transaction: what a client may be given of them."""
+"""Which parts of a relay log are replayed when it was cut in the middle of a transaction."""
 
 from primacy.engines.mariadb.binlog_parser import Scan
 from primacy.engines.mariadb.orphans import Orphans
@@ -84,7 +84,7 @@ def sequences(*parts: str) -> list[int]:
 
 
 def test_the_rest_of_a_transaction_that_was_left_out_is_left_out() -> None:
-    """As a replica stopped it: it duplicated a row, and would have logged it under a new GTID."""
+    """Replaying the remainder would duplicate a row and log it under a new GTID."""
     assert passed(HEAD, REST, END) == HEAD + END
 
 
@@ -105,7 +105,7 @@ def test_after_a_statement_that_stands_alone_a_rest_is_left_out() -> None:
 
 
 def test_a_beginning_at_the_end_is_no_transaction() -> None:
-    """The program adds a ROLLBACK of its own: that is not an end that the log has."""
+    """The ROLLBACK that the decoder appends is not in the log and does not end a transaction."""
     assert sequences(HEAD, REST, BEGINNING, STOP, HEAD, END) == []
     assert sequences(HEAD, BEGINNING, STOP, HEAD, REST, END) == [8]
     assert sequences(HEAD, REST, DDL, END) == [9]

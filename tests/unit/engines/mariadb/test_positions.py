@@ -1,4 +1,4 @@
-"""GTIDs, epochs, and where two logs part. Pure."""
+"""GTIDs, epochs and the point at which two logs diverge."""
 
 import pytest
 

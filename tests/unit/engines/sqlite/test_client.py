@@ -1,4 +1,4 @@
-"""The agent's end of the control protocol, against a server that says what a test wants."""
+"""The agent's end of the control protocol, against a scripted server."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable

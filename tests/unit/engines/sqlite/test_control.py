@@ -1,4 +1,4 @@
-"""The control protocol: what goes in comes out, and the rest is refused under its number."""
+"""Control messages round-trip, and invalid ones are rejected with their request number."""
 
 import contextlib
 from typing import get_args
@@ -54,7 +54,7 @@ def payload_of(frame: bytes) -> bytes:
 
 
 def is_whole(message: object) -> bool:
-    """Without what is equal to nothing, and within 64 bits."""
+    """Return whether the message can be encoded, which limits integers to 64 bits."""
     try:
         return bool(msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=type(message)))
     except (OverflowError, UnicodeEncodeError):
@@ -62,7 +62,7 @@ def is_whole(message: object) -> bool:
 
 
 def same(first: object, second: object) -> bool:
-    """NaN travels too; only `repr` calls it equal."""
+    """Compare by `repr`, so that NaN equals NaN."""
     return type(first) is type(second) and repr(first) == repr(second)
 
 

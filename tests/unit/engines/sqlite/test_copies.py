@@ -1,4 +1,4 @@
-"""The copies that a donor makes: one at a time, and none is forgotten."""
+"""A donor makes one copy at a time and leaks none."""
 
 import asyncio
 from pathlib import Path
@@ -14,7 +14,7 @@ from primacy.telemetry import Event, ignore
 
 
 class Maker:
-    """Its copies are never ready."""
+    """A fake server whose copies never finish."""
 
     def __init__(self) -> None:
         self.asked = asyncio.Event()
@@ -38,7 +38,7 @@ def test_of_two_that_ask_in_the_same_moment_one_is_told_to_wait(tmp_path: Path) 
             return_exceptions=True,
         )
         assert [type(each).__name__ for each in said] == ["Held", "Conflict"]
-        held = await copies.begin("b", bytes_per_s=0)  # Its own earlier one is given up.
+        held = await copies.begin("b", bytes_per_s=0)  # This replaces b's earlier copy.
         with pytest.raises(Conflict, match="under way, for b"):
             await copies.begin("c", bytes_per_s=0)
         await copies.give_up(held)

@@ -1,4 +1,4 @@
-"""What an old primary has alone: found by where the epochs begin, saved twice, counted, cut."""
+"""Finding, counting, saving and truncating an old primary's diverged records."""
 
 import asyncio
 from pathlib import Path
@@ -24,7 +24,7 @@ FIRST = Branch(epoch=Epoch(1), node=A, first_sequence=1)
 
 
 class Old:
-    """A node that led epoch 1, and whose server is down whenever it is asked."""
+    """The stopped primary of epoch 1."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -58,7 +58,7 @@ class Old:
 
     @property
     def parting(self) -> Branch:
-        """Epoch 2, begun by another that has only what is shared."""
+        """Return the start of epoch 2 on a node that has only the shared records."""
         return Branch(epoch=Epoch(2), node=B, first_sequence=self.common + 1)
 
     @property

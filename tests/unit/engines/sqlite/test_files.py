@@ -1,4 +1,4 @@
-"""What a server that is down has on its disk, and the cut of what nobody acknowledged."""
+"""Reading a stopped server's files, and truncating its unacknowledged records."""
 
 import asyncio
 from pathlib import Path
@@ -21,7 +21,7 @@ ADDRESSES = {A: Address("127.0.0.1", 7001)}
 
 
 def made(root: Path, *, records: int, applied_records: int) -> SqliteSettings:
-    """A node whose log has so many records, of which the database has applied some."""
+    """Create a node with `records` log records, of which `applied_records` are applied."""
     settings = SqliteSettings(
         cluster="test",
         node=A,
@@ -64,7 +64,7 @@ def test_a_tail_is_cut_where_the_histories_part_and_no_further(tmp_path: Path) -
     settings = made(tmp_path, records=5, applied_records=3)
     assert asyncio.run(cut_unapplied(settings, parted_at(5)))
     assert asyncio.run(log_end(settings)).index == 4
-    assert asyncio.run(cut_unapplied(settings, parted_at(5)))  # Once more, as after a crash.
+    assert asyncio.run(cut_unapplied(settings, parted_at(5)))  # It can be repeated after a crash.
     assert asyncio.run(log_end(settings)).index == 4
 
 

@@ -35,7 +35,7 @@ def test_a_server_is_told_its_own_doors_and_files_and_understands_it(tmp_path: P
     assert spec.database_path == tmp_path / "data" / "db.sqlite"
     assert spec.control_path == str(settings.layout.control)
     assert spec.page_path == str(settings.page)
-    assert spec.epoch == 0  # What it is to be it hears from its agent.
+    assert spec.epoch == 0  # The agent assigns the role later.
     assert bytes(range(32)).hex() not in written.read_text()
 
 

@@ -1,4 +1,4 @@
-"""What a server shows, as the brain is told."""
+"""Converting the SQLite server's status into an observation for the planner."""
 
 import msgspec
 import pytest
@@ -105,7 +105,7 @@ def test_a_copy_that_does_not_fit_is_remembered_until_it_has_applied_all_that_it
     broken = msgspec.structs.replace(BASE, trouble="row 7 is missing", must_clone=True)
     assert unfit(broken, NodeState()) == "row 7 is missing"
     noted = NodeState(unfit="row 7 is missing")
-    resting = msgspec.structs.replace(BASE, role=RoleNow.RESTING)  # It has forgotten it.
+    resting = msgspec.structs.replace(BASE, role=RoleNow.RESTING)  # The server reports no error.
     assert unfit(resting, noted) == "row 7 is missing"
     known = Known(notes=noted, incarnation=None, heartbeat_age_s=0.0, has_old_data=False)
     assert observation(resting, known).replication.error == "row 7 is missing"

@@ -1,4 +1,4 @@
-"""The end of a history is taken back, in the database and in the log, whatever interrupts it."""
+"""Undoing the last transactions in both the database and the log, despite interruptions."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -28,7 +28,7 @@ def primary(tmp_path: Path) -> Iterator[Primary]:
 
 
 def diverge(primary: Primary) -> None:
-    """Rows come, change and go, and the counter moves."""
+    """Insert, update and delete rows, and advance the AUTOINCREMENT counter."""
     primary.run("UPDATE t SET b = b + 1")
     primary.run("DELETE FROM t WHERE n % 2 = 0")
     primary.run("INSERT INTO t (b) VALUES ('late')")

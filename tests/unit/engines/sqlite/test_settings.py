@@ -1,4 +1,4 @@
-"""What one SQLite engine is told."""
+"""The settings of the SQLite engine."""
 
 from pathlib import Path
 

@@ -45,7 +45,7 @@ def with_rows(
 
 
 def copied(directory: Path, name: str) -> Path:
-    """As a kill at this moment would leave it."""
+    """Copy the directory as a crash at this moment would leave it."""
     copy = directory.with_name(name)
     shutil.rmtree(copy, ignore_errors=True)
     shutil.copytree(directory, copy)
@@ -53,7 +53,7 @@ def copied(directory: Path, name: str) -> Path:
 
 
 def everything(log: Log, *, bytes_max: int = 1 << 20) -> bytes:
-    """All that the log has, in as many reads as that takes."""
+    """Read the whole log."""
     pieces: list[bytes] = []
     after = log.first.index
     while data := log.read(after, bytes_max=bytes_max):

@@ -1,4 +1,4 @@
-"""A log that is cut while others read it: nothing of the tail comes back, or is mistaken."""
+"""Truncating a log during reads never returns removed records or a misleading error."""
 
 import errno
 import os
@@ -41,7 +41,7 @@ def long_log(directory: Path, *, cache_bytes: int = 0) -> Log:
 def meanwhile(
     monkeypatch: pytest.MonkeyPatch, action: Callable[[], object], *, before: bool
 ) -> None:
-    """Done once, right before or after the next piece of a file is read."""
+    """Run the callback once, just before or after the next read from a file."""
     left = [action]
 
     def pread(fd: int, size: int, offset: int) -> bytes:
@@ -60,7 +60,7 @@ def meanwhile(
 def test_a_read_that_a_cut_overtakes_is_told_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, after: int, when: str
 ) -> None:
-    """Of a file that goes, and of one that is shortened; found damaged, gone, or whole."""
+    """Covers removed and shortened files, and reads that find them corrupt, gone or intact."""
     with long_log(tmp_path / "log") as log:
         meanwhile(monkeypatch, lambda: log.cut(10), before=when == "before")
         with pytest.raises(Conflict, match="truncated while it was being read"):
@@ -125,7 +125,7 @@ def test_a_cut_that_fails_leaves_readers_with_what_is_kept(
 
 
 def test_readers_meet_cuts_at_any_moment_and_see_one_history_at_a_time(tmp_path: Path) -> None:
-    """Each life of the tail has rows of its own; a read never mixes two, nor sees damage."""
+    """Each version of the tail has distinct rows. A read never mixes two or sees corruption."""
     log = with_rows(tmp_path / "log", *range(10), file_bytes=SMALL, cache_bytes=500)
     floor, is_over, kinds = log.end.index, threading.Event(), set[str]()
 
@@ -163,7 +163,7 @@ def test_readers_meet_cuts_at_any_moment_and_see_one_history_at_a_time(tmp_path:
 
 
 def test_whoever_held_what_was_cut_holds_no_more_than_there_is(tmp_path: Path) -> None:
-    """Else a purge would take what comes to stand there for what that node has already."""
+    """Otherwise a purge could remove new records at those indexes that the node still needs."""
     directory = tmp_path / "log"
     with long_log(directory) as log:
         log.hold("c", 50)

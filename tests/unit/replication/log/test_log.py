@@ -1,4 +1,4 @@
-"""The log on a real disk: append, read, rotate, cut, purge."""
+"""The log on a real disk: appending, reading, rotation, truncation and purging."""
 
 import errno
 import os
@@ -33,7 +33,7 @@ from primacy.telemetry import Event, ignore
 
 ONE, TWO = Epoch(1), Epoch(2)
 SMALL = 2_000
-"""Bytes of a file, so that a few rows fill several."""
+"""A file size in bytes at which a few rows fill several files."""
 
 
 DEADLINE_S = 30.0
@@ -141,7 +141,7 @@ def test_every_record_is_found_by_its_index_wherever_it_stands(
 
 
 def test_a_record_in_the_middle_of_a_large_batch_is_found(tmp_path: Path) -> None:
-    """The index knows where the batch begins, and no more."""
+    """The index records only where the batch begins."""
     log = with_rows(tmp_path / "log", cache_bytes=0)
     log.append(rows(*[900] * 200, 300_000, *[800] * 100), epoch=ONE, source=A)
     log.append(rows(1), epoch=ONE, source=A)
@@ -246,7 +246,7 @@ def test_a_cut_does_not_reach_below_what_was_purged(tmp_path: Path) -> None:
 
 
 def test_behind_a_cut_the_older_epoch_may_go_on(tmp_path: Path) -> None:
-    """A replica that loses what it had received of a reign that did not last."""
+    """A replica discards the records of a short-lived epoch."""
     with with_rows(tmp_path / "a", 1, 2, 3) as primary, opened(tmp_path / "b") as replica:
         replica.append_received(primary.read(0, bytes_max=200))
         at = replica.end.index
@@ -376,7 +376,7 @@ def test_a_hold_that_could_not_be_written_is_written_by_the_next_call(
 
 
 def opened_holds(directory: Path) -> dict[str, int]:
-    """As a restart at this moment would find them."""
+    """Return the holds that a restart at this moment would find."""
     with opened(copied(directory, "copy")) as log:
         return log.holds
 
@@ -439,7 +439,7 @@ _pwrite = os.pwrite
 
 
 def _half_a_write(fd: int, data: memoryview, offset: int) -> int:
-    """As the kernel does it: what fits is written, and the next call finds no space."""
+    """Simulate a full disk: a short write, followed by ENOSPC."""
     if len(data) < 40:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     return _pwrite(fd, data[: len(data) // 2], offset)
@@ -458,7 +458,7 @@ def test_a_full_disk_leaves_nothing_in_doubt_and_the_log_goes_on(
                 log.append(rows(300), epoch=ONE, source=A)
         assert (log.end, everything(log)) == (end, before)
         written = (directory / "log-000000000001.bin").read_bytes()
-        assert written.endswith(before[-70:])  # No half of it is left, either.
+        assert written.endswith(before[-70:])  # No partial record remains.
     more = log.append(rows(5), epoch=ONE, source=A)
     assert log.sync() == log.end
     log.close()
@@ -497,7 +497,7 @@ def test_any_other_failure_poisons_the_log_for_good(
     directory = tmp_path / "log"
     log = with_rows(directory, 1)
     durable = log.durable
-    reign: Any = {"epoch": ONE, "source": A}  # Any: keywords of several types.
+    reign: Any = {"epoch": ONE, "source": A}
 
     def broken(*_: object) -> int:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -526,7 +526,7 @@ def test_any_other_failure_poisons_the_log_for_good(
 
 
 def test_readers_see_whole_records_in_order_while_the_log_grows(tmp_path: Path) -> None:
-    """Some of it from memory, some from files, across rotations."""
+    """The reads come from both the cache and the files, across rotations."""
     log = with_rows(tmp_path / "log", 1, file_bytes=6_000, cache_bytes=3_000)
     total = 400
     grown = threading.Condition()

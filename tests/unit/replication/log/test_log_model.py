@@ -1,4 +1,4 @@
-"""Any order of appends, syncs, restarts, crashes, cuts and purges, against a list of records."""
+"""Random appends, syncs, restarts, crashes, truncations and purges, compared with a list."""
 
 import shutil
 import tempfile
@@ -18,7 +18,7 @@ CACHE_BYTES = 300
 
 
 class LogMachine(RuleBasedStateMachine):
-    """The model: payload and point of each record, how many are durable, who holds what."""
+    """Models each record's payload and position, the durable count and the holds."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -57,7 +57,7 @@ class LogMachine(RuleBasedStateMachine):
         files = len(list(self.directory.glob("log-*.bin")))
         data = self.log.append(entries, epoch=Epoch(self.epoch), source=self.node)
         if len(list(self.directory.glob("log-*.bin"))) > files:
-            self.durable = len(self.records)  # A new file is begun behind durable records only.
+            self.durable = len(self.records)  # Rotation syncs all earlier records.
         self.records += [(payload, header.point) for header, payload in decode(data)]
 
     @rule()
@@ -109,7 +109,7 @@ class LogMachine(RuleBasedStateMachine):
             self._live_on()
 
     def _live_on(self) -> None:
-        """Whoever writes next is the primary of a later epoch."""
+        """Make the next write come from the primary of a later epoch."""
         self.epoch = max(self.epoch, self.log.end.epoch)
         self._begin_epoch("b")
 

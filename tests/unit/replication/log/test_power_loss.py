@@ -1,4 +1,4 @@
-"""A loss of power: of what no sync covered, any sectors may have reached the disk, in any order."""
+"""After a power loss, any subset of the unsynced sectors may have reached the disk."""
 
 import tempfile
 from pathlib import Path
@@ -46,8 +46,7 @@ def test_what_was_durable_is_there_and_the_rest_is_a_prefix_of_what_was_appended
 
 
 def as_the_disk_has_it(versions: list[bytes], data: st.DataObject) -> bytes:
-    """Each sector as one of the states that it had since the last sync, that one's included; the
-    file as long as in one of them."""
+    """Choose the file's length and each sector from any version since the last sync."""
     size = len(data.draw(st.sampled_from(versions)))
     chosen = [
         data.draw(st.sampled_from(distinct))[:SECTOR_BYTES].ljust(SECTOR_BYTES, b"\0")

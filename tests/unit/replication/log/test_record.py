@@ -1,4 +1,4 @@
-"""Records: what is encoded is decoded, and nothing else passes."""
+"""Log records round-trip, and invalid ones are rejected."""
 
 import pytest
 from hypothesis import given
@@ -86,7 +86,7 @@ def test_half_a_record_is_no_record() -> None:
 
 @given(entries, st.data())
 def test_any_change_of_the_past_changes_the_chain(made: list[Entry], data: st.DataObject) -> None:
-    """Two logs that meet in one point are one history."""
+    """Two logs that share a point therefore have the same history up to it."""
     _, end = reign(made)
     other = list(made)
     place = data.draw(st.integers(0, len(made)))

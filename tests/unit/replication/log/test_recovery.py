@@ -1,4 +1,4 @@
-"""What a crash may leave at the end of a log, and what it cannot have left."""
+"""Log recovery repairs what a crash can leave behind and rejects any other damage."""
 
 import os
 import zlib
@@ -27,7 +27,7 @@ ONE = Epoch(1)
 
 
 class Crashed:
-    """A log killed with a synced part, and one more append behind it that no sync covered."""
+    """A crashed log with a synced part followed by one unsynced append."""
 
     def __init__(self, tmp_path: Path, *, unsynced: int = 1) -> None:
         log = with_rows(tmp_path / "log", 3, 30)
@@ -42,7 +42,7 @@ class Crashed:
         log.close()
 
     def opened_with(self, data: bytes) -> tuple[Point, bytes, list[Event]]:
-        """What the log holds when its file has become `data`; checked to go on behind it."""
+        """Recover from a file that contains `data`, and check that the log can be appended to."""
         self.path.write_bytes(data)
         told: list[Event] = []
         with opened(self.directory, told=told) as log:
@@ -54,7 +54,7 @@ class Crashed:
 
 
 def end_offset(log: Log) -> int:
-    """Behind the last record: what follows are zeros."""
+    """Return the offset after the last record, where the zero padding begins."""
     place = log.place_of(log.end.index)
     assert place is not None
     ((header, _),) = decode(log.read(log.end.index - 1, bytes_max=1))
@@ -62,7 +62,7 @@ def end_offset(log: Log) -> int:
 
 
 def refused(directory: Path, path: Path, data: bytes) -> str:
-    """The message; nothing was changed."""
+    """Assert that recovery fails without changing the file, and return its message."""
     path.write_bytes(data)
     with pytest.raises(Corrupt, match=r"log-\d+.bin, offset \d+: ") as error:
         opened(directory)
@@ -84,7 +84,8 @@ def test_a_flipped_bit_at_every_byte_of_the_unsynced_record_loses_it_and_no_more
     tmp_path: Path,
 ) -> None:
     crashed = Crashed(tmp_path)
-    begin = crashed.durable_size + 24  # Behind the mark, which says that all before it is durable.
+    # Start after the mark that declares the earlier data durable.
+    begin = crashed.durable_size + 24
     for place in range(begin, len(crashed.whole)):
         damaged = bytearray(crashed.whole)
         damaged[place] ^= 0x10
@@ -107,14 +108,14 @@ def test_a_flipped_bit_in_what_was_durable_is_refused_with_its_record(tmp_path: 
 
 
 def offsets(crashed: Crashed) -> list[int]:
-    """Of the records that were durable."""
+    """Return the offsets of the durable records."""
     with opened(copied(crashed.directory, "looked-at")) as log:
         found = [log.place_of(index) for index in range(1, crashed.durable.index + 1)]
     return [place.offset for place in found if place is not None]
 
 
 def test_unsynced_writes_may_reach_the_disk_in_any_order(tmp_path: Path) -> None:
-    """A hole in the middle of them, as pages written back out of order leave it."""
+    """Out-of-order writeback leaves a hole in the middle of the unsynced data."""
     crashed = Crashed(tmp_path, unsynced=5)
     for begin in range(crashed.durable_size + 24, len(crashed.whole), 7):
         holed = bytearray(crashed.whole)
@@ -126,7 +127,7 @@ def test_unsynced_writes_may_reach_the_disk_in_any_order(tmp_path: Path) -> None
 
 
 def test_what_is_cut_is_gone_before_anything_is_written_behind_it(tmp_path: Path) -> None:
-    """Else a mark or a record of the old tail could be met behind a shorter new one."""
+    """Otherwise a stale mark or record could reappear after a shorter new tail."""
     crashed = Crashed(tmp_path, unsynced=5)
     holed = bytearray(crashed.whole)
     begin = crashed.durable_size + 24
@@ -238,7 +239,7 @@ def test_damage_in_a_file_with_a_successor_is_found_where_it_is_read(tmp_path: P
         place = found.place_of(found.first.index + 25)
     assert place is not None
     assert place.file == path.name
-    data[place.offset + 1] ^= 0x40  # In its length.
+    data[place.offset + 1] ^= 0x40  # Corrupt the length field.
     path.write_bytes(data)
     with opened(log.directory) as found, pytest.raises(Corrupt, match=f"offset {place.offset}"):
         everything(found)
@@ -272,7 +273,7 @@ def test_a_log_of_a_newer_version_is_refused_and_not_changed(tmp_path: Path) -> 
     path = only_file(tmp_path / "log")
     newer = bytearray(path.read_bytes())
     newer[8] = 2
-    newer[12:16] = zlib.crc32(newer[:12]).to_bytes(4, "little")  # So in every version.
+    newer[12:16] = zlib.crc32(newer[:12]).to_bytes(4, "little")  # All versions have this checksum.
     path.write_bytes(newer)
     with pytest.raises(Rejected, match="has version 2 of the log's format"):
         opened(tmp_path / "log")
@@ -324,8 +325,10 @@ def everything_of(directory: Path) -> bytes:
 
 
 def test_what_was_read_at_a_restart_is_durable_before_it_is_reported(tmp_path: Path) -> None:
-    """It may stand in the page cache only, and pages of a failed sync count as clean: it is written
-    to another file."""
+    """Recovery rewrites the data to another file.
+
+    It may exist only in the page cache, where the pages of a failed sync are marked clean.
+    """
     crashed = Crashed(tmp_path, unsynced=3)
     (path,) = crashed.directory.glob("log-*.bin")
     before = path.stat().st_ino

@@ -1,7 +1,7 @@
-"""One source and one receiver under the test's thumb: two session machines, two logs in memory.
+"""A source and a receiver session with in-memory logs, driven by the test.
 
-Nothing arrives, no disk syncs and no time passes unasked. Each public method of `Lab` is a command
-of a script and yields the lines that it adds.
+The test controls message delivery, syncs and time. Each public method of `Lab` is a script command
+and yields its output lines.
 """
 
 import zlib
@@ -41,7 +41,7 @@ LIMITS = PullLimits(
 
 @dataclass
 class MemoryLog:
-    """Records without content: each has the epoch, the branch and the chain that it stands in."""
+    """A log of records that have an epoch, a branch and a chain checksum but no payload."""
 
     points: list[Point] = field(default_factory=lambda: [ORIGIN_POINT])
     first_index: int = 0
@@ -80,7 +80,7 @@ class MemoryLog:
 
 
 class Lab:
-    """Commands first, then what the tests of properties look at."""
+    """The script commands, and the state that the property tests inspect."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -144,7 +144,7 @@ class Lab:
         yield f"  b -> a {shown(self.receiver.hello)}"
 
     def settle(self) -> Iterator[str]:
-        """All that is on its way arrives; the receiver's disk stays as it is."""
+        """Deliver all pending messages without syncing the receiver's disk."""
         while self.to_source or self.to_receiver:
             yield from self.deliver("a" if self.to_source else "b")
 
@@ -170,7 +170,7 @@ class Lab:
         yield from self._at_source(at_source.Grew(end))
 
     def store(self) -> Iterator[str]:
-        """The receiver's disk has synced all that came."""
+        """Sync everything that the receiver has received."""
         log, count = self.logs[B], len(self.unsynced)
         log.points += self.unsynced
         log.durable_index = log.end.index
@@ -193,7 +193,7 @@ class Lab:
         yield from ()
 
     def tick(self) -> Iterator[str]:
-        """Whoever wanted to be woken by now is."""
+        """Wake each session whose timer has expired."""
         if self.source.wake_at_s <= self.now_s:
             yield f"a wakes at {self.now_s:.1f}s"
             yield from self._at_source(at_source.Ticked())

@@ -85,7 +85,7 @@ def test_nothing_is_acknowledged_before_the_doors_open() -> None:
     acks.wait(4, "left waiting")
     say(acks, B, 5)
     acks.persisted(5)
-    assert acks.held(needs(1)) == 5  # The epoch row may be seen to be held.
+    assert acks.held(needs(1)) == 5  # The epoch row can be counted already.
     assert (acks.acknowledged, acks.released()) == (0, [])
     acks.open()
     assert acks.released() == ["left waiting"]
@@ -180,7 +180,7 @@ Said = dict[NodeId, tuple[Member, int, int]]
 
 
 def holders(said: Said, need: Requirement, index: int) -> int:
-    """How many members hold `index`, written the other way round than in the code."""
+    """Count the members that have `index`, independently of the implementation."""
     received = need.ack_on == "received"
     return sum(
         1 for _, got, applied in said.values() if index <= (got if received else min(got, applied))
@@ -204,8 +204,10 @@ def test_the_acknowledged_index_is_held_and_the_next_is_not(
 
 
 class AcksMachine(RuleBasedStateMachine):
-    """Whatever happens in whatever order: a commit is answered once, and only while the primary and
-    enough of those that count hold it; and less is never asked for while it would answer one."""
+    """Checks that each commit is released once, when the primary and enough members have it.
+
+    Lowering the requirement must never release a commit.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -220,7 +222,7 @@ class AcksMachine(RuleBasedStateMachine):
         self.is_open = False
 
     def collect(self) -> None:
-        """Every answer is checked at the moment at which it is given; and none is held back."""
+        """Check each commit as it is released, and that no eligible commit is still waiting."""
         for index in self.acks.released():
             assert self.is_open
             assert index <= self.durable

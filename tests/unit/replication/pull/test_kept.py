@@ -1,4 +1,4 @@
-"""For whom the log is kept, and for how long."""
+"""For which receivers the log is retained, and for how long."""
 
 import asyncio
 import contextlib
@@ -49,7 +49,7 @@ def test_who_came_back_or_left_again_since_is_not() -> None:
 
 
 class HeldLog:
-    """Held for two receivers and a backup when the process begins."""
+    """A log that starts with holds for two receivers and a backup."""
 
     def __init__(self) -> None:
         self.holds = {"receiver b": 5, "receiver c": 7, "backup": 3}
@@ -62,7 +62,7 @@ class HeldLog:
 
 
 class Jumping:
-    """A clock on which a wait is over at once; the third one ends the test."""
+    """A clock whose sleeps return at once. The third sleep ends the test."""
 
     def __init__(self) -> None:
         self.waits: list[float] = []
@@ -79,7 +79,7 @@ class Jumping:
 
 
 def test_who_was_served_before_a_restart_and_stays_away_is_let_go_without_any_receiver() -> None:
-    """Else a node that is gone for good would keep the log of its source for ever."""
+    """Otherwise a node that never returns would make its source retain the log forever."""
     log, clock, events = HeldLog(), Jumping(), list[Event]()
     known = Retention(log, ThreadPoolExecutor(1), kept_s=10.0, now_s=0.0, events=events.append)
     with contextlib.suppress(asyncio.CancelledError):

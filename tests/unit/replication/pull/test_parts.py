@@ -38,13 +38,13 @@ def test_lag_is_the_age_of_the_oldest_record_that_is_missing() -> None:
     growth = Growth(10, now_s=100.0)
     growth.grew(11, 50, now_s=101.0)
     growth.grew(13, 70, now_s=102.0)
-    growth.grew(13, 70, now_s=105.0)  # Told twice: nothing has grown.
+    growth.grew(13, 70, now_s=105.0)  # A repeated index adds nothing.
     assert growth.total_bytes == 120
     assert growth.lag(13, 0, 110.0) == LEVEL
     assert growth.lag(12, 35, 110.0) == Lag(1, 35, 8.0)
     assert growth.lag(11, 70, 110.0) == Lag(2, 70, 8.0)
     assert growth.lag(10, 120, 110.0) == Lag(3, 120, 9.0)
-    assert growth.lag(4, 900, 110.0) == Lag(9, 900, 9.0)  # At least: it was there before.
+    assert growth.lag(4, 900, 110.0) == Lag(9, 900, 9.0)  # A lower bound for older records.
 
 
 @given(st.integers(0, 5000), st.integers(0, 5000), st.integers(0, 5000))

@@ -1,4 +1,4 @@
-"""What the machines do too early, too late, too often: moments, limits, and what is out of turn."""
+"""Timeouts, limits and out-of-order messages in the session state machines."""
 
 import pytest
 from tests.unit.replication.pull.lab import A, B, Lab, MemoryLog

@@ -1,8 +1,7 @@
-"""Both ends of a session as golden scripts, as tables, and as a property over schedules.
+"""Both ends of a session, tested with golden scripts, tables and random schedules.
 
-A script stands in `testdata/pull`: commands, a line of dashes, and everything that then happened.
-Run with REWRITE=1 to accept new behaviour; read the diff, and commit it only if you can say why
-each line changed.
+Each script in `testdata/pull` has commands, a line of dashes and the resulting output. Run with
+REWRITE=1 to accept new behaviour, and commit the diff only if you can explain each changed line.
 """
 
 import os
@@ -57,7 +56,7 @@ def run(lab: Lab, *commands: str) -> None:
         list(getattr(lab, name)(*words))
 
 
-# ---- who may have the log ---------------------------------------------------------------------
+# ---- authentication and admission
 
 
 def other_cluster(lab: Lab) -> None:
@@ -118,7 +117,7 @@ def test_is_turned_away(change: Callable[[Lab], None], refusal: Refusal, words: 
 
 
 def test_a_source_refuses_whoever_only_claims_to_know_the_secret() -> None:
-    """The receiver stops at the source's wrong proof; a cheat would send one of its own."""
+    """An honest receiver stops at the source's wrong proof, but an impostor sends its own."""
     lab = Lab()
     run(lab, "given source=5@1 receiver=3@1", "connect", "deliver a")
     effects = lab.source.step(0.0, at_source.Said(Proof(proof="0" * 64)))
@@ -186,14 +185,14 @@ def test_a_message_out_of_turn_ends_the_session() -> None:
     assert lab.source.step(0.0, at_source.Said(lab.receiver.hello)) == ()
 
 
-# ---- whatever two logs --------------------------------------------------------------------------
+# ---- arbitrary pairs of logs
 
 BRANCHES = ("", "x")
 
 
 @st.composite
 def two_logs(draw: st.DrawFn) -> tuple[MemoryLog, MemoryLog, int]:
-    """A source's and a receiver's, how many records they share; both may be purged."""
+    """Draw two possibly purged logs and the number of records that they share."""
     shared = draw(st.integers(0, 400))
     own, other = draw(st.integers(0, 200)), draw(st.integers(0, 200))
     text = f"{shared}@1"
@@ -224,7 +223,7 @@ def test_every_pair_of_logs_gets_its_verdict(logs: tuple[MemoryLog, MemoryLog, i
         assert lab.ending is None
         assert receiver.points == source.points
     elif source_end.index < receiver.first_index:
-        assert lab.ending == IsBehind(source_end)  # Nothing can be compared: it is not served.
+        assert lab.ending == IsBehind(source_end)  # The logs do not overlap.
     elif common == source_end.index:
         assert lab.ending == IsBehind(source_end)
     else:
@@ -233,7 +232,7 @@ def test_every_pair_of_logs_gets_its_verdict(logs: tuple[MemoryLog, MemoryLog, i
         assert receiver.end == own_end
 
 
-# ---- whatever order ------------------------------------------------------------------------------
+# ---- arbitrary schedules
 
 STEPS = st.sampled_from(
     ["deliver a", "deliver b", "store", "append 2 1", "append 9 1", "wait 0.9", "tick", "apply"]

@@ -1,4 +1,4 @@
-"""Whose directory it is, and which snapshot the log goes on from."""
+"""Ownership of a member's directory, and the snapshot from which its log continues."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""A snapshot that is given up while it is written."""
+"""A snapshot that is cancelled while it is being written."""
 
 import asyncio
 import threading
@@ -16,20 +16,18 @@ WITHIN_S = 10.0
 
 
 class LateThread(ThreadPoolExecutor):
-    """Its second piece of work, the first write, is begun and then waits for `go`."""
+    """An executor whose second job, the first write, starts and then waits for `go`."""
 
     def __init__(self) -> None:
         super().__init__()
         self.has_begun, self.go = threading.Event(), threading.Event()
         self._count = 0
 
-    def submit(
-        self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any
-    ) -> "Future[Any]":  # Any: as the base class.
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> "Future[Any]":
         self._count += 1
         is_late = self._count == 2
 
-        def work() -> Any:  # Any: as the base class.
+        def work() -> Any:
             if is_late:
                 self.has_begun.set()
                 self.go.wait(WITHIN_S)

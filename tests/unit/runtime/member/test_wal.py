@@ -1,4 +1,4 @@
-"""The write-ahead log on a real disk: what it recovers, what it cuts, what it refuses."""
+"""The write-ahead log on a real disk: recovery, truncation and rejected damage."""
 
 import errno
 import os
@@ -75,7 +75,7 @@ def recovered(directory: Path) -> Image:
 
 
 def three_records(directory: Path) -> tuple[Image, Image, list[int]]:
-    """The image before and after the last record, and the offset behind each record."""
+    """Return the images before and after the last record, and each record's end offset."""
     writer = Writer(directory)
     path = segment_path(directory, 1)
     ends = [path.stat().st_size]
@@ -91,7 +91,7 @@ def three_records(directory: Path) -> tuple[Image, Image, list[int]]:
 
 
 def recovered_copy(path: Path) -> Image:
-    """Of that segment alone, which stays as it is."""
+    """Recover a copy of the segment, leaving the original unchanged."""
     with tempfile.TemporaryDirectory() as copy:
         shutil.copy(path, copy)
         return recovered(Path(copy))
@@ -289,7 +289,7 @@ _write = os.write
 
 
 def _half_a_write(fd: int, data: memoryview) -> int:
-    """As the kernel does it: what fits is written, and the next call finds no space."""
+    """Simulate a full disk: a short write, followed by ENOSPC."""
     if len(data) < 40:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     return _write(fd, data[: len(data) // 2])

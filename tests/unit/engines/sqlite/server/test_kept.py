@@ -1,4 +1,4 @@
-"""Answers for idempotency keys, on a real database: what is forgotten, and what a clock can do."""
+"""Stored results for idempotency keys: expiry and the effect of clock changes."""
 
 import random
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ DAY_S = 86_400.0
 
 
 class SetClock(SystemClock):
-    """Both times are what somebody sets them to."""
+    """A clock whose wall and monotonic times the test sets."""
 
     def __init__(self) -> None:
         self.at_s = 1_800_000_000.0
@@ -57,13 +57,13 @@ class Stage:
 
     @property
     def kept_count(self) -> int:
-        """But for the horizon."""
+        """Count the stored results, excluding the horizon row."""
         sql = "SELECT count(*) FROM _primacy_requests WHERE key > ''"
         with self._writer.transaction():
             return int(str(self._writer.execute_own(sql).rows[0][0]))
 
     def insert(self, key: str, *, returning: str = "1") -> int:
-        """How many rows there are then."""
+        """Insert a row with an idempotency key and return the table's row count."""
         run = Run(1, [Statement(f"INSERT INTO t VALUES (1) RETURNING {returning}", [[]])], key=key)
         run_alone(self._writer, run, self._kept)
         (row,) = self._writer.run("SELECT count(*) FROM t").rows

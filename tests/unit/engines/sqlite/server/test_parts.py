@@ -124,7 +124,7 @@ V6 = SIGNATURE + b"\x21\x21\x00\x24" + bytes(15) + b"\x01" + bytes(16) + b"\x00\
 def test_a_header_says_who_the_client_is() -> None:
     assert header_in(V4 + b"more") == ("10.0.0.7:4660", len(V4))
     assert header_in(V6) == ("[::1]:80", len(V6))
-    assert header_in(SIGNATURE + b"\x20\x00\x00\x00") == ("", 16)  # A health check's own.
+    assert header_in(SIGNATURE + b"\x20\x00\x00\x00") == ("", 16)  # As sent by a health check.
 
 
 def test_a_header_may_come_in_pieces_and_need_not_come() -> None:

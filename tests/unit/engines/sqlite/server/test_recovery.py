@@ -1,4 +1,4 @@
-"""What a log keeps for its database and for others, and that a loss of power takes nothing else."""
+"""Log retention and recovery after a power loss."""
 
 import os
 from collections.abc import Iterator
@@ -26,8 +26,11 @@ def primary(tmp_path: Path) -> Iterator[Primary]:
 
 
 class Disk:
-    """Keeps of the write-ahead log what primacy has synced. SQLite itself syncs none here: it does
-    so before a checkpoint, and each test makes the only one before it begins."""
+    """Keeps only the part of the WAL that primacy has synced.
+
+    SQLite itself syncs only before a checkpoint, and each test runs its only checkpoint during
+    setup.
+    """
 
     def __init__(self, path: Path, patched: pytest.MonkeyPatch) -> None:
         self._path = path
@@ -35,7 +38,7 @@ class Disk:
         self._synced = b""
         self._fsync = os.fsync
         with closing(apsw.Connection(str(path))) as connection:
-            connection.pragma("user_version")  # It knows nothing of a WAL before it has read.
+            connection.pragma("user_version")  # SQLite opens the WAL at the first read.
             connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
         patched.setattr(os, "fsync", self._sync)
 
@@ -82,7 +85,7 @@ def test_what_is_purged_is_in_the_database_for_good(
 def test_a_database_from_before_all_that_its_log_has_is_of_no_use(
     primary: Primary, tmp_path: Path
 ) -> None:
-    """An old backup was put back alone: what leads from it to the log's beginning is gone."""
+    """Only the database file was restored, and the log records that follow it are purged."""
     old = tmp_path / "old.sqlite"
     primary.copy(old)
     primary.log.release(old.name)
@@ -98,7 +101,7 @@ def test_a_database_from_before_all_that_its_log_has_is_of_no_use(
 def test_a_replica_far_behind_keeps_the_log_until_the_disk_has_no_more_room(
     free_bytes: int, primary: Primary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A copy keeps it in any case: its receiver would ask for another one."""
+    """A clone's hold always applies, because its receiver would otherwise need another clone."""
     log = primary.log
     log.hold("receiver b", 1)
     for _ in range(3):

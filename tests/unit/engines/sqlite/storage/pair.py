@@ -1,4 +1,4 @@
-"""A primary's file and a replica's, with the bytes of a log between them and nothing else."""
+"""A primary's database file and a replica's, connected only by encoded log records."""
 
 import random
 from collections.abc import Callable
@@ -25,7 +25,7 @@ Contents = dict[str, list[str]]
 
 
 class OldClock(SystemClock):
-    """Says 2001, so that nobody who asks the system instead says the same."""
+    """A clock set to 2001, which reveals any code that uses the system time instead."""
 
     def __init__(self) -> None:
         self._asked = 0
@@ -52,7 +52,7 @@ class Pair:
         self.applier.close()
 
     def damage(self, sql: str) -> None:
-        """Behind the back of the replica, while nobody has its file open."""
+        """Close the replica's file and modify it directly."""
         self.applier.close()
         with closing(apsw.Connection(str(self.paths[1]))) as other:
             other.execute(sql)
@@ -106,7 +106,7 @@ class Pair:
 
 
 def contents_of(path: Path) -> Contents:
-    """Every row with its rowid and its values' types, the schema, and what the header says."""
+    """Return all rows with their rowids and value types, the schema and the header fields."""
     with closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)) as connection:
         found: Contents = {
             "": [

@@ -18,7 +18,7 @@ SETTINGS = StorageSettings()
 
 
 class Primary:
-    """A new one begins its epoch at once."""
+    """A primary that begins its epoch on creation."""
 
     def __init__(self, folder: Path, *, is_new: bool = True) -> None:
         self.path = folder / "db.sqlite"
@@ -29,7 +29,7 @@ class Primary:
             self.begin_epoch(EPOCH, NODE)
 
     def begin_epoch(self, epoch: Epoch, node: NodeId) -> int:
-        """Where its record stands."""
+        """Begin an epoch and return the index of its record."""
         self.epoch, self.node = epoch, node
         self.writer.begin()
         entry = epoch_entry(node, schema_hash=self.writer.schema_hash, commit_time_us=0)
@@ -48,7 +48,7 @@ class Primary:
         self.writer.commit(self.log.sync())
 
     def append(self, count: int) -> None:
-        """Markers that the database does not have yet."""
+        """Append markers to the log without applying them to the database."""
         marker = Entry(Kind.MARKER, b"", self.writer.schema_hash, 0)
         self.log.append([marker] * count, epoch=self.epoch, source=self.node)
         self.log.sync()

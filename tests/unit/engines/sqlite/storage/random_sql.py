@@ -1,7 +1,9 @@
-"""Statements from a seed: most of them work, many fail, and all that SQLite can do to rows occurs.
+"""Seeded random statements, valid and invalid, that change rows in every way SQLite can.
 
-`run_many` sends them through a writer, as clients in groups would, and compares the replica.
-`python -m tests.unit.engines.sqlite.storage.random_sql --statements 100000` is the long run.
+`run_many` sends them through a writer in groups and compares the replica with the primary. For a
+long run:
+
+    python -m tests.unit.engines.sqlite.storage.random_sql --statements 100000
 """
 
 import argparse
@@ -58,7 +60,7 @@ START = (
 
 
 class RandomSql:
-    """One source of statements."""
+    """Generates random statements."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -194,7 +196,7 @@ class RandomSql:
 
 
 class RandomClients:
-    """Groups of transactions, of which some fail and some are given up."""
+    """Runs groups of transactions, some of which fail or are rolled back."""
 
     def __init__(self, pair: Pair, rng: random.Random) -> None:
         self.pair = pair
@@ -250,13 +252,13 @@ class RandomClients:
 
 
 class GivenUp(Exception):
-    """The client changed its mind."""
+    """The client rolls its transaction back."""
 
 
 def run_many(
     directory: Path, *, statements: int, seed: int, logging: Logging, images: Images = Images.FULL
 ) -> Counter[str]:
-    """Raises where the replica stops or differs."""
+    """Run the statements, and raise if the replica stops or differs."""
     settings = StorageSettings(logging=logging, images=images, mixed_rows_min=3)
     pair = Pair(directory, settings)
     for sql in START:

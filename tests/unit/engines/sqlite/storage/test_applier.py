@@ -1,4 +1,4 @@
-"""A copy that is not what the log says stops the applier, loudly, and stays as it was."""
+"""A replica that does not match the log stops applying with an error and remains unchanged."""
 
 from contextlib import closing
 from pathlib import Path
@@ -97,7 +97,7 @@ STRANGERS = {
 
 @pytest.mark.parametrize("actions", STRANGERS.values(), ids=STRANGERS)
 def test_a_file_that_somebody_else_writes_to_is_of_no_use(pair: Pair, actions: list[str]) -> None:
-    """Even where no row of the log meets what was written."""
+    """This holds even if the outside write conflicts with no replicated row."""
     pair.run("CREATE TABLE t(a)")
     pair.run("INSERT INTO t VALUES(1)")
     with closing(apsw.Connection(str(pair.paths[1]))) as other:
@@ -128,7 +128,7 @@ def test_who_reads_or_moves_the_wal_into_the_file_is_no_stranger(pair: Pair, act
             with closing(apsw.Connection(str(path))) as other:
                 other.execute(action).fetchall()
         pair.run(f"INSERT INTO t VALUES({number})")
-    with closing(Applier(pair.paths[0], pair.settings)):  # As a start does, and a copy.
+    with closing(Applier(pair.paths[0], pair.settings)):  # Startup and cloning do this.
         pair.run("INSERT INTO t VALUES(9)")
     pair.assert_equal()
 
@@ -204,7 +204,7 @@ def test_a_table_that_is_not_here_is_a_mismatch(pair: Pair) -> None:
 
 
 def test_triggers_and_keys_act_once_in_whatever_form(tmp_path: Path) -> None:
-    """Rows carry what they did; a repeated statement does it again, between rows that do not."""
+    """Row records include the effects of triggers, whereas a replayed statement fires them."""
     pair = Pair(tmp_path, StorageSettings(logging=Logging.STATEMENT))
     for sql in (
         "CREATE TABLE t(a INTEGER PRIMARY KEY)",

@@ -1,4 +1,4 @@
-"""A copy of the database that a writer goes on changing: one point of the history, and held."""
+"""A copy made during writes is consistent at one position, and its log is retained."""
 
 import threading
 from collections.abc import Iterator
@@ -29,7 +29,7 @@ def primary(tmp_path: Path) -> Iterator[Primary]:
 
 
 def caught_up(primary: Primary, path: Path) -> Path:
-    """The copy, with what the log has behind it."""
+    """Apply the later log records to the copy and return its path."""
     applier = Applier(path, SETTINGS)
     data = primary.log.read(applier.position.index, bytes_max=1 << 30)
     applier.apply(list(decode(data)))
@@ -46,7 +46,7 @@ def test_a_copy_is_of_one_point_whatever_is_written_meanwhile(
     steps = 0
 
     class Writing(threading.Event):
-        """Asked between two steps: then the primary commits something in front and behind."""
+        """Between two copy steps, commits changes both before and after the copied part."""
 
         def wait(self, timeout: float | None = None) -> bool:
             nonlocal steps

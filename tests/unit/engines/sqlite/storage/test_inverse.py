@@ -1,4 +1,4 @@
-"""A tail of transactions is taken back row by row, or refused whole; and it can be read as SQL."""
+"""Diverged transactions are undone completely or not at all, and can be rendered as SQL."""
 
 import random
 from contextlib import closing
@@ -173,7 +173,7 @@ def test_a_change_reads_as_sql(pair: Pair) -> None:
 
 
 def test_what_reads_as_sql_can_be_run(pair: Pair, tmp_path: Path) -> None:
-    """On a database of the same schema, up to what was never in a row: triggers are off."""
+    """The SQL runs on a database with the same schema and with triggers disabled."""
     filled(pair)
     with closing(apsw.Connection(str(tmp_path / "copy.db"))) as copy:
         for _, payload in pair.records:

@@ -1,4 +1,4 @@
-"""A replica equals its primary after some thousands of statements that nobody chose."""
+"""A replica equals its primary after thousands of random statements."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""What a client may not do, and that nothing of it is left."""
+"""Forbidden statements are rejected and have no effect."""
 
 import random
 import sys
@@ -124,7 +124,7 @@ def test_is_allowed(filled: Pair, sql: str) -> None:
 
 
 def test_a_statement_of_primacy_itself_is_not_lent_to_a_client(filled: Pair) -> None:
-    """Both are one text, and SQLite keeps prepared statements by their text."""
+    """Prepared statements are cached by their text, which is the same for both."""
     filled.together(lambda writer: writer.execute_own("CREATE TABLE _primacy_x(a PRIMARY KEY)"))
     sql = "INSERT INTO _primacy_x VALUES(?)"
     filled.together(lambda writer: writer.execute_own(sql, (1,)))
@@ -180,7 +180,7 @@ def test_a_parameter_without_a_form_in_the_log_is_refused(filled: Pair) -> None:
 
 
 def test_a_deferred_key_is_not_left_to_a_statement_that_violates_it(pair: Pair) -> None:
-    """A replica would count that, and not the row that heals it."""
+    """A replica would count the violation but not the row that resolves it."""
     pair.run("CREATE TABLE t(a INTEGER PRIMARY KEY)")
     pair.run("CREATE TABLE u(b REFERENCES t DEFERRABLE INITIALLY DEFERRED, c AS (b))")
     pair.begin()

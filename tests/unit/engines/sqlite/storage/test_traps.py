@@ -1,4 +1,4 @@
-"""Each way in which SQLite changes rows behind one's back: the replica has them too."""
+"""Every implicit way in which SQLite changes rows is replicated."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -289,7 +289,7 @@ def test_a_blob_written_in_part_is_logged(pair: Pair) -> None:
 
 
 def test_a_blob_is_written_past_a_check(pair: Pair) -> None:
-    """SQLite does not ask it then, so a replica may not either."""
+    """SQLite skips CHECK constraints for blob I/O, so the replica must skip them too."""
     pair.run("CREATE TABLE t(a INTEGER PRIMARY KEY, b CHECK (b = x'00'))")
     pair.run("INSERT INTO t VALUES(1, x'00')")
     pair.together(lambda writer: writer.write_blob("t", "b", 1, 0, b"a"))
@@ -309,7 +309,7 @@ def test_text_that_is_no_utf8_is_refused_and_undone(pair: Pair) -> None:
 
 
 def test_rows_of_a_virtual_table_belong_to_the_transaction_that_wrote_them(pair: Pair) -> None:
-    """FTS5 keeps them back until a savepoint opens or the group commits."""
+    """FTS5 buffers them until a savepoint opens or the group commits."""
     pair.run("CREATE VIRTUAL TABLE t USING fts5(a)")
     pair.begin()
     pair.writer.run("INSERT INTO t VALUES('one')")
@@ -323,7 +323,7 @@ def test_rows_of_a_virtual_table_belong_to_the_transaction_that_wrote_them(pair:
 
 @pytest.mark.parametrize("module", ["fts3", "fts4"])
 def test_full_text_search_does_not_merge_behind_the_log(pair: Pair, module: str) -> None:
-    """It would at the COMMIT, and remembers that it shall, whatever savepoint is undone."""
+    """The merge would run at COMMIT, even if the savepoint that requested it was rolled back."""
     pair.run(f"CREATE VIRTUAL TABLE t USING {module}(a)")
     pair.begin()
     with pytest.raises(GroupLost, match="automerge"), pair.writer.transaction():
@@ -335,7 +335,7 @@ def test_full_text_search_does_not_merge_behind_the_log(pair: Pair, module: str)
 
 @pytest.mark.parametrize("module", ["fts4", "fts5"])
 def test_rows_of_a_virtual_table_are_counted_as_sqlite_does(pair: Pair, module: str) -> None:
-    """Not those of its shadow tables, which are written last."""
+    """The count excludes rows of the shadow tables, which are written last."""
     pair.run(f"CREATE VIRTUAL TABLE t USING {module}(a)")
     done = pair.run("INSERT INTO t(rowid, a) VALUES(7, 'x'), (8, 'y'), (9, 'z')")
     assert (done.rows_affected, done.last_insert_rowid) == (3, 9)
@@ -414,7 +414,7 @@ MANY = (
 
 @contextmanager
 def interrupted(writer: Writer) -> Iterator[None]:
-    """Again and again, from another thread, until the block has ended."""
+    """Keep interrupting the writer from another thread until the block exits."""
     is_over = threading.Event()
 
     def nag() -> None:
@@ -431,7 +431,7 @@ def interrupted(writer: Writer) -> Iterator[None]:
 
 
 def until_it_runs(work: Callable[[], object]) -> None:
-    """What is interrupted while it is still looked at has undone nothing."""
+    """Retry until the interrupt hits a running statement. An earlier one rolls nothing back."""
     while True:
         try:
             work()
@@ -470,7 +470,7 @@ def test_a_query_that_is_interrupted_costs_the_group_nothing(pair: Pair) -> None
 
 
 def test_a_single_row_that_fails_leaves_the_others(pair: Pair) -> None:
-    """The shortest way of all has no savepoint."""
+    """The single-row fast path uses no savepoint."""
     pair.run("CREATE TABLE t(a UNIQUE, b UNIQUE CHECK (b > 0))")
     insert = "INSERT INTO t VALUES(?, ?)"
     pair.begin()
@@ -488,8 +488,10 @@ def test_a_single_row_that_fails_leaves_the_others(pair: Pair) -> None:
 
 
 def test_plans_are_the_same_on_both_sides_whatever_was_undone(pair: Pair) -> None:
-    """Statistics in memory outlive an ANALYZE that was given up, until they are read again. The
-    statement is repeated, for the VIRTUAL column; which table is visited first numbers its rows."""
+    """Cached statistics outlive a rolled-back ANALYZE until they are reloaded.
+
+    The VIRTUAL column forces statement replication, and the join order determines the rowids.
+    """
     pair.run("CREATE TABLE large(k, n)")
     pair.run("CREATE TABLE little(k)")
     pair.run("CREATE TABLE t(a, v AS (a))")
@@ -509,7 +511,7 @@ def test_plans_are_the_same_on_both_sides_whatever_was_undone(pair: Pair) -> Non
 
 
 def test_a_deferred_key_is_not_left_to_a_statement(tmp_path: Path) -> None:
-    """Repeated, it would count a violation that the rows behind it do not count as healed."""
+    """A replayed statement would count a violation that later row records do not clear."""
     pair = Pair(tmp_path, StorageSettings(logging=Logging.STATEMENT))
     pair.run("CREATE TABLE t(a INTEGER PRIMARY KEY)")
     pair.run("CREATE TABLE u(b REFERENCES t DEFERRABLE INITIALLY DEFERRED)")
@@ -519,7 +521,7 @@ def test_a_deferred_key_is_not_left_to_a_statement(tmp_path: Path) -> None:
 
 
 def test_the_last_rowid_is_that_of_the_client(tmp_path: Path) -> None:
-    """Of nobody else's; and a repeated statement finds what stood before it as rows."""
+    """It is per client, and a replayed statement sees the value left by earlier row records."""
     pair = Pair(tmp_path, StorageSettings(logging=Logging.STATEMENT))
     pair.run("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
     pair.run("INSERT INTO t VALUES(40, 0)")
