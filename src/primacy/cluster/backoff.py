@@ -5,6 +5,8 @@ from dataclasses import dataclass
 RETRY_AFTER_S = 0.05
 RETRY_AFTER_MAX_S = 5.0
 """The cap on the retry delay, which doubles after each failure."""
+DOUBLINGS_MAX = 64
+"""Enough to reach any cap. A float overflows after 1023 doublings."""
 WHY_CHARACTERS_MAX = 200
 """How much of the error message to show while an action waits to be retried."""
 
@@ -20,7 +22,7 @@ class ActionBackoff:
     """The last error message."""
 
     def again(self, why: str, now_s: float) -> "ActionBackoff":
-        wait_s = min(RETRY_AFTER_MAX_S, RETRY_AFTER_S * 2.0**self.count)
+        wait_s = min(RETRY_AFTER_MAX_S, RETRY_AFTER_S * 2.0 ** min(self.count, DOUBLINGS_MAX))
         return ActionBackoff(self.count + 1, now_s + wait_s, why)
 
     def told(self, action: str, reason: str) -> str:

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from primacy.cluster.backoff import DOUBLINGS_MAX
 from primacy.cluster.failure_detector import CERTAIN_PHI
 from primacy.model import NodeId
 from primacy.replication.pull.acks import AckOn
@@ -200,5 +201,5 @@ def back_off_s(recent_failover_count: int, *, free_count: int) -> float:
     beyond = recent_failover_count - free_count
     if beyond < 0:
         return 0.0
-    doubled: float = BACK_OFF_FIRST_S * 2.0**beyond
+    doubled: float = BACK_OFF_FIRST_S * 2.0 ** min(beyond, DOUBLINGS_MAX)
     return min(BACK_OFF_MAX_S, doubled)
