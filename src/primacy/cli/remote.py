@@ -5,7 +5,7 @@ import ssl
 import urllib.parse
 import urllib.request
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
 from typing import TypeVar
@@ -29,16 +29,16 @@ ANSWER_BYTES_MAX = 16 << 20
 @dataclass(frozen=True, slots=True)
 class ApiClient:
     url: str
-    token: str | None = None
+    token: str | None = field(default=None, repr=False)
     context: ssl.SSLContext | None = None
 
     @classmethod
     def at(cls, url: str, token_file: Path | None, ca_file: Path | None = None) -> "ApiClient":
         """Create a client. Raises `Rejected` for an invalid URL or token file."""
         parts = urllib.parse.urlsplit(url)
-        if parts.scheme not in ("http", "https") or not parts.hostname:
+        if parts.scheme not in ("http", "https") or not parts.hostname or "@" in url:
             raise Rejected(
-                f"--api {url!r} is not an HTTP URL",
+                "--api is not an HTTP URL, or contains a login",
                 hint="Use a URL such as http://10.0.0.1:7104.",
             )
         token = None if token_file is None else read_token(token_file)

@@ -44,7 +44,7 @@ SCHEMES: Mapping[str, Scheme] = {
     "gs": Scheme(443, ("tls_ca", "endpoint", "token", "token_file")),
 }
 
-_URL = re.compile(r"([a-z-]+)://([^/?#\s]*)(/[^?#\s]*)?(?:\?([^#\s]*))?")
+_URL = re.compile(r"([a-z-]+)://([^/?#\s]*)(/[^?#@\s]*)?(?:\?([^#\s]*))?")
 _HOST = re.compile(
     r"(?:([a-z0-9-]+)=)?(?:\[([0-9a-fA-F:.]+)\]|([A-Za-z0-9_.-]{1,255}))(?::([0-9]{1,5}))?"
 )
@@ -134,7 +134,7 @@ def parse_url(text: str) -> StoreUrl:
         )
     login, _, hosts = authority.rpartition("@")
     user, _, password = login.partition(":")
-    options = _options(name, query)
+    members, options = _members(name, hosts), _options(name, query)
     if login and "password_file" not in SCHEMES[name].options:
         raise Rejected(f"{name}:// takes no user or password", hint=_options_hint(name))
     if password:
@@ -144,7 +144,7 @@ def parse_url(text: str) -> StoreUrl:
         raise Rejected("the path of the store URL is malformed", hint=_FORM)
     if name == "kubernetes" and not path:
         raise Rejected("the URL has no namespace", hint="Write kubernetes://HOST:PORT/NAMESPACE.")
-    return StoreUrl(name, _members(name, hosts), path, unquote(user), options)
+    return StoreUrl(name, members, path, unquote(user), options)
 
 
 def below(url: str, name: str) -> str:
@@ -172,6 +172,8 @@ def _members(scheme: str, text: str) -> dict[str, Address]:
 def _options(scheme: str, query: str) -> dict[str, str]:
     options: dict[str, str] = {}
     for key, value in parse_qsl(query.replace("+", "%2B"), keep_blank_values=True):
+        if "@" in key:  # The rest of a password that contains a question mark.
+            raise Rejected("the store URL is malformed", hint=_FORM)
         if key not in SCHEMES[scheme].options or key in options or not value:
             raise Rejected(
                 f"the option {key[:40]!r} of the store URL is unknown, repeated or empty",

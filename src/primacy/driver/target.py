@@ -1,7 +1,10 @@
-"""Parses a connection URL and its options."""
+"""Parses a connection URL and its options.
+
+Errors do not quote the URL or its hosts, which in a malformed URL may be parts of a password.
+"""
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from urllib.parse import parse_qsl, unquote
 
@@ -14,7 +17,11 @@ DEFAULT_PORT = 3307
 """The router port that forwards to the primary."""
 HOSTS_MAX = 32
 
-URL_HINT = "Write primacy://USER:PASSWORD@HOST1,HOST2:PORT/DATABASE?option=value."
+URL_HINT = (
+    "Write primacy://USER:PASSWORD@HOST1,HOST2:PORT/DATABASE?option=value, and percent-encode"
+    " special characters in the password."
+)
+_AT_IN_OPTION_NAME = re.compile(r"(?:^|&)[^=&]*@")
 
 
 class Wanted(Enum):
@@ -32,7 +39,7 @@ class Target:
     hosts: tuple[Address, ...]
     database: str = ""
     user: str = ""
-    password: str = ""
+    password: str = field(default="", repr=False)
     wanted: Wanted = Wanted.PRIMARY
     connect_timeout_s: float = 10.0
     """The time limit for finding a suitable server. It should be longer than a failover."""
@@ -67,9 +74,9 @@ class Target:
 def target_of(url: str, **options: object) -> Target:
     """Parse a URL, whose options `options` override. Raises `InterfaceError` if invalid."""
     # `urlsplit` does not support host lists, and newer versions reject [::1] in one.
-    found = re.fullmatch(rf"{SCHEME}://([^/?#]+)([^?#]*)(?:\?([^#]*))?(?:#.*)?", url, re.DOTALL)
-    if found is None:
-        raise _bad(f"{_shown(url)} is not a valid {SCHEME}:// URL")
+    found = re.fullmatch(rf"{SCHEME}://([^/?#]+)([^?#@]*)(?:\?([^#]*))?(?:#[^@]*)?", url)
+    if found is None or _AT_IN_OPTION_NAME.search(found[3] or ""):
+        raise _bad(f"this is not a valid {SCHEME}:// URL")
     authority, path, query = found.groups("")
     login, _, places = authority.rpartition("@")
     user, _, password = login.partition(":")
@@ -171,7 +178,7 @@ def _address(text: str) -> Address:
     else:
         host, _, port = text.partition(":")
     if not host or not (port.isdecimal() or not port) or not 0 < int(port or 1) < 65536:
-        raise _bad(f"{text!r} is not HOST or HOST:PORT")
+        raise _bad("an address in the URL is not HOST or HOST:PORT")
     return Address(host, int(port or DEFAULT_PORT))
 
 
@@ -181,12 +188,6 @@ def address_of(text: str) -> Address | None:
         return _address(text)
     except InterfaceError:
         return None
-
-
-def _shown(url: str) -> str:
-    """Quote a URL for an error message, without the user and password."""
-    head, at, tail = url.rpartition("@")
-    return repr(f"...@{tail}" if at and head else url[:200])
 
 
 def _bad(what: str, hint: str = URL_HINT) -> InterfaceError:

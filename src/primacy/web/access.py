@@ -3,7 +3,7 @@
 import hmac
 import ipaddress
 import urllib.parse
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http import HTTPStatus
 
 BEARER = "bearer "
@@ -14,7 +14,7 @@ Refusal = tuple[HTTPStatus, str, str]
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    token: str | None
+    token: str | None = field(repr=False)
     is_loopback: bool
     """Whether the API listens only on loopback, where a token is optional."""
     reads_need_token: bool = False

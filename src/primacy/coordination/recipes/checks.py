@@ -29,13 +29,13 @@ def tcp_check(host: str, port: int) -> Check:
 
 def http_check(url: str) -> Check:
     """Passes if GET returns a 2xx status. Redirects are not followed."""
-    invalid = Rejected(f"invalid check URL {url[:200]!r}", hint="Write http://HOST:PORT/PATH.")
+    invalid = Rejected("invalid check URL", hint="Write http://HOST:PORT/PATH, without a login.")
     try:
         parts = urlsplit(url)
         is_https = parts.scheme == "https"
         host, port = (parts.hostname or "").encode("idna"), parts.port or (443 if is_https else 80)
-    except ValueError as error:
-        raise invalid from error
+    except ValueError:
+        raise invalid from None  # The cause may quote a password.
     if not re.fullmatch(r"https?://[!-~]{1,2000}", url) or not host or "@" in parts.netloc:
         raise invalid
     target = urlunsplit(("", "", parts.path or "/", parts.query, ""))

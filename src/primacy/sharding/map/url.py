@@ -28,6 +28,7 @@ SHARD_SCHEMES = {
     "mysql": ("mysql",),
 }
 _NONCE_BYTES = 12
+_QUESTION_MARK_IN_PASSWORD = re.compile(r"[^/]*//[^/?@:]*:[^/?@]*\?.*@")
 _URL = re.compile(r"([\w+]+)://(?:([^:/?]*)(?::([^/?]*))?@)?([^?@\s]*)(?:\?(\S*))?")
 
 
@@ -108,7 +109,7 @@ def map_key(cluster_secret: bytes) -> str:
 
 def _split(url: str) -> tuple[str, str, str, str, dict[str, str]]:
     found = _URL.fullmatch(url.strip()) if len(url) <= URL_CHARACTERS_MAX else None
-    if found is None:
+    if found is None or _QUESTION_MARK_IN_PASSWORD.match(url):
         raise Rejected("the URL is malformed", hint="Percent-encode special characters.")
     scheme, user, password, place, query = found.groups("")
     return scheme, unquote(user), unquote(password), place, dict(parse_qsl(query))
