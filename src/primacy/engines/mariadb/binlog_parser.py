@@ -78,6 +78,7 @@ class Scan:
         self._open: _Open | None = None
         self._is_statement_next = False
         """Whether the last change is a standalone statement whose text is still to come."""
+        self._line_before = b""
         self._table = ""
         self._image: list[int] = []
         self._is_new_row = False
@@ -104,6 +105,7 @@ class Scan:
             self._end(transaction)
         else:
             self._note_event(transaction, line)
+        self._line_before = line
 
     def _begin(self, gtid: Gtid, flags: bytes) -> None:
         self._open = _Open(gtid)
@@ -118,7 +120,7 @@ class Scan:
         if not transaction.is_group:
             found = _EVENT.match(line)
             return found is not None and found.group(1) in STATEMENTS
-        return ends_group(line) or b"\tXid = " in line
+        return ends_group(line, self._line_before) or b"\tXid = " in line
 
     def _note_event(self, transaction: _Open, line: bytes) -> None:
         found = _EVENT.match(line)

@@ -190,12 +190,13 @@ def make_private(folder: Path) -> None:
 
 
 def keep_files(folder: Path, files: list[Path], words: str) -> None:
-    """Copy the newest raw logs, which a start may truncate in place, and sync the saved SQL."""
-    for path in files[-RAW_FILES_KEPT:]:
+    """Copy the newest raw logs, which a start may truncate in place, and sync all saved files."""
+    raw = files[-RAW_FILES_KEPT:]
+    for path in raw:
         shutil.copy2(path, folder / path.name)
     if words:
         replace_durably(folder / "mariadb-binlog.txt", words.encode())
-    for name in (SQL_NAME, READABLE_NAME):
+    for name in (SQL_NAME, READABLE_NAME, *(path.name for path in raw)):
         with (folder / name).open("rb") as file:
             os.fsync(file.fileno())
     sync_directory(folder)

@@ -56,12 +56,22 @@ class Reading:
 
 def binary_logs(data: Path) -> list[Path]:
     """Return the binary log files, oldest first."""
-    return sorted(each for each in data.glob("binlog.[0-9]*") if each.suffix[1:].isdigit())
+    return _numbered_files(data, "binlog")
 
 
 def relay_logs(data: Path) -> list[Path]:
     """Return the relay log files, oldest first."""
-    return sorted(each for each in data.glob("relay.[0-9]*") if each.suffix[1:].isdigit())
+    return _numbered_files(data, "relay")
+
+
+def _numbered_files(data: Path, stem: str) -> list[Path]:
+    files = (each for each in data.glob(f"{stem}.[0-9]*") if each.suffix[1:].isdecimal())
+    return sorted(files, key=log_number)
+
+
+def log_number(path: Path) -> int:
+    """Return the number of a log file. Names do not sort correctly after number 999999."""
+    return int(path.suffix[1:])
 
 
 async def read_logs(

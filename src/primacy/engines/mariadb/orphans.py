@@ -17,6 +17,7 @@ FRAMES = frozenset({b"Start", b"Rotate", b"Gtid", b"GTID", b"Stop", b"Binlog", b
 `Gtid` is a list of positions, and `Binlog` a checkpoint.
 """
 
+DELIMITER = b"/*!*/;"
 GROUP_BEGINS = (b"START TRANSACTION", b"XA START")
 STATEMENTS = frozenset({b"Query", b"Query_compressed"})
 """The event types of statements. With `log_bin_compress`, long ones are compressed."""
@@ -27,9 +28,15 @@ _ADDED = b"/* added by"
 """Marks the rollback that `mariadb-binlog` adds if the last file ends within a transaction."""
 
 
-def ends_group(line: bytes) -> bool:
-    """Return whether the line ends a transaction and comes from the log itself."""
-    return line.startswith(_GROUP_ENDS) and not line.startswith(_GOES_ON) and _ADDED not in line
+def ends_group(line: bytes, line_before: bytes) -> bool:
+    """Return whether the line ends a transaction and comes from the log itself.
+
+    It must begin a statement: a line within a string literal can start with the same words.
+    """
+    if not line.startswith(_GROUP_ENDS) or line.startswith(_GOES_ON) or _ADDED in line:
+        return False
+    is_first = line_before.endswith(DELIMITER) or _EVENT.match(line_before) is not None
+    return is_first or line.endswith(DELIMITER) or line.startswith(b"XA PREPARE X'")
 
 
 class Orphans:
@@ -41,6 +48,7 @@ class Orphans:
         self._is_group = False
         self._ends_with_event = False
         self._is_dropping = False
+        self._line_before = b""
         self._at = b""
         """The `# at` line of the next event, which is kept or dropped together with it."""
 
@@ -60,6 +68,7 @@ class Orphans:
         if self._is_dropping:
             return []
         self._note(line)
+        self._line_before = line
         return [*place, line]
 
     def _begin_event(self, kind: bytes) -> None:
@@ -80,5 +89,5 @@ class Orphans:
             return
         if line.startswith(GROUP_BEGINS):
             self._is_group = True
-        elif self._is_group and ends_group(line):
+        elif self._is_group and ends_group(line, self._line_before):
             self._is_open = False

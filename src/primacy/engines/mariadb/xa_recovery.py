@@ -17,7 +17,7 @@ import pymysql
 
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.errors import code_of
-from primacy.engines.mariadb.logs import NO_BINARY_LOG, binary_logs, lines_of
+from primacy.engines.mariadb.logs import NO_BINARY_LOG, binary_logs, lines_of, log_number
 from primacy.engines.mariadb.programs import running
 from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
@@ -69,8 +69,9 @@ class XaRecovery:
         """Call it before the server replicates or takes writes. Returns the number of repairs."""
         if not self.is_pending:
             return 0
-        first = self._marker.read_text()
-        files = [each for each in binary_logs(self._settings.layout.data) if each.name >= first]
+        first = log_number(Path(self._marker.read_text()))
+        logs = binary_logs(self._settings.layout.data)
+        files = [each for each in logs if log_number(each) >= first]
         prepared = await run_as_maintenance(self._settings, _prepared)
         missing = await to_its_end(unfinished, files, prepared)
         for xid, logged in missing.items():

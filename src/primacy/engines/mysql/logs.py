@@ -8,13 +8,14 @@ from typing import BinaryIO
 
 from primacy.engines.mariadb.binlog_parser import IDLE, ROWS_OF, Scan
 from primacy.engines.mariadb.logs import binary_logs, lines_of
-from primacy.engines.mariadb.orphans import ends_group
+from primacy.engines.mariadb.orphans import DELIMITER, ends_group
 from primacy.engines.mariadb.programs import running
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mysql.gtids import GtidNotes, parse_set
 from primacy.replication.gtid import Gtid, GtidSet, Interval
 
 _NEXT = re.compile(rb"SET @@SESSION.GTID_NEXT= '(\S+):(\d+)'")
+_OFFSET = re.compile(rb"# at \d+")
 _PREAMBLE = (b"#", b"SET @@", b"SET TIMESTAMP", b"/*!", b"use ", b"DELIMITER", b"ROLLBACK /* added")
 
 
@@ -45,6 +46,7 @@ class LogText:
         """The transactions that precede the file."""
         self.is_whole = True
         self._is_in_previous = False
+        self._line_before = b""
         self._open: Transaction | None = None
 
     def feed(self, line: bytes) -> None:
@@ -56,14 +58,21 @@ class LogText:
             self.previous |= parse_set(line[2:].decode())
         elif found := _NEXT.match(line):
             self._open = Transaction(Gtid(found[1].decode(), int(found[2])))
-        elif self._open is None or line.startswith(_PREAMBLE):
+        elif self._open is None or _is_preamble(line):
             self._is_in_previous = line.endswith(b"\tPrevious-GTIDs")
         elif line.startswith((b"BEGIN", b"XA START")):
             self._open.is_group = True
-        elif not self._open.is_group or ends_group(line):
+        elif not self._open.is_group or ends_group(line, self._line_before):
             self._open.is_idle = IDLE.match(line) is not None
             self.transactions.append(self._open)
             self._open = None
+        self._line_before = line
+
+
+def _is_preamble(line: bytes) -> bool:
+    """A statement such as `/*!40000 ALTER TABLE ... */` looks like the settings that precede it,
+    but only a statement is followed by the delimiter on a line of its own."""
+    return line.startswith(_PREAMBLE) and line != DELIMITER
 
 
 def set_of(transactions: list[Transaction]) -> GtidSet:
@@ -82,9 +91,7 @@ async def read_log(
     async with running([*argv, *map(str, files)], has_output=True) as program:
         async for line in lines_of(program):
             text.feed(line)
-            if copy is not None and not line.startswith(
-                b"# at "
-            ):  # Printed for skipped events too.
+            if copy is not None and not _OFFSET.fullmatch(line):  # Printed for skipped events too.
                 copy.write(line + b"\n")
         text.is_whole = await program.ended() == 0
     return text

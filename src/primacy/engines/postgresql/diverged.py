@@ -16,7 +16,7 @@ from primacy.engines.postgresql.standby import Standby, read_upstream
 from primacy.engines.postgresql.timelines import History, format_lsn, segment_name
 from primacy.errors import Conflict, Corrupt, Unavailable
 from primacy.model import Epoch, NodeId
-from primacy.runtime.files import sync_file
+from primacy.runtime.files import sync_directory, sync_file
 from primacy.runtime.threads import to_its_end
 
 RELATIONS_MAX = 1000
@@ -124,6 +124,7 @@ async def _save(
             segments += present.values()
             await server.wal.dump(timeline, min(present, default=first), size, on_line=record)
     await to_its_end(sync_file, listing)
+    await to_its_end(sync_directory, server.layout.diverged)
     if tally.commits > tally.own_commits or not is_complete:
         for path in segments:
             copy = listing.with_name(path.name)

@@ -115,3 +115,12 @@ def test_a_rollback_to_a_savepoint_ends_no_transaction() -> None:
     whole = HEAD + BEGINNING + BACK + REST + END
     assert passed(whole) == whole
     assert sequences(HEAD, BEGINNING, BACK, STOP, HEAD, END) == []
+
+
+def test_text_inside_a_statement_does_not_end_the_transaction() -> None:
+    for word in ("COMMITTEE", "COMMIT;", "COMMIT", "ROLLBACK plan"):
+        insert = BACK.replace("ROLLBACK TO `s`", f"INSERT INTO t VALUES('notes\n{word}\n')")
+        whole = HEAD + BEGINNING + insert + REST + END
+        assert passed(whole) == whole
+        assert sequences(whole) == [8]
+        assert sequences(HEAD, BEGINNING, insert, END) == []

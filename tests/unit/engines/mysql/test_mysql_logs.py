@@ -48,3 +48,15 @@ ROLLBACK /* added by mysqlbinlog */ /*!*/;""".encode().splitlines():
         text.feed(line)
     assert text.previous | set_of(text.transactions) == parse_set(f"{FOREIGN}:1-9,{OWN}:1-6")
     assert [each.is_own for each in text.transactions] == [True, False]
+
+
+def test_statement_in_a_version_comment_is_a_transaction():
+    text = LogText()
+    for line in f"""SET @@SESSION.GTID_NEXT= '{OWN}:1'/*!*/;
+/*!40000 ALTER TABLE t DISABLE KEYS */
+/*!*/;
+SET @@SESSION.GTID_NEXT= '{OWN}:2'/*!*/;
+/*!80011 SET @@session.default_collation_for_utf8mb4=255*//*!*/;
+/*!50530 SET @@SESSION.PSEUDO_SLAVE_MODE=0*/;""".encode().splitlines():
+        text.feed(line)
+    assert set_of(text.transactions) == parse_set(f"{OWN}:1")
