@@ -418,8 +418,14 @@ class Runner:
 
 
 def weight_of(row: tuple[Value, ...]) -> int:
-    """The approximate size of a row in a response."""
-    return 9 * len(row) + sum(len(each) for each in row if isinstance(each, str | bytes))
+    """The approximate size of a row in a response, in bytes."""
+    size_bytes = 9 * len(row)
+    for value in row:
+        if type(value) is str:  # `isascii` takes constant time.
+            size_bytes += len(value) if value.isascii() else len(value.encode())
+        elif type(value) is bytes:
+            size_bytes += len(value)
+    return size_bytes
 
 
 def _too_much(limit: str) -> Rejected:

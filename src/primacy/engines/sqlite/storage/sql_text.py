@@ -7,6 +7,8 @@ changed since.
 from collections.abc import Iterable, Iterator
 from typing import assert_never
 
+import apsw
+
 from primacy.engines.sqlite.storage.images import (
     Cell,
     Counters,
@@ -150,9 +152,10 @@ def _counters(step: Counters) -> Iterator[str]:
 
 
 def _ended(sql: str) -> str:
-    """Add a missing semicolon on a new line, since the text may end with a comment."""
+    """Add a missing semicolon outside any comment that the text ends with."""
     stripped = sql.rstrip()
-    return stripped if stripped.endswith(";") else f"{stripped}\n;"
+    ending = next((each for each in ("", "\n;", " */;") if apsw.complete(stripped + each)), "\n;")
+    return stripped + ending
 
 
 def _safe(remark: str) -> str:

@@ -12,6 +12,9 @@ from primacy.engines.sqlite.storage.schema import Table
 
 Binding = tuple[Value, ...]
 
+UPDATES_MAX = 256
+"""The limit on cached UPDATE statements per table. Each set of changed columns has its own."""
+
 
 class TableSql:
     """The statements for one version of a table."""
@@ -72,6 +75,8 @@ class TableSql:
         shape = (row.columns, row.old is not None, is_moved)
         sql = self._updates.get(shape)
         if sql is None:
+            if len(self._updates) >= UPDATES_MAX:
+                self._updates.clear()
             sql = self._updates[shape] = self._update_sql(*shape)
         stored = self.table.map.stored
         pairs = zip(row.columns, row.values, strict=True)
