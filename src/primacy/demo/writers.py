@@ -19,6 +19,7 @@ from primacy.clock import SystemClock
 from primacy.config.engines import installed_engine
 from primacy.errors import PrimacyError
 from primacy.local.nodes import LocalNode
+from primacy.runtime.files import write_all
 
 PAUSE_S = 0.05
 """The pause between writes.
@@ -116,7 +117,7 @@ class Ledger:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
     def note(self, line: LedgerLine) -> None:
-        os.write(self._file, msgspec.json.encode(line) + b"\n")
+        write_all(self._file, msgspec.json.encode(line) + b"\n")
 
     def sync_until(self, stop: threading.Event) -> None:
         while not stop.wait(SYNC_EVERY_S):

@@ -72,6 +72,13 @@ def new_file(path: Path, *, mode: int = PRIVATE) -> int:
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
 
 
+def write_all(fd: int, data: bytes) -> None:
+    """Write all of `data`, continuing after short writes."""
+    view = memoryview(data)
+    while view:
+        view = view[os.write(fd, view) :]
+
+
 def sync_file(path: Path) -> None:
     """Make a file's contents and its directory entry durable, whichever process wrote it."""
     fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)

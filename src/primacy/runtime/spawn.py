@@ -121,12 +121,9 @@ def received(sock: socket.socket) -> tuple[Launch | None, list[int]]:
 
     The request is None if this version cannot parse it. May raise `OSError`.
     """
-    message, files, _, _ = socket.recv_fds(
-        sock,
-        MESSAGE_BYTES_MAX,
-        2,
-        socket.MSG_CMSG_CLOEXEC,  # The child must not inherit extra copies.
-    )
+    message, files, _, _ = socket.recv_fds(sock, MESSAGE_BYTES_MAX, 2)
+    for fd in files:  # `recv_fds` ignores its flags, so MSG_CMSG_CLOEXEC would have no effect.
+        os.set_inheritable(fd, False)  # noqa: FBT003 - positional only.
     try:
         raw = json.loads(message)
         wanted = int(bool(raw["has_stdout"])) + int(bool(raw["has_stderr"]))

@@ -36,6 +36,7 @@ from primacy.model import NodeId
 from primacy.replication.gtid import GtidSet
 from primacy.replication.log.log import Log, LogLimits
 from primacy.replication.log.record import Point
+from primacy.replication.log.segments import write_at
 from primacy.runtime.files import DiskFull, free_bytes, is_full, replace_file, sync_file
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event, Sink, Value, ignore
@@ -221,7 +222,7 @@ class Download:
         if self.done_bytes + len(piece) > limit:
             raise Rejected(f"more than the {limit} bytes that were offered", hint="Clone again.")
         try:
-            os.pwrite(self._fd, piece, self.done_bytes)
+            write_at(self._fd, piece, self.done_bytes)
             self._hasher.update(piece)
             self.done_bytes += len(piece)
             if self.done_bytes - self._synced_bytes >= SYNC_BYTES:

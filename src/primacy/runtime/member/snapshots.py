@@ -16,7 +16,7 @@ from primacy.consensus.machine import SnapshotMeta
 from primacy.errors import Corrupt, Rejected
 from primacy.model import LogIndex, Term
 from primacy.runtime.features import check_version
-from primacy.runtime.files import PRIVATE, sync_directory
+from primacy.runtime.files import PRIVATE, sync_directory, write_all
 from primacy.runtime.threads import to_its_end
 
 KEEP_COUNT = 2
@@ -79,14 +79,14 @@ class SnapshotStore:
             for piece in pieces:
                 checksum = _append_piece(buffer, piece, checksum)
                 if len(buffer) >= _BUFFER_BYTES:
-                    await to_its_end(_write_all, fd, bytes(buffer))
+                    await to_its_end(write_all, fd, bytes(buffer))
                     buffer.clear()
                     slice_began_s = clock.now_s()
                 elif clock.now_s() - slice_began_s >= _SLICE_S:
                     await clock.sleep(0)
                     slice_began_s = clock.now_s()
             _append_piece(buffer, b"", checksum)
-            await to_its_end(_write_all, fd, bytes(buffer))
+            await to_its_end(write_all, fd, bytes(buffer))
             await to_its_end(os.fsync, fd)
             file.close()
         await to_its_end(self._publish, beside, path)
@@ -136,7 +136,7 @@ class SnapshotFile:
                 f"a snapshot exceeds {SNAPSHOT_BYTES_MAX} bytes",
                 hint="Remove keys from the store; it is meant for small facts.",
             )
-        _write_all(self._fd, data)
+        write_all(self._fd, data)
         self.offset += len(data)
 
     def finish(self) -> None:
@@ -157,12 +157,6 @@ class SnapshotFile:
 
 def _create(path: Path) -> int:
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, PRIVATE)
-
-
-def _write_all(fd: int, data: bytes) -> None:
-    view = memoryview(data)
-    while view:
-        view = view[os.write(fd, view) :]
 
 
 def _meta_of(path: Path) -> SnapshotMeta:

@@ -25,7 +25,7 @@ from primacy.consensus.machine import Entry, HardState, Persist, SnapshotMeta
 from primacy.consensus.raft.log import tail_start
 from primacy.errors import Corrupt, InvariantBroken, Unavailable
 from primacy.runtime.features import check_version
-from primacy.runtime.files import DiskFull, is_full, replace_file
+from primacy.runtime.files import DiskFull, is_full, replace_file, write_all
 from primacy.telemetry import Event, Sink
 
 GROUP_BYTES_MAX = 8 << 20
@@ -231,7 +231,7 @@ class Wal:
             self.image.apply(write)
         record = _record(self._salt, writes)
         with self._needing_space():
-            _write_all(self._fd, record)
+            write_all(self._fd, record)
         os.fdatasync(self._fd)
         self.sync_count += 1
         self.written_bytes += len(record)
@@ -318,12 +318,6 @@ def _record(salt: int, writes: list[Write]) -> bytes:
     payload = _ENCODER.encode(writes)
     header = _RECORD.pack(_RECORD_MAGIC, len(payload), zlib.crc32(payload))
     return header + zlib.crc32(header, salt).to_bytes(4, "little") + payload
-
-
-def _write_all(fd: int, data: bytes) -> None:
-    view = memoryview(data)
-    while view:
-        view = view[os.write(fd, view) :]
 
 
 # ---- recovery -------------------------------------------------------------------------------
