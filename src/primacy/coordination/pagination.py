@@ -1,8 +1,14 @@
 """Reads all keys under a prefix, in pages of at most 10,000 keys or 4 MiB."""
 
+import asyncio
+from contextlib import suppress
+
 from primacy.coordination.api import KeyValue, Range, RangeResult, Store, Txn
 from primacy.errors import InvariantBroken
 from primacy.model import Revision
+
+WATCH_SILENCE_S = 2.0
+"""How long to wait for a revision. An etcd watch does not report those that changed other keys."""
 
 
 async def read_all(store: Store, prefix: str) -> RangeResult:
@@ -26,11 +32,22 @@ async def read_snapshot(store: Store, prefix: str) -> RangeResult:
     if not found.is_cut:
         return found
     found = await read_all(store, prefix)
+    while True:
+        with suppress(TimeoutError):
+            return await _with_concurrent_changes(store, prefix, found)
+        before, found = found, await read_all(store, prefix)
+        if found.items == before.items:
+            return found
+
+
+async def _with_concurrent_changes(store: Store, prefix: str, found: RangeResult) -> RangeResult:
+    """Apply the changes that were made while the pages of `found` were read."""
     revision, end = found.revision, (await store.range(prefix + "/")).revision
     items: dict[str, KeyValue | None] = {item.key: item for item in found.items}
     async with store.watch(prefix, is_prefix=True, from_revision=Revision(revision + 1)) as batches:
         while revision < end:
-            batch = await anext(batches)
+            async with asyncio.timeout(WATCH_SILENCE_S):
+                batch = await anext(batches)
             items.update((change.key, change.after) for change in batch.changes)
             revision = batch.revision
     return RangeResult(tuple(item for key in sorted(items) if (item := items[key])), revision)

@@ -308,3 +308,9 @@ def test_dns_answers():
         wire[rng.randrange(len(wire))] = rng.randrange(256)
         response = zone.answer(bytes(wire), is_udp=True)
         assert response is None or response[:2] == wire[:2]
+
+
+@in_loop
+async def test_result_that_cannot_be_stored_is_not_reported_as_rejected(store):
+    with pytest.raises(OutcomeUnknown, match="ran, but"):
+        await recipes.IdempotencyStore(store, "x").run("k", lambda: asyncio.sleep(0, bytes(2**21)))

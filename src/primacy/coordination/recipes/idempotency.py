@@ -70,7 +70,12 @@ class IdempotencyStore:
             except (Unavailable, Rejected):
                 await held.write(Delete(record_key))
                 raise
-            await held.write(self._put(record_key, self._keep_s, digest, bytes(memoryview(result))))
+            finished = self._put(record_key, self._keep_s, digest, bytes(memoryview(result)))
+            try:
+                await held.write(finished)
+            except Rejected as error:  # The caller would take this to mean that nothing happened.
+                what = f"the action of {key!r} ran, but its result was not stored: {error.what}"
+                raise OutcomeUnknown(what, hint=error.hint) from error
             return result
 
     async def forget(self, key: str) -> None:
