@@ -92,7 +92,7 @@ WRONG_KEYS = {
     "acks that the engine does not keep": (
         "[durability]\nacks = 2",
         "durability.acks",
-        "2: mariadb keeps 0 or 1; for any number: sqlite",
+        "2: mariadb supports 0 or 1; for any number: sqlite",
     ),
     "acks that is no policy": (
         '[durability]\nacks = "most"',

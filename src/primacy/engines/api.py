@@ -228,9 +228,9 @@ class Capabilities:
     def acks_problem(self, acks: int | str, *, replica_count: int) -> str:
         """Return why `acks` is not a valid `durability.acks`, or an empty string if it is."""
         if self.acks_max is not None and (isinstance(acks, str) or acks > self.acks_max):
-            kept = " or ".join(str(each) for each in range(self.acks_max + 1))
+            allowed = " or ".join(str(each) for each in range(self.acks_max + 1))
             more = f"; for any number: {self.alternative}" if self.alternative else ""
-            return f"{self.name} keeps {kept}{more}"
+            return f"{self.name} supports {allowed}{more}"
         if replica_count == 0 and acks != 0:
             return "one data node has no replica that could acknowledge"
         if isinstance(acks, int) and acks > replica_count:

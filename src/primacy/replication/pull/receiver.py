@@ -6,7 +6,7 @@ the caller must sync its log and durably refuse older epochs. The log itself val
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import assert_never
 
@@ -39,11 +39,11 @@ from primacy.replication.topology import Hop, is_cycle
 
 
 class SessionState(Enum):
-    GREETING = "the source is to show who it is"
-    PROVING = "the source is to judge this log"
-    COMPARING = "where do the two logs part?"
-    STREAMING = "records come"
-    ENDED = "over"
+    GREETING = "authenticating the source"
+    PROVING = "waiting for the source to accept this log"
+    COMPARING = "finding where the logs diverge"
+    STREAMING = "receiving records"
+    ENDED = "closed"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ class Following:
     """The receiver's identity, and the upstream and epoch that it follows."""
 
     cluster: str
-    secret: bytes
+    secret: bytes = field(repr=False)
     node: NodeId
     incarnation: Incarnation
     epoch: Epoch
@@ -322,7 +322,8 @@ class ReceiverSession:
             case (SessionState.STREAMING, Beat()):
                 return self._on_beat(message)
             case _:
-                return self._lost(f"{type(message).__name__} came where {self.state.value}")
+                name = type(message).__name__
+                return self._lost(f"unexpected {name} message while {self.state.value}")
 
     def _on_challenge(self, now_s: float, challenge: Challenge) -> Sequence[ReceiverEffect]:
         own = self._following

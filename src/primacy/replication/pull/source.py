@@ -8,7 +8,7 @@ reads in order, and end the session when the epoch ends or the node is excluded.
 import math
 from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import assert_never
 
@@ -41,12 +41,12 @@ from primacy.replication.topology import Hop
 
 
 class SourceState(Enum):
-    GREETING = "the peer has not identified itself"
-    PROVING = "it has said who it is, and is to prove it"
-    LOOKING = "its point is looked up in the log"
-    COMPARING = "its log parts from this one: it looks for the place"
-    STREAMING = "it gets the log"
-    CLOSED = "over"
+    GREETING = "waiting for the replica's greeting"
+    PROVING = "authenticating the replica"
+    LOOKING = "looking up the replica's position"
+    COMPARING = "finding where the logs diverge"
+    STREAMING = "sending records"
+    CLOSED = "closed"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,7 +55,7 @@ class Identity:
 
     cluster: str
     node: NodeId
-    secret: bytes
+    secret: bytes = field(repr=False)
     log_version: int
     """The newest record version that this log may contain."""
 
@@ -281,7 +281,7 @@ class SourceSession:
                 return self._on_report(message)
             case _:
                 name = type(message).__name__
-                return [self._close(f"{name} does not belong where {self.state.value}")]
+                return [self._close(f"unexpected {name} message while {self.state.value}")]
 
     def _on_hello(self, hello: Hello) -> Sequence[SourceEffect]:
         own = self._identity

@@ -142,11 +142,11 @@ def test_a_second_wish_adds_to_the_first_and_a_reset_ends_both() -> None:
 
 REFUSED = {
     "nothing at all": (PolicyChange(), "nothing to set"),
-    "what MariaDB does not keep": (PolicyChange(acks=2), "mariadb keeps 0 or 1.*sqlite"),
+    "what MariaDB does not keep": (PolicyChange(acks=2), "mariadb supports 0 or 1.*sqlite"),
     "a word that is none": (PolicyChange(on_timeout="pray"), "block or degrade"),
     "another": (PolicyChange(degrade_failover="maybe"), "refuse or lossy"),
     "no patience": (PolicyChange(timeout_s=0.0), "more than 0"),
-    "all of it at once": (PolicyChange(acks=9, timeout_s=-1.0), "keeps 0 or 1.*timeout_s"),
+    "all of it at once": (PolicyChange(acks=9, timeout_s=-1.0), "supports 0 or 1.*timeout_s"),
 }
 
 
@@ -238,7 +238,7 @@ def test_a_word_means_a_number_of_these_nodes(wished: int | AcksWord, number: in
 
 
 def test_an_engine_that_keeps_one_acknowledgement_keeps_no_word_for_it() -> None:
-    with pytest.raises(Rejected, match="acks = quorum: mariadb keeps 0 or 1; for any number"):
+    with pytest.raises(Rejected, match="acks = quorum: mariadb supports 0 or 1; for any number"):
         resolved(PolicyChange(acks="quorum"), MARIADB, (A, B, C))
 
 

@@ -154,7 +154,7 @@ def test_records_and_looks_out_of_turn_end_the_session() -> None:
     assert ended == at_receiver.Ended(Lost("records came before the source was known"))
     [closed] = lab.source.step(0.0, at_source.Said(Proof(proof="")))
     assert closed == at_source.Close(
-        "Proof does not belong where the peer has not identified itself"
+        "unexpected Proof message while waiting for the replica's greeting"
     )
     other = streaming()
     log = other.logs[A]
