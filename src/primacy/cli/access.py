@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from primacy.cli.current_nodes import update_nodes
 from primacy.cli.options import loaded
 from primacy.cli.remote import ApiClient
 from primacy.clock import SystemClock
@@ -299,6 +300,7 @@ async def way_of(
         yield HttpAccess(ApiClient.at(api, token_file, _cluster_ca(config)))
         return
     found = loaded(config)
+    await update_nodes(found)
     async with store_of(found) as store, singles_of(found) as singles:
         desk = ControlContext(store, roster(found), SystemClock(), singles)
         yield StoreAccess(desk, singles, ENGINES[found.cluster.engine])

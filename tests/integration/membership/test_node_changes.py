@@ -35,13 +35,21 @@ def test_add_a_node_remove_the_primary_and_recover_from_one_node(hosts):
     survivor, other = sorted(set("abc") - {primary})
     ledger, before = ledger_of(hosts), pid_files(hosts, survivor)
     with ledger.writing():
+        shutil.copytree(hosts.admin, hosts.root / "outdated")
         add(hosts, "d")
         hosts.change("remove", primary)
         assert f"node {primary} was removed" in hosts.last_words(primary)
     assert roles(hosts) == dict.fromkeys([survivor, other, "d"], "voter")
     assert pid_files(hosts, survivor) == before
+    shown = hosts.json("status", on="outdated", status=None)["nodes"]
+    assert [each["node"] for each in shown] == [survivor, other, "d"]
     with urlopen(f"http://{hosts.config.api_address(survivor)}/status") as response:
         assert len(json.load(response)["nodes"]) == 3
+
+    own_file = hosts.admin / "primacy.toml"
+    (hosts.admin / "new.toml").write_text(own_file.read_text() + "\n[router]\nhold_s = 41.0\n")
+    hosts.run("config", "apply", "new.toml", "--no-restart")
+    assert hosts.config.router.hold_s == 41
 
     hosts.wait_until_healthy()
     hosts.kill(survivor, other, "d")

@@ -10,6 +10,7 @@ import typer
 from cryptography import x509
 
 from primacy.cli.commands.users import checked_file_name
+from primacy.cli.current_nodes import current_config
 from primacy.cli.format import complain, console, say, say_json, table
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
 from primacy.clock import SystemClock
@@ -160,7 +161,7 @@ def _run(config: Config, timeout_s: float, step: Callable[[Rotation], Awaitable[
 
 
 def _with_tls(config: Path | None) -> Config:
-    found = loaded(config)
+    found = current_config(config)
     if found.tls.mode == "off":
         raise Rejected(
             "this cluster does not use TLS", hint="Run `primacy certs init`, then set tls.mode."

@@ -14,7 +14,7 @@ from typing import Annotated
 import typer
 
 from primacy.cli.commands.redaction import REMOVED, Redactor
-from primacy.cli.format import say, say_json
+from primacy.cli.format import complain, say, say_json
 from primacy.cli.options import (
     ConfigOption,
     JsonOption,
@@ -39,7 +39,7 @@ from primacy.config.loader import read_config_text
 from primacy.config.sections import PROFILES
 from primacy.coordination.api import Put, Store, Txn, unchanged
 from primacy.daemon.adapter import server_setting_problems
-from primacy.daemon.config_sync import PREVIOUS, parsed
+from primacy.daemon.config_sync import PREVIOUS, parsed, take_over
 from primacy.daemon.links.control import check_site, is_site
 from primacy.daemon.store_access import roster, singles_of, store_of
 from primacy.errors import Conflict, PrimacyError, Unavailable
@@ -118,7 +118,7 @@ def apply(
     try:
         base = digest(read_config_text(path))
         if changed:
-            run_to_end(_distribute(before, after, ConfigChange(text, base), tell))
+            run_to_end(_distribute(before, after, ConfigChange(text, base, path), tell))
             parts = _parts(needs_server_restart(changed))
         else:
             parts = run_to_end(_unfinished(before, path, base, tell))
@@ -162,6 +162,8 @@ class ConfigChange:
     text: str
     base: str
     """The digest of the file on which the change is based."""
+    path: Path | None = None
+    """That file. On an administrator's machine there is no agent to replace it."""
 
 
 async def _distribute(config: Config, after: Config, change: ConfigChange, tell: Tell) -> None:
@@ -203,8 +205,19 @@ async def distribute(
     written = await store.txn(Txn(compares=(unchanged(CONFIG_KEY, mod),), then=(put,)))
     if not written.is_success:
         raise Conflict("another `config apply` is in progress", hint="Wait for it, then try again.")
+    if change.path is not None:
+        await asyncio.to_thread(_update_own_file, change.path, record)
     await _until_written(store, members, record, within_s)
     tell(f"written on {', '.join(members)} (version {record.version})")
+
+
+def _update_own_file(path: Path, record: ConfigRecord) -> None:
+    try:
+        _, problem = take_over(path.absolute(), record)
+    except OSError as error:
+        problem = str(error)
+    if problem:
+        complain(f"note: {path} was not updated by this command: {problem}")
 
 
 def _check_same(
@@ -214,8 +227,8 @@ def _check_same(
     if others:
         raise Conflict(
             f"these nodes have a different file or have not reported: {', '.join(others)}",
-            hint="If your copy predates a change of nodes, update it with `primacy node list` and"
-            " repeat your edit. Otherwise copy it to these hosts, start them, and try again.",
+            hint="If your own file is outdated or edited, replace it with a node's, and make the"
+            " change in a copy. Otherwise copy it to these hosts, start them, and try again.",
         )
 
 

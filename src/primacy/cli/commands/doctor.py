@@ -5,8 +5,9 @@ from typing import Annotated
 import msgspec
 import typer
 
+from primacy.cli.current_nodes import current_config
 from primacy.cli.format import console, say, say_json, table
-from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
 from primacy.cluster.diagnostics import Finding
 from primacy.config import Config
@@ -37,7 +38,9 @@ def doctor(
     names, skipped = [check.name for check in CHECKS], set(skip or ())
     if unknown := skipped.difference(names):
         raise Rejected(f"there is no check {min(unknown)!r}", hint=f"Checks: {', '.join(names)}.")
-    findings = [each for each in run_to_end(_findings(loaded(config))) if each.name not in skipped]
+    findings = [
+        each for each in run_to_end(_findings(current_config(config))) if each.name not in skipped
+    ]
     statuses = [each.status for each in findings]
     is_ok = set(statuses) <= {"ok"} if strict else "critical" not in statuses
     if is_json:

@@ -6,8 +6,9 @@ from typing import Annotated
 import msgspec
 import typer
 
+from primacy.cli.current_nodes import current_config
 from primacy.cli.format import complain, console, say, say_json, table
-from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
 from primacy.cluster.control.display import when
 from primacy.cluster.control.requests import ControlContext
@@ -56,7 +57,7 @@ def drill(  # noqa: PLR0913 - one parameter per option.
 
     Exits with 1 if the cluster does not recover or misses its objectives.
     """
-    found = loaded(config)
+    found = current_config(config)
     if is_list:
         _list(run_to_end(_recorded(found)), is_json=is_json)
         return

@@ -5,8 +5,9 @@ from typing import Annotated
 
 import typer
 
+from primacy.cli.current_nodes import current_config
 from primacy.cli.format import say, say_json
-from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.cli.progress import progress_printer
 from primacy.config import Config
 from primacy.daemon.adapters.sqlite import node_on_this_host, sqlite_settings
@@ -36,7 +37,7 @@ def export(
     as_json: JsonOption = False,
 ) -> None:
     """Write a consistent copy of the database to a plain SQLite file, while writes continue."""
-    found = loaded(config)
+    found = current_config(config)
     if found.cluster.engine != "sqlite":
         raise Rejected(
             f"`primacy export` needs the SQLite engine; this cluster runs {found.cluster.engine}",

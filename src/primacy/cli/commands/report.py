@@ -20,8 +20,9 @@ import msgspec
 import typer
 
 from primacy.cli.commands.redaction import Redactor, secrets_in
+from primacy.cli.current_nodes import current_config
 from primacy.cli.format import say, say_json
-from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
 from primacy.cluster.control.answers import Answer, as_json
 from primacy.cluster.control.display import when
@@ -74,7 +75,7 @@ def report(
 
     Run it on the affected host, because only local logs are included.
     """
-    found, path, clock = loaded(config), path_of(config), SystemClock()
+    found, path, clock = current_config(config), path_of(config), SystemClock()
     stamp = when(clock.wall_s()).replace(" ", "T").replace(":", "")
     target = output or Path(f"primacy-report-{found.cluster.name}-{stamp}Z.tar.gz")
     pieces = [*run_to_end(of_cluster(found)), *of_host(found, path)]

@@ -28,6 +28,8 @@ from primacy.model import Role
 
 WATCH_EVERY_S = 1.0
 """Fast enough for a reader. Each refresh costs the store's leader a round of messages."""
+READINGS_PER_CONNECTION = 10
+"""`--watch` then connects again, which picks up a change of nodes."""
 
 RANGES_SHOWN_MAX = 2
 
@@ -72,15 +74,16 @@ async def _watch(
     config: Path | None, api: str | None, token_file: Path | None, *, is_json: bool
 ) -> bool:
     clock = SystemClock()
-    async with way_of(config, api, token_file) as way:
-        with Live(console=console(), auto_refresh=False, screen=False) as live:
-            while True:  # Until Ctrl-C.
-                answer = await way.status()
-                if is_json:
-                    say_json(as_json(answer), is_compact=True)
-                else:
-                    live.update(drawn(answer), refresh=True)
-                await clock.sleep(WATCH_EVERY_S)
+    with Live(console=console(), auto_refresh=False, screen=False) as live:
+        while True:  # Until Ctrl-C.
+            async with way_of(config, api, token_file) as way:
+                for _ in range(READINGS_PER_CONNECTION):
+                    answer = await way.status()
+                    if is_json:
+                        say_json(as_json(answer), is_compact=True)
+                    else:
+                        live.update(drawn(answer), refresh=True)
+                    await clock.sleep(WATCH_EVERY_S)
 
 
 def drawn(answer: ClusterAnswer) -> Group:

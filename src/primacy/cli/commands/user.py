@@ -8,8 +8,9 @@ from typing import Annotated, TypeVar
 import typer
 
 from primacy.cli.commands.users import checked_file_name, checked_user, new_verifier
+from primacy.cli.current_nodes import current_config
 from primacy.cli.format import Json, complain, console, say, say_json, table
-from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.coordination.embedded.access import Grants
@@ -31,7 +32,7 @@ PasswordOption = Annotated[Path | None, typer.Option(help="File whose first line
 @app.command("list")
 def list_users(*, config: ConfigOption = None, as_json: JsonOption = False) -> None:
     """List the SQL users and the store users with their rights."""
-    found = loaded(config)
+    found = current_config(config)
     sql = sorted(_run(found, lambda records: users.sql_users(found, records)).items())
     store = _run(found, lambda records: users.store_users(records.store)).items()
     if as_json:
@@ -151,7 +152,7 @@ def _change_sql(
     password: str = "",
     as_json: bool,
 ) -> None:
-    found = loaded(config)
+    found = current_config(config)
     pending = _run(found, lambda records: users.change_sql_user(found, records, name, change))
     if found.users_path is None and found.tls.mode != "require":
         complain(
@@ -169,7 +170,7 @@ def _change_sql(
 def _change_grants(
     config: Path | None, name: str, change: Callable[[Grants], Grants], *, as_json: bool
 ) -> None:
-    found, name = loaded(config), checked_file_name(name)
+    found, name = current_config(config), checked_file_name(name)
     grants = _run(found, lambda records: users.change_grants(records.store, name, change))
     if found.tls.mode != "require":
         complain('note: until tls.mode = "require", a client without a certificate has all rights.')
