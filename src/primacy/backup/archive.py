@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import msgspec
 
-from primacy.backup.catalog import BASES, HEADS, Base, Catalog, Head, newest_writer
+from primacy.backup.catalog import BASES, HEADS, SPARE, Base, Catalog, Head, newest_writer
 from primacy.backup.envelope import Envelope, damaged
 from primacy.backup.storage import Storage, spool
 from primacy.errors import Corrupt, NotFound, Rejected
@@ -101,8 +101,8 @@ class Archive:
         with self.storage.get(name) as file:
             yield from self._envelope.decode(name, file)
 
-    def save(self, record: Head | Base) -> None:
-        self.write(record.name, [msgspec.json.encode(record)])
+    def save(self, record: Head | Base, suffix: str = "") -> None:
+        self.write(record.name + suffix, [msgspec.json.encode(record)])
 
     def load(self, name: str, kind: type[R]) -> R:
         try:
@@ -117,9 +117,24 @@ class Archive:
                 return found
         return self._catalog()
 
+    def _newest_head(self) -> tuple[Head | None, dict[str, str]]:
+        """Return the head, and its error by name if the spare copy had to be used.
+
+        An older head is no substitute: it would bring back log that a failover discarded.
+        """
+        names = (each.removesuffix(SPARE) for each in self.storage.list(HEADS))
+        name = max((each for each in names if re.fullmatch(HEADS + r"\d+", each)), default=None)
+        if name is None:
+            return None, {}
+        try:
+            return self.load(name, Head), {}
+        except (Corrupt, NotFound) as error:
+            with suppress(Corrupt, NotFound):
+                return self.load(name + SPARE, Head), {name: error.what}
+            raise
+
     def _catalog(self) -> Catalog:
-        heads = [each for each in self.storage.list(HEADS) if re.fullmatch(HEADS + r"\d+", each)]
-        head = self.load(max(heads), Head) if heads else None
+        head, unreadable = self._newest_head()
         objects = self.storage.list()
         newest = newest_writer(objects)
         if newest > (head.epoch if head else 0):
@@ -128,7 +143,7 @@ class Archive:
             raise EmptyArchive(
                 f"the archive {self.storage.url} is empty", hint="Wait for the first backup."
             )
-        manifests, unreadable = [], {}
+        manifests = []
         for name in objects:
             if name.startswith(BASES) and name.endswith(".manifest"):
                 try:

@@ -16,6 +16,8 @@ from primacy.engines.archiving import BaseInfo
 from primacy.model import Epoch, Position
 
 HEADS, BASES, LOGS, KEYS, VERIFIED = "head/", "base/", "log/", "keys/", "verified/"
+SPARE = ".spare"
+"""The suffix of a head's second copy, which has the same history but an older end."""
 
 _LOG_NAME = re.compile(LOGS + r"(\d+)_(\d+)-(\d+)_(\d+)-(\d+)_(\d+)")
 _WRITER = re.compile(rf"(?:{LOGS}|{KEYS})(\d{{12}})_")
@@ -120,7 +122,7 @@ class Catalog:
     objects: Mapping[str, Stored]
     manifests: Sequence[Base]
     unreadable: Mapping[str, str] = field(default_factory=dict)
-    """The error for each damaged manifest."""
+    """The error for each damaged manifest, and for the head if its spare copy is in use."""
 
     @cached_property
     def all_logs(self) -> list[LogObject]:
@@ -174,6 +176,13 @@ class Catalog:
         name = self.head.newest_keys
         is_lost = name > max((each for each, _ in self.key_copies), default="")
         return [f"{name}, the newest copy of the store's keys, is missing"] if is_lost else []
+
+    @property
+    def restore_warnings(self) -> list[str]:
+        """The reasons why a restore may be older than expected."""
+        name = self.head.name
+        unsure = f"without {name}, a loss of the newest log would go unnoticed; check the time"
+        return [*self.missing_keys, unsure] if name in self.unreadable else self.missing_keys
 
     def verified_s(self, base: Base) -> float | None:
         mark = self.objects.get(VERIFIED + base.id)

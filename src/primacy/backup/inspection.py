@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from primacy.backup.archive import Archive
-from primacy.backup.catalog import Catalog
+from primacy.backup.catalog import SPARE, Catalog
 from primacy.backup.restoring import Plan, keys_at, read_chunks, replay, scratch_directory
 from primacy.engines.archiving import LoggedTransaction, LogPoint, Restorer
 from primacy.engines.seed import Report
@@ -36,6 +36,7 @@ def verify(
 def _damage(archive: Archive, catalog: Catalog, report: Report) -> Iterator[str]:
     names = [name for base in catalog.whole_bases for name in base.part_names]
     names += [each.name for each in catalog.logs] + [name for name, _ in catalog.key_copies]
+    names.append(catalog.head.name + SPARE)
     for number, name in enumerate(names):
         report(f"checking object {number + 1} of {len(names)}")
         try:

@@ -1,5 +1,6 @@
 """The copy of the store's keys that accompanies a restored database."""
 
+import textwrap
 from pathlib import Path
 
 import msgspec
@@ -21,6 +22,15 @@ class StoreCopy(msgspec.Struct, frozen=True, kw_only=True):
     """The highest revision or log index that the cluster is known to have reached."""
     keys: list[tuple[str, bytes]]
     """In order of creation, on which queues depend."""
+    sql_users: tuple[str, ...] = ()
+    """The names of a SQLite cluster's users. Their passwords are not archived."""
+
+    @property
+    def warnings(self) -> list[str]:
+        if not self.sql_users:
+            return []
+        names = textwrap.shorten(", ".join(self.sql_users), 200)
+        return [f"SQL users are not restored; create them with `primacy user add`: {names}"]
 
 
 def is_application_key(key: str) -> bool:

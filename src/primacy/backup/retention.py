@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from itertools import chain, pairwise
 
 from primacy.backup.archive import Archive
-from primacy.backup.catalog import BASES, HEADS, VERIFIED, Base, Catalog, LogObject, log_name
+from primacy.backup.catalog import BASES, HEADS, SPARE, VERIFIED, Base, Catalog, LogObject, log_name
 from primacy.backup.storage import STAGING
 from primacy.backup.streams import file_of, pieces_of
 from primacy.engines.seed import Report
@@ -19,7 +19,7 @@ SETTLED_S = 60
 """How long replaced objects are kept, so that a listing in progress sees them or the new one."""
 
 _BASE_OBJECT = re.compile(rf"(?:{BASES}|{VERIFIED})(\d+T\d+Z-\w+)(?:\.\w+)?")
-_LEFTOVER = re.compile(rf"{STAGING}[0-9a-f]{{16}}|{HEADS}\d{{12}}")
+_LEFTOVER = re.compile(rf"{STAGING}[0-9a-f]{{16}}|{HEADS}\d{{12}}({re.escape(SPARE)})?")
 
 
 def oldest_needed(catalog: Catalog, cutoff_s: float) -> Base | None:
@@ -55,7 +55,9 @@ def expired(catalog: Catalog, cutoff_s: float, now_s: float) -> list[str]:
     names += [
         name
         for name, stored in catalog.objects.items()
-        if _LEFTOVER.fullmatch(name) and name != catalog.head.name and stored.modified_s < stale_s
+        if _LEFTOVER.fullmatch(name)
+        and not name.startswith(catalog.head.name)
+        and stored.modified_s < stale_s
     ]
     return list(dict.fromkeys(names))
 

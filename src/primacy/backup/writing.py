@@ -10,7 +10,7 @@ from typing import IO, cast
 from msgspec.structs import astuple, replace
 
 from primacy.backup.archive import Archive, EmptyArchive
-from primacy.backup.catalog import Base, Head, log_name, part_name, successor
+from primacy.backup.catalog import SPARE, Base, Head, log_name, part_name, successor
 from primacy.backup.claims import Claims
 from primacy.backup.storage import spool
 from primacy.backup.streams import PartWriter, pieces_of
@@ -43,7 +43,7 @@ class LogArchiver:
         )
         self.head = self._resumed(claims)
         self.newest_keys = self.head.newest_keys
-        self.save_head()
+        self._save_history()
 
     def _resumed(self, claims: Claims) -> Head:
         try:
@@ -84,7 +84,7 @@ class LogArchiver:
         """Leave a gap, because no node has the log before `position`."""
         restarts = (*self.head.restarts, position.sequence)
         self.head = replace(self.head, end=position, restarts=restarts)
-        self.save_head()
+        self._save_history()
 
     def _append(self, point: LogPoint, pieces: Iterable[bytes]) -> None:
         last, time_s = point.position, point.time_s or self.head.end_s
@@ -92,6 +92,10 @@ class LogArchiver:
             raise Conflict(f"the server has left epoch {self._epoch}", hint="Archiving resumes.")
         self._archive.write(log_name(self._epoch, self.head.end, last, time_s), pieces)
         self.head = replace(self.head, end=last, end_s=time_s)
+
+    def _save_history(self) -> None:
+        self.save_head()
+        self._archive.save(self.head, SPARE)
 
     def save_head(self) -> None:
         self._archive.save(replace(self.head, newest_keys=self.newest_keys))

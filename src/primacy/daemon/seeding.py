@@ -4,8 +4,8 @@ import tempfile
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
-from primacy.backup.keys import companion
-from primacy.config import Config
+from primacy.backup.keys import companion, read_companion
+from primacy.config import Config, is_loopback
 from primacy.daemon.adapter import adapter_for
 from primacy.engines.seed import Report
 from primacy.errors import NotFound, Rejected
@@ -43,12 +43,28 @@ def stage(config: Config, source: Path, report: Report) -> list[str]:
     for node in config.data_nodes:
         if (data := config.state_dir(node) / "data").exists():
             raise Rejected(f"{data} exists already", hint="Choose another state directory.")
+    warnings = _check_restored_users(config, source)
     seed.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".seed-", dir=seed.parent) as scratch:
         copy = Path(scratch) / seed.name
-        warnings = adapter.copy_seed(config, source, copy, report)
+        warnings += adapter.copy_seed(config, source, copy, report)
         if config.cluster.epoch_floor and companion(source).exists():
             replace_file(companion(seed), [companion(source).read_bytes()])
         copy.rename(seed)
     sync_directory(seed.parent)
     return warnings
+
+
+def _check_restored_users(config: Config, source: Path) -> list[str]:
+    """Refuse to open restored data that had SQL users to anonymous clients on the network."""
+    copy = read_companion(source)
+    if copy is None or not copy.sql_users:
+        return []
+    if config.users_path is not None or config.tls.mode == "require":
+        return copy.warnings
+    if not all(is_loopback(node.listen or node.host) for node in config.nodes.values()):
+        raise Rejected(
+            f"{source} comes from a cluster with SQL users, but this one would need no password",
+            hint="Add --user NAME, or leave out --insecure.",
+        )
+    return [*copy.warnings, "without --tls, any user of this machine can connect to this copy"]

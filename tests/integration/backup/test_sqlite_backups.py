@@ -94,6 +94,8 @@ def test_restore_to_before_a_drop_after_a_failover_and_the_loss_of_all_nodes(ser
         tuning = {"credentials_file": str(credentials), "key_file": str(key)}
         with cluster_of(backup=url, tuning=tuning, tls=True) as cluster:
             sql(cluster, "CREATE TABLE t (x)", "INSERT INTO t VALUES (1)")
+            run("user", "add", "reports", on=cluster)
+            until(lambda: len(storage_of(cluster.config.backup, tmp_path).list("keys/")) > 1)
             old_primary = cluster.kill()
             cluster.wait_until_ready()
             sql(cluster, "INSERT INTO t VALUES (2)", 'drop  table "t"')
@@ -105,7 +107,8 @@ def test_restore_to_before_a_drop_after_a_failover_and_the_loss_of_all_nodes(ser
         assert len(listed["ranges"]) == 1
         assert listed["backups"][0]["node"] != old_primary
         (match,) = run("backup", "find", "DROP TABLE t;", *archive)["matches"]
-        run("restore", *archive, "--to-position", match["before"], "-o", "before.db")
+        result = run("restore", *archive, "--to-position", match["before"], "-o", "before.db")
+        assert "reports" in result["warnings"][0]
         assert column("before.db") == [1, 2]
         assert "_primacy" not in str(column("before.db", "SELECT name FROM sqlite_master"))
         assert run("backup", "verify", *archive)["check"].startswith("0 tables")

@@ -3,12 +3,14 @@
 import io
 import random
 import time
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from primacy.backup import retention
 from primacy.backup.archive import Archive, check_owner, create_label, read_label
+from primacy.backup.catalog import SPARE
 from primacy.backup.claims import Claims
 from primacy.backup.envelope import FRAME_BYTES, Envelope
 from primacy.backup.location import parse_location
@@ -152,8 +154,27 @@ def test_loss_of_the_newest_keys_or_of_a_whole_epoch_is_noticed(archive, primary
     archive.write(name, [b"{}"])
     assert not archive.catalog().missing_keys
     archive.storage.delete(second.archiver.head.name)
+    archive.storage.delete(second.archiver.head.name + SPARE)
     with pytest.raises(Corrupt, match="head/000000000002"):
         restored(archive)
+
+
+@pytest.mark.parametrize("damage", [lambda path: path.write_bytes(b"x"), Path.unlink])
+def test_spare_head_allows_restores_and_failovers(archive, primary, tmp_path, damage):
+    second = Primary(archive, 2, primary.log[:-4])
+    second.write(2, 2)
+    primary.write(20)
+    primary.backup()
+    retention.prune(archive, archive.catalog(), time.time() + 1e6, time.time() + 1e6)
+    name = second.archiver.head.name
+    assert archive.storage.list("head/").keys() == {name, name + SPARE}
+    damage(tmp_path / name)
+    assert restored(archive) == second.log
+    assert name in archive.catalog().problems[0]
+    assert name in archive.catalog().restore_warnings[0]
+    third = Primary(archive, 3, second.log)
+    third.write(1)
+    assert (restored(archive), archive.catalog().problems) == (third.log, [])
 
 
 @pytest.mark.parametrize("suffix", ["manifest", "000000"])
@@ -179,7 +200,7 @@ def test_damage_neither_stops_merging_nor_outlives_the_retention(archive, primar
 
 
 def test_every_missing_or_damaged_object_is_named(archive, primary, tmp_path):
-    for name in archive.storage.list().keys() - {"archive.json"}:
+    for name in archive.storage.list().keys() - {"archive.json", *archive.storage.list("head/")}:
         data = (tmp_path / name).read_bytes()
         (tmp_path / name).write_bytes(data[:-25] + bytes([data[-25] ^ 1]) + data[-24:])
         with pytest.raises(Rejected, match=name):

@@ -1,12 +1,15 @@
-"""The initial snapshot of a restored cluster must not let a wiped disk vote."""
+"""The store and the users of a cluster that starts from a restore."""
 
 import random
+import sqlite3
+from contextlib import closing
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 from primacy.backup.keys import StoreCopy
+from primacy.cli.main import exit_code_of
 from primacy.clock import SystemClock
 from primacy.config import parse
 from primacy.consensus.paxos.node import MultiPaxos
@@ -44,3 +47,16 @@ def test_keys_are_loaded_in_order_and_the_shard_map_is_set_aside(tmp_path):
 
     run_blocking(load_keys(SimpleNamespace(config=config, node="a"), SimpleNamespace(txn=txn)))
     assert written == ["z", "restored/sharding/map"]
+
+
+def test_data_that_had_users_is_not_opened_to_the_network(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    with closing(sqlite3.connect("copy.db")) as db:
+        db.execute("CREATE TABLE t (x)")
+    copy = StoreCopy(engine="sqlite", epoch=1, revision=1, keys=[], sql_users=("app", "reports"))
+    (tmp_path / "copy.db.store").write_bytes(msgspec.json.encode(copy))
+    init = ["init", "--name=x", "--node=a=127.0.0.1", "--listen=::", "--insecure", "--from=copy.db"]
+    assert exit_code_of(init) == 2
+    assert "would need no password" in capsys.readouterr().err
+    assert exit_code_of([*init, "--user=app"]) == 0
+    assert "app, reports" in capsys.readouterr().err

@@ -68,7 +68,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
         complain(f"warning: {problem}; this restore does not need it")
     engine = found.restorer()
     reached, keys = restoring.restore(found.archive, plan, engine, output, progress_printer())
-    warnings: list[Any] = [*reached.warnings, *catalog.missing_keys]
+    warnings: list[Any] = [*reached.warnings, *catalog.restore_warnings, *keys.warnings]
     for warning in warnings:
         complain(printable(f"warning: {warning}"))
     time = format_time(reached.time_s or 0)

@@ -34,6 +34,8 @@ from primacy.replication.records import (
     decoded,
     encoded,
 )
+from primacy.security.records import USERS_KEY, Records
+from primacy.security.users import sql_users
 from primacy.telemetry import Event
 
 POLL_S = 1.0
@@ -207,6 +209,7 @@ class Archiver:
                 epoch=self._epoch,
                 revision=max(found.revision, (await self._store.status()).commit_index),
                 keys=[(item.key, item.value) for item in items],
+                sql_users=await self._sql_users(),
             )
             data = msgspec.json.encode(copy)
             await in_thread(archive.write, name, [data])
@@ -217,7 +220,13 @@ class Archiver:
             await self._clock.sleep(min(pause_s, KEYS_EVERY_MAX_S))
             with suppress(TimeoutError, Compacted):
                 async with asyncio.timeout(KEYS_EVERY_MAX_S):
-                    await self._keys_changed({item.key for item in items}, found.revision)
+                    copied = {USERS_KEY, *(item.key for item in items)}
+                    await self._keys_changed(copied, found.revision)
+
+    async def _sql_users(self) -> tuple[str, ...]:
+        config = self._parts.config
+        records = Records(self._store, config.base_secret(), self._clock)
+        return tuple(sorted(await sql_users(config, records)))
 
     async def _keys_changed(self, copied: set[str], revision: Revision) -> None:
         watch = self._store.watch("", is_prefix=True, from_revision=Revision(revision + 1))
