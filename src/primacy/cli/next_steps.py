@@ -57,10 +57,13 @@ def _login_steps(config: Config, path: Path, user: str) -> list[str]:
             f"Open a SQL shell: `primacy sql --config {path.name}{login}`.",
             "Add SQL users with `primacy user add NAME`.",
         ]
-    if engine not in MYSQL_CLIENTS:
-        return [f"Create the first user as described in docs/engines/{engine}.md."]
-    socket = config.state_dir(config.members[0]).with_name("PRIMARY") / "run" / "db.sock"
-    client = f"{MYSQL_CLIENTS[engine]} --socket={shlex.quote(str(socket))}"
+    run = config.state_dir(config.members[0]).with_name("PRIMARY") / "run"
+    if engine in MYSQL_CLIENTS:
+        client = f"{MYSQL_CLIENTS[engine]} --socket={shlex.quote(str(run / 'db.sock'))}"
+    else:
+        ports = {config.node(name).database_port for name in config.data_nodes}
+        port = ports.pop() if len(ports) == 1 else "DATABASE_PORT"
+        client = f"psql -h {shlex.quote(str(run / 'postgresql'))} -p {port} -U postgres"
     where = "On the primary's host, as the user that runs primacy, with its node name for PRIMARY:"
     if user:
         return [f"{where} `{client} < {user}.sql` creates the user and database {user}."]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.commands.init import InitOptions, checked, rendered
+from primacy.cli.init_file import InitOptions, checked, rendered
 from primacy.daemon.adapters.mariadb import mariadb_settings
 from primacy.engines.mariadb.config_file import quoted
 from primacy.engines.mariadb.directory import Directory

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.commands.init import InitOptions, checked, next_steps, rendered
+from primacy.cli.init_file import InitOptions, checked, rendered
 from primacy.cli.main import exit_code_of
+from primacy.cli.next_steps import next_steps
 from primacy.config import ConfigRejected, load
 from primacy.security.inspection import tls_problems
 from primacy.sqlwire.scram import proof_of, signature_for, verifiers_in
@@ -78,11 +79,15 @@ def test_base_port_numbers_the_ports_of_each_host(tmp_path):
     assert config.tls.mode == "off"
 
 
-def test_a_mariadb_user_comes_with_the_script_that_creates_it(tmp_path, capfd):
-    assert init(tmp_path, *THREE, "--engine", "mariadb", "--user", "app") == 0
+@pytest.mark.parametrize(
+    ("engine", "clause", "login"),
+    [("mariadb", "IDENTIFIED BY", "db.sock"), ("postgresql", "PASSWORD", "-p 3306 -U postgres")],
+)
+def test_a_user_comes_with_the_script_that_creates_it(engine, clause, login, tmp_path, capfd):
+    assert init(tmp_path, *THREE, "--engine", engine, "--user", "app") == 0
     password = (tmp_path / "app.password").read_text().strip()
-    assert f"IDENTIFIED BY '{password}'" in (tmp_path / "app.sql").read_text()
-    assert "db.sock < app.sql" in capfd.readouterr().out
+    assert f"{clause} '{password}'" in (tmp_path / "app.sql").read_text()
+    assert f"{login} < app.sql" in capfd.readouterr().out
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tests.ports import free_ports
 
-from primacy.cli.commands.init import InitOptions, base_ports, checked, rendered
+from primacy.cli.init_file import InitOptions, base_ports, checked, rendered
 from primacy.config import Config, ConfigRejected
 from primacy.daemon.preflight import check_router, check_run
 from primacy.runtime.processes import process_start_time

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from primacy.cli.commands.init import InitOptions, checked, rendered
+from primacy.cli.init_file import InitOptions, checked, rendered
 from primacy.clock import SystemClock
 from primacy.daemon.components import Components, router_digest, router_pid_file
 from primacy.daemon.lifecycle import pid_file

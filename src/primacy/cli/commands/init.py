@@ -7,18 +7,24 @@ is never overwritten.
 import os
 import secrets
 import textwrap
-import tomllib
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 import tomlkit
 import typer
 
-from primacy.backup.location import parse_location
 from primacy.cli.commands.users import FILE_NAME, FILE_NAME_RULE, user_line
 from primacy.cli.format import complain, say, say_json
+from primacy.cli.init_file import (
+    USERS_FILE,
+    InitOptions,
+    checked,
+    completed,
+    preset_explanation,
+    rendered,
+)
 from primacy.cli.next_steps import MYSQL_CLIENTS, next_steps
 from primacy.cli.options import (
     BackupOption,
@@ -29,16 +35,11 @@ from primacy.cli.options import (
 from primacy.cli.progress import progress_printer
 from primacy.config import (
     DEFAULT_ENGINE,
-    ENGINE_KEYS,
     ENGINES,
     Config,
     ConfigRejected,
-    Node,
     Problem,
-    is_loopback,
-    parse,
     path_of,
-    port_keys,
     warnings,
 )
 from primacy.config.presets import PRESETS, PresetName
@@ -48,227 +49,83 @@ from primacy.daemon.seeding import stage
 from primacy.security import bundles
 from primacy.security.bundles import TOKEN_FILE, create_secret
 
-USERS_FILE = "primacy.users"
-
-DR_RPO_S = 10
-"""Replaces a preset's RPO of zero if the only other site follows asynchronously."""
-PORT_STEP = 10
-"""The distance between the default ports of two nodes on one host."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class InitOptions:
-    """The options of `primacy init`."""
-
-    name: str
-    engine: str
-    nodes: tuple[tuple[str, str], ...]
-    """(name, host) of each data node."""
-    witnesses: tuple[tuple[str, str], ...] = ()
-    profile: str = "default"
-    acks: int | str = 1
-    on_timeout: Literal["block", "degrade"] = "block"
-    state_dir: str = ""
-    is_insecure: bool = False
-    has_tls: bool = False
-    has_seed: bool = False
-    restored: Mapping[str, object] | None = None
-    """The keys of `[cluster]` that restored data requires."""
-    backup: str | None = None
-    base_port: int | None = None
-    listen: str = ""
-    has_token: bool = False
-    """Whether changes over HTTP require the token in `TOKEN_FILE`."""
-    has_users: bool = False
-    """Whether clients must log in as a user from `USERS_FILE` (SQLite only)."""
-    preset: PresetName | None = None
-    """Replaces `acks` and `on_timeout`."""
-    sites: tuple[tuple[str, str], ...] = ()
-    """(name, site) of the nodes that have one."""
-    dr_site: str = ""
-    unmet: tuple[Problem, ...] = ()
-    """The preset's objectives that these nodes cannot meet, and that are therefore left out."""
-    store: str | None = None
-
-
-def rendered(wish: InitOptions) -> str:
-    """Return the configuration file. Nodes that share a host get different ports."""
-    tables: dict[str, dict[str, object]] = {
-        "cluster": {
-            "name": wish.name,
-            "engine": wish.engine,
-            "profile": wish.profile,
-            "state_dir": wish.state_dir or None,
-            "dr_site": wish.dr_site or None,
-            "seed": wish.has_seed or None,
-            "insecure": wish.is_insecure or None,
-            **(wish.restored or {}),
-        },
-        "store": {"url": wish.store},
-        "tls": {"mode": "require" if wish.has_tls else None},
-        "api": {"token_file": TOKEN_FILE if wish.has_token else None},
-        "sqlite": {
-            "user": "auto" if wish.engine == "sqlite" else None,
-            "users_file": USERS_FILE if wish.has_users else None,
-        },
-        "backup": {"url": None if wish.backup is None else parse_location(wish.backup).url},
-        "durability": _durability(wish),
-        "nodes": dict(_node_tables(wish)),
-    }
-    given = {
-        name: {key: value for key, value in table.items() if value is not None}
-        for name, table in tables.items()
-    }
-    heading = "# The same on every host of the cluster. See docs/reference/configuration.md.\n"
-    heading += "".join(f"# {line}\n" for line in _explanation(wish.preset))
-    return heading + tomlkit.dumps({name: table for name, table in given.items() if table})
-
-
-def _durability(wish: InitOptions) -> dict[str, object]:
-    if wish.preset is None:
-        return {"acks": wish.acks, "on_timeout": wish.on_timeout}
-    preset, engine = PRESETS[wish.preset], ENGINES.get(wish.engine)
-    settings = dict(preset.settings)
-    if settings["acks"] == "quorum" and engine is not None and engine.acks_max is not None:
-        settings["acks"] = engine.acks_max
-    sites = [dict(wish.sites).get(name) for name, _ in wish.nodes]
-    if preset.mode == "synchronous" and len(set(sites) - {None, wish.dr_site}) > 1:
-        settings["ack_from"] = "other-site"
-    elif preset.mode == "synchronous" and wish.dr_site:
-        settings["rpo_s"] = DR_RPO_S
-    for problem in wish.unmet:
-        del settings[problem.key.removeprefix("durability.")]
-    return settings
-
-
-def _explanation(name: PresetName | None) -> list[str]:
-    if name is None:
-        return []
-    preset = PRESETS[name]
-    return textwrap.wrap(f"Preset {name}: {preset.mode} replication. {preset.trade}", 96)
-
-
-def _non_voters(wish: InitOptions) -> set[str]:
-    """The disaster-recovery nodes, unless the store needs their votes or a witness uses them."""
-    standby = {name for name, site in wish.sites if site == wish.dr_site}
-    keep_votes = wish.store or wish.witnesses or len(wish.nodes) - len(standby) < 3
-    return set() if keep_votes else standby
-
-
-def _node_tables(wish: InitOptions) -> Iterator[tuple[str, dict[str, object]]]:
-    hosts: list[str] = []
-    non_voters = _non_voters(wish)
-    for name, host in (*wish.nodes, *wish.witnesses):
-        table: dict[str, object] = {"host": host}
-        has_database, place = (name, host) not in wish.witnesses, hosts.count(host)
-        hosts.append(host)
-        if site := dict(wish.sites).get(name):
-            table["site"] = site
-        if name in non_voters:
-            table["voter"] = False
-        if wish.listen:
-            table["listen"] = wish.listen
-        if not has_database:
-            table["database"] = False
-        if wish.base_port is not None:
-            table["base_port"] = wish.base_port + PORTS_PER_NODE * place
-        elif place:
-            ports = base_ports(wish.engine, has_database=has_database)
-            table |= {key: port + PORT_STEP * place for key, port in ports.items()}
-        yield name, table
-
-
-def base_ports(engine: str, *, has_database: bool = True) -> dict[str, int]:
-    """Return the default ports of the first node on a host, by configuration key."""
-    keys = port_keys(engine, has_database=has_database)
-    return {key: int(Node.model_fields[key].default) for key in keys}
-
-
-def _tree(text: str) -> dict[str, object]:
-    try:
-        return tomllib.loads(text.encode().decode())
-    except ValueError as error:  # An argument was not valid UTF-8.
-        raise ConfigRejected(
-            "the command line", (Problem("file", "", f"not valid text: {error}"),)
-        ) from error
-
-
-def checked(text: str, directory: Path) -> Config:
-    """Parse the configuration. Raises `ConfigRejected` with every mistake."""
-    config, problems = parse(_tree(text), directory)
-    if problems or config is None:
-        raise ConfigRejected("the command line", tuple(problems))
-    return config
+NameOption = Annotated[str, typer.Option(help="The cluster's name.")]
+NodeOption = Annotated[list[str], typer.Option(help="NAME=HOST of a data node. Repeat for each.")]
+WitnessOption = Annotated[list[str] | None, typer.Option(help="NAME=HOST of a voter without data.")]
+EngineOption = Annotated[str, typer.Option(help=f"Database engine: {', '.join(ENGINES)}.")]
+ProfileOption = Annotated[str, typer.Option(help="Timing profile: default, fast or wan.")]
+PresetOption = Annotated[
+    PresetName | None,
+    typer.Option(case_sensitive=False, help="Choose durability and objectives for a workload."),
+]
+SiteOption = Annotated[list[str] | None, typer.Option(help="NAME=SITE of a node. Repeat for each.")]
+DrSiteOption = Annotated[str, typer.Option(help="The site to keep for disaster recovery.")]
+AcksOption = Annotated[
+    str | None,
+    typer.Option(
+        help="Replicas that must hold a write: a number, quorum or all.",
+        show_default="1; 0 for a single node",
+    ),
+]
+DegradeOption = Annotated[
+    bool, typer.Option("--degrade", help="Accept writes without replicas after a timeout.")
+]
+StateDirOption = Annotated[str, typer.Option(help="Parent of the nodes' data directories.")]
+InsecureOption = Annotated[
+    bool, typer.Option("--insecure", help="Use non-loopback addresses without TLS.")
+]
+TlsOption = Annotated[
+    bool, typer.Option("--tls", help="Use TLS even if all nodes are on loopback.")
+]
+BasePortOption = Annotated[
+    int | None, typer.Option(help=f"First port on each host; a node takes {PORTS_PER_NODE}.")
+]
+ListenOption = Annotated[
+    str, typer.Option(help="Address to bind instead of each HOST, such as 0.0.0.0 or ::.")
+]
+TokenOption = Annotated[
+    bool, typer.Option("--token", help="Create an HTTP API token. Implied by TLS.")
+]
+UserOption = Annotated[
+    str,
+    typer.Option(help="Create a SQL user and write its password to NAME.password."),
+]
+FileOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--config", "-c", help="File to write. Defaults to $PRIMACY_CONFIG, then ./primacy.toml."
+    ),
+]
 
 
 def init(  # noqa: PLR0913 - one parameter per option is typer's way.
     *,
-    name: Annotated[str, typer.Option(help="The cluster's name.")],
-    node: Annotated[list[str], typer.Option(help="NAME=HOST of a data node. Repeat for each.")],
-    witness: Annotated[
-        list[str] | None, typer.Option(help="NAME=HOST of a voter without data.")
-    ] = None,
-    engine: Annotated[
-        str, typer.Option(help=f"Database engine: {', '.join(ENGINES)}.")
-    ] = DEFAULT_ENGINE,
-    profile: Annotated[str, typer.Option(help="Timing profile: default, fast or wan.")] = "default",
-    preset: Annotated[
-        PresetName | None,
-        typer.Option(case_sensitive=False, help="Choose durability and objectives for a workload."),
-    ] = None,
-    site: Annotated[
-        list[str] | None, typer.Option(help="NAME=SITE of a node. Repeat for each.")
-    ] = None,
-    dr_site: Annotated[str, typer.Option(help="The site to keep for disaster recovery.")] = "",
-    acks: Annotated[
-        str | None,
-        typer.Option(
-            help="Replicas that must hold a write: a number, quorum or all.",
-            show_default="1; 0 for a single node",
-        ),
-    ] = None,
-    degrade: Annotated[
-        bool, typer.Option("--degrade", help="Accept writes without replicas after a timeout.")
-    ] = False,
-    state_dir: Annotated[str, typer.Option(help="Parent of the nodes' data directories.")] = "",
-    insecure: Annotated[
-        bool, typer.Option("--insecure", help="Use non-loopback addresses without TLS.")
-    ] = False,
-    tls: Annotated[
-        bool, typer.Option("--tls", help="Use TLS even if all nodes are on loopback.")
-    ] = False,
-    base_port: Annotated[
-        int | None, typer.Option(help=f"First port on each host; a node takes {PORTS_PER_NODE}.")
-    ] = None,
-    listen: Annotated[
-        str, typer.Option(help="Address to bind instead of each HOST, such as 0.0.0.0 or ::.")
-    ] = "",
-    token: Annotated[
-        bool, typer.Option("--token", help="Create an HTTP API token. Implied by TLS.")
-    ] = False,
-    user: Annotated[
-        str,
-        typer.Option(help="Create a SQL user and write its password to NAME.password."),
-    ] = "",
+    name: NameOption,
+    node: NodeOption,
+    witness: WitnessOption = None,
+    engine: EngineOption = DEFAULT_ENGINE,
+    profile: ProfileOption = "default",
+    preset: PresetOption = None,
+    site: SiteOption = None,
+    dr_site: DrSiteOption = "",
+    acks: AcksOption = None,
+    degrade: DegradeOption = False,
+    state_dir: StateDirOption = "",
+    insecure: InsecureOption = False,
+    tls: TlsOption = False,
+    base_port: BasePortOption = None,
+    listen: ListenOption = "",
+    token: TokenOption = False,
+    user: UserOption = "",
     source: SourceOption = None,
     backup: BackupOption = None,
     store: ExternalStoreOption = None,
-    config: Annotated[
-        Path | None,
-        typer.Option(
-            "--config",
-            "-c",
-            help="File to write. Defaults to $PRIMACY_CONFIG, then ./primacy.toml.",
-        ),
-    ] = None,
+    config: FileOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Create the configuration file, secrets and certificates of a new cluster."""
     problems: list[Problem] = []
-    restored = restored_settings(source)
-    restored_engine = restored.pop("engine", engine)
-    engine = restored_engine if engine == DEFAULT_ENGINE else engine
-    wish = InitOptions(
+    options = InitOptions(
         name=name,
         engine=engine,
         nodes=_pairs("--node", node, problems),
@@ -277,7 +134,7 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
         dr_site=dr_site,
         profile=profile,
         preset=preset,
-        acks=_acks_wished(acks, len(node)),
+        acks=_acks(acks, len(node)),
         on_timeout="degrade" if degrade else "block",
         state_dir=state_dir,
         is_insecure=insecure,
@@ -285,57 +142,57 @@ def init(  # noqa: PLR0913 - one parameter per option is typer's way.
         has_token=token,
         base_port=base_port,
         listen=listen,
-        has_seed=source is not None,
-        restored=restored,
+        source=source,
         backup=backup,
         store=store,
-        has_users=bool(user) and engine == "sqlite",
+        user=user,
     )
-    path = path_of(config, or_local=False).absolute()
     if preset and (acks is not None or degrade):
         problems.append(Problem("--preset", preset, "cannot be combined with --acks or --degrade"))
-    problems += [*_option_problems(wish, path), *_user_problems(user, engine, path.parent)]
-    if problems:
-        raise ConfigRejected("the command line", tuple(problems))
-    _create(_completed(wish, path.parent), path, source, user, as_json=as_json)
+    _create(
+        _with_restored(options),
+        path_of(config, or_local=False).absolute(),
+        problems,
+        as_json=as_json,
+    )
 
 
-def _option_problems(wish: InitOptions, path: Path) -> Iterator[Problem]:
-    nodes, witnesses = dict(wish.nodes).keys(), dict(wish.witnesses).keys()
+def _with_restored(options: InitOptions) -> InitOptions:
+    """Add what the output of `primacy restore` determines, including its engine."""
+    restored = restored_settings(options.source)
+    engine = restored.pop("engine", options.engine)
+    is_chosen = options.engine != DEFAULT_ENGINE
+    return replace(options, restored=restored, engine=options.engine if is_chosen else engine)
+
+
+def _option_problems(options: InitOptions, path: Path) -> Iterator[Problem]:
+    nodes, witnesses = dict(options.nodes).keys(), dict(options.witnesses).keys()
     if path.exists():
         yield Problem("--config", repr(str(path)), "exists and is never overwritten")
-    if wish.has_tls and wish.is_insecure:
+    if options.has_tls and options.is_insecure:
         yield Problem("--tls", "", "cannot be combined with --insecure")
     for both in sorted(nodes & witnesses):
         yield Problem("--witness", repr(both), "is also named by --node")
-    for unknown in sorted(dict(wish.sites).keys() - nodes - witnesses):
+    for unknown in sorted(dict(options.sites).keys() - nodes - witnesses):
         yield Problem("--site", repr(unknown), "is not the name of a node")
-    if wish.preset and len(nodes) < 2:
-        yield Problem("--preset", wish.preset, "needs a replica: add a --node, or better two")
+    if options.preset and len(nodes) < 2:
+        yield Problem("--preset", options.preset, "needs a replica: add a --node, or better two")
 
 
-def _completed(wish: InitOptions, directory: Path) -> InitOptions:
-    """Fill in what depends on the nodes: the state directory, the objectives and TLS."""
-    if {host for _, host in (*wish.nodes, *wish.witnesses)} <= {"127.0.0.1", "::1", "localhost"}:
-        wish = replace(wish, state_dir=wish.state_dir or "state")
-    draft, problems = parse(_tree(rendered(wish)), directory)  # This normalises the hosts.
-    if draft is None:
-        return wish  # The caller's validation reports the problems.
-    hosts = [wish.listen or "::1", *(node.host for node in draft.nodes.values())]
-    has_tls = wish.has_tls or not (wish.is_insecure or all(map(is_loopback, hosts)))
-    unmet = tuple(each for each in problems if each.key == "durability.rto_s")
-    return replace(wish, has_tls=has_tls, has_token=wish.has_token or has_tls, unmet=unmet)
-
-
-def _create(
-    wish: InitOptions, path: Path, source: Path | None, user: str, *, as_json: bool
-) -> None:
-    text = rendered(wish)
+def _create(options: InitOptions, path: Path, problems: list[Problem], *, as_json: bool) -> None:
+    """Write the cluster's files, or report `problems` together with all other mistakes."""
+    source, user = options.source, options.user
+    problems = [*problems, *_option_problems(options, path)]
+    problems += _user_problems(user, options.engine, path.parent)
+    if problems:
+        raise ConfigRejected("the command line", tuple(problems))
+    options = completed(options, path.parent)
+    text = rendered(options)
     made = checked(text, path.parent)
     for warning in stage(made, source, progress_printer()) if source else ():
         complain(f"note: {warning}")
     is_new_secret = _write_files(made, path, text, user)
-    _tell(made, path, wish, is_new_secret=is_new_secret, user=user, as_json=as_json)
+    _print_result(made, path, options, is_new_secret=is_new_secret, as_json=as_json)
 
 
 def _write_files(config: Config, path: Path, text: str, user: str) -> bool:
@@ -353,17 +210,11 @@ def _write_files(config: Config, path: Path, text: str, user: str) -> bool:
     return is_new_secret
 
 
-def _tell(
-    made: Config,
-    path: Path,
-    wish: InitOptions,
-    *,
-    is_new_secret: bool,
-    user: str,
-    as_json: bool,
+def _print_result(
+    made: Config, path: Path, options: InitOptions, *, is_new_secret: bool, as_json: bool
 ) -> None:
-    preset, steps = wish.preset, next_steps(made, path, user=user)
-    said = [*warnings(made), *(f"left out of the preset: {each}." for each in wish.unmet)]
+    preset, steps = options.preset, next_steps(made, path, user=options.user)
+    said = [*warnings(made), *(f"left out of the preset: {each}." for each in options.unmet)]
     bundled = made.members if made.tls.mode != "off" else ()
     settings = made.durability.model_dump(exclude_unset=True)
     if as_json:
@@ -381,7 +232,9 @@ def _tell(
         )
         return
     if preset:
-        say("\n".join([*_explanation(preset), textwrap.indent(tomlkit.dumps(settings), "  ")]))
+        say(
+            "\n".join([*preset_explanation(preset), textwrap.indent(tomlkit.dumps(settings), "  ")])
+        )
     kept = "" if is_new_secret else "kept the existing "
     say(f"Wrote {path} and {kept}{made.secret_path.name}. Next steps:")
     for each in said:
@@ -411,11 +264,9 @@ def _pairs(
 def _user_problems(user: str, engine: str, directory: Path) -> Iterator[Problem]:
     if not user:
         return
-    if engine in ENGINE_KEYS and engine not in ("sqlite", *MYSQL_CLIENTS):
-        yield Problem("--user", repr(user), f"create users in SQL; see docs/engines/{engine}.md")
     if not FILE_NAME.fullmatch(user):
         yield Problem("--user", repr(user), FILE_NAME_RULE)
-    definition = f"{user}.sql" if engine in MYSQL_CLIENTS else USERS_FILE
+    definition = USERS_FILE if engine == "sqlite" else f"{user}.sql"
     for path in (directory / definition, directory / f"{user}.password"):
         if path.exists():
             yield Problem("--user", repr(user), f"{path} exists and is never overwritten")
@@ -427,13 +278,23 @@ def _write_user(config: Config, name: str) -> None:
     if config.users_path is not None:
         _write_new(config.users_path, f"{user_line(name, password)}\n", mode=0o600)
         return
+    script = _user_script(config.cluster.engine, name, password)
+    _write_new(directory / f"{name}.sql", script, mode=0o600)
+
+
+def _user_script(engine: str, name: str, password: str) -> str:
+    """SQL that creates a user and its database. Neither text can contain a quote."""
+    if engine not in MYSQL_CLIENTS:
+        return (
+            f"""CREATE ROLE "{name}" LOGIN PASSWORD '{password}';\n"""
+            f'CREATE DATABASE "{name}" OWNER "{name}";\n'
+        )
     pattern = name.replace("_", r"\_")  # In GRANT, an underscore is a wildcard.
-    script = (
+    return (
         f"CREATE DATABASE IF NOT EXISTS `{name}`;\n"
         f"CREATE USER '{name}'@'%' IDENTIFIED BY '{password}';\n"
         f"GRANT ALL ON `{pattern}`.* TO '{name}'@'%';\n"
     )
-    _write_new(directory / f"{name}.sql", script, mode=0o600)
 
 
 def _write_new(path: Path, text: str, *, mode: int) -> None:
@@ -445,7 +306,7 @@ def _write_new(path: Path, text: str, *, mode: int) -> None:
         os.fsync(file.fileno())
 
 
-def _acks_wished(given: str | None, data_node_count: int) -> int | str:
+def _acks(given: str | None, data_node_count: int) -> int | str:
     if given is None:
         return min(1, data_node_count - 1)
     return int(given) if given.isdecimal() else given

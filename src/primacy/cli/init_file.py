@@ -1,0 +1,194 @@
+"""Turns the options of `primacy init` into the text of a configuration file."""
+
+import textwrap
+import tomllib
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Literal
+
+import tomlkit
+
+from primacy.backup.location import parse_location
+from primacy.config import (
+    ENGINES,
+    Config,
+    ConfigRejected,
+    Node,
+    Problem,
+    is_loopback,
+    parse,
+    port_keys,
+)
+from primacy.config.presets import PRESETS, PresetName
+from primacy.config.sections import PORTS_PER_NODE
+from primacy.security.bundles import TOKEN_FILE
+
+USERS_FILE = "primacy.users"
+
+DR_RPO_S = 10
+"""Replaces a preset's RPO of zero if the only other site follows asynchronously."""
+PORT_STEP = 10
+"""The distance between the default ports of two nodes on one host."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InitOptions:
+    """The options of `primacy init`."""
+
+    name: str
+    engine: str
+    nodes: tuple[tuple[str, str], ...]
+    """(name, host) of each data node."""
+    witnesses: tuple[tuple[str, str], ...] = ()
+    profile: str = "default"
+    acks: int | str = 1
+    on_timeout: Literal["block", "degrade"] = "block"
+    state_dir: str = ""
+    is_insecure: bool = False
+    has_tls: bool = False
+    source: Path | None = None
+    restored: Mapping[str, object] | None = None
+    """The keys of `[cluster]` that restored data requires."""
+    backup: str | None = None
+    base_port: int | None = None
+    listen: str = ""
+    has_token: bool = False
+    """Whether changes over HTTP require the token in `TOKEN_FILE`."""
+    user: str = ""
+    """The first SQL user."""
+    preset: PresetName | None = None
+    """Replaces `acks` and `on_timeout`."""
+    sites: tuple[tuple[str, str], ...] = ()
+    """(name, site) of the nodes that have one."""
+    dr_site: str = ""
+    unmet: tuple[Problem, ...] = ()
+    """The preset's objectives that these nodes cannot meet, and that are therefore left out."""
+    store: str | None = None
+
+
+def rendered(options: InitOptions) -> str:
+    """Return the configuration file. Nodes that share a host get different ports."""
+    tables: dict[str, dict[str, object]] = {
+        "cluster": {
+            "name": options.name,
+            "engine": options.engine,
+            "profile": options.profile,
+            "state_dir": options.state_dir or None,
+            "dr_site": options.dr_site or None,
+            "seed": bool(options.source) or None,
+            "insecure": options.is_insecure or None,
+            **(options.restored or {}),
+        },
+        "store": {"url": options.store},
+        "tls": {"mode": "require" if options.has_tls else None},
+        "api": {"token_file": TOKEN_FILE if options.has_token else None},
+        "sqlite": {
+            "user": "auto" if options.engine == "sqlite" else None,
+            "users_file": USERS_FILE if options.user and options.engine == "sqlite" else None,
+        },
+        "backup": {"url": None if options.backup is None else parse_location(options.backup).url},
+        "durability": _durability(options),
+        "nodes": dict(_node_tables(options)),
+    }
+    given = {
+        name: {key: value for key, value in table.items() if value is not None}
+        for name, table in tables.items()
+    }
+    heading = "# The same on every host of the cluster. See docs/reference/configuration.md.\n"
+    heading += "".join(f"# {line}\n" for line in preset_explanation(options.preset))
+    return heading + tomlkit.dumps({name: table for name, table in given.items() if table})
+
+
+def _durability(options: InitOptions) -> dict[str, object]:
+    if options.preset is None:
+        return {"acks": options.acks, "on_timeout": options.on_timeout}
+    preset, engine = PRESETS[options.preset], ENGINES.get(options.engine)
+    settings = dict(preset.settings)
+    if settings["acks"] == "quorum" and engine is not None and engine.acks_max is not None:
+        settings["acks"] = engine.acks_max
+    sites = [dict(options.sites).get(name) for name, _ in options.nodes]
+    if preset.mode == "synchronous" and len(set(sites) - {None, options.dr_site}) > 1:
+        settings["ack_from"] = "other-site"
+    elif preset.mode == "synchronous" and options.dr_site:
+        settings["rpo_s"] = DR_RPO_S
+    for problem in options.unmet:
+        del settings[problem.key.removeprefix("durability.")]
+    return settings
+
+
+def preset_explanation(name: PresetName | None) -> list[str]:
+    if name is None:
+        return []
+    preset = PRESETS[name]
+    return textwrap.wrap(f"Preset {name}: {preset.mode} replication. {preset.trade}", 96)
+
+
+def _non_voters(options: InitOptions) -> set[str]:
+    """The disaster-recovery nodes, unless the store needs their votes or a witness uses them."""
+    standby = {name for name, site in options.sites if site == options.dr_site}
+    keep_votes = options.store or options.witnesses or len(options.nodes) - len(standby) < 3
+    return set() if keep_votes else standby
+
+
+def _node_tables(options: InitOptions) -> Iterator[tuple[str, dict[str, object]]]:
+    hosts: list[str] = []
+    non_voters = _non_voters(options)
+    for name, host in (*options.nodes, *options.witnesses):
+        table: dict[str, object] = {"host": host}
+        has_database, place = (name, host) not in options.witnesses, hosts.count(host)
+        hosts.append(host)
+        if site := dict(options.sites).get(name):
+            table["site"] = site
+        if name in non_voters:
+            table["voter"] = False
+        if options.listen:
+            table["listen"] = options.listen
+        if not has_database:
+            table["database"] = False
+        if options.base_port is not None:
+            table["base_port"] = options.base_port + PORTS_PER_NODE * place
+        elif place:
+            ports = base_ports(options.engine, has_database=has_database)
+            table |= {key: port + PORT_STEP * place for key, port in ports.items()}
+        yield name, table
+
+
+def base_ports(engine: str, *, has_database: bool = True) -> dict[str, int]:
+    """Return the default ports of the first node on a host, by configuration key."""
+    keys = port_keys(engine, has_database=has_database)
+    return {key: int(Node.model_fields[key].default) for key in keys}
+
+
+def _tree(text: str) -> dict[str, object]:
+    try:
+        return tomllib.loads(text.encode().decode())
+    except ValueError as error:  # An argument was not valid UTF-8.
+        raise ConfigRejected(
+            "the command line", (Problem("file", "", f"not valid text: {error}"),)
+        ) from error
+
+
+def checked(text: str, directory: Path) -> Config:
+    """Parse the configuration. Raises `ConfigRejected` with every mistake."""
+    config, problems = parse(_tree(text), directory)
+    if problems or config is None:
+        raise ConfigRejected("the command line", tuple(problems))
+    return config
+
+
+def completed(options: InitOptions, directory: Path) -> InitOptions:
+    """Fill in what depends on the nodes: the state directory, the objectives and TLS."""
+    if {host for _, host in (*options.nodes, *options.witnesses)} <= {
+        "127.0.0.1",
+        "::1",
+        "localhost",
+    }:
+        options = replace(options, state_dir=options.state_dir or "state")
+    draft, problems = parse(_tree(rendered(options)), directory)  # This normalises the hosts.
+    if draft is None:
+        return options  # The caller's validation reports the problems.
+    hosts = [options.listen or "::1", *(node.host for node in draft.nodes.values())]
+    has_tls = options.has_tls or not (options.is_insecure or all(map(is_loopback, hosts)))
+    unmet = tuple(each for each in problems if each.key == "durability.rto_s")
+    return replace(options, has_tls=has_tls, has_token=options.has_token or has_tls, unmet=unmet)
