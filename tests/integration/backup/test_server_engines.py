@@ -29,6 +29,7 @@ pytestmark = [
     pytest.mark.servers,
     pytest.mark.filterwarnings("ignore:.*not taken over"),
 ]
+BINLOG_ENGINES = ("mariadb", "mysql")
 NEWEST = ("postgresql-18", "mysql-newest")
 
 
@@ -85,9 +86,26 @@ def find(archive, text):
     return eventually(lambda: cli("backup", "find", text, archive)["matches"])[-1]
 
 
+@pytest.mark.parametrize("engine", BINLOG_ENGINES, indirect=True)
+def test_binary_log_is_archived_searched_and_replayed(engine, tmp_path):
+    archive = tmp_path / "archive"
+    with start(engine, backup=archive, nodes=1) as cluster:
+        sql(cluster, *(f"CREATE TABLE {name} (id int PRIMARY KEY)" for name in "abc"))
+        sql(cluster, "INSERT INTO a VALUES (1)", "DROP TABLE c")
+        find(archive, "drop table c")
+    assert cli("backup", "verify", archive)["check"] == "2 tables"
+
+
+@pytest.mark.parametrize(
+    "engine",
+    ["postgresql", *(pytest.param(each, marks=pytest.mark.soak) for each in BINLOG_ENGINES)],
+    indirect=True,
+)
 def test_restore_to_just_before_a_drop_after_a_failover(engine, tmp_path):
     archive, output = tmp_path / "archive", tmp_path / "restored"
-    with start(engine, backup=archive) as cluster:
+    # The restored cluster has the default superuser, which this data lacks.
+    more = {engine: {"superuser": "Owner"}} if engine == "postgresql" else {}
+    with start(engine, more=more, backup=archive) as cluster:
         sql(cluster, "CREATE TABLE orders (id int PRIMARY KEY)", "INSERT INTO orders VALUES (1)")
         sql(cluster, "INSERT INTO orders VALUES (2), (3)")
         cluster.kill()

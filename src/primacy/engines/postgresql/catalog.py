@@ -20,7 +20,11 @@ HEARTBEAT = (
 
 def bootstrap_statements(settings: PostgresSettings) -> list[str]:
     """Return idempotent one-line statements that prepare a new or restored database."""
+    superuser = f'"{settings.superuser}"'
     return [
+        # Existing data may lack this role. Without a password, it can use only the Unix socket.
+        f"DO $do$ BEGIN IF to_regrole('{superuser}') IS NULL"
+        f" THEN CREATE ROLE {superuser} LOGIN SUPERUSER; END IF; END $do$",
         "CREATE SCHEMA IF NOT EXISTS primacy",
         "CREATE TABLE IF NOT EXISTS primacy.heartbeat (id int PRIMARY KEY, number bigint NOT NULL)"
         " WITH (autovacuum_enabled = false)",
