@@ -49,7 +49,7 @@ class Access:
         if not given.lower().startswith(BEARER):
             return (
                 HTTPStatus.UNAUTHORIZED,
-                "requests that change something need the token",
+                "this request needs the API token",
                 "Send the header Authorization: Bearer TOKEN (on the command line: --token-file).",
             )
         if not hmac.compare_digest(given[len(BEARER) :].strip().encode(), token.encode()):

@@ -1,11 +1,15 @@
 """The loss of a region, and the three ways to promote a disaster-recovery site."""
 
 import json
+import shutil
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 from tests.integration.regions.support import as_json, command, query, start, until
+
+from primacy.config import load
 
 pytestmark = pytest.mark.integration
 
@@ -37,7 +41,10 @@ def test_a_planned_promotion_loses_nothing():
     with start(settings=with_dr_node("c")) as cluster:
         write_and_replicate(cluster, "c")
         assert "primacy promote" in command(cluster, "switchover", "--to", "c").stderr
-        assert as_json(cluster, *PROMOTE, "--yes")["method"] == "switchover"
+        copy = shutil.copy(cluster.config_path, cluster.config_path.with_name("admin.toml"))
+        admin = SimpleNamespace(config_path=copy)
+        assert as_json(admin, *PROMOTE, "--yes")["method"] == "switchover"
+        assert load(copy).cluster.preferred_site == "far"
         assert_writable_on(cluster, "c")
 
 

@@ -127,5 +127,5 @@ def _facts(answer: DivergedAnswer) -> str:
         f"{answer.count} transaction(s){own} on {answer.node}, {answer.first} to {answer.last}:"
         f" {where} epoch {answer.epoch} and later; its data was"
         f" {answer.ended or 'not replaced yet'}"
-        f"{why}\nto replay: {answer.path}\n"
+        f"{why}\nsaved in: {answer.path}\n"
     )

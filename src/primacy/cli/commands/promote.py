@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -16,8 +16,9 @@ from primacy.cluster.control.requests import ControlContext
 from primacy.config import Config, path_of
 from primacy.daemon.membership.promotion import Promotion, move_primary, plan_promotion, publish
 from primacy.daemon.membership.recover import recover
+from primacy.daemon.membership.request import refresh_file
 from primacy.daemon.store_access import roster, singles_of, store_of
-from primacy.errors import Conflict, Rejected
+from primacy.errors import Conflict, PrimacyError, Rejected
 from primacy.local.setup import is_local
 from primacy.local.shutdown import shut_down
 from primacy.textfile import read_text
@@ -98,5 +99,7 @@ async def _carry_out(config: Config, path: Path, plan: Promotion, timeout_s: flo
     else:
         async with _context(config) as context:
             after = await publish(config, read_text(path), context, plan)
+            with suppress(PrimacyError):  # On an administrator's machine, no agent updates it.
+                await refresh_file(context.store, config, path)
             node = await move_primary(after, context, plan, timeout_s, complain)
     return msgspec.structs.replace(plan, node=node, is_done=True)

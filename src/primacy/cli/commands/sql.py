@@ -23,7 +23,7 @@ from primacy.config import Config
 from primacy.config.loader import path_of
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.store_access import store_of
-from primacy.daemon.tags import tag_url
+from primacy.daemon.tags import tag_url, tagged
 from primacy.driver.connection import Connection
 from primacy.driver.exceptions import at_line
 from primacy.driver.scripts import is_complete, numbered_statements
@@ -88,6 +88,8 @@ def sql(  # noqa: PLR0913 - typer needs one parameter per option.
         checked_user(new_user)
         say(user_line(new_user, _new_password(password_file)))
         return
+    if tag and url is None:
+        _check_tag(loaded(config), tag)
     is_from_config = url is None
     url = _url(url, config, user, is_read=is_read or bool(tag))
     connection = _connected(tag_url(loaded(config), tag, url) if tag else url, password_file)
@@ -106,6 +108,15 @@ def sql(  # noqa: PLR0913 - typer needs one parameter per option.
         if connection.in_transaction:
             complain("the open transaction did not reach a COMMIT and was rolled back")
         connection.close()
+
+
+def _check_tag(config: Config, tag: str) -> None:
+    replica = config.node(tagged(config, tag)[0])
+    if config.cluster.engine != "sqlite":
+        raise Rejected(
+            "`primacy sql` works only with the SQLite engine",
+            hint=f"Connect the database's own client to {replica.database_address}.",
+        )
 
 
 def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> str:
