@@ -18,7 +18,7 @@ def why_no_loop() -> str:
 
 
 class FailingDisk:
-    """Writes above 8 MB fail behind the file system's back, until it is `mark_repaired`."""
+    """A disk on which writes beyond 8 MB fail until `mark_repaired` is called."""
 
     def __init__(self, below: Path, place: Path) -> None:
         self.place = place

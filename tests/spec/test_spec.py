@@ -19,7 +19,7 @@ Recorder = Callable[[str, object], None]
 
 
 @pytest.mark.parametrize("name", PASSES)
-def test_passes(name: str, tmp_path: Path, record_property: Recorder) -> None:
+def test_specification_passes(name: str, tmp_path: Path, record_property: Recorder) -> None:
     bounds = PASSES[name]
     config = configuration(
         bounds.all_constants(is_soak=IS_SOAK), INVARIANTS[bounds.spec], constraint=bounds.story
@@ -30,7 +30,9 @@ def test_passes(name: str, tmp_path: Path, record_property: Recorder) -> None:
 
 
 @pytest.mark.parametrize("rule", VARIANTS)
-def test_rejects(rule: str, tmp_path: Path, record_property: Recorder) -> None:
+def test_broken_variant_violates_invariant(
+    rule: str, tmp_path: Path, record_property: Recorder
+) -> None:
     breaks, bounds = VARIANTS[rule]
     config = configuration(bounds.all_constants(rule), (breaks,), constraint=bounds.story)
     outcome = run(bounds.spec, config, tmp_path, within_s=WITHIN_S)

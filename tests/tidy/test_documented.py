@@ -20,7 +20,7 @@ MADE = re.compile(r"(?:`|^)make ([a-z][a-z-]*)(?=[ `\n])", re.MULTILINE)
 AT_START = re.compile(r"^\s*(primacy [a-z][^\n]*)", re.MULTILINE)
 
 
-def test_every_command_line_of_a_document_is_taken() -> None:
+def test_documented_command_lines_are_valid() -> None:
     root = typer.main.get_command(application())
     shown = [(path, line) for path in DOCUMENTS for line in lines_of(path.read_text())]
     assert len(shown) > 50
@@ -33,7 +33,7 @@ def test_every_command_line_of_a_document_is_taken() -> None:
     assert not wrong, "\n".join(["", *wrong])
 
 
-def test_every_target_of_make_that_a_document_names_is_there() -> None:
+def test_documented_make_targets_exist() -> None:
     targets = set(re.findall(r"^([a-z][a-z-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     named = [(path, name) for path in DOCUMENTS for name in MADE.findall(path.read_text())]
     assert len(named) > 20

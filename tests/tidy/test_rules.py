@@ -41,7 +41,7 @@ def functions(path: Path) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
             yield node
 
 
-def test_no_file_is_longer_than_can_be_held_in_mind() -> None:
+def test_files_are_within_line_limit() -> None:
     limits = [(SOURCES, SOURCE_LINES_MAX), (BENCHMARKS, SOURCE_LINES_MAX), (TESTS, TEST_LINES_MAX)]
     long = [
         f"{said(path)}: {count} of {limit}"
@@ -52,7 +52,7 @@ def test_no_file_is_longer_than_can_be_held_in_mind() -> None:
     assert not long, lines(long)
 
 
-def test_every_function_fits_on_a_screen() -> None:
+def test_functions_are_within_line_limit() -> None:
     long = [
         f"{said(path)}:{node.lineno} {node.name}: {length}"
         for path in SOURCES
@@ -69,7 +69,7 @@ def body_length(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     return (node.end_lineno or first.lineno) - first.lineno + 1
 
 
-def test_every_module_says_what_it_is_for() -> None:
+def test_every_module_has_docstring() -> None:
     silent = [said(path) for path in SOURCES if not ast.get_docstring(ast.parse(path.read_text()))]
     assert not silent, lines(silent)
 
@@ -89,7 +89,7 @@ def test_every_test_on_the_verification_page_exists() -> None:
     assert [path for path in named if not (ROOT / path).exists()] == []
 
 
-def test_every_link_of_a_document_leads_somewhere() -> None:
+def test_document_links_resolve() -> None:
     broken = [
         f"{said(path)}: {target}"
         for path in DOCUMENTS
@@ -150,7 +150,7 @@ def test_banned_phrases_do_not_appear(pattern: str) -> None:
     assert not found, lines(found)
 
 
-def test_an_exception_to_a_rule_carries_its_reason_on_the_line() -> None:
+def test_lint_suppressions_give_a_reason() -> None:
     pattern = re.compile(r"#\s*(noqa|type: ignore)(?:\[[^\]]*\]|:\s*[A-Z0-9, ]+)?(.*)$")
     bare = [
         f"{said(path)}:{number}"
@@ -188,7 +188,7 @@ GOES_ON_AFTER_A_GROUP = {
 }
 
 
-def test_no_task_goes_on_after_a_group_that_failed_within_it() -> None:
+def test_no_task_continues_after_its_task_group_fails() -> None:
     """Before Python 3.13, a failed task group leaves its parent's cancellation count raised.
 
     Before 3.11.3 (Debian 12 has 3.11.2), the parent's next `asyncio.timeout` then cancels it

@@ -48,7 +48,7 @@ def test_every_action_is_mapped_to_its_functions(spec: str) -> None:
 
 
 @pytest.mark.parametrize("spec", TABLES)
-def test_every_function_of_a_table_is_there(spec: str) -> None:
+def test_every_mapped_function_exists(spec: str) -> None:
     missing = []
     for action, functions in rows(spec):
         named = re.findall(r"`(\w+)\.(\w+)`", functions)

@@ -192,12 +192,12 @@ def test_all_mistakes_are_reported_together() -> None:
     assert "postgresql" in found["cluster.engine"]
 
 
-def test_doors_beyond_loopback_are_refused_without_the_word() -> None:
+def test_non_loopback_addresses_require_explicit_opt_in() -> None:
     text = THREE_NODES.replace("insecure = true", "")
     assert "a, b, c would listen beyond loopback" in mistakes(text)["cluster.insecure"]
 
 
-def test_three_nodes_on_loopback_need_no_word_but_ports_of_their_own() -> None:
+def test_loopback_nodes_need_distinct_ports_but_no_opt_in() -> None:
     text = THREE_NODES.replace("insecure = true", "")
     for last in "123":
         text = text.replace(f"10.0.0.{last}", f"127.0.0.{last}")
@@ -206,7 +206,7 @@ def test_three_nodes_on_loopback_need_no_word_but_ports_of_their_own() -> None:
     assert "nodes.a.peer_port" in mistakes(clash)["nodes.b.peer_port"]
 
 
-def test_a_wider_door_for_http_alone_needs_the_word_too() -> None:
+def test_non_loopback_http_address_also_requires_opt_in() -> None:
     local = THREE_NODES.replace("insecure = true", "")
     for number in (1, 2, 3):
         local = local.replace(f"10.0.0.{number}", f"127.0.0.{number}")
@@ -219,7 +219,7 @@ def test_a_wider_door_for_http_alone_needs_the_word_too() -> None:
     assert str(accepted(local).api_address("b")) == "127.0.0.2:7104"
 
 
-def test_without_a_token_a_door_beyond_loopback_is_warned_of(folder: Path) -> None:
+def test_non_loopback_http_without_token_gives_warning(folder: Path) -> None:
     assert any("no api.token_file" in each for each in warnings(accepted(THREE_NODES)))
     with_token = accepted(f'{THREE_NODES}\n[api]\ntoken_file = "token"')
     assert not any("api.token_file" in each for each in warnings(with_token))
@@ -274,7 +274,7 @@ def test_witnesses_alone_are_no_cluster() -> None:
     assert "every one is a witness" in mistakes(text)["nodes"]
 
 
-def test_somebody_must_be_promotable() -> None:
+def test_at_least_one_node_must_be_promotable() -> None:
     text = THREE_NODES.replace('"\n', '"\nnever_promote = true\n').replace(
         'name = "shop"\nnever_promote = true', 'name = "shop"'
     )
@@ -310,7 +310,7 @@ def test_a_preferred_site_must_have_a_node_that_may_be_primary() -> None:
     assert "lower-case letters" in mistakes(shouted)["nodes.b.site"]
 
 
-def test_a_return_needs_a_site_to_return_to() -> None:
+def test_failback_requires_preferred_site() -> None:
     text = THREE_NODES.replace("insecure = true", "insecure = true\nreturn_to_preferred = true")
     assert "needs a preferred_site" in mistakes(text)["cluster.return_to_preferred"]
 
@@ -345,7 +345,7 @@ def test_a_secret_that_is_open_or_short_is_refused(
         load(folder / "primacy.toml")
 
 
-def test_who_may_not_read_a_secret_is_not_told_to_make_one() -> None:
+def test_unreadable_secret_does_not_suggest_creating_one() -> None:
     assert unread(FileNotFoundError(2, "No such file"), "Make one") == "No such file. Make one"
     assert "Run this as that user" in unread(PermissionError(13, "Permission denied"), "Make one")
 

@@ -103,16 +103,16 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("old", "new"), TAKEN_OVER.values(), ids=TAKEN_OVER)
-def test_taken_over(old: str, new: str) -> None:
+def test_allowed_change_is_accepted(old: str, new: str) -> None:
     assert refusals(config(), edited(old, new)) == []
 
 
 @pytest.mark.parametrize(("old", "new", "key"), REFUSED.values(), ids=REFUSED)
-def test_refused(old: str, new: str, key: str) -> None:
+def test_forbidden_change_is_rejected(old: str, new: str, key: str) -> None:
     assert key in [each.key for each in refusals(config(), edited(old, new))]
 
 
-def test_every_refusal_is_said_at_once() -> None:
+def test_all_rejected_changes_are_reported_together() -> None:
     text = FILE.replace('"127.0.0.3"', '"127.0.0.9"').replace('name = "shop"', 'name = "store"')
     assert {each.key for each in refusals(config(), config(text))} >= {
         "cluster.name",
@@ -125,7 +125,7 @@ def test_a_default_that_is_written_out_is_no_change() -> None:
     assert changes(config(), config(said)) == []
 
 
-def test_what_changed_is_said_with_both_values() -> None:
+def test_change_is_reported_with_old_and_new_values() -> None:
     (found,) = changes(config(), edited("max_connections = 200", ""))
     assert (found.key, found.after) == ("mariadb.settings.max_connections", ABSENT)
     (found,) = changes(config(), edited("max_connections = 200", "max_connections = 300"))
@@ -141,10 +141,10 @@ def test_what_changed_is_said_with_both_values() -> None:
     ],
     ids=["a server variable", "a weight", "the router"],
 )
-def test_which_changes_need_a_new_start_of_the_server(old: str, new: str, needs: bool) -> None:  # noqa: FBT001 - a column of the table
+def test_which_changes_require_server_restart(old: str, new: str, needs: bool) -> None:  # noqa: FBT001 - a column of the table
     assert needs_server_restart(changes(config(), edited(old, new))) is needs
 
 
-def test_a_digest_names_a_content() -> None:
+def test_digest_identifies_content() -> None:
     assert digest(FILE) == digest(FILE)
     assert digest(FILE) != digest(FILE + " ")

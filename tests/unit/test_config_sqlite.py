@@ -150,11 +150,11 @@ WARNINGS = {
 
 
 @pytest.mark.parametrize(("more", "said"), WARNINGS.values(), ids=WARNINGS)
-def test_what_will_surprise_somebody_is_said(more: str, said: str) -> None:
+def test_surprising_settings_give_warnings(more: str, said: str) -> None:
     assert any(said in each for each in warnings(accepted(file(more=more))))
 
 
-def test_with_users_nobody_is_warned_of_open_doors() -> None:
+def test_no_open_access_warning_when_users_are_configured() -> None:
     config = accepted(file(more='[sqlite]\nusers_file = "primacy.users"'))
     assert config.users_path == Path("/etc/primacy/primacy.users")
     assert not any("users_file" in each for each in warnings(config))
@@ -170,7 +170,7 @@ CHANGED = {
 
 
 @pytest.mark.parametrize(("line", "is_taken_over", "needs_server"), CHANGED.values(), ids=CHANGED)
-def test_a_running_cluster_takes_over_what_moves_nothing(
+def test_running_cluster_accepts_changes_that_relocate_nothing(
     line: str, *, is_taken_over: bool, needs_server: bool
 ) -> None:
     before, after = accepted(file()), accepted(file(more=f"[sqlite]\n{line}"))
@@ -196,7 +196,7 @@ def _below(text: str, node: str, upstream: str) -> str:
     return text.replace(f"[nodes.{node}]", f'[nodes.{node}]\nupstream = "{upstream}"')
 
 
-def test_a_cascade_leaves_as_many_direct_as_must_acknowledge() -> None:
+def test_cascade_must_leave_enough_direct_replicas_for_acks() -> None:
     config = accepted(_below(FOUR, "n4", "n2"))
     assert config.upstreams == {"n4": "n2"}
     assert not any("upstream" in each for each in warnings(config))
@@ -210,7 +210,7 @@ def test_a_cascade_leaves_as_many_direct_as_must_acknowledge() -> None:
     assert accepted(mariadb).upstreams == {"n4": "n2"}
 
 
-def test_a_witness_gets_no_log_and_an_upstream_is_taken_over_by_a_running_cluster() -> None:
+def test_witness_cannot_replicate_and_upstream_can_change_at_runtime() -> None:
     witness = _below(FOUR, "n4", "n2").replace("[nodes.n4]", "[nodes.n4]\ndatabase = false")
     assert "remove it" in mistakes(witness)["nodes.n4.upstream"]
     assert refusals(accepted(FOUR), accepted(_below(FOUR, "n4", "n2"))) == []

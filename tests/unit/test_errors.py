@@ -29,7 +29,7 @@ BRANCH = {
 
 
 @pytest.mark.parametrize(("kind", "branch"), BRANCH.items())
-def test_each_error_stands_in_the_branch_that_answers_its_caller(
+def test_each_error_has_correct_retry_class(
     kind: type[PrimacyError], branch: type[PrimacyError]
 ) -> None:
     assert issubclass(kind, branch)
@@ -40,13 +40,13 @@ def test_an_error_says_what_happened_and_what_to_do() -> None:
     assert str(error) == "the lease has ended. Take a new one."
 
 
-def test_who_leads_is_named_where_it_is_known() -> None:
+def test_error_names_leader_if_known() -> None:
     assert "b leads" in str(NotLeader("b"))
     assert NotLeader(None).leader is None
     assert "Retry shortly" in str(NotLeader(None))
 
 
-def test_a_compacted_history_says_from_where_it_is_kept() -> None:
+def test_compacted_error_gives_oldest_retained_revision() -> None:
     error = Compacted(asked=3, oldest=9)
     assert (error.asked, error.oldest) == (3, 9)
     assert "revision 3 was compacted: the oldest kept is 9" in str(error)
@@ -68,7 +68,7 @@ def test_a_broken_invariant_is_no_error_that_a_caller_handles() -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_an_error_comes_out_of_another_process_as_it_was(error: Exception) -> None:
+def test_error_round_trips_between_processes(error: Exception) -> None:
     for same in (pickle.loads(pickle.dumps(error)), copy.copy(error)):
         assert type(same) is type(error)
         assert str(same) == str(error)

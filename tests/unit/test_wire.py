@@ -9,9 +9,7 @@ from primacy.wire import FrameDecoder, encode_frame
 
 
 @given(st.lists(st.binary(max_size=300), max_size=8), st.lists(st.integers(1, 50), min_size=1))
-def test_payloads_come_out_whole_however_the_bytes_are_cut(
-    payloads: list[bytes], sizes: list[int]
-) -> None:
+def test_payloads_survive_any_fragmentation(payloads: list[bytes], sizes: list[int]) -> None:
     stream = b"".join(encode_frame(payload) for payload in payloads)
     decoder = FrameDecoder()
     found: list[bytes] = []

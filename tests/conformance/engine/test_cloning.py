@@ -18,7 +18,7 @@ def quiet(_: Progress) -> None:
     """Ignore progress reports."""
 
 
-def test_a_clone_follows_where_its_donor_stood_and_can_lead(run: Run) -> None:
+def test_clone_follows_from_donor_position_and_can_be_promoted(run: Run) -> None:
     async def scene(stage: Stage) -> None:
         await stage.ready()
         for _ in range(3):
@@ -55,7 +55,7 @@ def test_a_clone_follows_where_its_donor_stood_and_can_lead(run: Run) -> None:
     run(scene)
 
 
-def test_a_clone_keeps_the_old_data_until_told_and_the_note_for_ever(run: Run) -> None:
+def test_clone_keeps_sealed_epoch_and_retains_old_data_until_discarded(run: Run) -> None:
     async def scene(stage: Stage) -> None:
         await stage.ready()
         await stage.write(A)
@@ -80,7 +80,7 @@ def test_a_clone_keeps_the_old_data_until_told_and_the_note_for_ever(run: Run) -
     run(scene)
 
 
-def test_of_a_clone_that_was_given_up_the_old_data_stand(run: Run) -> None:
+def test_cancelled_clone_keeps_old_data(run: Run) -> None:
     async def scene(stage: Stage) -> None:
         await stage.ready()
         before = await stage.seen(C)

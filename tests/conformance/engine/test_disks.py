@@ -31,7 +31,7 @@ def small_disk(place: Path) -> Iterator[SmallDisk]:
         disk.close(is_kept=False)
 
 
-def test_a_full_disk_is_seen_loses_nothing_and_is_forgotten_with_space(run: Run) -> None:
+def test_full_disk_is_reported_until_freed_and_loses_nothing(run: Run) -> None:
     async def scene(stage: Stage) -> None:
         await stage.ready()
         with small_disk(stage.harness.root(D)) as disk:

@@ -47,7 +47,7 @@ async def asynchronous(stage: Stage, *statements: str, rows: int = 3) -> list[in
     return lost
 
 
-def test_an_old_primarys_unacknowledged_commit_is_counted_saved_and_cut(run: Run) -> None:
+def test_unacknowledged_commit_is_counted_saved_and_truncated(run: Run) -> None:
     async def scene(stage: Stage) -> None:
         if not stage.can_rewind:
             pytest.skip("this engine clones a diverged node")
@@ -91,7 +91,7 @@ def test_an_old_primarys_unacknowledged_commit_is_counted_saved_and_cut(run: Run
     run(scene)
 
 
-def test_an_old_primary_that_leads_again_keeps_what_nobody_acknowledged(run: Run) -> None:
+def test_reelected_primary_keeps_unacknowledged_commit(run: Run) -> None:
     async def scene(stage: Stage) -> None:
         kept = await unacknowledged(stage)
         sealed = await stage[A].seal(stage.epoch)
@@ -111,7 +111,7 @@ def test_an_old_primary_that_leads_again_keeps_what_nobody_acknowledged(run: Run
     run(scene)
 
 
-def test_an_old_primary_that_nobody_told_holds_its_agent_up_by_no_commit(run: Run) -> None:
+def test_waiting_commit_on_stale_primary_does_not_block_its_agent(run: Run) -> None:
     """The new primary has the commit that still waits on the old one, so the logs agree."""
 
     async def scene(stage: Stage) -> None:
@@ -132,7 +132,7 @@ def test_an_old_primary_that_nobody_told_holds_its_agent_up_by_no_commit(run: Ru
     run(scene)
 
 
-def test_what_an_old_primary_alone_has_committed_is_saved_and_taken_back(run: Run) -> None:
+def test_unreplicated_commits_are_saved_and_rewound(run: Run) -> None:
     async def scene(stage: Stage) -> None:
         if not stage.can_rewind:
             pytest.skip("this engine clones a diverged node")
@@ -161,7 +161,7 @@ def test_what_an_old_primary_alone_has_committed_is_saved_and_taken_back(run: Ru
     run(scene)
 
 
-def test_rows_of_primacys_own_are_missed_by_nobody_and_taken_back_all_the_same(run: Run) -> None:
+def test_internal_rows_are_rewound_but_not_counted_as_lost(run: Run) -> None:
     async def scene(stage: Stage) -> None:
         await asynchronous(stage, rows=0)
         found = await stage.save_diverged(A)
@@ -174,7 +174,7 @@ def test_rows_of_primacys_own_are_missed_by_nobody_and_taken_back_all_the_same(r
     run(scene)
 
 
-def test_what_has_no_reverse_is_not_begun_and_the_node_is_cloned(run: Run) -> None:
+def test_irreversible_change_refuses_rewind_and_node_is_cloned(run: Run) -> None:
     async def scene(stage: Stage) -> None:
         rows = await asynchronous(stage, "ALTER TABLE {t} ADD COLUMN more INT")
         found = await stage.save_diverged(A)
@@ -206,9 +206,7 @@ def test_what_has_no_reverse_is_not_begun_and_the_node_is_cloned(run: Run) -> No
 
 
 @pytest.mark.parametrize("after_s", [0.01, 0.1])
-def test_a_rewind_that_was_given_up_is_done_again_or_shows_that_it_was_begun(
-    run: Run, after_s: float
-) -> None:
+def test_cancelled_rewind_can_be_retried_or_marks_node_as_torn(run: Run, after_s: float) -> None:
     async def scene(stage: Stage) -> None:
         if not stage.can_rewind:
             pytest.skip("this engine clones a diverged node")
@@ -231,7 +229,7 @@ def test_a_rewind_that_was_given_up_is_done_again_or_shows_that_it_was_begun(
     run(scene)
 
 
-def test_a_replica_that_received_more_than_the_new_primary_is_no_prefix_of_it(run: Run) -> None:
+def test_replica_ahead_of_new_primary_has_diverged(run: Run) -> None:
     async def scene(stage: Stage) -> None:
         await stage.ready()
         await stage.lead(A, B, C, acks=0)
@@ -254,7 +252,7 @@ def test_a_replica_that_received_more_than_the_new_primary_is_no_prefix_of_it(ru
     run(scene)
 
 
-def test_a_stopped_replica_has_nothing_of_its_own(run: Run) -> None:
+def test_stopped_replica_has_no_diverged_transactions(run: Run) -> None:
     async def scene(stage: Stage) -> None:
         await stage.ready()
         await stage.write(A)

@@ -46,7 +46,7 @@ def test_a_lock_has_one_holder_at_a_time_and_its_tokens_grow(run: Run) -> None:
     run(scenario)
 
 
-def test_a_lost_lock_is_told_at_once_and_stops_its_guarded_block(run: Run) -> None:
+def test_lost_lock_is_reported_at_once_and_cancels_guarded_block(run: Run) -> None:
     async def scenario(store: DeclaredStore) -> None:
         async with Lock(store, "l", clock=CLOCK, ttl_s=TTL_S) as lock:
             (item,) = (await store.range("primacy/locks/l/", is_prefix=True)).items
@@ -64,7 +64,7 @@ def test_a_lost_lock_is_told_at_once_and_stops_its_guarded_block(run: Run) -> No
     run(scenario)
 
 
-def test_an_error_in_the_body_comes_out_as_it_is_and_frees_the_lock(run: Run) -> None:
+def test_error_in_body_propagates_and_releases_lock(run: Run) -> None:
     async def scenario(store: DeclaredStore) -> None:
         with pytest.raises(KeyError):
             async with Lock(store, "l", clock=CLOCK, ttl_s=TTL_S):
@@ -75,7 +75,7 @@ def test_an_error_in_the_body_comes_out_as_it_is_and_frees_the_lock(run: Run) ->
     run(scenario)
 
 
-def test_a_cancelled_wait_leaves_the_line(run: Run) -> None:
+def test_cancelled_waiter_leaves_the_queue(run: Run) -> None:
     async def scenario(store: DeclaredStore) -> None:
         async with Lock(store, "l", clock=CLOCK, ttl_s=TTL_S):
             with pytest.raises(TimeoutError):
@@ -88,7 +88,7 @@ def test_a_cancelled_wait_leaves_the_line(run: Run) -> None:
     run(scenario)
 
 
-def test_a_lock_without_patience_is_held_at_once_or_not_at_all(run: Run) -> None:
+def test_lock_without_waiting_succeeds_or_fails_immediately(run: Run) -> None:
     async def scenario(store: DeclaredStore) -> None:
         async with Lock(store, "l", clock=CLOCK, ttl_s=TTL_S, is_patient=False) as lock:
             assert lock.is_held
@@ -148,7 +148,7 @@ def test_an_election_names_its_winner_and_the_next_when_it_resigns(run: Run) -> 
     run(scenario)
 
 
-def test_a_keeper_extends_its_deadline_and_says_so(run: Run) -> None:
+def test_lease_keeper_extends_and_reports_its_deadline(run: Run) -> None:
     async def scenario(store: DeclaredStore) -> None:
         deadlines: list[float] = []
         is_renewed = asyncio.Event()

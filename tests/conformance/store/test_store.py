@@ -171,7 +171,7 @@ def test_a_revoked_lease_takes_its_keys_in_one_revision(run: Run) -> None:
     run(scenario)
 
 
-def test_lease_names_are_never_used_again(run: Run) -> None:
+def test_lease_ids_are_never_reused(run: Run) -> None:
     async def scenario(store: Store) -> None:
         names = []
         for _ in range(3):
@@ -183,7 +183,7 @@ def test_lease_names_are_never_used_again(run: Run) -> None:
     run(scenario)
 
 
-def test_a_watch_sees_the_past_and_the_future_once_and_in_order(run: Run) -> None:
+def test_watch_delivers_past_and_future_changes_once_in_order(run: Run) -> None:
     async def scenario(store: Store) -> None:
         first = await store.txn(put("w/0"))
 
@@ -221,7 +221,7 @@ def test_a_transaction_is_watched_as_one_batch(run: Run) -> None:
     [put(""), put("k" * 2000), put("k", b"v" * (2 << 20)), Txn(then=(Range("k", limit=0),))],
     ids=["empty-key", "long-key", "big-value", "no-limit"],
 )
-def test_what_is_over_a_limit_is_rejected(run: Run, txn: Txn) -> None:
+def test_requests_over_limits_are_rejected(run: Run, txn: Txn) -> None:
     async def scenario(store: Store) -> None:
         with pytest.raises(Rejected):
             await store.txn(txn)

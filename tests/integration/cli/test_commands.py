@@ -102,13 +102,13 @@ def test_kv_list_is_complete_and_unambiguous(shop):
     told(shop, Delete("big/", is_prefix=True))
 
 
-def test_keys_of_the_agents_are_not_written_by_hand(shop: ShopLike) -> None:
+def test_kv_refuses_to_write_agent_keys(shop: ShopLike) -> None:
     refused = shop.run("kv", "put", "cluster/epoch", "9")
     assert refused.code == 2
     assert "managed by the agents" in refused.err
 
 
-def test_a_watch_tells_each_change(shop: ShopLike) -> None:
+def test_watch_prints_each_change(shop: ShopLike) -> None:
     with shop.running("kv", "watch", "watched/", "--from-revision", "1", "--json") as process:
         shop.run("kv", "put", "watched/x", "1")
         change = json.loads(process.stdout.readline())
@@ -209,14 +209,14 @@ def test_a_switchover_waits_for_its_outcome(shop: ShopLike) -> None:
     assert request.target == "b"
 
 
-def test_a_switchover_that_nobody_takes_up_is_withdrawn(shop: ShopLike) -> None:
+def test_unaccepted_switchover_is_withdrawn(shop: ShopLike) -> None:
     ended = shop.run("switchover", "--timeout", "0.5")
     assert ended.code == 1
     assert "withdrawn" in ended.err
     assert shop.run("kv", "get", SWITCHOVER_KEY).code == 1
 
 
-def test_a_switchover_to_nowhere_is_refused_before_it_is_asked(shop: ShopLike) -> None:
+def test_switchover_to_invalid_target_is_rejected_up_front(shop: ShopLike) -> None:
     ended = shop.run("switchover", "--to", "z")
     assert ended.code == 2
     assert "the nodes are a, b, c" in ended.err
@@ -241,13 +241,13 @@ def test_a_failover_that_is_refused_says_why_and_fails(shop: ShopLike) -> None:
     assert request.accept_loss == ("b", "c")
 
 
-def test_a_failover_needs_the_words(shop: ShopLike) -> None:
+def test_failover_requires_explicit_acceptance_of_loss(shop: ShopLike) -> None:
     ended = shop.run("failover", "b")
     assert ended.code == 2
     assert "--accept-loss" in ended.err
 
 
-def test_a_lock_runs_its_command_and_hands_over_code_and_token(shop: ShopLike) -> None:
+def test_lock_passes_token_to_command_and_returns_its_exit_code(shop: ShopLike) -> None:
     ended = shop.run("lock", "nightly", "--", "sh", "-c", "echo token $PRIMACY_TOKEN; exit 7")
     assert ended.code == 7
     assert ended.out.startswith("token ")
@@ -268,7 +268,7 @@ def test_a_second_holder_waits_for_the_first(shop: ShopLike) -> None:
     assert shop.run("lock", "one", "--no-wait", "--", "true").code == 0
 
 
-def test_a_command_that_cannot_be_run_is_wrong_input(shop: ShopLike) -> None:
+def test_unrunnable_command_is_a_usage_error(shop: ShopLike) -> None:
     ended = shop.run("lock", "odd", "--", "/no/such/program")
     assert ended.code == 2
     assert "/no/such/program" in ended.err

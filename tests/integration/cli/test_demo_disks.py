@@ -20,7 +20,7 @@ can_mount = pytest.mark.skipif(WHY_NOT != "", reason=f"no disk can be mounted: {
 
 
 @can_mount
-def test_a_full_disk_takes_nothing_until_it_has_space_again(tmp_path: Path) -> None:
+def test_full_disk_rejects_writes_until_freed(tmp_path: Path) -> None:
     disk = SmallDisk(tmp_path, SystemClock())
     try:
         (tmp_path / "data").write_bytes(bytes(1 << 20))
@@ -35,7 +35,7 @@ def test_a_full_disk_takes_nothing_until_it_has_space_again(tmp_path: Path) -> N
 
 
 @pytest.mark.skipif(WHY_NO_NAMESPACE != "", reason=f"nobody can mount here: {WHY_NO_NAMESPACE}")
-def test_in_a_room_of_its_own_a_process_has_a_small_disk_that_nobody_else_sees(
+def test_small_disk_is_private_to_its_mount_namespace(
     tmp_path: Path,
 ) -> None:
     script = f"""
@@ -59,7 +59,7 @@ except OSError as error:
 
 
 @can_mount
-def test_a_file_that_is_still_open_keeps_no_disk_in_its_place(tmp_path: Path) -> None:
+def test_open_file_does_not_prevent_unmount(tmp_path: Path) -> None:
     """The kernel can keep a killed server's files open for a moment."""
     disk = SmallDisk(tmp_path, SystemClock())
     with (tmp_path / "busy").open("wb"):

@@ -60,7 +60,7 @@ def test_stopping_spares_a_cluster_whose_directory_has_the_same_prefix(cluster):
         assert other.poll() is None
 
 
-def test_who_was_just_starting_ends_with_the_cluster_and_a_reader_of_its_files_does_not(
+def test_cleanup_kills_starting_processes_but_spares_file_readers(
     cluster: LocalCluster,
 ) -> None:
     """If an agent is killed while starting its guard, no file records the guard yet."""

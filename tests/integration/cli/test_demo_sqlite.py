@@ -79,7 +79,7 @@ def alone(tmp_path: Path) -> Iterator[Alone]:
         asyncio.run(made.cluster.stop_all())
 
 
-def test_acknowledged_rows_are_there_after_a_crash_and_clients_go_on(alone: Alone) -> None:
+def test_acknowledged_rows_survive_crash_and_clients_continue(alone: Alone) -> None:
     alone.database.prepare(A)  # The call is idempotent.
     with alone.writing():
         until(lambda: len(alone.acknowledged()) > 3)
@@ -101,7 +101,7 @@ def test_checksums_tell_rows_apart(alone: Alone) -> None:
     assert len(seen) == 4
 
 
-def test_whoever_has_no_password_is_refused(alone: Alone) -> None:
+def test_client_without_password_is_rejected(alone: Alone) -> None:
     door = alone.cluster.nodes[A].address("database_port")
     with pytest.raises(db.Error, match="user"):
         db.connect(f"primacy://demo:wrong@{door.host}:{door.port}/db").close()
@@ -118,7 +118,7 @@ def test_nothing_is_written_to_the_file_while_it_is_locked(alone: Alone) -> None
         until(lambda: any(line.acked_s > last_s for line in alone.acknowledged()))
 
 
-def test_a_server_that_is_kept_down_starts_when_it_may_again(alone: Alone) -> None:
+def test_server_kept_down_starts_once_released(alone: Alone) -> None:
     alone.server.kill()
     with closing(alone.database.keep_down(A)):
         with pytest.raises(AssertionError, match="the server exited"):

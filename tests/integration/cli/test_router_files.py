@@ -76,7 +76,7 @@ def routing(folder: Path, *, hard: int) -> Iterator[int]:
     [(4096, b"no database for 0.5 s", CLIENTS), (FILES, b"32 connections are open", 1)],
     ids=["the system allows more", "it does not"],
 )
-def test_every_client_hears_why_it_is_refused(
+def test_every_rejected_client_receives_a_reason(
     tmp_path: Path, hard: int, expected: bytes, fewest: int
 ) -> None:
     """Queued clients time out after half a second, so the number rejected varies."""
@@ -110,7 +110,7 @@ def full_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(run)], check=True)
 
 
-def test_a_full_disk_keeps_no_router_from_serving(tmp_path: Path, full_disk: Path) -> None:
+def test_router_serves_with_full_disk(tmp_path: Path, full_disk: Path) -> None:
     with routing(tmp_path, hard=4096) as port, socket.create_connection(("127.0.0.1", port)) as one:
         assert b"no database" in one.recv(1024)
         assert not (full_disk / "router.pid").exists()

@@ -124,7 +124,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         made.end()
 
 
-def test_a_cluster_without_mariadb_serves_fails_over_and_tells(cluster: Cluster) -> None:
+def test_cluster_without_mariadb_serves_fails_over_and_reports(cluster: Cluster) -> None:
     before = cluster.status()
     made = cluster.sql("-c", "CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT)")
     assert made.returncode == 0, made.stderr
@@ -148,7 +148,7 @@ def test_a_cluster_without_mariadb_serves_fails_over_and_tells(cluster: Cluster)
     _check_that_a_login_is_needed(cluster)
 
 
-def test_a_server_that_hangs_while_it_starts_does_not_keep_the_lead(cluster: Cluster) -> None:
+def test_primary_that_hangs_at_startup_is_replaced(cluster: Cluster) -> None:
     """After a cluster-wide power loss, the replicas start late and the old primary wins."""
     before = cluster.status()["primary"]
     assert cluster.sql("-c", "CREATE TABLE t (a)").returncode == 0

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from tests.integration.cli.systemd_world import World, systemd_world
+from tests.integration.cli.systemd_sandbox import World, systemd_world
 from tests.integration.cluster.conftest import Live, run
 from tests.integration.sqlite.clusters import rows, write
 
@@ -84,7 +84,7 @@ def other_agent(live: Live, node: NodeId, life: str) -> Callable[[], bool]:
     return lambda: live.scene.view().nodes[node].agent != life
 
 
-def test_agents_come_and_go_and_a_database_ends_with_its_guards_unit() -> None:
+def test_database_survives_agent_restarts_and_stops_with_guard_unit() -> None:
     async def story() -> None:
         async with served() as (live, units):
             old, epoch = live.primary, live.epoch

@@ -7,7 +7,7 @@ from tests.demos import OF_NO_SERVER, nothing_is_lost_by
 from primacy.demo.faults.catalogue import named, programme
 
 
-def test_no_fault_that_can_happen_here_loses_a_write() -> None:
+def test_no_supported_fault_loses_a_write() -> None:
     """The faults run in sequence on one cluster. Without root, those that need it are skipped."""
     able = programme("all", engine="mariadb", rounds=1, rng=random.Random(1)).rounds
     names = [named(each) for each in able]

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pymysql
 import pytest
-from tests.integration.cluster.asking import asked
 from tests.integration.cluster.conftest import SETTINGS, Live, live_cluster, run
+from tests.integration.cluster.http_client import asked
 from tests.integration.web.test_schemathesis import surprises
 from tests.ports import free_ports
 

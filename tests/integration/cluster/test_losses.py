@@ -6,8 +6,8 @@ import signal
 from pathlib import Path
 
 from tests.freezing import freeze
-from tests.integration.cluster.asking import asked
 from tests.integration.cluster.conftest import SETTINGS, Live, Shared
+from tests.integration.cluster.http_client import asked
 
 from primacy.demo.mariadb_client import TABLE
 from primacy.model import Incarnation, NodeId
@@ -38,7 +38,7 @@ def test_nothing_is_acknowledged_while_both_replicas_are_frozen(shared: Shared) 
     shared.run(story)
 
 
-def test_without_the_stores_majority_the_primary_ends_and_returns_by_itself(shared: Shared) -> None:
+def test_primary_stops_without_store_majority_and_recovers(shared: Shared) -> None:
     async def story(live: Live) -> None:
         primary, replicas = live.primary, live.replicas
         for replica in replicas:
@@ -71,7 +71,7 @@ def _is_said_over_http(live: Live, node: NodeId) -> bool:
     return told == (503, 503, 200, node) and not said["is_store_current"]
 
 
-def test_a_primary_whose_data_directory_is_gone_gives_the_lead_up_and_is_cloned(
+def test_primary_without_data_directory_steps_down_and_is_cloned(
     shared: Shared,
 ) -> None:
     async def story(live: Live) -> None:
@@ -87,7 +87,7 @@ def test_a_primary_whose_data_directory_is_gone_gives_the_lead_up_and_is_cloned(
     shared.run(story)
 
 
-def test_what_somebody_wrote_on_a_replica_is_saved_told_and_undone(shared: Shared) -> None:
+def test_errant_write_is_saved_reported_and_undone(shared: Shared) -> None:
     async def story(live: Live) -> None:
         epoch, replica = live.epoch, live.replicas[0]
         before = live.scene.view().nodes[replica].diverged_count
@@ -112,7 +112,7 @@ def test_what_somebody_wrote_on_a_replica_is_saved_told_and_undone(shared: Share
     shared.run(story)
 
 
-def test_who_drops_the_tables_of_the_agents_takes_nobodys_lead(shared: Shared) -> None:
+def test_dropping_internal_tables_causes_no_failover(shared: Shared) -> None:
     """The DROP replicates to all nodes."""
 
     async def story(live: Live) -> None:
@@ -135,7 +135,7 @@ def _incarnations(live: Live) -> dict[NodeId, Incarnation | None]:
     return {node: status.incarnation for node, status in live.scene.view().nodes.items()}
 
 
-def test_both_replicas_get_copies_although_commits_wait_for_them(shared: Shared) -> None:
+def test_both_replicas_are_cloned_while_commits_wait_for_them(shared: Shared) -> None:
     """A backup of the primary cannot finish while a commit is in progress."""
 
     async def story(live: Live) -> None:

@@ -18,7 +18,7 @@ PATIENT = settings(lease_ttl_s=6.0)
 """A long lease, because these tests restart agents under load and do not test their speed."""
 
 
-def test_a_new_copy_a_changed_file_and_a_report_under_load(tmp_path: Path) -> None:
+def test_reinit_config_apply_and_report_under_load(tmp_path: Path) -> None:
     async def story() -> None:
         async with live_cluster(PATIENT) as live:
             await reinit(live)

@@ -13,7 +13,7 @@ from primacy.demo.mariadb_client import TABLE
 from primacy.model import NodeId
 
 
-def test_a_broken_replica_and_a_wiped_one_are_cloned_anew_while_writes_go_on(
+def test_broken_and_wiped_replicas_are_recloned_under_load(
     shared: Shared,
 ) -> None:
     async def story(live: Live) -> None:

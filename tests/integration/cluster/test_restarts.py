@@ -46,7 +46,7 @@ def test_all_agents_restart_at_once_and_the_databases_run_on(shared: Shared) -> 
     shared.run(story, PATIENT)
 
 
-def test_a_replicas_agent_that_restarts_disturbs_nobody(shared: Shared) -> None:
+def test_replica_agent_restart_causes_no_disruption(shared: Shared) -> None:
     async def story(live: Live) -> None:
         primary, epoch = live.primary, live.epoch
         replica = live.replicas[0]
@@ -61,7 +61,7 @@ def test_a_replicas_agent_that_restarts_disturbs_nobody(shared: Shared) -> None:
     shared.run(story, PATIENT)
 
 
-def test_the_guard_ends_a_primary_whose_agent_stays_away(shared: Shared) -> None:
+def test_guard_kills_primary_whose_agent_stays_down(shared: Shared) -> None:
     async def story(live: Live) -> None:
         old, epoch = live.primary, live.epoch
         live.cluster.signal_part(old, "agent", signal.SIGKILL)

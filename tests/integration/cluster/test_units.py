@@ -13,7 +13,7 @@ See benchmarks/agent_upgrade.py for the timing with the default lease.
 """
 
 
-def test_an_agent_is_stopped_and_upgraded_under_a_primary_that_goes_on() -> None:
+def test_agent_is_upgraded_while_primary_keeps_serving() -> None:
     async def story() -> None:
         async with live_cluster(PATIENT, cluster_of=UnitCluster) as live:
             cluster = live.cluster

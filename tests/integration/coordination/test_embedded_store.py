@@ -37,7 +37,7 @@ def run(scenario: Any) -> None:
     asyncio.run(asyncio.wait_for(scenario, WITHIN_S))
 
 
-def test_writes_go_on_and_take_effect_once_while_leaders_die(cluster: Any) -> None:
+def test_writes_take_effect_once_across_leader_failures(cluster: Any) -> None:
     async def count(client: StoreClient, rounds: int) -> None:
         """Increment a counter by compare-and-swap, which reveals lost or repeated writes."""
         for number in range(rounds):
@@ -62,7 +62,7 @@ def test_writes_go_on_and_take_effect_once_while_leaders_die(cluster: Any) -> No
     run(scenario())
 
 
-def test_a_watch_goes_on_without_gap_or_repeat_while_members_die(cluster: Any) -> None:
+def test_watch_has_no_gaps_or_repeats_across_member_failures(cluster: Any) -> None:
     async def follow(client: StoreClient, seen: list[tuple[int, str]]) -> None:
         async with client.watch("w/", is_prefix=True, from_revision=Revision(1)) as batches:
             async for batch in batches:
@@ -88,7 +88,7 @@ def test_a_watch_goes_on_without_gap_or_repeat_while_members_die(cluster: Any) -
     run(scenario())
 
 
-def test_what_was_acknowledged_is_there_after_all_members_were_stopped(small_log: Any) -> None:
+def test_acknowledged_writes_survive_restart_of_all_members(small_log: Any) -> None:
     async def scenario() -> None:
         async with small_log.running(), small_log.client() as client:
             lease = await client.grant(WITHIN_S)  # It must outlast the writes.
@@ -108,7 +108,7 @@ def test_what_was_acknowledged_is_there_after_all_members_were_stopped(small_log
     run(scenario())
 
 
-def test_a_lone_member_serves_old_reads_and_its_status_and_nothing_else(cluster: Any) -> None:
+def test_lone_member_serves_only_stale_reads_and_status(cluster: Any) -> None:
     async def scenario() -> None:
         async with cluster.running(), cluster.client() as client:
             await client.txn(put("k"))
@@ -134,7 +134,7 @@ def connections_of(client: Any) -> set[int]:
     return {id(each) for each in client._connections.values()}  # noqa: SLF001  # Not for users.
 
 
-def test_a_text_where_bytes_belong_is_refused_at_once_and_harms_nobody_else(cluster: Any) -> None:
+def test_str_instead_of_bytes_is_rejected_without_affecting_other_calls(cluster: Any) -> None:
     text: Any = "node-a"
 
     async def scenario() -> None:
@@ -162,7 +162,7 @@ class Silent(asyncio.Protocol):
         self._asked.set()
 
 
-def test_who_waits_for_a_silent_member_is_answered_by_the_leader_that_another_names(
+def test_call_to_silent_member_is_redirected_to_new_leader(
     cluster: Any,
 ) -> None:
     """Only a notification from the local member can end the wait in this test."""
@@ -214,7 +214,7 @@ def test_a_kept_lease_survives_the_death_of_the_stores_leader(cluster: Any) -> N
     run(scenario())
 
 
-def test_a_write_whose_session_is_gone_and_was_never_sent_before_gets_a_new_one(
+def test_unsent_write_gets_new_session_after_eviction(
     cluster: Any,
 ) -> None:
     async def scenario() -> None:
@@ -229,7 +229,7 @@ def test_a_write_whose_session_is_gone_and_was_never_sent_before_gets_a_new_one(
     run(scenario())
 
 
-def test_a_client_that_does_not_speak_the_protocol_is_cut_and_others_go_on(cluster: Any) -> None:
+def test_protocol_violation_closes_only_that_connection(cluster: Any) -> None:
     async def scenario() -> None:
         async with cluster.running(), cluster.client() as client:
             door = cluster.addresses[cluster.nodes[0]]
@@ -243,7 +243,7 @@ def test_a_client_that_does_not_speak_the_protocol_is_cut_and_others_go_on(clust
     run(scenario())
 
 
-def test_a_client_that_ends_before_it_has_read_all_is_no_news(cluster: Any) -> None:
+def test_early_client_disconnect_is_not_logged(cluster: Any) -> None:
     async def scenario() -> None:
         async with cluster.running():
             door = cluster.addresses[cluster.nodes[0]]
@@ -261,7 +261,7 @@ def test_a_client_that_ends_before_it_has_read_all_is_no_news(cluster: Any) -> N
     run(scenario())
 
 
-def test_a_watch_that_is_not_read_is_cut_and_loses_nothing_but_its_connection(
+def test_unread_watch_is_disconnected_without_losing_changes(
     cluster: Any,
 ) -> None:
     async def fill(client: StoreClient, part: int) -> None:
@@ -293,7 +293,7 @@ def test_a_watch_that_is_not_read_is_cut_and_loses_nothing_but_its_connection(
     run(scenario())
 
 
-def test_a_client_that_does_not_read_its_answers_is_cut_before_they_fill_the_memory(
+def test_client_that_reads_no_responses_is_disconnected(
     cluster: Any,
 ) -> None:
     async def scenario() -> None:
@@ -312,7 +312,7 @@ def test_a_client_that_does_not_read_its_answers_is_cut_before_they_fill_the_mem
     run(scenario())
 
 
-def test_a_taken_port_is_said_clearly(tmp_path: Any) -> None:
+def test_port_in_use_gives_clear_error(tmp_path: Any) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

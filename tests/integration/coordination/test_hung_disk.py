@@ -34,7 +34,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
     run(["umount", str(place)])
 
 
-def test_writes_go_on_with_another_leader(cluster: Any, disk: Path) -> None:
+def test_writes_continue_with_another_leader(cluster: Any, disk: Path) -> None:
     async def scenario() -> None:
         async with cluster.running(), cluster.client() as client:
             while (leader := await cluster.leader()) != A:

@@ -36,9 +36,7 @@ def silent() -> Iterator[Address]:
         yield Address("127.0.0.1", door.getsockname()[1])
 
 
-def test_callers_turn_to_the_leader_together_and_not_one_after_the_other(
-    cluster: Any, silent: Address
-) -> None:
+def test_callers_switch_to_leader_concurrently(cluster: Any, silent: Address) -> None:
     async def scenario() -> None:
         async with cluster.running():
             await cluster.leader()
@@ -52,7 +50,7 @@ def test_callers_turn_to_the_leader_together_and_not_one_after_the_other(
     asyncio.run(scenario())
 
 
-def test_without_a_store_the_last_of_many_writers_hears_so_with_the_first(silent: Address) -> None:
+def test_concurrent_writers_fail_together_when_store_is_unreachable(silent: Address) -> None:
     async def scenario() -> None:
         async with StoreClient(
             {SILENT: silent}, CLOCK, random.Random(1), within_s=CONNECT_S

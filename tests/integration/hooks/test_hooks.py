@@ -55,7 +55,7 @@ def script(tmp_path: Path, text: str) -> str:
     return str(path)
 
 
-def test_it_is_told_the_role_and_nothing_of_the_agent_s_environment(tmp_path: Path) -> None:
+def test_hook_receives_role_but_not_agent_environment(tmp_path: Path) -> None:
     async def story() -> None:
         async with running("/usr/bin/env") as (hooks, events):
             hooks.tell(PRIMARY)
@@ -74,7 +74,7 @@ def test_it_is_told_the_role_and_nothing_of_the_agent_s_environment(tmp_path: Pa
     asyncio.run(story())
 
 
-def test_it_runs_once_for_each_change_and_in_their_order(tmp_path: Path) -> None:
+def test_hook_runs_once_per_change_in_order(tmp_path: Path) -> None:
     out = tmp_path / "out"
 
     async def story() -> None:
@@ -88,7 +88,7 @@ def test_it_runs_once_for_each_change_and_in_their_order(tmp_path: Path) -> None
     assert out.read_text().split() == ["none", "primary", "none", "replica"]
 
 
-def test_one_that_hangs_is_killed_with_its_children_and_the_next_one_runs(tmp_path: Path) -> None:
+def test_hung_hook_is_killed_with_its_children_and_next_hook_runs(tmp_path: Path) -> None:
     child = tmp_path / "child"
     timeout_s = 2.5  # Enough for the first hook to fork and the second to finish.
     text = f"[ $PRIMACY_ROLE = replica ] && exit 3\nsleep 600 & echo $! > {child}\nwait"
@@ -120,7 +120,7 @@ def test_cancelling_ends_the_command_that_runs(tmp_path: Path) -> None:
     assert process_start_time(asyncio.run(story())) is None
 
 
-def test_a_flood_of_output_is_read_and_cut() -> None:
+def test_excessive_output_is_drained_and_truncated() -> None:
     async def story() -> None:
         flood = "import sys\nfor _ in range(50000): sys.stdout.write('x' * 9 + '\\n')"
         async with running(sys.executable, "-c", flood) as (hooks, events):
@@ -132,7 +132,7 @@ def test_a_flood_of_output_is_read_and_cut() -> None:
     asyncio.run(story())
 
 
-def test_a_program_that_is_not_there_is_told_and_harms_nobody() -> None:
+def test_missing_hook_program_is_logged_and_not_fatal() -> None:
     async def story() -> None:
         async with running("/no/such/program") as (hooks, events):
             hooks.tell(PRIMARY)

@@ -31,7 +31,7 @@ async def still_know_where_they_are(*nodes: Node) -> None:
 
 @pytest.mark.parametrize("agent", ["old", "new"])
 @pytest.mark.parametrize("dropped", ["DATABASE primacy", "TABLE primacy.heartbeat"])
-def test_the_primary_makes_it_anew_for_all(
+def test_primary_recreates_internal_tables_on_all_nodes(
     trio: Trio, dropped: str, agent: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The repair is normally delayed, because loading a dump recreates the tables itself."""
@@ -56,7 +56,7 @@ def test_the_primary_makes_it_anew_for_all(
     run(story())
 
 
-def test_its_successor_does_where_the_primary_dies_at_once(trio: Trio) -> None:
+def test_next_primary_recreates_internal_tables_after_failover(trio: Trio) -> None:
     """The agents lose their state too, and the old primary returns without the tables."""
 
     async def story() -> None:

@@ -24,7 +24,7 @@ async def strayed(trio: Trio) -> None:
     await trio[B].sql("UPDATE shop.t SET v = 99 WHERE id = 2")
 
 
-def test_what_a_replica_wrote_by_itself_is_seen_at_once_saved_and_taken_back(trio: Trio) -> None:
+def test_errant_write_is_detected_saved_and_rewound(trio: Trio) -> None:
     async def story() -> None:
         async with trio, AsyncExitStack() as doors:
             await doors.enter_async_context(trio[A].engine.serve())
@@ -95,7 +95,7 @@ def test_flush_on_a_detached_replica_is_rewound_without_a_copy(trio: Trio) -> No
     run(story())
 
 
-def test_what_a_replica_wrote_by_itself_makes_it_no_more_advanced(trio: Trio) -> None:
+def test_errant_writes_do_not_advance_replica_position(trio: Trio) -> None:
     """b has written more than a; c holds what was acknowledged meanwhile, and must win."""
 
     async def story() -> None:
@@ -116,7 +116,7 @@ def test_what_a_replica_wrote_by_itself_makes_it_no_more_advanced(trio: Trio) ->
     run(story())
 
 
-def test_a_replica_that_alone_is_left_leads_with_what_was_written_on_it(trio: Trio) -> None:
+def test_last_replica_is_promoted_with_its_errant_writes(trio: Trio) -> None:
     async def story() -> None:
         async with trio:
             await strayed(trio)
@@ -134,7 +134,7 @@ def test_a_replica_that_alone_is_left_leads_with_what_was_written_on_it(trio: Tr
     run(story())
 
 
-def test_a_replica_with_transactions_of_its_own_gives_no_clone(trio: Trio) -> None:
+def test_replica_with_errant_writes_refuses_to_be_donor(trio: Trio) -> None:
     async def story() -> None:
         async with trio, AsyncExitStack() as doors:
             await doors.enter_async_context(trio[B].engine.serve())

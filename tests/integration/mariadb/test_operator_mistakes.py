@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from tests.integration.mariadb.conftest import STEADY, TIMING, A, B, C, Trio, run
-from tests.integration.mariadb.test_loading import program
+from tests.integration.mariadb.test_dump_loading import program
 
 from primacy.engines.api import Branch
 from primacy.engines.mariadb.accounts import Login

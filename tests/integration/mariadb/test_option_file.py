@@ -38,7 +38,7 @@ def test_a_value_reaches_the_server_as_it_was_given(tmp_path: Path, given: str, 
     assert said == f"--init_connect={read}\n"
 
 
-def test_only_the_server_reads_what_its_operator_has_set(tmp_path: Path) -> None:
+def test_only_server_can_read_option_file(tmp_path: Path) -> None:
     """The variables may include a passphrase."""
     secret = tmp_path / "primacy.secret"
     secret.touch(0o600)

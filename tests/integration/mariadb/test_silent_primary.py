@@ -118,7 +118,7 @@ def test_a_seal_does_not_wait_for_a_frozen_primary(trio: Trio) -> None:
     run(story())
 
 
-def test_a_thawed_primary_cannot_release_a_commit_by_a_receiver_that_was_cut(trio: Trio) -> None:
+def test_resumed_primary_gets_no_ack_from_disconnected_receiver(trio: Trio) -> None:
     """The primary's ends of the connections are still open when it resumes."""
 
     async def story() -> None:
@@ -146,7 +146,7 @@ def test_a_thawed_primary_cannot_release_a_commit_by_a_receiver_that_was_cut(tri
     run(story())
 
 
-def test_what_an_acknowledgement_on_its_way_releases_is_counted_by_the_seals(trio: Trio) -> None:
+def test_seals_cover_commit_released_by_in_flight_ack(trio: Trio) -> None:
     """A member's acknowledgement waits in the frozen primary's buffers.
 
     It takes effect when the primary resumes, unless the sender thread notices the disconnect first.

@@ -40,9 +40,7 @@ async def with_damage(tmp_path: Path, byte: int) -> None:
 
 
 @pytest.mark.parametrize("byte", PLACES.values(), ids=PLACES)
-def test_a_replica_that_needs_a_damaged_record_is_told_to_look_elsewhere(
-    tmp_path: Path, byte: int
-) -> None:
+def test_replica_that_needs_corrupt_record_is_refused(tmp_path: Path, byte: int) -> None:
     async def story() -> None:
         await with_damage(tmp_path, byte)
         async with (
@@ -59,7 +57,7 @@ def test_a_replica_that_needs_a_damaged_record_is_told_to_look_elsewhere(
     asyncio.run(story())
 
 
-def test_a_sector_that_cannot_be_read_is_damage_too(
+def test_unreadable_sector_counts_as_corruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def unreadable(_after: int, *, bytes_max: int) -> bytes:
@@ -77,7 +75,7 @@ def test_a_sector_that_cannot_be_read_is_damage_too(
     asyncio.run(story())
 
 
-def test_a_log_that_has_parted_and_cannot_be_compared_is_given_up(tmp_path: Path) -> None:
+def test_log_too_corrupt_to_compare_is_treated_as_diverged(tmp_path: Path) -> None:
     async def story() -> None:
         await with_damage(tmp_path, PLACES["in its length"])
         async with (

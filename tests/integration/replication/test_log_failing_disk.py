@@ -33,7 +33,7 @@ def written_until_it_fails(log: Log) -> int:
     raise AssertionError("the disk did not fail")
 
 
-def test_what_a_restart_finds_after_a_failed_sync_is_durable(failing_disk: FailingDisk) -> None:
+def test_records_recovered_after_failed_sync_are_durable(failing_disk: FailingDisk) -> None:
     """Otherwise a replica would acknowledge records that a power loss could still remove."""
     directory = failing_disk.place / "log"
     limits = LogLimits(file_bytes=1 << 30)

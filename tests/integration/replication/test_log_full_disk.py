@@ -43,7 +43,7 @@ def appended(log: Log, size: int) -> int:
         log.sync()
 
 
-def test_a_full_disk_is_said_once_and_with_space_the_log_goes_on(
+def test_full_disk_is_reported_once_and_log_resumes_when_freed(
     tmp_path: Path, disk: SmallDisk
 ) -> None:
     directory = tmp_path / "log"

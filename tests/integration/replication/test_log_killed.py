@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from tests.integration.replication.log_writer import payload_of
-from tests.integration.replication.powerless import lose_log_tail
+from tests.integration.replication.power_loss import lose_log_tail
 
 from primacy.replication.log import inspection
 from primacy.replication.log.log import Log, LogLimits

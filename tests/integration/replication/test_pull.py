@@ -73,7 +73,7 @@ def test_a_replica_that_comes_back_for_many_small_writes_gets_them_all(tmp_path:
     asyncio.run(story())
 
 
-def test_a_switch_decides_whether_what_is_received_is_an_acknowledgement(tmp_path: Path) -> None:
+def test_acknowledging_can_be_switched_on_and_off(tmp_path: Path) -> None:
     async def story() -> None:
         async with Node("a", tmp_path).running() as a, Node("b", tmp_path).running() as b:
             a.lead(1)
@@ -95,7 +95,7 @@ def test_a_switch_decides_whether_what_is_received_is_an_acknowledgement(tmp_pat
     asyncio.run(story())
 
 
-def test_an_excluded_node_is_cut_off_and_acknowledges_nothing_until_it_is_admitted(
+def test_excluded_node_is_disconnected_until_admitted(
     tmp_path: Path,
 ) -> None:
     async def story() -> None:
@@ -180,7 +180,7 @@ def test_wrong_secret_other_cluster_newer_version_and_wrong_epochs_are_refused(
     asyncio.run(story())
 
 
-def test_noise_at_the_door_harms_nobody(tmp_path: Path) -> None:
+def test_garbage_on_replication_port_does_not_affect_replicas(tmp_path: Path) -> None:
     async def story() -> None:
         async with Node("a", tmp_path).running() as a, Node("b", tmp_path).running() as b:
             a.lead(1)
@@ -202,7 +202,7 @@ def test_noise_at_the_door_harms_nobody(tmp_path: Path) -> None:
 # ---- diverged and purged logs
 
 
-def test_a_fork_is_found_at_connect_and_never_applied(tmp_path: Path) -> None:
+def test_divergence_is_detected_on_connect_and_never_applied(tmp_path: Path) -> None:
     """a crashes with records that only b has. c is promoted, so b has diverged."""
 
     async def story() -> None:
@@ -238,7 +238,7 @@ def test_a_fork_is_found_at_connect_and_never_applied(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
-def test_a_replica_ahead_of_a_primary_that_lost_its_tail_waits_and_then_knows(
+def test_replica_ahead_of_primary_waits_and_then_detects_divergence(
     tmp_path: Path,
 ) -> None:
     async def story() -> None:
@@ -262,7 +262,7 @@ def test_a_replica_ahead_of_a_primary_that_lost_its_tail_waits_and_then_knows(
     asyncio.run(story())
 
 
-def test_what_was_purged_is_told_and_another_source_may_still_have_it(tmp_path: Path) -> None:
+def test_purged_records_are_reported_and_can_come_from_another_source(tmp_path: Path) -> None:
     async def story() -> None:
         async with (
             Node("a", tmp_path, file_bytes=4096).running() as a,
@@ -307,7 +307,7 @@ def test_a_purge_leaves_what_an_attached_replica_needs(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
-def test_a_replica_that_is_gone_for_good_does_not_keep_the_log(tmp_path: Path) -> None:
+def test_log_is_not_retained_forever_for_absent_replica(tmp_path: Path) -> None:
     async def story() -> None:
         limits = replace(LIMITS, held_s=0.2)
         async with (
@@ -326,7 +326,7 @@ def test_a_replica_that_is_gone_for_good_does_not_keep_the_log(tmp_path: Path) -
     asyncio.run(story())
 
 
-def test_a_cascade_never_takes_the_log_for_newer_than_its_middle_does(tmp_path: Path) -> None:
+def test_cascading_replica_never_appears_fresher_than_its_upstream(tmp_path: Path) -> None:
     async def story() -> None:
         async with (
             Node("a", tmp_path).running() as a,
@@ -356,7 +356,7 @@ def test_a_cascade_never_takes_the_log_for_newer_than_its_middle_does(tmp_path: 
     asyncio.run(story())
 
 
-def test_a_door_that_serves_as_many_as_it_can_says_so_and_lets_the_next_one_in(
+def test_full_listener_rejects_replica_until_a_slot_is_free(
     tmp_path: Path,
 ) -> None:
     async def story() -> None:
@@ -380,7 +380,7 @@ def test_a_door_that_serves_as_many_as_it_can_says_so_and_lets_the_next_one_in(
 # ---- disconnects, slow networks and cascades
 
 
-def test_connections_cut_at_random_bytes_lose_and_repeat_nothing(tmp_path: Path) -> None:
+def test_connections_reset_at_random_bytes_lose_and_repeat_nothing(tmp_path: Path) -> None:
     async def story() -> None:
         rng = random.Random(11)
         async with (
@@ -401,7 +401,7 @@ def test_connections_cut_at_random_bytes_lose_and_repeat_nothing(tmp_path: Path)
     asyncio.run(story())
 
 
-def test_a_slow_replica_holds_up_neither_the_source_nor_the_others(tmp_path: Path) -> None:
+def test_slow_replica_blocks_neither_source_nor_other_replicas(tmp_path: Path) -> None:
     async def story() -> None:
         limits = replace(LIMITS, window_bytes=256 << 10, batch_bytes=64 << 10, silence_s=60.0)
         async with (
@@ -441,7 +441,7 @@ class WireClock(SystemClock):
         return self.wire.passed / (1 << 20) if self.wire is not None else 0.0
 
 
-def test_a_record_that_takes_longer_than_silence_may_last_gets_through(tmp_path: Path) -> None:
+def test_record_slower_than_silence_timeout_is_delivered(tmp_path: Path) -> None:
     async def story() -> None:
         limits, clock = replace(LIMITS, silence_s=0.5), WireClock()
         async with (
@@ -476,7 +476,7 @@ def test_one_record_larger_than_a_batch_and_the_window_gets_through(tmp_path: Pa
     asyncio.run(story())
 
 
-def test_a_cascade_serves_the_same_bytes_and_finds_another_way_when_its_middle_dies(
+def test_cascade_serves_same_bytes_and_survives_upstream_failure(
     tmp_path: Path,
 ) -> None:
     async def story() -> None:
@@ -555,7 +555,7 @@ def test_damaged_records_of_a_source_are_not_written(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
-def test_a_record_that_cannot_be_read_is_shown_where_it_is(
+def test_unreadable_record_is_reported_with_its_location(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def damaged(after: int, *, bytes_max: int) -> bytes:
@@ -575,7 +575,7 @@ def test_a_record_that_cannot_be_read_is_shown_where_it_is(
     asyncio.run(story())
 
 
-def test_what_a_disk_finishes_after_its_connection_was_lost_is_told(
+def test_sync_finished_after_disconnect_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def story() -> None:

@@ -17,9 +17,7 @@ MEMORY_MAX_BYTES = 8_000_000
 """Allows a few 256 KiB buffers for each of two routers, the fake database and the test."""
 
 
-def test_fifty_megabytes_to_a_client_that_does_not_read_stay_with_the_database(
-    world: World, told: Told
-) -> None:
+def test_slow_client_applies_back_pressure_to_database(world: World, told: Told) -> None:
     async def story() -> None:
         async with world:
             await world.lead(A, 1)
@@ -46,7 +44,7 @@ def test_fifty_megabytes_to_a_client_that_does_not_read_stay_with_the_database(
     told(story())
 
 
-def test_a_database_that_does_not_read_holds_its_client_up(world: World, told: Told) -> None:
+def test_slow_database_applies_back_pressure_to_client(world: World, told: Told) -> None:
     async def story() -> None:
         async with world:
             await world.lead(A, 1)

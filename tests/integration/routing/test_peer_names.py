@@ -27,7 +27,7 @@ class LateNames(asyncio.SelectorEventLoop):
         return await super().getaddrinfo(host, port, **asked)
 
 
-def test_a_router_comes_to_know_hosts_that_had_no_address_when_it_began() -> None:
+def test_router_resolves_peer_names_that_failed_at_startup() -> None:
     async def story(loop: LateNames) -> None:
         world = World()
         async with asyncio.timeout(WITHIN_S), world:

@@ -35,7 +35,7 @@ class Owner:
     def on_withheld(self) -> None: ...
 
 
-def test_each_end_notices_a_host_that_is_gone_without_a_word(told: Told) -> None:
+def test_sockets_are_configured_to_detect_dead_hosts(told: Told) -> None:
     async def story() -> None:
         loop = asyncio.get_running_loop()
         door = await loop.create_server(asyncio.Protocol, "127.0.0.1", 0)

@@ -168,7 +168,7 @@ def test_writes_reach_the_primary_and_reads_a_replica_that_has_them(tmp_path: Pa
     run(story())
 
 
-def test_while_there_is_no_primary_a_client_is_held_and_then_told_why(tmp_path: Path) -> None:
+def test_client_without_primary_is_queued_and_then_gets_reason(tmp_path: Path) -> None:
     async def story() -> None:
         async with front(tmp_path, is_up=False, hold_s=0.3) as given:
             with pytest.raises(
@@ -180,7 +180,7 @@ def test_while_there_is_no_primary_a_client_is_held_and_then_told_why(tmp_path: 
     run(story())
 
 
-def test_past_its_limit_a_router_says_so(tmp_path: Path) -> None:
+def test_router_reports_connection_limit(tmp_path: Path) -> None:
     async def story() -> None:
         async with front(tmp_path, limits=ListenerLimits(connections_max=1)) as given:
             kept = await given.connect(PortKind.RW, A)
@@ -192,7 +192,7 @@ def test_past_its_limit_a_router_says_so(tmp_path: Path) -> None:
     run(story())
 
 
-def test_the_server_sees_who_the_client_is(tmp_path: Path) -> None:
+def test_server_sees_client_address(tmp_path: Path) -> None:
     async def story() -> None:
         async with front(tmp_path) as given:
             door = given.routers[C].addresses[PortKind.RW]
@@ -252,7 +252,7 @@ def test_a_counter_ends_at_the_number_of_calls_across_a_failover(tmp_path: Path)
     run(story())
 
 
-def test_an_answer_after_the_deadline_passes_no_router(tmp_path: Path) -> None:
+def test_router_blocks_response_after_deadline(tmp_path: Path) -> None:
     async def story() -> None:
         async with front(tmp_path) as given:
             near, far = await given.connect(PortKind.RW, A), await given.connect(PortKind.RW, B)
@@ -267,7 +267,7 @@ def test_an_answer_after_the_deadline_passes_no_router(tmp_path: Path) -> None:
     run(story())
 
 
-def test_a_switchover_holds_new_clients_and_old_ones_write_on_behind_it(
+def test_switchover_queues_new_clients_and_existing_clients_resume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(route, "SWITCHOVER_HOLD_S", 60.0)  # Allow a slow switchover.
@@ -300,7 +300,7 @@ def test_a_switchover_holds_new_clients_and_old_ones_write_on_behind_it(
     run(story())
 
 
-def test_a_replica_behind_the_bound_gets_no_readers(tmp_path: Path) -> None:
+def test_replica_beyond_lag_limit_gets_no_readers(tmp_path: Path) -> None:
     async def story() -> None:
         async with front(tmp_path) as given:
             await given.report(A, B, C)

@@ -44,7 +44,7 @@ def recovered(directory: Path) -> list[Entry]:
     return wal.image.entries
 
 
-def test_what_a_restart_finds_after_a_failed_sync_is_durable(failing_disk: FailingDisk) -> None:
+def test_entries_recovered_after_failed_sync_are_durable(failing_disk: FailingDisk) -> None:
     """After a failed sync, the page cache can still show data that never reached the disk."""
     disk = failing_disk
     asked = written_until_it_fails(disk.place)

@@ -26,7 +26,7 @@ def opened(place: Path) -> MemberStorage:
     return MemberStorage.open(place, cluster="shop", node=NodeId("a"))
 
 
-def test_a_member_takes_no_space_while_there_is_none_and_goes_on_afterwards(tmp_path: Path) -> None:
+def test_member_started_on_full_disk_resumes_when_space_is_freed(tmp_path: Path) -> None:
     entries = tuple(Entry(Term(1), LogIndex(n), b"x" * 100_000) for n in range(1, 11))
     disk = SmallDisk(tmp_path, SystemClock())
     try:

@@ -149,7 +149,7 @@ def test_work_between_two_steps_has_its_effects_carried_out(tmp_path: Path) -> N
     assert stage.transport.counts.dropped_unconnected == 1
 
 
-def test_a_full_inbox_refuses_what_comes_from_outside(tmp_path: Path) -> None:
+def test_full_inbox_rejects_external_events(tmp_path: Path) -> None:
     async def story(stage: Stage) -> None:
         taken = [stage.host.post(Do()) for _ in range(INBOX_MAX + 1)]
         assert all(taken[:-1])
@@ -160,7 +160,7 @@ def test_a_full_inbox_refuses_what_comes_from_outside(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_a_snapshot_of_many_pieces_is_saved_without_a_stall_and_told(tmp_path: Path) -> None:
+def test_large_snapshot_is_saved_without_stalling_and_reported(tmp_path: Path) -> None:
     meta = SnapshotMeta(index=LogIndex(3), term=Term(1))
 
     async def story(stage: Stage) -> None:
@@ -173,7 +173,7 @@ def test_a_snapshot_of_many_pieces_is_saved_without_a_stall_and_told(tmp_path: P
     play(tmp_path, story)
 
 
-def test_a_stalled_loop_is_counted_and_told(tmp_path: Path) -> None:
+def test_stalled_loop_is_counted_and_reported(tmp_path: Path) -> None:
     async def story(stage: Stage) -> None:
         time.sleep(0.3)
         await stage.until(lambda: stage.host.stalls.stall_count)

@@ -63,7 +63,7 @@ def sleeping(path: Path) -> int:
     return launch(Launch(argv=SLEEP, environment={}), launcher=path)
 
 
-def test_what_it_starts_is_its_child_in_a_session_of_its_own(tmp_path: Path) -> None:
+def test_launched_process_is_child_in_its_own_session(tmp_path: Path) -> None:
     path = tmp_path / "launcher.sock"
     with launcher(path) as process:
         pid = sleeping(path)
@@ -74,7 +74,7 @@ def test_what_it_starts_is_its_child_in_a_session_of_its_own(tmp_path: Path) -> 
     assert process.returncode == 0
 
 
-def test_the_environment_is_what_was_asked_for_and_the_output_goes_where_it_should(
+def test_child_gets_requested_environment_and_output(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "launcher.sock"
@@ -87,7 +87,7 @@ def test_the_environment_is_what_was_asked_for_and_the_output_goes_where_it_shou
             assert output.read() == b"ONLY=this\n"  # EOF shows that the pipe did not leak.
 
 
-def test_killed_it_takes_nothing_with_it_and_the_next_one_knows_what_runs(tmp_path: Path) -> None:
+def test_children_survive_killed_launcher_and_successor_adopts_them(tmp_path: Path) -> None:
     path = tmp_path / "launcher.sock"
     with launcher(path) as first:
         pid = sleeping(path)
@@ -111,7 +111,7 @@ def test_a_child_that_exits_is_reaped_and_forgotten(tmp_path: Path) -> None:
         until(lambda: json.loads((tmp_path / "launched.json").read_text())["launched"] == [])
 
 
-def test_a_child_that_exits_at_once_does_not_end_it(tmp_path: Path) -> None:
+def test_launcher_survives_child_that_exits_immediately(tmp_path: Path) -> None:
     """The child may exit before the launcher starts waiting for it."""
     path = tmp_path / "launcher.sock"
     with launcher(path):
@@ -121,7 +121,7 @@ def test_a_child_that_exits_at_once_does_not_end_it(tmp_path: Path) -> None:
         assert not is_gone(sleeping(path))
 
 
-def test_it_says_what_it_cannot_start(tmp_path: Path) -> None:
+def test_launcher_reports_start_failure(tmp_path: Path) -> None:
     path = tmp_path / "launcher.sock"
     with launcher(path):
         with pytest.raises(Conflict, match="/no/such/program cannot be started"):
@@ -133,7 +133,9 @@ def test_it_says_what_it_cannot_start(tmp_path: Path) -> None:
     "message",
     [b"not json", b"{}", b"[]", b'{"argv": [], "environment": {}}', b'{"argv": 3}'],
 )
-def test_nonsense_is_answered_and_harms_nobody(tmp_path: Path, message: bytes) -> None:
+def test_malformed_request_gets_error_and_launcher_continues(
+    tmp_path: Path, message: bytes
+) -> None:
     path = tmp_path / "launcher.sock"
     with launcher(path):
         with connected(path) as sock:
@@ -142,13 +144,13 @@ def test_nonsense_is_answered_and_harms_nobody(tmp_path: Path, message: bytes) -
         assert not is_gone(sleeping(path))
 
 
-def test_one_who_says_nothing_holds_nobody_up_for_long(tmp_path: Path) -> None:
+def test_silent_client_does_not_block_launcher_for_long(tmp_path: Path) -> None:
     path = tmp_path / "launcher.sock"
     with launcher(path), connected(path):
         assert not is_gone(sleeping(path))
 
 
-def test_where_none_listens_the_caller_hears_which_unit_to_look_at(tmp_path: Path) -> None:
+def test_missing_launcher_error_names_its_unit(tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match=r"guard\.service"):
         sleeping(tmp_path / "launcher.sock")
     abandoned = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -157,7 +159,7 @@ def test_where_none_listens_the_caller_hears_which_unit_to_look_at(tmp_path: Pat
         sleeping(tmp_path / "launcher.sock")
 
 
-def test_without_a_launcher_the_child_is_the_caller_s_own() -> None:
+def test_caller_starts_child_directly_without_launcher() -> None:
     pid = launch(Launch(argv=SLEEP, environment={}), launcher=None)
     assert pid in [each.pid for each in children(os.getpid())]
     os.kill(pid, signal.SIGKILL)

@@ -74,7 +74,7 @@ def silent() -> Iterator[Address]:
 
 
 @pytest.mark.parametrize("host", [HOST, "a-name-is-not-looked-up"])
-def test_who_waits_for_an_answer_hears_the_end(silent: Address, host: str) -> None:
+def test_connection_waiting_for_response_is_closed(silent: Address, host: str) -> None:
     with child(READER, silent.port) as (process, watched):
         assert line_of(process) == "connected"
         assert cut_outgoing(watched, Address(host, silent.port), own_port=NO_PORT) == 1
@@ -83,7 +83,7 @@ def test_who_waits_for_an_answer_hears_the_end(silent: Address, host: str) -> No
         assert cut_outgoing(watched, silent, own_port=NO_PORT) == 0, "it has exited"
 
 
-def test_who_waits_to_be_let_in_is_refused() -> None:
+def test_pending_connection_attempt_is_aborted() -> None:
     """With a full accept queue, the kernel drops connection attempts as a partition would."""
     with socket.socket() as listener, socket.socket() as first, socket.socket() as second:
         listener.bind((HOST, 0))
@@ -100,7 +100,7 @@ def test_who_waits_to_be_let_in_is_refused() -> None:
             assert line_of(process).startswith("refused")
 
 
-def test_other_connections_stay(silent: Address) -> None:
+def test_other_connections_stay_open(silent: Address) -> None:
     with (
         child(SERVER) as (process, watched),
         socket.create_connection((HOST, int(line_of(process)))) as client,

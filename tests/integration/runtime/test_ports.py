@@ -10,7 +10,7 @@ from primacy.runtime.ports import EPHEMERAL_RANGE, PortBlocks, is_free
 pytestmark = pytest.mark.integration
 
 
-def test_no_number_is_handed_out_twice_nor_by_the_kernel() -> None:
+def test_reserved_port_is_not_reused_by_allocator_or_kernel() -> None:
     first_ephemeral = int(EPHEMERAL_RANGE.read_text().split()[0])
     with PortBlocks(random.Random(1)) as one, PortBlocks(random.Random(1)) as other:
         found = one.take(100) + other.take(100)
@@ -18,7 +18,7 @@ def test_no_number_is_handed_out_twice_nor_by_the_kernel() -> None:
         assert max(found) < first_ephemeral
 
 
-def test_a_port_that_somebody_listens_on_is_passed_over() -> None:
+def test_port_in_use_is_skipped() -> None:
     with PortBlocks(random.Random(2)) as blocks:
         (first,) = blocks.take(1)
         with socket.socket() as taken:
@@ -29,7 +29,7 @@ def test_a_port_that_somebody_listens_on_is_passed_over() -> None:
         assert second > first + 1
 
 
-def test_a_closed_object_gives_its_blocks_back() -> None:
+def test_close_releases_reserved_port_blocks() -> None:
     with PortBlocks(random.Random(3)) as blocks:
         before = blocks.take(1)
     with PortBlocks(random.Random(3)) as blocks:

@@ -88,7 +88,7 @@ def test_a_peer_that_restarts_is_found_again_and_losses_are_counted() -> None:
     ],
     ids=["other cluster", "unknown sender", "other version", "no hello", "http", "too long"],
 )
-def test_a_stranger_is_cut_and_counted(first: bytes) -> None:
+def test_unknown_peer_is_disconnected_and_counted(first: bytes) -> None:
     async def story() -> None:
         addresses = {A: free_addresses(1)[0], B: free_addresses(1)[0]}
         heard: list[bytes] = []
@@ -109,7 +109,7 @@ def test_a_stranger_is_cut_and_counted(first: bytes) -> None:
     asyncio.run(story())
 
 
-def test_a_peer_that_refuses_this_member_is_asked_ever_more_seldom() -> None:
+def test_reconnects_to_rejecting_peer_back_off() -> None:
     """Each attempt writes three lines to two logs."""
 
     async def story() -> None:
@@ -123,7 +123,7 @@ def test_a_peer_that_refuses_this_member_is_asked_ever_more_seldom() -> None:
     asyncio.run(story())
 
 
-def test_a_peer_that_does_not_read_costs_a_bounded_queue_and_holds_nobody() -> None:
+def test_stalled_peer_has_bounded_queue_and_does_not_block_sender() -> None:
     async def story() -> None:
         addresses = {A: free_addresses(1)[0], B: free_addresses(1)[0]}
         with socket.socket() as deaf:

@@ -16,7 +16,7 @@ def commands(count: int, *, prefix: str) -> list[bytes]:
     return [f"{prefix}{number}".encode() for number in range(count)]
 
 
-def test_they_elect_a_leader_and_replicate(members_of: MembersOf) -> None:
+def test_members_elect_leader_and_replicate(members_of: MembersOf) -> None:
     async def story() -> None:
         async with members_of() as members:
             for node in NODES:
@@ -29,7 +29,7 @@ def test_they_elect_a_leader_and_replicate(members_of: MembersOf) -> None:
     asyncio.run(story())
 
 
-def test_the_death_of_the_leader_is_survived_and_it_comes_back(members_of: MembersOf) -> None:
+def test_group_survives_leader_crash_and_old_leader_rejoins(members_of: MembersOf) -> None:
     async def story() -> None:
         async with members_of() as members:
             for node in NODES:

@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 
 import apsw
-from tests.integration.replication.powerless import lose_log_tail, lose_wal_tail
+from tests.integration.replication.power_loss import lose_log_tail, lose_wal_tail
 from tests.integration.sqlite.serving import Served
 from tests.unit.engines.sqlite.storage.pair import contents_of
 

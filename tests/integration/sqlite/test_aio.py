@@ -74,7 +74,7 @@ def test_many_clients_share_the_writer(server: Served) -> None:
     asyncio.run(work())
 
 
-def test_a_cancelled_call_costs_its_connection_and_the_next_call_finds_another(
+def test_cancelled_call_drops_connection_and_next_call_reconnects(
     server: Served,
 ) -> None:
     async def work() -> None:
@@ -113,7 +113,7 @@ def test_a_transaction_does_not_go_on_after_a_cancelled_call(server: Served) -> 
     asyncio.run(work())
 
 
-def test_two_tasks_on_one_connection_are_told_apart(server: Served) -> None:
+def test_concurrent_use_by_two_tasks_is_rejected(server: Served) -> None:
     async def work() -> None:
         connection = await fresh(server)
         outcomes: list[str] = []

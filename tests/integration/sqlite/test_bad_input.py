@@ -77,7 +77,7 @@ def rows(connection: Connection) -> list[object]:
 # ---- SQL ---------------------------------------------------------------------------------------
 
 
-def test_malformed_sql_is_refused_and_its_transaction_and_others_go_on(server: Served) -> None:
+def test_malformed_sql_is_rejected_and_transaction_continues(server: Served) -> None:
     with closing(with_table(server)) as mine, closing(server.connect(timeout_s=20)) as other:
         for sql in MALFORMED:
             with pytest.raises(db.Error):
@@ -96,7 +96,7 @@ def test_malformed_sql_is_refused_and_its_transaction_and_others_go_on(server: S
         assert rows(mine) == rows(other) == ["kept"]
 
 
-def test_what_is_too_large_for_a_record_is_refused_whole_and_others_go_on(server: Served) -> None:
+def test_oversized_change_is_rejected_without_affecting_others(server: Served) -> None:
     large = 7 << 20
     with (
         closing(with_table(server)) as mine,
@@ -120,7 +120,7 @@ def test_what_is_too_large_for_a_record_is_refused_whole_and_others_go_on(server
 # ---- replicas that are not ours ----------------------------------------------------------------
 
 
-def test_a_replica_of_another_cluster_or_without_the_secret_gets_nothing_and_harms_nobody(
+def test_replica_with_wrong_cluster_or_secret_is_rejected(
     tmp_path: Path,
 ) -> None:
     async def work() -> None:
@@ -182,9 +182,7 @@ def test_a_log_of_a_newer_version_is_refused_and_not_changed(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("part", ["log", "database", "database's head"])
-def test_a_file_that_was_damaged_while_the_server_was_down_is_told_of(
-    tmp_path: Path, part: str
-) -> None:
+def test_file_corrupted_while_server_was_down_is_reported(tmp_path: Path, part: str) -> None:
     with Served(tmp_path) as server:
         with closing(with_table(server)) as connection:
             for _ in range(50):
@@ -216,7 +214,7 @@ def test_a_file_that_was_damaged_while_the_server_was_down_is_told_of(
         assert path.read_bytes() == bytes(data)
 
 
-def test_a_file_that_somebody_writes_to_behind_a_primary_ends_it_and_nothing_is_lost(
+def test_external_write_to_primary_file_stops_server_without_loss(
     tmp_path: Path,
 ) -> None:
     with Served(tmp_path) as server:
@@ -232,7 +230,7 @@ def test_a_file_that_somebody_writes_to_behind_a_primary_ends_it_and_nothing_is_
         server.start()
 
 
-def test_a_replica_whose_file_somebody_writes_to_is_out_and_the_others_go_on(
+def test_external_write_to_replica_file_stops_only_that_replica(
     tmp_path: Path,
 ) -> None:
     async def work() -> None:
@@ -282,7 +280,7 @@ def changed_by_a_stranger(path: Path) -> None:
 
 @pytest.mark.skipif(WHY_NO_DISK != "", reason=f"no disk can be mounted: {WHY_NO_DISK}")
 @pytest.mark.parametrize("reserve_bytes", [1 << 20, 0])
-def test_a_disk_that_fills_stops_writes_loses_nothing_and_with_space_it_goes_on(
+def test_full_disk_stops_writes_without_loss_until_freed(
     tmp_path: Path, reserve_bytes: int
 ) -> None:
     """Without a reserve, either the log append or the following COMMIT runs out of space.

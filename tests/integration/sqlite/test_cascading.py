@@ -58,7 +58,7 @@ async def add(live: Live, number: int) -> None:
             assert number in await rows(live, node, token)
 
 
-def test_a_replica_turns_to_the_primary_when_its_upstream_dies_and_back() -> None:
+def test_replica_follows_primary_when_upstream_dies_and_switches_back() -> None:
     async def story() -> None:
         async with cluster(SETTINGS, names=("a", "b", "c", "d"), upstreams={"d": "b"}) as live:
             assert live.primary == C, "the one that goes first in an empty cluster"
@@ -94,7 +94,7 @@ def test_a_replica_turns_to_the_primary_when_its_upstream_dies_and_back() -> Non
     run(story())
 
 
-def test_the_engine_follows_by_way_of_a_replica_and_acknowledges_only_to_the_primary(
+def test_engine_follows_replica_but_acknowledges_only_to_primary(
     tmp_path: Path,
 ) -> None:
     async def story() -> None:

@@ -57,7 +57,7 @@ def attach(at: Site, reached: Point) -> None:
         assert contents_of(paths[0]) == contents_of(paths[1])
 
 
-def test_a_clone_becomes_a_replica_that_is_equal(tmp_path: Path) -> None:
+def test_clone_becomes_identical_replica(tmp_path: Path) -> None:
     async def work() -> None:
         async with site(tmp_path) as at:
             fill(at, 3 * MB)
@@ -82,7 +82,7 @@ def test_a_clone_becomes_a_replica_that_is_equal(tmp_path: Path) -> None:
     asyncio.run(work())
 
 
-def test_a_clone_of_100_mb_goes_on_where_its_connection_was_cut(tmp_path: Path) -> None:
+def test_clone_of_100_mb_resumes_after_disconnect(tmp_path: Path) -> None:
     async def work() -> None:
         async with site(tmp_path) as at:
             fill(at, 100 * MB)
@@ -102,7 +102,7 @@ def test_a_clone_of_100_mb_goes_on_where_its_connection_was_cut(tmp_path: Path) 
     asyncio.run(work())
 
 
-def test_a_new_connection_waits_for_what_the_old_one_still_reads(
+def test_new_connection_waits_for_pending_read_of_old_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two concurrent reads would add the same bytes to one digest."""
@@ -120,7 +120,7 @@ def test_a_new_connection_waits_for_what_the_old_one_still_reads(
     asyncio.run(work())
 
 
-def test_a_clone_that_is_cancelled_writes_nothing_more_and_is_gone_on_with(
+def test_cancelled_clone_stops_writing_and_can_resume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A late write could go to another file that has reused the descriptor."""
@@ -221,7 +221,7 @@ async def killed_receiver(at: Site, *, after_bytes: int) -> None:
         assert await child.wait() == -signal.SIGKILL
 
 
-def test_a_receiver_that_was_killed_goes_on_with_what_it_has(tmp_path: Path) -> None:
+def test_killed_receiver_resumes_partial_download(tmp_path: Path) -> None:
     async def work() -> None:
         async with site(tmp_path) as at:
             fill(at, 20 * MB)
@@ -241,7 +241,7 @@ def test_a_receiver_that_was_killed_goes_on_with_what_it_has(tmp_path: Path) -> 
     asyncio.run(work())
 
 
-def test_what_is_damaged_on_the_way_is_not_taken(tmp_path: Path) -> None:
+def test_data_corrupted_in_transit_is_rejected(tmp_path: Path) -> None:
     async def work() -> None:
         async with site(tmp_path) as at:
             fill(at, 3 * MB)
@@ -256,7 +256,7 @@ def test_what_is_damaged_on_the_way_is_not_taken(tmp_path: Path) -> None:
     asyncio.run(work())
 
 
-def test_what_lies_half_there_of_another_copy_is_thrown_away(tmp_path: Path) -> None:
+def test_partial_download_of_another_copy_is_discarded(tmp_path: Path) -> None:
     async def work() -> None:
         async with site(tmp_path) as at:
             fill(at, 6 * MB)
@@ -271,7 +271,7 @@ def test_what_lies_half_there_of_another_copy_is_thrown_away(tmp_path: Path) -> 
     asyncio.run(work())
 
 
-def test_neither_end_speaks_to_one_without_the_secret(tmp_path: Path) -> None:
+def test_both_ends_require_cluster_secret(tmp_path: Path) -> None:
     async def work() -> None:
         async with site(tmp_path) as at:
             fill(at, 1)
@@ -290,7 +290,7 @@ def test_neither_end_speaks_to_one_without_the_secret(tmp_path: Path) -> None:
     asyncio.run(work())
 
 
-def test_one_copy_at_a_time_and_the_other_is_told(tmp_path: Path) -> None:
+def test_second_concurrent_clone_is_rejected(tmp_path: Path) -> None:
     async def work() -> None:
         async with site(tmp_path) as at:
             fill(at, 3 * MB)
@@ -309,7 +309,7 @@ def test_one_copy_at_a_time_and_the_other_is_told(tmp_path: Path) -> None:
     asyncio.run(work())
 
 
-def test_a_server_that_is_down_gives_nothing_and_keeps_no_hold(tmp_path: Path) -> None:
+def test_stopped_donor_serves_no_clone_and_retains_no_log(tmp_path: Path) -> None:
     async def work() -> None:
         async with site(tmp_path) as at:
             fill(at, 1)
@@ -322,7 +322,7 @@ def test_a_server_that_is_down_gives_nothing_and_keeps_no_hold(tmp_path: Path) -
     asyncio.run(work())
 
 
-def test_a_primary_gives_its_copy_at_a_pace(tmp_path: Path) -> None:
+def test_clone_from_primary_is_rate_limited(tmp_path: Path) -> None:
     async def work() -> None:
         async with site(tmp_path) as at:
             fill(at, 1)
@@ -336,7 +336,7 @@ def test_a_primary_gives_its_copy_at_a_pace(tmp_path: Path) -> None:
     asyncio.run(work())
 
 
-def test_a_copy_that_nobody_fetches_is_dropped_with_its_hold(
+def test_unfetched_copy_expires_with_its_log_hold(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work() -> None:
@@ -353,7 +353,7 @@ def test_a_copy_that_nobody_fetches_is_dropped_with_its_hold(
     asyncio.run(work())
 
 
-def test_a_receiver_without_space_says_so_at_once(
+def test_receiver_without_space_fails_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work() -> None:

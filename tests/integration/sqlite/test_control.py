@@ -138,7 +138,7 @@ def diverged_at(node: Controlled) -> int | None:
     return upstream.parted_after.index if upstream.parted_after is not None else -1
 
 
-def test_doors_close_open_again_and_a_handover_loses_nothing(tmp_path: Path) -> None:
+def test_writes_can_be_disabled_and_reenabled_and_switchover_loses_nothing(tmp_path: Path) -> None:
     with nodes(tmp_path, "ab") as (a, b):
         a.lead(1, b, acks=1)
         writer = a.connect()
@@ -176,7 +176,7 @@ def test_doors_close_open_again_and_a_handover_loses_nothing(tmp_path: Path) -> 
             each.close()
 
 
-def test_doors_that_cannot_close_in_time_stay_open(tmp_path: Path) -> None:
+def test_writes_stay_enabled_when_disabling_times_out(tmp_path: Path) -> None:
     with nodes(tmp_path, "ab") as (a, b):
         a.lead(1, b, acks=1)
         a.execute(CREATE)
@@ -208,7 +208,7 @@ def test_doors_that_cannot_close_in_time_stay_open(tmp_path: Path) -> None:
         assert a.do(CloseDoors(within_s=WAIT_S)) == a.shown().end.index
 
 
-def test_only_those_count_who_acknowledge_and_are_not_excluded(tmp_path: Path) -> None:
+def test_only_acknowledging_admitted_replicas_count(tmp_path: Path) -> None:
     with nodes(tmp_path) as (a, b, c):
         a.lead(1, b, c, acks=1)
         a.execute(CREATE)
@@ -239,7 +239,7 @@ def refusal_of(node: Controlled) -> str:
     return upstream.refusal if upstream is not None else ""
 
 
-def test_applied_tails_are_taken_back_and_compared_at_one_place(tmp_path: Path) -> None:
+def test_applied_records_are_rewound_and_compared_at_one_position(tmp_path: Path) -> None:
     with nodes(tmp_path) as (a, b, c):
         a.lead(1, b, c, acks=1)
         writer = a.connect()
@@ -277,7 +277,7 @@ def test_applied_tails_are_taken_back_and_compared_at_one_place(tmp_path: Path) 
         until(lambda: b.rows() == [1, 3, 4])
 
 
-def test_a_copy_holds_the_log_until_it_is_released(tmp_path: Path) -> None:
+def test_copy_retains_log_until_released(tmp_path: Path) -> None:
     with nodes(tmp_path, "a") as (a,):
         path = tmp_path / "copies" / "clone-1"
         path.parent.mkdir()
@@ -302,7 +302,7 @@ def test_a_copy_holds_the_log_until_it_is_released(tmp_path: Path) -> None:
             a.ask(Snapshot(name="x", path="x"))
 
 
-def test_an_order_that_makes_no_sense_is_refused_in_words(tmp_path: Path) -> None:
+def test_invalid_request_is_rejected_with_message(tmp_path: Path) -> None:
     with nodes(tmp_path, "ab") as (a, b):
         only_reigning: list[Request] = [
             SetAcks(acks=1),
@@ -352,7 +352,7 @@ def test_an_order_that_makes_no_sense_is_refused_in_words(tmp_path: Path) -> Non
         assert b.shown().role is RoleNow.RESTING
 
 
-def test_what_is_no_request_harms_nobody(tmp_path: Path) -> None:
+def test_malformed_control_message_does_not_affect_server(tmp_path: Path) -> None:
     with nodes(tmp_path, "a") as (a,):
         assert stat.S_IMODE(a.control.stat().st_mode) == 0o600
         noise = Line(a.control)
@@ -366,7 +366,7 @@ def test_what_is_no_request_harms_nobody(tmp_path: Path) -> None:
         assert all(isinstance(each, Shown | Failed) for each in answers)
 
 
-def test_an_agent_that_goes_takes_nothing_back(tmp_path: Path) -> None:
+def test_agent_disconnect_undoes_nothing(tmp_path: Path) -> None:
     with nodes(tmp_path, "a") as (a,):
         line = Line(a.control)
         line.send(Reign(epoch=Epoch(1)))
@@ -375,7 +375,7 @@ def test_an_agent_that_goes_takes_nothing_back(tmp_path: Path) -> None:
         assert a.shown().role is RoleNow.PRIMARY
 
 
-def test_a_disk_that_fails_is_told_and_ends_the_process(tmp_path: Path) -> None:
+def test_disk_failure_is_reported_and_stops_process(tmp_path: Path) -> None:
     with nodes(tmp_path, "a") as (a,):
         a.lead(1, acks=0)
         a.execute(CREATE)
@@ -393,7 +393,7 @@ def break_disk(node: Controlled) -> None:
     resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (1, 1))
 
 
-def test_a_copy_that_does_not_fit_says_so_in_every_role(tmp_path: Path) -> None:
+def test_mismatched_database_is_reported_in_every_role(tmp_path: Path) -> None:
     with nodes(tmp_path, "ab") as (a, b):
         a.lead(1, b, acks=1)
         a.execute(CREATE)
@@ -447,7 +447,7 @@ def test_an_observation_is_answered_while_the_role_changes(tmp_path: Path) -> No
         assert applied == sorted(applied)
 
 
-def test_errors_of_the_tree_come_back_as_they_were(tmp_path: Path) -> None:
+def test_error_classes_survive_control_protocol(tmp_path: Path) -> None:
     with nodes(tmp_path, "ab") as (a, b):
         a.do(Reign(epoch=Epoch(1)))
         b.follow(a, 1)

@@ -14,9 +14,7 @@ KILLS = {Logging.ROW: 20, Logging.STATEMENT: 15, Logging.MIXED: 15}
 
 
 @pytest.mark.parametrize("logging", list(Logging))
-def test_what_is_recovered_is_what_the_log_says_and_what_clients_were_told(
-    tmp_path: Path, logging: Logging
-) -> None:
+def test_recovered_data_matches_log_and_client_results(tmp_path: Path, logging: Logging) -> None:
     kills = KILLS[logging]
     counts = crash_often(tmp_path, kills=kills, seed=kills, logging=logging)
     assert counts["kills"] + counts["kills while it started"] >= kills

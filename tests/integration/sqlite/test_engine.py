@@ -94,7 +94,7 @@ def test_foreign_data_are_not_touched(trio: Trio) -> None:
     run(story())
 
 
-def test_an_answered_write_survives_its_primary_and_the_old_one_rejoins(trio: Trio) -> None:
+def test_acknowledged_write_survives_failover_and_old_primary_rejoins(trio: Trio) -> None:
     async def story() -> None:
         async with trio:
             await trio.up()
@@ -127,7 +127,7 @@ def test_an_answered_write_survives_its_primary_and_the_old_one_rejoins(trio: Tr
     run(story())
 
 
-def test_a_tail_that_nobody_acknowledged_is_counted_and_cut_before_the_old_primary_rejoins(
+def test_unacknowledged_tail_is_counted_and_truncated_before_rejoin(
     trio: Trio,
 ) -> None:
     async def story() -> None:
@@ -153,7 +153,7 @@ def test_a_tail_that_nobody_acknowledged_is_counted_and_cut_before_the_old_prima
     run(story())
 
 
-def test_a_node_without_data_becomes_a_replica_by_a_copy_from_the_primary_or_a_replica(
+def test_empty_node_is_cloned_from_primary_or_replica(
     trio: Trio,
 ) -> None:
     async def story() -> None:
@@ -182,7 +182,7 @@ def test_a_node_without_data_becomes_a_replica_by_a_copy_from_the_primary_or_a_r
 
 
 @pytest.mark.usefixtures("_patient_follow")
-def test_what_only_the_old_primary_has_in_its_data_is_taken_back_row_by_row(trio: Trio) -> None:
+def test_unreplicated_rows_of_old_primary_are_rewound(trio: Trio) -> None:
     async def story() -> None:
         async with trio, trio[B].engine.serve():
             await trio.up(acks=0)
@@ -210,7 +210,7 @@ def test_what_only_the_old_primary_has_in_its_data_is_taken_back_row_by_row(trio
     run(story())
 
 
-def test_a_copy_that_does_not_fit_its_log_says_so_wherever_it_is_looked_at_until_it_is_replaced(
+def test_database_that_mismatches_its_log_is_reported_until_replaced(
     trio: Trio,
 ) -> None:
     async def story() -> None:
@@ -242,7 +242,7 @@ def test_a_copy_that_does_not_fit_its_log_says_so_wherever_it_is_looked_at_until
     run(story())
 
 
-def test_a_database_that_is_damaged_leads_nothing_and_its_log_counts(trio: Trio) -> None:
+def test_corrupt_database_is_not_promoted_but_its_log_counts(trio: Trio) -> None:
     async def story() -> None:
         async with trio:
             await trio.up()
@@ -260,7 +260,7 @@ def test_a_database_that_is_damaged_leads_nothing_and_its_log_counts(trio: Trio)
     run(story())
 
 
-def test_a_database_of_another_history_than_its_log_leads_nothing(trio: Trio) -> None:
+def test_database_from_different_history_than_its_log_is_not_promoted(trio: Trio) -> None:
     """Only the database file was restored, so the server would refuse to start."""
 
     async def story() -> None:
@@ -279,7 +279,7 @@ def test_a_database_of_another_history_than_its_log_leads_nothing(trio: Trio) ->
     run(story())
 
 
-def test_an_agent_that_died_behind_a_copy_does_not_take_it_for_blank(trio: Trio) -> None:
+def test_clone_is_not_considered_blank_after_agent_crash(trio: Trio) -> None:
     async def story() -> None:
         async with trio, trio[A].engine.serve():
             await trio.start(A)
@@ -299,7 +299,7 @@ def test_an_agent_that_died_behind_a_copy_does_not_take_it_for_blank(trio: Trio)
 
 
 @pytest.mark.usefixtures("_patient_follow")
-def test_a_log_that_has_parted_is_refused_and_shown(trio: Trio) -> None:
+def test_diverged_log_is_rejected_and_reported(trio: Trio) -> None:
     async def story() -> None:
         async with trio:
             await trio.up(acks=2)
@@ -321,7 +321,7 @@ def test_a_log_that_has_parted_is_refused_and_shown(trio: Trio) -> None:
     run(story())
 
 
-def test_who_is_sealed_refuses_the_old_primary_and_never_goes_back(trio: Trio) -> None:
+def test_sealed_node_permanently_rejects_old_primary(trio: Trio) -> None:
     async def story() -> None:
         async with trio:
             await trio.up()
@@ -389,7 +389,7 @@ def test_a_switchover_loses_nothing_and_needs_no_restart(trio: Trio) -> None:
     run(story())
 
 
-def test_doors_open_again_in_their_epoch_and_a_closed_primary_writes_nothing(trio: Trio) -> None:
+def test_disabled_writes_are_rejected_and_can_be_reenabled_in_same_epoch(trio: Trio) -> None:
     async def story() -> None:
         async with trio:
             await trio.up()
@@ -408,7 +408,7 @@ def test_doors_open_again_in_their_epoch_and_a_closed_primary_writes_nothing(tri
     run(story())
 
 
-def test_who_is_excluded_can_acknowledge_nothing_until_it_is_let_in(trio: Trio) -> None:
+def test_excluded_replica_cannot_acknowledge_until_admitted(trio: Trio) -> None:
     async def story() -> None:
         async with trio:
             await trio.up()

@@ -144,7 +144,7 @@ async def rejoin(trio: Trio, old: NodeId, new: NodeId, epoch: int) -> None:
     await trio[old].until(lambda seen: seen.replication.is_receiving)
 
 
-def test_failovers_in_a_row_lose_nothing_that_was_answered(tmp_path: Path) -> None:
+def test_repeated_failovers_lose_no_acknowledged_write(tmp_path: Path) -> None:
     async def story() -> None:
         async with Trio(tmp_path) as trio:
             await trio.up()

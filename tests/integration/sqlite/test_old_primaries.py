@@ -99,7 +99,7 @@ async def are_equal(trio: Trio) -> None:
     assert len(ends) == 1
 
 
-def test_what_was_never_applied_is_saved_and_cut(trio: Trio) -> None:
+def test_unapplied_records_are_saved_and_truncated(trio: Trio) -> None:
     async def story() -> None:
         async with trio:
             await die_alone(trio, "INSERT INTO t VALUES (50)", acks=1)
@@ -131,7 +131,7 @@ async def rejoin(trio: Trio, found: Diverged) -> None:
     await trio[A].until(lambda seen: seen.replication.is_diverged)
 
 
-def test_what_was_applied_is_taken_back_and_compared(trio: Trio) -> None:
+def test_applied_records_are_rewound_and_compared(trio: Trio) -> None:
     async def story() -> None:
         async with trio, AsyncExitStack() as doors:
             await doors.enter_async_context(trio[B].engine.serve())
@@ -150,7 +150,7 @@ def test_what_was_applied_is_taken_back_and_compared(trio: Trio) -> None:
     run(story())
 
 
-def test_a_rewind_that_does_not_end_is_visible_and_the_node_is_cloned(trio: Trio) -> None:
+def test_unfinished_rewind_is_reported_and_node_is_cloned(trio: Trio) -> None:
     async def story() -> None:
         async with trio, AsyncExitStack() as doors:
             await die_alone(trio, *LOST, acks=0)
@@ -169,7 +169,7 @@ def test_a_rewind_that_does_not_end_is_visible_and_the_node_is_cloned(trio: Trio
     run(story())
 
 
-def test_what_has_no_reverse_is_replaced_by_a_copy(trio: Trio) -> None:
+def test_node_with_irreversible_change_is_cloned(trio: Trio) -> None:
     async def story() -> None:
         async with trio, AsyncExitStack() as doors:
             await doors.enter_async_context(trio[C].engine.serve())

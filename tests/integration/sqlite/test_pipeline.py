@@ -168,7 +168,7 @@ def interrupted(stage: Stage, asked: Asked) -> bool:
     return stage.committer.running is not asked.job
 
 
-def test_what_arrives_while_a_group_waits_is_one_group_and_none_is_answered_before(
+def test_requests_queued_behind_waiting_group_form_next_group(
     stage: Stage,
 ) -> None:
     before = stage.committer.committed_groups
@@ -186,7 +186,7 @@ def test_what_arrives_while_a_group_waits_is_one_group_and_none_is_answered_befo
     assert len(stage.rows("SELECT a FROM t")) == 50
 
 
-def test_a_statement_that_fails_leaves_the_others_of_its_group(stage: Stage) -> None:
+def test_failed_statement_does_not_affect_its_group(stage: Stage) -> None:
     stage.submit("CREATE UNIQUE INDEX i ON t (a)").answer  # noqa: B018 - waits for it.
     release = held_back(stage)
     first = stage.submit("INSERT INTO t VALUES (0)")
@@ -324,7 +324,7 @@ def test_a_page_that_is_damaged_breaks_the_pipeline_in_a_transaction_too(tmp_pat
     stage.close()
 
 
-def test_what_a_client_does_to_an_index_of_its_own_does_not_end_the_reign(stage: Stage) -> None:
+def test_client_damage_to_its_own_index_does_not_stop_primary(stage: Stage) -> None:
     for sql in (
         "CREATE VIRTUAL TABLE f USING fts5(a, content='t')",
         "INSERT INTO t VALUES ('not in it')",
@@ -337,7 +337,7 @@ def test_what_a_client_does_to_an_index_of_its_own_does_not_end_the_reign(stage:
     assert stage.ended.empty()
 
 
-def test_doors_that_close_undo_the_transaction_that_holds_the_writer(stage: Stage) -> None:
+def test_closing_pipeline_rolls_back_open_transaction(stage: Stage) -> None:
     owner = object()
     held = stage.submit("INSERT INTO t VALUES (1)", begin=Access.WRITE, owner=owner)
     opened = held.answer
@@ -353,7 +353,7 @@ def test_doors_that_close_undo_the_transaction_that_holds_the_writer(stage: Stag
     assert stage.rows("SELECT a FROM t") == []
 
 
-def test_doors_that_close_interrupt_what_runs_and_its_group_is_not_logged(stage: Stage) -> None:
+def test_closing_pipeline_interrupts_running_group_without_logging_it(stage: Stage) -> None:
     release = held_back(stage)
     first = stage.submit("INSERT INTO t VALUES (0)")
     until(lambda: stage.log.end.index == 3)
@@ -374,7 +374,7 @@ def test_doors_that_close_interrupt_what_runs_and_its_group_is_not_logged(stage:
     assert stage.rows("SELECT a FROM t") == [(0,)]
 
 
-def test_paused_doors_undo_what_is_not_logged_and_open_again(stage: Stage) -> None:
+def test_pause_rolls_back_unlogged_work_and_can_resume(stage: Stage) -> None:
     owner = object()
     held = stage.submit("INSERT INTO t VALUES (1)", begin=Access.WRITE, owner=owner)
     assert isinstance(held.answer, Done)
@@ -392,7 +392,7 @@ def test_paused_doors_undo_what_is_not_logged_and_open_again(stage: Stage) -> No
     assert stage.rows("SELECT a FROM t") == [(5,)]
 
 
-def test_a_pause_lets_what_is_being_logged_come_to_its_end_first(stage: Stage) -> None:
+def test_pause_waits_for_group_being_logged(stage: Stage) -> None:
     release = held_back(stage)
     first = stage.submit("INSERT INTO t VALUES (0)")
     until(lambda: stage.log.end.index == 3)
@@ -429,7 +429,7 @@ def test_a_heartbeat_waits_for_its_acknowledgement_and_a_marker_does_not(stage: 
     ]
 
 
-def test_what_is_primacys_own_hears_of_the_end_of_the_reign(stage: Stage) -> None:
+def test_internal_writes_are_notified_when_epoch_ends(stage: Stage) -> None:
     def refuse(_point: Point) -> None:
         raise Conflict("sealed for epoch 2", hint="Look.")
 
@@ -444,7 +444,7 @@ def test_what_is_primacys_own_hears_of_the_end_of_the_reign(stage: Stage) -> Non
     assert not stage.on_loop(stage.pipeline.inbox.put_own, Own(Kind.MARKER, answers.put))
 
 
-def test_what_is_large_is_synced_in_parts(stage: Stage) -> None:
+def test_large_write_is_synced_in_parts(stage: Stage) -> None:
     """A sync that takes a second would be mistaken for a hung disk."""
     synced: list[int] = []
     may_go_on = threading.Event()

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.integration.replication.powerless import lose_log_tail, lose_wal_tail
+from tests.integration.replication.power_loss import lose_log_tail, lose_wal_tail
 from tests.integration.sqlite.controls import Controlled, nodes, until
 from tests.integration.sqlite.crashing import FOUND_S, SCHEMA, Clients, committed_in
 from tests.ports import LOOPBACK

@@ -54,9 +54,7 @@ async def part(live: Live, *lost: str) -> NodeId:
         (["INSERT INTO t VALUES (2)", "CREATE TABLE u (x)"], "cloned"),
     ],
 )
-def test_what_only_the_old_primary_had_is_told_and_all_nodes_are_equal(
-    lost: list[str], ended: str
-) -> None:
+def test_unreplicated_commits_are_reported_and_nodes_converge(lost: list[str], ended: str) -> None:
     async def story() -> None:
         async with cluster(SETTINGS) as live:
             old = await part(live, *lost)

@@ -40,7 +40,7 @@ async def limit_pages(replica: Replica, pages: int) -> None:
     await thread.run(lambda: work(applier))
 
 
-def test_a_replica_without_space_waits_unacknowledging_and_goes_on_by_itself(
+def test_replica_without_space_stops_acknowledging_and_resumes(
     tmp_path: Path,
 ) -> None:
     async def work() -> None:
@@ -76,7 +76,7 @@ def test_a_replica_without_space_waits_unacknowledging_and_goes_on_by_itself(
     asyncio.run(work())
 
 
-def test_while_it_waits_its_acknowledgement_is_missed(tmp_path: Path) -> None:
+def test_replica_waiting_for_space_does_not_acknowledge_commits(tmp_path: Path) -> None:
     async def work() -> None:
         async with trio(tmp_path) as nodes:
             await nodes.enthrone("a", 1, acks=1, others="bc")
@@ -102,7 +102,7 @@ def test_while_it_waits_its_acknowledgement_is_missed(tmp_path: Path) -> None:
     asyncio.run(work())
 
 
-def test_a_copy_that_is_of_no_use_follows_nobody_again(
+def test_unusable_replica_refuses_to_follow(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shown: list[bool] = []

@@ -167,7 +167,7 @@ def test_an_old_primary_is_rewound_and_equal_to_the_new_one(tmp_path: Path) -> N
     assert (place[2] > 0, last[2]) == (True, 0)
 
 
-def test_a_place_that_the_primary_has_left_is_stood_at_all_the_same(tmp_path: Path) -> None:
+def test_comparison_succeeds_after_primary_has_advanced(tmp_path: Path) -> None:
     """The primary takes writes between computing its checksums and the replica's."""
 
     class Ahead(OldServer):
@@ -199,7 +199,7 @@ def change_behind(path: Path, sql: str) -> None:
     connection.close()
 
 
-def test_a_copy_that_differs_after_all_is_found_by_the_comparison(tmp_path: Path) -> None:
+def test_comparison_detects_remaining_difference(tmp_path: Path) -> None:
     def damage(_story: Story, server: OldServer) -> None:
         change_behind(server.path, "UPDATE t SET b = 'silently' WHERE n = 3")
 
@@ -207,7 +207,7 @@ def test_a_copy_that_differs_after_all_is_found_by_the_comparison(tmp_path: Path
         told(tmp_path, *LOST, meanwhile=damage)
 
 
-def test_a_history_that_parts_again_is_told(tmp_path: Path) -> None:
+def test_second_divergence_is_reported(tmp_path: Path) -> None:
     def part(_story: Story, server: OldServer) -> None:
         server.parted = Receiving.DIVERGED
 
@@ -215,7 +215,7 @@ def test_a_history_that_parts_again_is_told(tmp_path: Path) -> None:
         told(tmp_path, *LOST, meanwhile=part)
 
 
-def test_trouble_on_the_way_is_told(tmp_path: Path) -> None:
+def test_error_during_rewind_is_reported(tmp_path: Path) -> None:
     def trouble(_story: Story, server: OldServer) -> None:
         server.trouble = "a row is missing"
 
@@ -230,7 +230,7 @@ def test_trouble_on_the_way_is_told(tmp_path: Path) -> None:
         ("INSERT INTO t (b) VALUES (zeroblob(3000000))", "have more than 1 MiB"),
     ],
 )
-def test_what_cannot_be_taken_back_changes_nothing(
+def test_irreversible_change_leaves_node_unchanged(
     lost: str, why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("primacy.engines.sqlite.storage.checksums.SUMMED_BYTES_MAX", 1 << 20)
@@ -244,7 +244,7 @@ def test_what_cannot_be_taken_back_changes_nothing(
     connection.close()
 
 
-def test_a_row_that_is_not_as_the_log_left_it_stops_it_before_anything(tmp_path: Path) -> None:
+def test_mismatched_row_aborts_rewind_before_any_change(tmp_path: Path) -> None:
     story = Story(tmp_path, *LOST)
     change_behind(story.old_data / "db.sqlite", "UPDATE t SET b = 'other' WHERE n = 4")
     server = OldServer(story.old_data, story.new)

@@ -130,7 +130,7 @@ async def count(url: str, token: str) -> int:
     return int(found)
 
 
-def test_replicas_have_every_commit_that_was_answered_and_show_it(tmp_path: Path) -> None:
+def test_replicas_show_every_acknowledged_commit(tmp_path: Path) -> None:
     async def work() -> None:
         async with trio(tmp_path) as nodes:
             await nodes.enthrone("a", 1, acks=1, others="bc")
@@ -224,7 +224,7 @@ async def rejoin(nodes: Trio, old: str, new: str, epoch: int) -> None:
         await nodes.follow(old, new, epoch)
 
 
-def test_clients_and_their_writes_go_on_through_failovers(tmp_path: Path) -> None:
+def test_clients_keep_writing_through_failovers(tmp_path: Path) -> None:
     async def work() -> None:
         async with trio(tmp_path) as nodes:
             await nodes.enthrone("a", 1, acks=1, others="bc")
@@ -276,7 +276,7 @@ def test_a_commit_without_its_acknowledgement_is_not_answered_and_not_shown(
     asyncio.run(work())
 
 
-def test_an_abdication_leaves_what_waits_in_doubt_and_ends_its_clients(tmp_path: Path) -> None:
+def test_stepping_down_leaves_waiting_commits_in_doubt_and_closes_clients(tmp_path: Path) -> None:
     async def work() -> None:
         async with trio(tmp_path) as nodes:
             await nodes.enthrone("a", 1, acks=2, others="bc")
@@ -298,7 +298,7 @@ def test_an_abdication_leaves_what_waits_in_doubt_and_ends_its_clients(tmp_path:
     asyncio.run(work())
 
 
-def test_a_tail_that_nobody_else_has_is_never_applied_and_goes_when_the_node_rejoins(
+def test_unreplicated_tail_is_never_applied_and_is_removed_on_rejoin(
     tmp_path: Path,
 ) -> None:
     async def work() -> None:
@@ -394,7 +394,7 @@ async def leave_a_tail(nodes: Trio) -> None:
     assert end.index == 3
 
 
-def test_a_reign_that_nobody_waits_for_any_more_has_its_end_and_no_second_writer(
+def test_abandoned_promotion_leaves_no_second_writer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work() -> None:
@@ -418,7 +418,7 @@ def test_a_reign_that_nobody_waits_for_any_more_has_its_end_and_no_second_writer
 
 
 @pytest.mark.parametrize("to", ["reign", "drain", "follow"])
-def test_a_file_that_was_emptied_while_it_was_open_is_of_no_use_and_is_not_waited_for(
+def test_file_emptied_while_open_is_reported_unusable_without_waiting(
     tmp_path: Path, to: str
 ) -> None:
     """SQLite would only keep reporting that the server's own readers have locked the file."""
@@ -441,7 +441,7 @@ def test_a_file_that_was_emptied_while_it_was_open_is_of_no_use_and_is_not_waite
     asyncio.run(work())
 
 
-def test_what_was_being_applied_when_a_replica_came_to_rest_counts_as_applied(
+def test_apply_in_progress_when_replica_goes_idle_counts_as_applied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_applied, may_go_on = threading.Event(), threading.Event()
@@ -486,7 +486,7 @@ async def told(work: Awaitable[object]) -> PrimacyError | None:
     return None
 
 
-def test_a_reign_that_ended_by_itself_is_ended_once(tmp_path: Path) -> None:
+def test_failed_primary_role_is_ended_once(tmp_path: Path) -> None:
     async def work() -> None:
         heard: list[Event] = []
         spec = Spec(cluster="shop", node="a", directory=str(tmp_path), port=free_ports(1)[0])
@@ -544,7 +544,7 @@ def test_a_start_that_fails_leaves_no_writer_behind(tmp_path: Path) -> None:
     asyncio.run(work())
 
 
-def test_a_copy_that_does_not_fit_stops_and_acknowledges_nothing_more(tmp_path: Path) -> None:
+def test_mismatched_replica_stops_applying_and_acknowledging(tmp_path: Path) -> None:
     async def work() -> None:
         async with trio(tmp_path) as nodes:
             await nodes.enthrone("a", 1, acks=1, others="bc")

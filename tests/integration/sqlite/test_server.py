@@ -115,7 +115,7 @@ def test_every_acknowledged_write_is_there_after_kills_and_each_key_took_effect_
         assert health == "ok"
 
 
-def test_a_server_that_is_asked_to_stop_exits_well_and_serves_its_data_again(
+def test_server_stops_cleanly_and_restarts_with_its_data(
     server: Served, connection: Connection
 ) -> None:
     connection.execute("INSERT INTO t (a) VALUES ('x')")
@@ -143,7 +143,7 @@ def test_an_idle_transaction_is_rolled_back_and_others_go_on(tmp_path: Path) -> 
         assert idle.execute("SELECT a FROM t").fetchall() == [("other",)]
 
 
-def test_a_transaction_that_never_ends_is_ended(tmp_path: Path) -> None:
+def test_long_transaction_is_ended_at_time_limit(tmp_path: Path) -> None:
     with (
         Served(tmp_path, limits={"transaction_total_s": 1.5}) as server,
         closing(server.connect(isolation_level=None)) as connection,
@@ -188,7 +188,7 @@ def test_a_request_that_waits_too_long_for_the_writer_is_not_begun(
     connection.rollback()
 
 
-def test_a_deferred_key_that_is_violated_at_the_end_undoes_the_transaction(
+def test_deferred_foreign_key_violation_rolls_back_transaction(
     server: Served, connection: Connection
 ) -> None:
     connection.execute("CREATE TABLE p (id INTEGER PRIMARY KEY)")
@@ -219,7 +219,7 @@ def test_a_batch_is_all_or_nothing(server: Served, connection: Connection) -> No
 # ---- reads ------------------------------------------------------------------------------------
 
 
-def test_a_batch_in_a_transaction_is_undone_and_no_savepoint_of_the_client(
+def test_failed_batch_rolls_back_without_touching_client_savepoints(
     server: Served, connection: Connection
 ) -> None:
     insert = "INSERT INTO u VALUES (?)"
@@ -247,7 +247,7 @@ def test_a_result_of_many_pages_is_one_snapshot(server: Served, connection: Conn
     other.close()
 
 
-def test_a_cursor_lives_on_while_its_connection_does_other_things(
+def test_cursor_stays_valid_while_connection_runs_other_statements(
     server: Served, connection: Connection
 ) -> None:
     connection.executemany("INSERT INTO t (a) VALUES (?)", [("x" * 300,)] * 3000)
@@ -360,7 +360,7 @@ def test_a_repeated_call_with_a_key_takes_effect_once_and_answers_the_same(
     other.close()
 
 
-def test_a_failed_call_keeps_no_answer(server: Served, connection: Connection) -> None:
+def test_failed_call_stores_no_idempotency_result(server: Served, connection: Connection) -> None:
     key = db.idempotency_key()
     insert = "INSERT INTO t VALUES (1, 'x')"
     connection.execute(insert)
@@ -393,7 +393,7 @@ def test_a_key_that_has_expired_is_never_executed_again(tmp_path: Path) -> None:
 # ---- connections
 
 
-def test_users_log_in_with_their_password_and_nobody_else(tmp_path: Path) -> None:
+def test_login_requires_valid_user_and_password(tmp_path: Path) -> None:
     verifier = verifier_of("s3cret", salt=os.urandom(16))
     (tmp_path / "users").write_text(f"app {verifier}\n")
     with Served(tmp_path, users_path=str(tmp_path / "users")) as server:
@@ -429,7 +429,7 @@ NONSENSE = {
 
 
 @pytest.mark.parametrize("sent", NONSENSE.values(), ids=NONSENSE)
-def test_nonsense_ends_its_own_connection_in_words(
+def test_protocol_violation_closes_connection_with_message(
     sent: bytes, server: Served, connection: Connection
 ) -> None:
     with Raw(server.port) as raw:
@@ -442,7 +442,7 @@ def test_nonsense_ends_its_own_connection_in_words(
     assert connection.execute("SELECT 1").fetchone() == (1,)
 
 
-def test_silence_before_the_login_ends(tmp_path: Path) -> None:
+def test_idle_connection_times_out_before_login(tmp_path: Path) -> None:
     with Served(tmp_path, limits={"login_s": 0.2}) as server, Raw(server.port) as raw:
         assert isinstance(raw.receive(), Greeting)
         refused = raw.receive()
@@ -450,7 +450,7 @@ def test_silence_before_the_login_ends(tmp_path: Path) -> None:
         assert "no login" in refused.what
 
 
-def test_a_router_may_say_who_the_client_is(server: Served) -> None:
+def test_proxy_header_sets_client_address(server: Served) -> None:
     header = b"\r\n\r\n\x00\r\nQUIT\n\x21\x11\x00\x0c" + bytes([10, 0, 0, 7, 10, 0, 0, 1])
     with Raw(server.port) as raw:
         raw.send(header + b"\x12\x34\x0c\xea")
@@ -463,7 +463,7 @@ def test_a_router_may_say_who_the_client_is(server: Served) -> None:
         assert answer.rows == [(1,)]
 
 
-def test_more_clients_than_the_limit_are_told_so(tmp_path: Path) -> None:
+def test_clients_over_connection_limit_get_error(tmp_path: Path) -> None:
     with Served(tmp_path, limits={"connections_max": 2}) as server:
         held = [server.connect(), server.connect()]
         with pytest.raises(db.Unavailable, match="which is the limit"):
@@ -473,7 +473,7 @@ def test_more_clients_than_the_limit_are_told_so(tmp_path: Path) -> None:
         held.pop().close()
 
 
-def test_a_row_that_is_too_large_is_refused_and_harms_nobody(
+def test_oversized_row_is_rejected_and_server_continues(
     server: Served, connection: Connection
 ) -> None:
     with pytest.raises(db.DataError):
@@ -487,7 +487,7 @@ def test_a_row_that_is_too_large_is_refused_and_harms_nobody(
 # ---- what stops writes ------------------------------------------------------------------------
 
 
-def test_a_disk_that_is_about_full_stops_writes_and_not_reads(tmp_path: Path) -> None:
+def test_nearly_full_disk_stops_writes_but_not_reads(tmp_path: Path) -> None:
     with Served(tmp_path) as server, closing(server.connect(isolation_level=None)) as setup:
         setup.execute("CREATE TABLE t (a)")
     with Served(tmp_path, limits={"reserve_bytes": 1 << 62}) as server:
@@ -500,7 +500,7 @@ def test_a_disk_that_is_about_full_stops_writes_and_not_reads(tmp_path: Path) ->
         connection.close()
 
 
-def test_a_server_that_is_no_primary_says_so_and_who_is(tmp_path: Path) -> None:
+def test_non_primary_redirects_to_primary(tmp_path: Path) -> None:
     with Served(tmp_path, epoch=0, leader="127.0.0.1:1") as server:
         with pytest.raises(db.Unavailable, match=r"a is not the primary, 127\.0\.0\.1:1 leads"):
             server.connect(connect_timeout_s=2)
@@ -572,7 +572,7 @@ def test_the_last_rowid_is_never_another_clients(server: Served, connection: Con
     assert connection.execute(keyed, (2,)).lastrowid == 7
 
 
-def test_a_cursor_that_was_lost_is_no_other_statements_trouble(
+def test_lost_cursor_does_not_affect_other_statements(
     server: Served, connection: Connection
 ) -> None:
     cursor = connection.execute(
@@ -586,7 +586,7 @@ def test_a_cursor_that_was_lost_is_no_other_statements_trouble(
         cursor.fetchall()
 
 
-def test_text_that_cannot_be_sent_costs_no_transaction(server: Served) -> None:
+def test_unencodable_text_does_not_abort_transaction(server: Served) -> None:
     with closing(server.connect()) as connection:
         connection.execute("CREATE TABLE s (a)")
         connection.execute("INSERT INTO s VALUES (1)")

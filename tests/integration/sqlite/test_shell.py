@@ -83,7 +83,7 @@ def test_values_and_names_are_shown_as_they_are(
     ]
 
 
-def test_what_is_not_committed_at_the_end_is_told(
+def test_uncommitted_transaction_at_exit_is_reported(
     server: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _, err = said(server, capsys, "-c", "BEGIN; INSERT INTO w VALUES ('never', 1)")
@@ -113,7 +113,7 @@ def test_changes_are_counted_and_commands_run_in_order(
         (["-c", "SELECT 1", "--password-file", "/nowhere"], 2, "/nowhere"),
     ],
 )
-def test_what_fails_is_one_sentence_and_an_exit_code(
+def test_failure_gives_one_message_and_exit_code(
     arguments: list[str],
     code: int,
     what: str,
@@ -165,7 +165,7 @@ def test_a_dump_makes_the_same_database_again(
     assert "odd" not in out
 
 
-def test_a_dump_is_taken_by_another_server(tmp_path: Path) -> None:
+def test_dump_loads_into_another_server(tmp_path: Path) -> None:
     query = "SELECT d.t FROM f JOIN d ON d.id = f.rowid WHERE f MATCH 'pear'"
     for name in ("one", "other"):
         (tmp_path / name).mkdir()
@@ -184,7 +184,7 @@ def test_a_dump_is_taken_by_another_server(tmp_path: Path) -> None:
             assert "\n".join(connection.iterdump()) == script
 
 
-def test_a_dump_of_more_than_a_transaction_takes_is_loaded_by_the_shell(tmp_path: Path) -> None:
+def test_shell_loads_dump_larger_than_transaction_limit(tmp_path: Path) -> None:
     for name in ("one", "other"):
         (tmp_path / name).mkdir()
     with Served(tmp_path / "one") as one, Served(tmp_path / "other") as other:
@@ -269,9 +269,7 @@ def test_a_new_user_is_a_line_for_the_users_file(
     assert signature_for(verifier, proof, said=b"said") == expected
 
 
-def test_a_person_types_statements_over_lines_and_finds_them_again(
-    server: Served, tmp_path: Path
-) -> None:
+def test_interactive_shell_has_multiline_input_and_history(server: Served, tmp_path: Path) -> None:
     typed = (
         "SELECT 40 +\n2 AS n;\nBEGIN;\nROLLBACK;\nSELECT missing;\n"
         ".json on\nSELECT 7 AS n; SELECT 8 AS n; -- two\n.quit\n"
@@ -287,7 +285,7 @@ def test_a_person_types_statements_over_lines_and_finds_them_again(
     assert "2 AS n;" in (tmp_path / ".primacy_sql_history").read_text()
 
 
-def test_whoever_has_no_home_has_a_shell_without_a_history(server: Served, tmp_path: Path) -> None:
+def test_shell_works_without_home_directory(server: Served, tmp_path: Path) -> None:
     code, out = typed_into_a_shell(server, "SELECT 6 * 7;\n.quit\n", home=tmp_path / "missing")
     assert code == 0, out
     assert "42" in out.split()

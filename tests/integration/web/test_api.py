@@ -17,7 +17,7 @@ from tests.integration.web.conftest import (
     open_page,
     serving,
 )
-from tests.integration.web.obeying import cluster_that_obeys
+from tests.integration.web.fake_cluster import cluster_that_obeys
 
 from primacy.clock import SystemClock
 from primacy.coordination.api import StoreStatus
@@ -41,7 +41,7 @@ def until(holds: Callable[[], bool], what: str) -> None:
 # ---- health
 
 
-def test_primary_is_the_deadline_page_and_nothing_else(served: Served) -> None:
+def test_primary_check_depends_only_on_deadline_page(served: Served) -> None:
     assert served.ask("/primary").status == 503  # No page yet.
     with open_page(served.page, left_s=600.0) as writer:
         for path in ("/", "/primary", "/read-write", "/leader", "/master", "/read-only"):
@@ -53,7 +53,7 @@ def test_primary_is_the_deadline_page_and_nothing_else(served: Served) -> None:
     assert said.json()["reason"] == "this node is a replica"
 
 
-def test_primary_ends_at_the_deadline_though_nobody_writes_the_page(served: Served) -> None:
+def test_primary_check_fails_at_deadline_without_page_update(served: Served) -> None:
     with open_page(served.page, left_s=0.5):
         until(lambda: served.ask("/primary").status == 503, "the deadline passes")
         assert served.ask("/primary").json()["reason"] == "the lease's deadline has passed"
@@ -67,13 +67,13 @@ def test_a_check_without_a_body_has_the_same_code(served: Served, method: str) -
         assert said.body == b""
 
 
-def test_a_lag_or_mode_that_is_nonsense_is_refused(served: Served) -> None:
+def test_invalid_lag_or_mode_is_rejected(served: Served) -> None:
     assert served.ask("/replica?lag=soon").status == 400
     assert served.ask("/replica?mode=both").status == 400
     assert served.ask("/replica?lag=10MB").status == 503
 
 
-def test_a_host_header_that_is_nonsense_changes_no_answer(served: Served) -> None:
+def test_malformed_host_header_does_not_change_response(served: Served) -> None:
     for name in ("[", "x:y:z", "::", "a b", "http://"):
         for path, status in (("/primary", 503), ("/status", 200), ("/status/", 404)):
             assert served.ask(path, headers={"Host": name}).status == status, (name, path)
@@ -96,7 +96,7 @@ def test_status_history_and_decisions_of_an_empty_store(served: Served) -> None:
     ["/history?limit=0", "/history?limit=1e3", "/history?limit=٣", "/history?limit=99999999999",
      "/decisions?last=-1"],
 )  # fmt: skip
-def test_a_wrong_question_is_refused_with_a_hint(served: Served, path: str) -> None:
+def test_invalid_query_is_rejected_with_hint(served: Served, path: str) -> None:
     said = served.ask(path.replace("٣", "%D9%A3"))
     assert said.status == 400
     assert set(said.json()) == {"error", "hint"}
@@ -116,7 +116,7 @@ class BusyMember(MemoryStore):
         return await super().status()
 
 
-def test_who_scrapes_while_another_does_gets_the_same_metrics(tmp_path: Path) -> None:
+def test_concurrent_scrapes_get_same_metrics(tmp_path: Path) -> None:
     """The second scrape must not get stale or empty metrics."""
     said: list[Said] = []
     with serving(tmp_path, member=BusyMember(SystemClock())) as served:
@@ -131,7 +131,7 @@ def test_who_scrapes_while_another_does_gets_the_same_metrics(tmp_path: Path) ->
     assert all(b"primacy_node_accepts_writes{" in each.body for each in said)
 
 
-def test_the_document_describes_every_path(served: Served) -> None:
+def test_openapi_document_lists_every_path(served: Served) -> None:
     document = served.ask("/openapi.json").json()
     for path, operations in document["paths"].items():
         for method, operation in operations.items():
@@ -160,7 +160,7 @@ def test_a_switchover_is_answered_when_it_has_ended(served: Served) -> None:
     assert taken[0].target == "b"
 
 
-def test_a_switchover_that_nobody_takes_up_is_a_conflict_and_leaves_nothing(
+def test_unaccepted_switchover_conflicts_and_is_withdrawn(
     served: Served,
 ) -> None:
     said = served.post("/switchover", {"timeout_s": 1})
@@ -199,7 +199,7 @@ UNKNOWN: dict[str, object] = {
 
 
 @pytest.mark.parametrize(("path", "body"), UNKNOWN.items(), ids=UNKNOWN)
-def test_a_stranger_is_not_found(served: Served, path: str, body: object) -> None:
+def test_unknown_node_is_not_found(served: Served, path: str, body: object) -> None:
     said = served.post(path, body)
     assert said.status == 404
     assert said.json()["error"] == "there is no node 'z': the nodes are a, b, w"
@@ -212,14 +212,14 @@ def test_a_wrong_body_is_refused(served: Served, path: str, body: object) -> Non
     assert set(said.json()) == {"error", "hint"}
 
 
-def test_a_page_in_a_browser_cannot_ask(served: Served) -> None:
+def test_cross_site_request_is_rejected(served: Served) -> None:
     """These are the content types that a cross-site form or simple request can send."""
     for kind in ("text/plain", "application/x-www-form-urlencoded", "multipart/form-data"):
         said = served.ask("/resume", method="POST", body=b"{}", headers={"Content-Type": kind})
         assert said.status == 415
 
 
-def test_a_name_that_leads_to_loopback_cannot_ask_without_a_token(served: Served) -> None:
+def test_dns_rebinding_request_is_rejected_without_token(served: Served) -> None:
     """Protects against DNS rebinding."""
     for name, status in (
         ("evil.example", 403),
@@ -261,7 +261,7 @@ def test_without_the_token_no_change_is_made_and_everything_can_be_read(tmp_path
         assert [each.name for each in served.events if each.name == "api-refused"]
 
 
-def test_beyond_loopback_nobody_may_without_a_token(tmp_path: Path) -> None:
+def test_changes_on_non_loopback_address_require_token(tmp_path: Path) -> None:
     with serving(tmp_path, is_loopback=False) as served:
         for path, body in CHANGES.items():
             said = served.post(path, body, token=TOKEN)
@@ -277,13 +277,13 @@ def test_a_body_that_is_too_long_is_refused_before_it_is_read(served: Served) ->
     assert said.status == 413
 
 
-def test_a_head_that_is_too_long_is_refused(served: Served) -> None:
+def test_oversized_headers_are_rejected(served: Served) -> None:
     with served.connect() as line:
         line.sendall(b"GET / HTTP/1.1\r\nHost: x\r\nX: " + b"x" * 40_000)
         assert line.recv(100).startswith(b"HTTP/1.1 400")
 
 
-def test_whoever_is_slow_is_cut(served: Served) -> None:
+def test_slow_client_is_disconnected(served: Served) -> None:
     """Covers connections that send nothing, partial headers or a partial body."""
     head = "POST /pause HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     with served.connect() as late_body, served.connect() as quiet, served.connect() as late_head:
@@ -294,7 +294,7 @@ def test_whoever_is_slow_is_cut(served: Served) -> None:
         assert late_head.recv(100) == b""
 
 
-def test_clients_that_keep_their_connections_keep_no_check_out(served: Served) -> None:
+def test_lingering_connections_do_not_block_health_checks(served: Served) -> None:
     """After its response, each client keeps sending an unread body, so it is never idle."""
     request = b"GET /openapi.json HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\nx"
     with ExitStack() as stack:
@@ -305,7 +305,7 @@ def test_clients_that_keep_their_connections_keep_no_check_out(served: Served) -
         assert served.ask("/openapi.json").status == 200
 
 
-def test_whoever_reads_nothing_is_cut(served: Served) -> None:
+def test_client_that_reads_nothing_is_disconnected(served: Served) -> None:
     """The client pipelines requests and reads no responses.
 
     Its receive window is full and it may not see the close, so the test checks the server's end.
@@ -343,7 +343,7 @@ def is_standing(served: Served, key: str) -> bool:
     return bool(asyncio.run(served.store.range(key)).items)
 
 
-def test_a_request_that_waits_holds_up_no_other(served: Served) -> None:
+def test_waiting_request_does_not_block_others(served: Served) -> None:
     with served.connect() as line:
         post_on(line, "/switchover", b'{"timeout_s": 600}')
         until(lambda: is_standing(served, SWITCHOVER_KEY), "the request stands")
@@ -358,7 +358,7 @@ def test_a_request_that_waits_holds_up_no_other(served: Served) -> None:
         ("/failover", FAILOVER_KEY, b'{"nodes": ["b"], "accept_loss": true, "timeout_s": 600}'),
     ],
 )
-def test_a_request_is_withdrawn_when_whoever_asked_has_left(
+def test_request_is_withdrawn_when_client_disconnects(
     served: Served, path: str, key: str, body: bytes
 ) -> None:
     with served.connect() as line:
@@ -367,7 +367,7 @@ def test_a_request_is_withdrawn_when_whoever_asked_has_left(
     until(lambda: not is_standing(served, key), "it is withdrawn")
 
 
-def test_nobody_waits_for_the_turns_of_those_who_left(served: Served) -> None:
+def test_abandoned_requests_do_not_delay_others(served: Served) -> None:
     """At 100 requests per second, the abandoned requests would take ten seconds."""
     for _ in range(10 * int(REQUESTS_PER_S_MAX)):
         with served.connect() as impatient:
@@ -393,7 +393,7 @@ def test_an_agent_that_stops_waits_for_no_request(tmp_path: Path) -> None:
     assert asyncio.run(served.store.range(SWITCHOVER_KEY)).items == ()
 
 
-def test_a_taken_port_is_told_and_tried_again(tmp_path: Path) -> None:
+def test_port_in_use_is_reported_and_retried(tmp_path: Path) -> None:
     with serving(tmp_path, is_awaited=False) as served:
         until(lambda: "api-open" in served.names(), "it opens")
     with (

@@ -16,7 +16,7 @@ from tests.integration.web.conftest import (
     Served,
     serving,
 )
-from tests.integration.web.obeying import cluster_that_obeys
+from tests.integration.web.fake_cluster import cluster_that_obeys
 from tests.ports import free_ports
 
 from primacy.cli.access import ClusterAccess, HttpAccess, StoreAccess
@@ -77,7 +77,7 @@ async def _remembers(served: Served) -> None:
     )
 
 
-def test_both_ways_give_the_same_answers(served: Served) -> None:
+def test_http_and_store_give_same_results(served: Served) -> None:
     async def story() -> None:
         await _remembers(served)
         ways = (by_http(served), by_store(served))
@@ -116,7 +116,7 @@ async def ticking() -> AsyncIterator[None]:
         task.cancel()
 
 
-def test_both_ways_refuse_alike(served: Served) -> None:
+def test_http_and_store_give_same_errors(served: Served) -> None:
     async def story() -> None:
         await served.store.txn(Txn(then=(Put(SWITCHOVER_KEY, b"another"),)))
         for way in (by_http(served), by_store(served)):
@@ -134,7 +134,7 @@ def test_both_ways_refuse_alike(served: Served) -> None:
     asyncio.run(story())
 
 
-def test_a_wrong_token_is_wrong_input(tmp_path: Path) -> None:
+def test_wrong_token_is_an_input_error(tmp_path: Path) -> None:
     with serving(tmp_path, token=TOKEN) as served:
         with pytest.raises(Rejected, match="need the token"):
             asyncio.run(by_http(served).pause(reason=""))
@@ -143,7 +143,7 @@ def test_a_wrong_token_is_wrong_input(tmp_path: Path) -> None:
         assert asyncio.run(by_http(served, TOKEN).pause(reason="")).is_done
 
 
-def test_nobody_there_means_that_nothing_was_asked() -> None:
+def test_unreachable_api_means_request_was_not_sent() -> None:
     way = HttpAccess(ApiClient(f"http://127.0.0.1:{free_ports(1)[0]}"))
     with pytest.raises(Unavailable, match="does not answer"):
         asyncio.run(way.resume())
@@ -195,7 +195,9 @@ STRANGE: dict[str, tuple[int, bytes, type[PrimacyError], str]] = {
 
 
 @pytest.mark.parametrize(("status", "body", "kind", "says"), STRANGE.values(), ids=STRANGE)
-def test_what_becomes_of(status: int, body: bytes, kind: type[PrimacyError], says: str) -> None:
+def test_foreign_response_maps_to_error_class(
+    status: int, body: bytes, kind: type[PrimacyError], says: str
+) -> None:
     with stranger(status, body) as url, pytest.raises(kind, match=says):
         asyncio.run(HttpAccess(ApiClient(url)).resume())
 
@@ -211,7 +213,7 @@ WRONG_LINES: dict[str, tuple[list[str], str]] = {
 
 
 @pytest.mark.parametrize(("line", "says"), WRONG_LINES.values(), ids=WRONG_LINES)
-def test_a_wrong_line_is_refused(
+def test_invalid_command_line_is_rejected(
     line: list[str], says: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert exit_code_of(line) == 2

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from tests.integration.web.conftest import TOKEN, serving
-from tests.integration.web.obeying import cluster_that_obeys
+from tests.integration.web.fake_cluster import cluster_that_obeys
 
 SETTINGS = Path(__file__).with_name("schemathesis.toml")
 COMMAND = "from schemathesis.cli import schemathesis; schemathesis()"

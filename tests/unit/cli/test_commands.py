@@ -12,7 +12,7 @@ from primacy.cli.main import COMMANDS, application, exit_code_of
 NOT_FOR_THE_AGENT = ("rich", "starlette", "uvicorn", "primacy.sim", "primacy.driver", "primacy.web")
 
 
-def test_an_agent_starts_without_what_only_other_commands_need() -> None:
+def test_agent_does_not_import_modules_of_other_commands() -> None:
     """A primary's agent must restart before the lease expires, even on a busy host."""
     script = (
         "import primacy.daemon.agent, primacy.engines.mariadb.engine;"
@@ -24,7 +24,7 @@ def test_an_agent_starts_without_what_only_other_commands_need() -> None:
 
 
 @pytest.mark.parametrize("engine", ["mariadb", "sqlite"])
-def test_a_router_starts_without_what_an_agent_is_made_of(engine: str) -> None:
+def test_router_does_not_import_agent_modules(engine: str) -> None:
     """After a crash of the host's router, its clients wait for the next one."""
     loaded = modules_after(
         f"import primacy.daemon.router; adapter_named({engine!r}); application('router')"
@@ -48,7 +48,7 @@ def modules_after(script: str) -> set[str]:
     return set(done.stdout.split())
 
 
-def test_every_command_is_there_alone_as_among_all() -> None:
+def test_every_command_loads_alone_and_with_all_others() -> None:
     for name in COMMANDS:
         assert names_of(name) == [name]
     assert set(names_of("")) == set(COMMANDS)
@@ -60,6 +60,6 @@ def names_of(wanted: str) -> list[str]:
     return command.list_commands(context)  # type: ignore[attr-defined, no-any-return]  # A group.
 
 
-def test_the_version_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert exit_code_of(["--version"]) == 0
     assert capsys.readouterr().out == f"primacy {version('primacy')}\n"

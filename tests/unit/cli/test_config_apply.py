@@ -122,7 +122,7 @@ def test_every_host_has_the_new_file_and_the_old_one_beside_it(tmp_path: Path) -
     assert [each.name for each in hosts.events] == ["config-applied"] * 3
 
 
-def test_while_nothing_is_asked_for_a_host_reads_once(tmp_path: Path) -> None:
+def test_idle_host_reads_store_only_once(tmp_path: Path) -> None:
     """A watch's progress notification must not trigger another read."""
     hosts = Hosts(tmp_path)
     reads: list[str] = []
@@ -145,7 +145,7 @@ def test_while_nothing_is_asked_for_a_host_reads_once(tmp_path: Path) -> None:
     assert reads.count(CONFIG_KEY) == len(NODES)
 
 
-def test_and_the_way_back(tmp_path: Path) -> None:
+def test_previous_file_can_be_reapplied(tmp_path: Path) -> None:
     hosts = Hosts(tmp_path)
 
     async def tell() -> None:
@@ -166,9 +166,7 @@ SERVERS_TOO = FILE + "[mariadb]\ninnodb_buffer_pool_mb = 256\n"
     [(NEW, ("restart-agent",)), (SERVERS_TOO, ("restart-agent", "restart-database"))],
     ids=["agents", "servers too"],
 )
-def test_an_apply_that_was_interrupted_is_gone_on_with(
-    tmp_path: Path, text: str, left: tuple[str, ...]
-) -> None:
+def test_interrupted_apply_can_resume(tmp_path: Path, text: str, left: tuple[str, ...]) -> None:
     """The local file is already the new one, but the running agents have not loaded it."""
     hosts = Hosts(tmp_path)
 
@@ -187,7 +185,7 @@ def test_an_apply_that_was_interrupted_is_gone_on_with(
     story(hosts, tell)
 
 
-def test_a_host_with_another_file_stops_it_before_anything_is_written(tmp_path: Path) -> None:
+def test_host_with_different_file_aborts_apply_before_any_write(tmp_path: Path) -> None:
     hosts = Hosts(tmp_path)
     hosts.paths[B].write_text(FILE + "# mine\n")
 
@@ -199,7 +197,7 @@ def test_a_host_with_another_file_stops_it_before_anything_is_written(tmp_path: 
     assert NEW not in hosts.texts()
 
 
-def test_a_host_that_was_never_heard_of_stops_it_too(tmp_path: Path) -> None:
+def test_host_that_never_reported_aborts_apply(tmp_path: Path) -> None:
     hosts = Hosts(tmp_path)
 
     async def tell() -> None:
@@ -239,9 +237,7 @@ def test_a_host_that_is_silent_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "change", [ConfigChange(FILE, digest(NEW)), CHANGE], ids=["back", "forward"]
 )
-def test_after_a_host_that_could_not_write_there_is_a_way(
-    tmp_path: Path, change: ConfigChange
-) -> None:
+def test_apply_can_recover_after_host_fails_to_write(tmp_path: Path, change: ConfigChange) -> None:
     """When hosts have a mix of the old and new files, either can be applied to all."""
     hosts = Hosts(tmp_path)
     obstacle = hosts.paths[C].with_name("primacy.toml.new")
@@ -261,7 +257,7 @@ def test_after_a_host_that_could_not_write_there_is_a_way(
 
 
 @pytest.mark.parametrize("content", [None, b"# caf\xe9\n"], ids=["gone", "not text"])
-def test_a_file_that_cannot_be_read_ends_no_agent(tmp_path: Path, content: bytes | None) -> None:
+def test_unreadable_file_does_not_stop_agent(tmp_path: Path, content: bytes | None) -> None:
     hosts = Hosts(tmp_path)
 
     async def tell() -> None:
@@ -290,7 +286,7 @@ def test_a_file_that_cannot_be_read_ends_no_agent(tmp_path: Path, content: bytes
     ],
     ids=["not TOML", "a mistake", "an address", "a command"],
 )
-def test_a_keeper_trusts_nobody(tmp_path: Path, text: str, said: str) -> None:
+def test_host_validates_file_from_store(tmp_path: Path, text: str, said: str) -> None:
     """Each host validates the file that it finds in the store."""
     path = tmp_path / "primacy.toml"
     path.write_text(FILE)
@@ -300,7 +296,7 @@ def test_a_keeper_trusts_nobody(tmp_path: Path, text: str, said: str) -> None:
     assert path.read_text() == FILE
 
 
-def test_a_text_that_is_not_what_its_digest_says_is_refused(tmp_path: Path) -> None:
+def test_digest_mismatch_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "primacy.toml"
     path.write_text(FILE)
     lie = ConfigRecord(version=1, text=NEW, base=digest(FILE), digest="0" * 16)
@@ -308,14 +304,14 @@ def test_a_text_that_is_not_what_its_digest_says_is_refused(tmp_path: Path) -> N
     assert path.read_text() == FILE
 
 
-def test_nothing_is_done_twice(tmp_path: Path) -> None:
+def test_applying_same_file_is_idempotent(tmp_path: Path) -> None:
     path = tmp_path / "primacy.toml"
     path.write_text(FILE)
     assert take_over(path, record(NEW)) == (True, "")
     assert take_over(path, record(NEW)) == (False, "")
 
 
-def test_a_lock_on_the_folder_is_not_waited_for_without_an_end(tmp_path: Path) -> None:
+def test_wait_for_directory_lock_times_out(tmp_path: Path) -> None:
     path = tmp_path / "primacy.toml"
     path.write_text(FILE)
     held = os.open(tmp_path, os.O_RDONLY)
@@ -331,7 +327,7 @@ def test_a_lock_on_the_folder_is_not_waited_for_without_an_end(tmp_path: Path) -
     assert take_over(path, record(NEW)) == (True, "")
 
 
-def test_a_link_to_the_file_stays_one(tmp_path: Path) -> None:
+def test_symlinked_file_stays_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "kept").mkdir()
     path, target = tmp_path / "primacy.toml", tmp_path / "kept" / "shop.toml"
     target.write_text(FILE)
@@ -341,7 +337,7 @@ def test_a_link_to_the_file_stays_one(tmp_path: Path) -> None:
     assert target.read_text() == NEW
 
 
-def test_nodes_that_share_one_file_do_not_take_it_from_each_other(tmp_path: Path) -> None:
+def test_nodes_sharing_one_file_do_not_conflict(tmp_path: Path) -> None:
     """Nodes on one machine are notified together, and only one has to write the file."""
     path = tmp_path / "primacy.toml"
     for _ in range(20):
@@ -367,7 +363,7 @@ def command(folder: Path, name: str, text: str) -> int:
     return exit_code_of([*arguments, *more])
 
 
-def test_every_mistake_and_every_refusal_is_said_before_anything_is_sent(
+def test_all_errors_are_reported_before_anything_is_sent(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert command(folder, "apply", FILE.replace("engine", "engin")) == 2

@@ -22,7 +22,7 @@ def init(folder: Path, *arguments: str) -> int:
     )
 
 
-def test_what_it_writes_can_be_loaded(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_generated_file_can_be_loaded(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     assert init(tmp_path, *THREE, "--insecure") == 0
     config = load(tmp_path / "primacy.toml")
     assert config.members == ("a", "b", "c")
@@ -95,7 +95,7 @@ def test_a_user_comes_with_the_script_that_creates_it(engine, clause, login, tmp
     [("\u00e9=127.0.0.1", "lower-case ASCII"), ("a=\udcff", "not valid text")],
     ids=["an accent", "not UTF-8"],
 )
-def test_letters_that_a_file_cannot_have_are_a_mistake_and_no_bug(
+def test_unencodable_characters_are_an_input_error(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], given: str, said: str
 ) -> None:
     assert init(tmp_path, "--node", given) == 2
@@ -103,7 +103,9 @@ def test_letters_that_a_file_cannot_have_are_a_mistake_and_no_bug(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_it_never_overwrites(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_existing_file_is_never_overwritten(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     assert init(tmp_path, *THREE, "--insecure") == 0
     before = (tmp_path / "primacy.toml").read_bytes()
     assert init(tmp_path, "--node", "z=10.0.0.9", "--insecure") == 2
@@ -111,7 +113,7 @@ def test_it_never_overwrites(tmp_path: Path, capfd: pytest.CaptureFixture[str]) 
     assert (tmp_path / "primacy.toml").read_bytes() == before
 
 
-def test_a_secret_that_stands_there_is_kept(tmp_path: Path) -> None:
+def test_existing_secret_is_kept(tmp_path: Path) -> None:
     secret = tmp_path / "primacy.secret"
     secret.write_text("ab" * 32)
     secret.chmod(0o600)
@@ -119,7 +121,7 @@ def test_a_secret_that_stands_there_is_kept(tmp_path: Path) -> None:
     assert secret.read_text() == "ab" * 32
 
 
-def test_all_mistakes_of_the_command_line_come_together(
+def test_all_argument_errors_are_reported_together(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert init(tmp_path, "--node", "a=10.0.0.1", "--node", "b", "--witness", "=x") == 2
@@ -167,7 +169,7 @@ def test_odd_text_is_refused_by_rule_and_never_breaks_the_file() -> None:
     assert {each.key for each in caught.value.problems} >= {"cluster.name", "nodes.a b"}
 
 
-def test_a_user_of_sqlite_gets_a_password_that_proves_him(
+def test_sqlite_user_gets_working_password(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert init(tmp_path, *THREE, "--insecure", "--engine", "sqlite", "--user", "app") == 0
@@ -207,13 +209,13 @@ def test_a_user_that_cannot_be_made_is_refused_and_nothing_is_written(
     assert [each.name for each in tmp_path.iterdir()] == ["old.password"]
 
 
-def test_a_quorum_is_written_as_the_word(tmp_path: Path) -> None:
+def test_quorum_is_written_as_keyword(tmp_path: Path) -> None:
     assert init(tmp_path, *THREE, "--insecure", "--engine", "sqlite", "--acks", "quorum") == 0
     config = load(tmp_path / "primacy.toml")
     assert (config.durability.acks, config.acks) == ("quorum", 1)
 
 
-def test_nodes_of_sqlite_on_one_machine_have_doors_of_their_own(tmp_path: Path) -> None:
+def test_sqlite_nodes_on_one_machine_get_distinct_ports(tmp_path: Path) -> None:
     local = ("--node", "a=127.0.0.1", "--node", "b=127.0.0.1", "--witness", "w=127.0.0.1")
     assert init(tmp_path, *local, "--engine", "sqlite") == 0
     config = load(tmp_path / "primacy.toml")
@@ -221,7 +223,7 @@ def test_nodes_of_sqlite_on_one_machine_have_doors_of_their_own(tmp_path: Path) 
     assert "pull_port" not in config.ports("w")
 
 
-def test_a_single_node_waits_for_nobody_and_is_warned_of(
+def test_single_node_needs_no_acks_and_gets_warning(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert init(tmp_path, "--node", "a=127.0.0.1") == 0

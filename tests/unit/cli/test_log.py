@@ -51,7 +51,7 @@ def contents(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in sorted(directory.iterdir())}
 
 
-def test_a_sound_log_is_verified_from_the_state_directory_or_its_own(state: Path, say: Say) -> None:
+def test_valid_log_is_verified_from_state_or_log_directory(state: Path, say: Say) -> None:
     for directory in (state, state / "log"):
         code, out, err = say("verify", directory)
         assert (code, err) == (0, "")
@@ -104,7 +104,9 @@ def test_a_torn_tail_is_no_damage(tmp_path: Path, say: Say) -> None:
     assert len(say("dump", directory)[1].splitlines()) == 3
 
 
-def test_files_of_two_histories_are_damage_though_each_is_sound(tmp_path: Path, say: Say) -> None:
+def test_valid_files_from_different_histories_are_reported_as_corrupt(
+    tmp_path: Path, say: Say
+) -> None:
     def log_of(name: str, schema_hash: int) -> Path:
         with opened(tmp_path / name, file_bytes=1_000) as log:
             log.append(start(A), epoch=Epoch(1), source=A)
@@ -120,7 +122,7 @@ def test_files_of_two_histories_are_damage_though_each_is_sound(tmp_path: Path, 
     assert out.count("DAMAGED") == 1
 
 
-def test_records_are_dumped_in_order_with_all_their_names(state: Path, say: Say) -> None:
+def test_records_are_dumped_in_order_with_all_identifiers(state: Path, say: Say) -> None:
     code, out, _ = say("dump", state)
     lines = out.splitlines()
     assert code == 0
@@ -144,7 +146,7 @@ def test_records_are_dumped_in_order_with_all_their_names(state: Path, say: Say)
     assert "    " + "78" * 9 in say("dump", state, "--after", 51, "--payload")[1]
 
 
-def test_a_record_is_found_by_each_of_its_names(state: Path, say: Say) -> None:
+def test_record_is_found_by_each_identifier(state: Path, say: Say) -> None:
     def found(*arguments: object) -> Any:
         code, out, err = say("find", state, "--json", *arguments)
         assert (code, err) == (0, "")
@@ -176,7 +178,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_cannot_be_found_is_refused_with_the_reason(name: str, state: Path, say: Say) -> None:
+def test_failed_lookup_gives_reason(name: str, state: Path, say: Say) -> None:
     arguments, reason = REFUSED[name]
     code, out, err = say("find", state, *arguments)
     assert (code, out) == (2, "")
@@ -200,7 +202,7 @@ def test_a_directory_without_a_log_and_a_newer_log_are_refused(tmp_path: Path, s
         assert "has version 9 of the log's format, this primacy reads 1" in err
 
 
-def test_a_log_that_runs_is_looked_at_beside_it(tmp_path: Path, say: Say) -> None:
+def test_open_log_can_be_inspected(tmp_path: Path, say: Say) -> None:
     with with_rows(tmp_path / "log", 1, 2):
         assert say("verify", tmp_path)[0] == 0
 
@@ -220,7 +222,7 @@ def test_transactions_read_as_sql(tmp_path: Path, say: Say) -> None:
     assert told == [[], ["CREATE TABLE t(a)\n;", "CREATE TABLE u(a)\n;"]]
 
 
-def test_a_payload_that_is_no_change_is_named_and_not_shown(state: Path, say: Say) -> None:
+def test_undecodable_payload_is_identified_but_not_shown(state: Path, say: Say) -> None:
     code, _, err = say("dump", state, "--sql")
     assert code == 2
     assert "cannot be read" in err

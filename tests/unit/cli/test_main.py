@@ -21,7 +21,7 @@ def full(*_: object, **__: object) -> NoReturn:
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
-def test_a_bug_is_told_with_its_traceback_kept_and_on_a_full_disk_too(
+def test_internal_error_keeps_traceback_even_on_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(main, "application", broken)
@@ -64,7 +64,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize("command", COMMANDS.values(), ids=COMMANDS)
-def test_a_wrong_file_stops_every_command_with_all_mistakes(
+def test_invalid_config_stops_every_command_with_all_errors(
     command: list[str], wrong: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     given = [str(wrong) if each == "FILE" else each for each in command]
@@ -89,7 +89,7 @@ WRONG_LINES = {
 
 
 @pytest.mark.parametrize("line", WRONG_LINES.values(), ids=WRONG_LINES)
-def test_a_wrong_line_is_exit_code_2(line: list[str], capfd: pytest.CaptureFixture[str]) -> None:
+def test_usage_error_exits_with_2(line: list[str], capfd: pytest.CaptureFixture[str]) -> None:
     assert exit_code_of(line) == 2
     assert "Traceback" not in capfd.readouterr().err
 
@@ -121,7 +121,7 @@ def test_a_missing_file_says_how_to_make_one(
     assert "primacy init" in capfd.readouterr().err
 
 
-def test_an_amount_of_acknowledgements_that_is_none_is_refused_in_words(
+def test_invalid_ack_count_is_rejected_with_message(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     assert exit_code_of(["durability", "set", "--acks", "most"]) == 2

@@ -69,7 +69,7 @@ def bundle(config: Config, tmp_path: Path) -> dict[str, str]:
         return found
 
 
-def test_no_secret_is_inside(config: Config, tmp_path: Path) -> None:
+def test_report_contains_no_secret(config: Config, tmp_path: Path) -> None:
     files = bundle(config, tmp_path)
     everything = "\n".join([*files, *files.values()])
     for secret in (*report.secrets_of(config), PASSWORD, WEBHOOK, "from-an-option-file"):
@@ -77,7 +77,7 @@ def test_no_secret_is_inside(config: Config, tmp_path: Path) -> None:
             assert secret not in everything
 
 
-def test_what_helps_is_inside(config: Config, tmp_path: Path) -> None:
+def test_report_contains_diagnostics(config: Config, tmp_path: Path) -> None:
     files = bundle(config, tmp_path)
     assert {"out/primacy.toml", "out/versions.txt", "out/a/disk.txt", "out/a/page.txt"} <= set(
         files
@@ -89,11 +89,11 @@ def test_what_helps_is_inside(config: Config, tmp_path: Path) -> None:
     assert "MemTotal" in files["out/host/proc/meminfo"]
 
 
-def test_no_file_of_the_secrets_folder_is_inside(config: Config, tmp_path: Path) -> None:
+def test_report_contains_no_file_from_secrets_directory(config: Config, tmp_path: Path) -> None:
     assert [name for name in bundle(config, tmp_path) if "secret" in name] == []
 
 
-def test_of_a_log_only_the_end_is_taken(config: Config, tmp_path: Path) -> None:
+def test_report_includes_only_end_of_log(config: Config, tmp_path: Path) -> None:
     log = config.state_dir("a") / "agent.log"
     log.write_text("first\n" + "x" * report.TAIL_BYTES + "\nlast\n")
     told = bundle(config, tmp_path)["out/a/agent.log"]
@@ -122,7 +122,7 @@ KEYED = {
 
 
 @pytest.mark.parametrize(("given_text", "expected"), KEYED.values(), ids=KEYED)
-def test_values_of_telling_keys(given_text: str, expected: str) -> None:
+def test_values_of_sensitive_keys_are_redacted(given_text: str, expected: str) -> None:
     assert Redactor(()).text(given_text) == expected
 
 
@@ -130,7 +130,7 @@ secret_texts = st.text(st.characters(codec="utf-8", exclude_characters="\0"), mi
 
 
 @given(st.lists(secret_texts, min_size=1, max_size=4), st.lists(st.text(max_size=20), max_size=6))
-def test_no_known_secret_survives_wherever_it_stands(secrets: list[str], around: list[str]) -> None:
+def test_known_secrets_are_redacted_everywhere(secrets: list[str], around: list[str]) -> None:
     text = "".join(part + secrets[i % len(secrets)] for i, part in enumerate(around))
     cleaned = Redactor(secrets).text(text)
     kept = [each for each in secrets if each in cleaned and each not in REMOVED]

@@ -74,7 +74,7 @@ def service(folder: Path, command: str, *more: str) -> int:
     )  # fmt: skip
 
 
-def test_the_agent_s_unit_reaches_nothing_of_the_guard_s(config: Config, folder: Path) -> None:
+def test_agent_unit_is_independent_of_guard_unit(config: Config, folder: Path) -> None:
     agent = parsed(agent_unit(placed(config, folder), ()))
     guard = parsed(guard_unit(placed(config, folder), ()))
     started, launcher = agent["Service"]["ExecStart"], guard["Service"]["ExecStart"]
@@ -87,7 +87,7 @@ def test_the_agent_s_unit_reaches_nothing_of_the_guard_s(config: Config, folder:
     assert (agent["Service"]["KillMode"], guard["Service"]["KillMode"]) == ("mixed", "process")
 
 
-def test_the_guard_keeps_what_it_needs(config: Config, folder: Path) -> None:
+def test_guard_unit_keeps_required_settings(config: Config, folder: Path) -> None:
     guard = parsed(guard_unit(placed(config, folder), ()))["Service"]
     taken = {"User", "CapabilityBoundingSet", "PrivateTmp", "PrivateUsers", "SystemCallFilter"}
     assert not taken & set(guard)
@@ -130,7 +130,7 @@ def test_a_dry_run_prints_and_writes_nothing(
     assert len(json.loads(capsys.readouterr().out)["files"]) == 2
 
 
-def test_exactly_what_was_written_is_removed(folder: Path) -> None:
+def test_uninstall_removes_exactly_what_was_installed(folder: Path) -> None:
     units = folder / "units"
     (units / "other.service").write_text("[Unit]\n")
     (units / "primacy-shop-b.service").write_text("another node's")
@@ -160,7 +160,7 @@ def test_installing_again_remembers_what_was_masked(folder: Path) -> None:
     assert snapshot(folder / "units") == {}
 
 
-def test_what_was_masked_is_known_after_an_install_that_failed(folder: Path) -> None:
+def test_masked_units_are_remembered_after_failed_install(folder: Path) -> None:
     in_the_way = folder / "units" / "primacy-shop-a-guard.new"
     in_the_way.mkdir()
     assert service(folder, "install") == 2
@@ -170,7 +170,7 @@ def test_what_was_masked_is_known_after_an_install_that_failed(folder: Path) -> 
     assert snapshot(folder / "units") == {}
 
 
-def test_a_mask_of_the_operator_s_own_stays(folder: Path) -> None:
+def test_mask_set_by_operator_is_kept(folder: Path) -> None:
     (folder / "units" / "mariadb.service").symlink_to("/dev/null")
     assert service(folder, "install") == 0
     assert service(folder, "uninstall") == 0
@@ -178,7 +178,7 @@ def test_a_mask_of_the_operator_s_own_stays(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["primacy-shop-a.service", "mariadb.service"])
-def test_a_file_of_somebody_else_s_is_not_touched(folder: Path, name: str) -> None:
+def test_foreign_unit_file_is_not_touched(folder: Path, name: str) -> None:
     (folder / "units" / name).write_text("[Unit]\nDescription=mine\n")
     before = snapshot(folder / "units")
     assert service(folder, "install") == 1

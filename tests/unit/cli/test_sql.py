@@ -3,7 +3,7 @@
 from primacy.cli.commands.sql import _parts
 
 
-def test_commands_stand_on_lines_of_their_own_between_statements() -> None:
+def test_dot_commands_are_split_from_statements_by_line() -> None:
     text = ".tables\n.schema\nselect 1; select\n'\n.no command';\n-- a remark\n.server\nselect 2"
     assert [each.strip() for _, each in _parts(text)] == [
         ".tables",

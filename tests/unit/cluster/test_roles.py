@@ -36,10 +36,10 @@ ROLES: dict[str, tuple[View, str]] = {
 
 
 @pytest.mark.parametrize(("view", "role"), ROLES.values(), ids=ROLES)
-def test_role(view: View, role: str) -> None:
+def test_role_is_derived_from_view(view: View, role: str) -> None:
     assert role_of(view).role == role
 
 
-def test_it_names_who_leads_and_since_which_epoch() -> None:
+def test_role_names_primary_and_epoch() -> None:
     assert (role_of(replica()).primary, role_of(replica()).epoch) == (A, E1)
     assert role_of(replace(vacant(B))).primary is None

@@ -59,7 +59,7 @@ def test_the_first_record_of_a_later_epoch_ends_an_accepted_loss_and_tells_the_o
     assert decoded(RequestOutcome, told[0].value).is_done
 
 
-def test_one_that_this_node_has_not_seen_yet_ends_all_the_same() -> None:
+def test_unseen_failover_request_is_also_ended() -> None:
     record = durability(E2, B, A)
     unaware = replace(SEEN, failover=None)
     assert ends_acceptance(swap_txn(unaware, Swap(record=record, base_mod=Revision(5), reason="")))
@@ -101,7 +101,7 @@ def is_done(log: Log, txn: Txn) -> bool:
     return reply.result.is_success
 
 
-def test_a_swap_of_a_former_agent_is_void_once_its_successor_has_settled() -> None:
+def test_swap_by_previous_agent_fails_after_successor_settles() -> None:
     """A delayed swap could apply after C is readmitted, leaving C acknowledging but unlisted."""
     log = led_by_a()
     late = shrinking(looked_at(log))
@@ -115,7 +115,7 @@ def test_a_swap_of_a_former_agent_is_void_once_its_successor_has_settled() -> No
     assert is_done(log, shrinking(looked_at(log)))
 
 
-def test_a_successor_that_comes_second_looks_again() -> None:
+def test_successor_that_loses_race_must_read_again() -> None:
     log = led_by_a()
     adopted = looked_at(log)
     assert adopted.durability is not None
@@ -132,7 +132,7 @@ def vacant_log() -> tuple[Log, LeaseId]:
     return log, granted.lease.lease
 
 
-def test_a_claim_by_a_loss_that_is_accepted_no_more_is_void() -> None:
+def test_claim_fails_if_accepted_loss_was_withdrawn() -> None:
     """The operator was told that the request is withdrawn, and lets A come back instead."""
     log, lease = vacant_log()
     claim = Claim(epoch=E2, kind="failover", accepted_loss=(A,), reason="")
@@ -142,21 +142,21 @@ def test_a_claim_by_a_loss_that_is_accepted_no_more_is_void() -> None:
     assert not is_done(log, late)
 
 
-def test_nobody_is_elected_once_a_pause_has_been_recorded() -> None:
+def test_claim_fails_after_pause_is_recorded() -> None:
     log, lease = vacant_log()
     claim = claim_txn(looked_at(log), Claim(epoch=E2, kind="failover", reason=""), B, INC[B], lease)
     log.txn(Txn(then=(Put(PAUSE_KEY, encoded(Pause())),)))
     assert not is_done(log, claim)
 
 
-def test_a_claim_that_loses_nothing_does_not_mind_what_is_accepted_meanwhile() -> None:
+def test_lossless_claim_ignores_concurrently_accepted_loss() -> None:
     log, lease = vacant_log()
     claim = claim_txn(looked_at(log), Claim(epoch=E2, kind="failover", reason=""), B, INC[B], lease)
     log.txn(Txn(then=(Delete(FAILOVER_KEY),)))
     assert is_done(log, claim)
 
 
-def test_a_switchover_that_has_begun_ends_with_the_patience_of_whoever_asked() -> None:
+def test_begun_switchover_expires_with_requester_timeout() -> None:
     log = led_by_a()
     granted = log.write(Grant(30.0)).reply
     assert isinstance(granted, Granted)

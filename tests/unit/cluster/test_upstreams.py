@@ -86,7 +86,7 @@ MOVES: dict[str, tuple[dict[str, Any], NodeId]] = {
 
 
 @pytest.mark.parametrize(("more", "upstream"), MOVES.values(), ids=MOVES)
-def test_a_node_of_the_cascade_follows(more: dict[str, Any], upstream: NodeId) -> None:
+def test_upstream_choice_of_cascading_replica(more: dict[str, Any], upstream: NodeId) -> None:
     for now in (A, C):
         seen = Replication(upstream=now, is_receiving=True, is_applying=True)
         action = plan(d(seen, **more), CASCADE).action
@@ -98,7 +98,7 @@ def test_a_node_of_the_cascade_follows(more: dict[str, Any], upstream: NodeId) -
         assert action.acknowledge is ("durability" in more), "only whom the record names"
 
 
-def test_what_the_upstream_has_purged_the_primary_may_still_have() -> None:
+def test_replica_falls_back_to_primary_when_upstream_has_purged() -> None:
     seen = Replication(upstream=C, error="purged: it begins at 9", is_purged=True)
     view = replace(d(seen, passed_over=(C,)), error_for_s=5.0)
     asked = plan(view, CASCADE).action
@@ -119,11 +119,13 @@ COUNTED = {
 
 
 @pytest.mark.parametrize(("policy", "more", "nodes"), COUNTED.values(), ids=COUNTED)
-def test_who_may_acknowledge(policy: Policy, more: Any, nodes: tuple[NodeId, ...]) -> None:
+def test_which_replicas_may_acknowledge(
+    policy: Policy, more: Any, nodes: tuple[NodeId, ...]
+) -> None:
     assert ack_nodes(leading(**more), policy) == nodes
 
 
-def test_who_was_called_up_comes_in_and_goes_when_the_others_are_back() -> None:
+def test_cascading_replica_joins_sync_set_until_others_return() -> None:
     direct = {B: status(B), C: status(C), D: of_d(upstream=A)}
     called = plan(leading(nodes=direct, durability=held_by(B), **UNFIT), CASCADE).action
     assert isinstance(called, Mark)
@@ -135,7 +137,7 @@ def test_who_was_called_up_comes_in_and_goes_when_the_others_are_back() -> None:
     assert "d" in after.reason, "then it is shut out, and leaves"
 
 
-def test_a_replica_of_the_cascade_gives_copies_and_is_not_taken_for_one_that_acknowledges() -> None:
+def test_cascading_replica_can_be_donor_and_does_not_count_as_acknowledging() -> None:
     seen = Observation(state=ServerState.ABSENT)
     nodes = {A: LEADS, C: status(C), D: SILENT}
     asked = plan(
@@ -146,7 +148,7 @@ def test_a_replica_of_the_cascade_gives_copies_and_is_not_taken_for_one_that_ack
     assert plan(leading(), CASCADE).action is None
 
 
-def test_an_upstream_that_does_not_serve_is_passed_over_for_a_while() -> None:
+def test_failing_upstream_is_skipped_temporarily() -> None:
     detours, waiting = Detours(), Replication(upstream=C)
     well = {B: status(B), C: status(C)}
     detours.observe(waiting, 10.0)
@@ -169,7 +171,7 @@ THREE = replace(POLICY, upstreams={C: B})
 
 
 @pytest.mark.parametrize(("kind", "of"), [("restart-database", "0"), ("reinit", INC[B])])
-def test_who_is_to_stop_is_relieved_first_by_a_node_of_the_cascade(
+def test_cascading_replica_replaces_member_before_it_stops(
     kind: Literal["restart-database", "reinit"], of: str
 ) -> None:
     """The restart waits until another replica acknowledges."""
@@ -191,7 +193,7 @@ def test_who_is_to_stop_is_relieved_first_by_a_node_of_the_cascade(
     assert let_in.record == held_by(B, C)
 
 
-def test_who_has_hours_to_catch_up_keeps_nobody_from_being_called_up() -> None:
+def test_far_behind_replica_does_not_prevent_use_of_cascading_replica() -> None:
     far = Position(E1, 5_000_000)
     level = {"received": far, "applied": far}
     nodes = {
@@ -207,6 +209,6 @@ def test_who_has_hours_to_catch_up_keeps_nobody_from_being_called_up() -> None:
     assert called.record == held_by(B, D)
 
 
-def test_among_equals_a_node_of_the_cascade_leads_last() -> None:
+def test_cascading_replica_loses_ties_in_election() -> None:
     policy = replace(CASCADE, preferred=frozenset({D}), priority={D: 1000, B: -1000})
     assert min(policy.weights, key=policy.weight) == D

@@ -396,7 +396,7 @@ def shake(lab: Lab, verb: str, number: int) -> None:
     is_settled_first=st.booleans(),
     schedule=st.lists(st.tuples(st.sampled_from(VERBS), st.integers(0, 99)), max_size=300),
 )
-def test_any_schedule_keeps_every_promise_and_then_finds_a_leader(
+def test_any_schedule_keeps_invariants_and_elects_leader(
     *, seed: int, size: int, is_settled_first: bool, schedule: list[tuple[str, int]]
 ) -> None:
     lab = Lab(random.Random(seed).random)

@@ -47,7 +47,7 @@ BROKEN: dict[str, list[Effect[Message]]] = {
 
 
 @pytest.mark.parametrize(("name", "effects"), BROKEN.items(), ids=BROKEN)
-def test_a_step_that_breaks_a_promise_is_named(name: str, effects: list[Effect[Message]]) -> None:
+def test_invalid_step_is_detected(name: str, effects: list[Effect[Message]]) -> None:
     history = RaftHistory((A, B))
     other = member(ONE, node=B)
     history.started(other)
@@ -59,7 +59,7 @@ def test_a_step_that_breaks_a_promise_is_named(name: str, effects: list[Effect[M
     assert broken.value.name == name
 
 
-def test_an_acknowledgement_of_what_no_disk_has_held_is_named() -> None:
+def test_ack_of_unpersisted_entry_is_detected() -> None:
     history = RaftHistory((A, B))
     history.started(member())
     reply: Effect[Message] = Send(B, AppendReply(Term(1), "a-1", LogIndex(1)))
@@ -67,14 +67,14 @@ def test_an_acknowledgement_of_what_no_disk_has_held_is_named() -> None:
         history.observe(member(ONE), [reply])
 
 
-def test_a_vote_that_is_forgotten_within_its_term_is_named() -> None:
+def test_vote_forgotten_within_term_is_detected() -> None:
     history = RaftHistory((A, B))
     history.started(member(voted_for=B))
     with pytest.raises(InvariantBroken, match="one-vote-per-term"):
         history.observe(member(), [])
 
 
-def test_a_write_that_was_never_answered_may_have_replaced_what_was() -> None:
+def test_unconfirmed_write_may_have_replaced_confirmed_entries() -> None:
     """A write that truncates the log for a newer leader can reach a disk that then fails."""
     newer = Entry(Term(2), LogIndex(1), b"newer")
     for landed, is_broken in (((newer,), False), ((ONE, LATER), False), ((ONE,), True)):
@@ -89,7 +89,7 @@ def test_a_write_that_was_never_answered_may_have_replaced_what_was() -> None:
             history.started(member(*landed))
 
 
-def test_a_read_from_before_what_was_committed_is_named() -> None:
+def test_stale_read_is_detected() -> None:
     history = RaftHistory((A, B))
     subject = member(ONE)
     history.started(subject)
@@ -99,7 +99,7 @@ def test_a_read_from_before_what_was_committed_is_named() -> None:
         history.observe(subject, [ReadReady(1, LogIndex(4))])
 
 
-def test_two_entries_of_one_index_and_term_are_named() -> None:
+def test_conflicting_entries_with_same_index_and_term_are_detected() -> None:
     with pytest.raises(InvariantBroken, match="log-matching"):
         check_group([member(ONE), member(OTHER, node=B)])
 

@@ -28,7 +28,7 @@ RESTORED: dict[str, tuple[SnapshotMeta, tuple[Entry, ...], tuple[int, int]]] = {
 
 
 @pytest.mark.parametrize(("snapshot", "held", "expected"), RESTORED.values(), ids=RESTORED)
-def test_restores(
+def test_log_is_restored_from_disk(
     snapshot: SnapshotMeta, held: tuple[Entry, ...], expected: tuple[int, int]
 ) -> None:
     log = Log(snapshot, held)
@@ -65,7 +65,7 @@ def test_a_batch_stops_at_either_bound_but_holds_at_least_one() -> None:
     assert log.batch(5, entries_max=9, bytes_max=1) == ()
 
 
-def test_what_was_compacted_cannot_be_truncated() -> None:
+def test_compacted_entries_cannot_be_truncated() -> None:
     log = Log(meta(0, 0), entries(1, 1, 1))
     log.compact_to(2)
     assert (log.base_index, log.term_at(2), log.term_at(1)) == (2, 1, None)

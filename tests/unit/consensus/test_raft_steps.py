@@ -90,14 +90,14 @@ def append(*batch: Entry, prev: tuple[int, int] = (0, 0), commit: int = 0, term:
     return Append(Term(term), "b-1", LogIndex(prev[0]), Term(prev[1]), batch, LogIndex(commit))
 
 
-def test_the_acknowledgement_of_an_append_leaves_only_after_its_write() -> None:
+def test_append_is_acknowledged_only_after_it_is_persisted() -> None:
     raft = member()
     effects = hear(raft, B, append(*entries(1, 1)))
     assert sent(effects) == []
     assert sent(raft.step(1.0, Persisted(1))) == [AppendReply(Term(1), "a-1", LogIndex(2))]
 
 
-def test_a_vote_leaves_only_after_its_write() -> None:
+def test_vote_is_sent_only_after_it_is_persisted() -> None:
     raft = member()
     effects = hear(raft, B, VoteRequest(Term(2), "b-1", LogIndex(0), Term(0), is_transfer=False))
     [write] = [effect for effect in effects if isinstance(effect, Persist)]
@@ -107,7 +107,7 @@ def test_a_vote_leaves_only_after_its_write() -> None:
     assert sent(raft.step(1.0, Persisted(1))) == [VoteReply(Term(2), "a-1", is_granted=True)]
 
 
-def test_it_votes_once_in_a_term() -> None:
+def test_member_votes_once_per_term() -> None:
     raft = member()
     hear(raft, B, VoteRequest(Term(2), "b-1", LogIndex(0), Term(0), is_transfer=False))
     raft.step(1.0, Persisted(1))
@@ -116,9 +116,7 @@ def test_it_votes_once_in_a_term() -> None:
 
 
 @pytest.mark.parametrize("is_transfer", [False, True])
-def test_a_vote_is_refused_while_the_leader_is_heard_unless_it_hands_over(
-    *, is_transfer: bool
-) -> None:
+def test_vote_is_refused_with_live_leader_except_for_transfer(*, is_transfer: bool) -> None:
     raft = member()
     hear(raft, B, Heartbeat(Term(1), "b-1", LogIndex(0), 1))
     request = VoteRequest(Term(2), "c-1", LogIndex(0), Term(0), is_transfer)
@@ -134,7 +132,7 @@ def test_a_candidate_with_a_shorter_log_gets_no_vote_but_its_term_is_taken() -> 
     assert not any(isinstance(each, VoteReply) and each.is_granted for each in sent(effects))
 
 
-def test_a_pre_vote_changes_nobodys_term() -> None:
+def test_pre_vote_changes_no_term() -> None:
     raft = member()
     effects = hear(raft, B, PreVoteRequest(Term(7), "b-1", LogIndex(3), Term(1)))
     assert sent(effects) == [PreVoteReply(Term(1), "a-1", Term(8), is_granted=True)]
@@ -178,7 +176,7 @@ def test_a_conflict_truncates_and_an_earlier_write_does_not_make_the_new_entry_s
     assert raft.stable_index == 2
 
 
-def test_an_entry_that_went_and_came_back_is_stable_only_by_its_last_write() -> None:
+def test_truncated_and_reappended_entry_is_stable_only_after_last_write() -> None:
     raft = member(1)
     hear(raft, B, append(*entries(1, first=2), prev=(1, 1)))
     hear(raft, B, append(*entries(2, first=2), prev=(1, 1), term=2))
@@ -243,7 +241,7 @@ def test_a_majority_of_followers_commits_without_the_leaders_disk_but_nothing_is
     assert [effect for effect in effects if isinstance(effect, Apply)] != []
 
 
-def test_followers_hear_of_a_commit_at_once() -> None:
+def test_followers_are_notified_of_commit_at_once() -> None:
     raft = leader()
     hear(raft, C, AppendReply(Term(2), "c-1", LogIndex(1)), at_s=5.0)
     effects = hear(raft, B, AppendReply(Term(2), "b-1", LogIndex(1)), at_s=5.0)
@@ -293,7 +291,7 @@ def test_a_read_waits_for_the_no_op_and_for_a_round_that_began_after_it() -> Non
     ],
     ids=lambda event: type(event).__name__,
 )
-def test_a_leader_that_was_paused_stands_back_before_it_does_anything(
+def test_paused_leader_steps_down_before_acting(
     event: Event[Message],
 ) -> None:
     raft = leader()
@@ -320,7 +318,7 @@ def test_a_transfer_waits_for_the_target_and_is_given_up_after_one_election_time
     assert not any(isinstance(each, Refused) for each in raft.step(11.0, Propose((b"x",), 2)))
 
 
-def test_a_leader_whose_disk_hangs_leaves_the_lead_to_who_has_the_most() -> None:
+def test_leader_with_hung_disk_transfers_to_most_advanced_follower() -> None:
     raft = leader()
     raft.step(6.0, Propose((b"x",), 1))
     for at_s in range(7, 16):
@@ -333,7 +331,7 @@ def test_a_leader_whose_disk_hangs_leaves_the_lead_to_who_has_the_most() -> None
     assert (raft.state, raft.leader) == (State.FOLLOWER, None)
 
 
-def test_a_snapshot_that_the_log_already_reaches_through_only_moves_the_commit_index() -> None:
+def test_snapshot_covered_by_log_only_advances_commit_index() -> None:
     raft = member(1, 1, 1)
     meta = SnapshotMeta(index=LogIndex(2), term=Term(1))
     effects = raft.step(1.0, SnapshotReceived(B, Term(1), meta))
@@ -377,7 +375,7 @@ def test_a_lone_voter_commits_only_after_its_own_write() -> None:
     assert raft.commit_index == 1
 
 
-def test_a_message_from_another_life_is_refused_and_not_processed() -> None:
+def test_message_from_another_incarnation_is_rejected() -> None:
     raft = member()
     effects = hear(raft, B, VoteRequest(Term(9), "b-2", LogIndex(9), Term(8), is_transfer=True))
     [refusal] = sent(effects)
@@ -411,7 +409,7 @@ def test_a_blank_member_takes_part_only_once_every_other_voter_has_answered() ->
     assert raft.voted_for == B
 
 
-def test_blank_members_do_not_elect_each_other_over_those_who_have_a_log() -> None:
+def test_blank_members_cannot_outvote_member_with_log() -> None:
     """One node became three: the two new ones are a majority, and the old one is away."""
     raft = Raft(
         A, (A, B, C), TIMING, Restored(HardState(), (), SnapshotMeta(), "a-1"), lambda: 0.5, 0.0
@@ -432,7 +430,7 @@ def test_blank_members_do_not_elect_each_other_over_those_who_have_a_log() -> No
     assert {type(each) for each in sent(raft.step(200.0, Tick()))} == {PreVoteRequest}
 
 
-def test_what_a_blank_member_waits_for_is_known_after_a_restart_until_it_is_here() -> None:
+def test_catch_up_target_of_blank_member_survives_restart() -> None:
     raft = Raft(
         A, (A, B, C), TIMING, Restored(HardState(), (), SnapshotMeta(), "a-1"), lambda: 0.5, 0.0
     )

@@ -12,7 +12,7 @@ from primacy.coordination.memory import MemoryStore
 LINE = "primacy/elections/boss/"
 
 
-def test_whoever_is_first_is_found_behind_more_than_one_read_returns() -> None:
+def test_first_waiter_is_found_beyond_first_page() -> None:
     async def scenario() -> None:
         store = MemoryStore(SystemClock())
 
@@ -37,7 +37,7 @@ def test_whoever_is_first_is_found_behind_more_than_one_read_returns() -> None:
     asyncio.run(scenario())
 
 
-def test_a_name_may_hold_anything_and_no_two_share_a_line() -> None:
+def test_arbitrary_lock_names_get_distinct_queues() -> None:
     names = [
         "",
         "a",

@@ -121,7 +121,7 @@ def test_a_prefix_finds_exactly_its_keys_in_order(names: set[str], prefix: str) 
     assert [item.key for item in found] == sorted(n for n in names if n.startswith(prefix))
 
 
-def test_a_range_is_cut_at_its_limit_and_says_so(log: Any) -> None:
+def test_range_is_truncated_at_limit_and_flagged(log: Any) -> None:
     log.txn(Txn(then=tuple(Put(f"k{n}", b"") for n in range(5))))
     cut = log.kv.range(Range("k", is_prefix=True, limit=4))
     whole = log.kv.range(Range("k", is_prefix=True, limit=5))
@@ -152,7 +152,7 @@ def test_an_expiry_that_saw_an_older_renewal_is_refused(log: Any) -> None:
     assert log.kv.leases.get(lease) is not None
 
 
-def test_a_renewal_is_answered_for_each_lease_with_what_applying_it_did(log: Any) -> None:
+def test_renewal_returns_result_for_each_lease(log: Any) -> None:
     alive, ended = granted(log), granted(log)
     log.fresh_write(Revoke(ended))
     applied = log.apply(Renew((alive, ended, alive)))
@@ -229,7 +229,7 @@ def test_a_session_keeps_a_bounded_number_of_answers(log: Any) -> None:
     assert over.refusal is Refusal.UNAVAILABLE
 
 
-def test_the_oldest_open_write_passes_however_many_answers_wait_for_it(log: Any) -> None:
+def test_oldest_open_write_is_accepted_despite_response_limit(log: Any) -> None:
     """Its first attempt was lost, and the other responses cannot be released without it."""
     log.apply(OpenSession())
     session = SessionId(log.kv.index)
@@ -256,13 +256,13 @@ def test_the_oldest_open_write_passes_however_many_answers_wait_for_it(log: Any)
         Grant(1e9),
     ],
 )
-def test_what_is_over_a_limit_is_rejected(log: Any, body: Any) -> None:
+def test_requests_over_limits_are_rejected(log: Any, body: Any) -> None:
     reply = log.write(body).reply
     assert reply.refusal is Refusal.REJECTED
     assert log.kv.revision == 0
 
 
-def test_what_one_transaction_reads_fits_an_answer(log: Any) -> None:
+def test_transaction_reads_are_limited_to_response_size(log: Any) -> None:
     """A response that is too large to send must not crash the member."""
     for number in range(3):
         log.txn(put(f"large{number}", b"v" * (1 << 20)))
@@ -323,7 +323,7 @@ def test_a_snapshot_holds_keys_leases_renewals_and_sessions(log: Any) -> None:
     assert keys(log.kv) == ["once"]
 
 
-def test_a_restored_state_goes_on_as_the_original_does(log: Any) -> None:
+def test_restored_state_behaves_like_original(log: Any) -> None:
     for n in range(2500):
         log.txn(put(f"k{n % 2100}", b"%d" % n))
     pieces = list(log.kv.freeze())

@@ -30,7 +30,7 @@ def renew(table: LeaseTable, stamps: LeaseStamps, index: int, *, applied_at_s: f
     stamps.applied(applied_at_s, LogIndex(index), [LEASE])
 
 
-def test_the_end_counts_from_the_append_and_not_from_applying(table: LeaseTable) -> None:
+def test_expiry_counts_from_append_rather_than_apply(table: LeaseTable) -> None:
     stamps = LeaseStamps(0.0, table)
     stamps.appended(10.0, [entry(1)])
     grant(table, stamps, applied_at_s=12.0)
@@ -40,7 +40,7 @@ def test_the_end_counts_from_the_append_and_not_from_applying(table: LeaseTable)
     assert stamps.ended(14.0) == []  # An expiry is reported once.
 
 
-def test_a_renewal_moves_the_end(table: LeaseTable) -> None:
+def test_renewal_extends_expiry(table: LeaseTable) -> None:
     stamps = LeaseStamps(0.0, table)
     stamps.appended(10.0, [entry(1)])
     grant(table, stamps, applied_at_s=10.0)
@@ -73,7 +73,7 @@ def test_after_an_installed_snapshot_its_leases_count_from_now(table: LeaseTable
     assert stamps.next_end_s == 53.0
 
 
-def test_a_lease_that_has_gone_is_not_named(table: LeaseTable) -> None:
+def test_removed_lease_is_not_expired(table: LeaseTable) -> None:
     stamps = LeaseStamps(0.0, table)
     stamps.appended(10.0, [entry(1)])
     grant(table, stamps, applied_at_s=10.0)
@@ -82,7 +82,7 @@ def test_a_lease_that_has_gone_is_not_named(table: LeaseTable) -> None:
     assert stamps.ended(99.0) == []
 
 
-def test_an_end_that_did_not_reach_the_log_is_named_again(table: LeaseTable) -> None:
+def test_expiry_that_missed_the_log_is_proposed_again(table: LeaseTable) -> None:
     stamps = LeaseStamps(0.0, table)
     stamps.appended(10.0, [entry(1)])
     grant(table, stamps, applied_at_s=10.0)
@@ -91,7 +91,7 @@ def test_an_end_that_did_not_reach_the_log_is_named_again(table: LeaseTable) -> 
     assert stamps.ended(13.0) == due
 
 
-def test_a_renewal_after_a_refused_end_is_counted(table: LeaseTable) -> None:
+def test_renewal_after_rejected_expiry_counts(table: LeaseTable) -> None:
     stamps = LeaseStamps(0.0, table)
     stamps.appended(10.0, [entry(1)])
     grant(table, stamps, applied_at_s=10.0)

@@ -86,7 +86,7 @@ class SuspendableClock(SystemClock):
         return super().boottime_s() + self.suspended_s
 
 
-def test_whenever_a_lock_is_cancelled_it_is_free_for_the_next() -> None:
+def test_lock_cancelled_at_any_point_is_released() -> None:
     async def was_cancelled_after(steps: int) -> bool:
         store = FarStore(MemoryStore(SystemClock()))
 
@@ -138,7 +138,7 @@ def test_a_lock_that_waits_for_its_turn_is_not_held_and_has_no_token() -> None:
     asyncio.run(scenario())
 
 
-def test_one_lock_that_two_tasks_enter_is_refused_to_the_second_and_free_after_the_first() -> None:
+def test_second_task_cannot_enter_lock_object_in_use() -> None:
     async def scenario() -> None:
         store = FarStore(MemoryStore(SystemClock()))
         shared = Lock(store, "l", clock=SystemClock())
@@ -167,7 +167,7 @@ class DeafStore(FarStore):
         raise OutcomeUnknown("a write had no answer", hint="Read what it would have changed.")
 
 
-def test_a_lease_that_nobody_heard_of_is_no_lock_and_may_be_asked_for_again() -> None:
+def test_lost_grant_response_holds_no_lock_and_can_be_retried() -> None:
     async def scenario() -> None:
         store = DeafStore(MemoryStore(SystemClock()))
         with pytest.raises(Unavailable, match="a write had no answer"):
@@ -177,7 +177,7 @@ def test_a_lease_that_nobody_heard_of_is_no_lock_and_may_be_asked_for_again() ->
     asyncio.run(scenario())
 
 
-def test_a_guarded_block_does_not_outlive_an_office_that_another_task_resigns() -> None:
+def test_guarded_block_is_cancelled_when_another_task_resigns() -> None:
     async def scenario() -> None:
         election = Election(MemoryStore(SystemClock()), "boss", clock=SystemClock())
         is_leading = asyncio.Event()
@@ -201,7 +201,7 @@ def test_a_guarded_block_does_not_outlive_an_office_that_another_task_resigns() 
     asyncio.run(scenario())
 
 
-def test_a_holder_that_slept_past_its_lease_is_told_soon_however_long_the_lease() -> None:
+def test_suspended_holder_promptly_notices_expired_lease() -> None:
     async def scenario() -> None:
         clock = SuspendableClock()
         async with Lock(MemoryStore(SystemClock()), "l", clock=clock, ttl_s=3600.0) as lock:
@@ -215,7 +215,7 @@ def test_a_holder_that_slept_past_its_lease_is_told_soon_however_long_the_lease(
     asyncio.run(scenario())
 
 
-def test_a_guarded_block_that_ends_after_its_lease_does_not_end_well() -> None:
+def test_guarded_block_that_outlives_its_lease_raises() -> None:
     """The block could not be cancelled, because it never awaited or its process was stalled."""
 
     async def scenario() -> None:
@@ -228,7 +228,7 @@ def test_a_guarded_block_that_ends_after_its_lease_does_not_end_well() -> None:
     asyncio.run(scenario())
 
 
-def test_whoever_slept_past_its_lease_while_its_turn_came_enters_with_a_new_one() -> None:
+def test_waiter_suspended_past_its_lease_acquires_with_new_lease() -> None:
     class Slept(FarStore):
         """The host is suspended while the last answer is on its way."""
 
@@ -248,7 +248,7 @@ def test_whoever_slept_past_its_lease_while_its_turn_came_enters_with_a_new_one(
     asyncio.run(scenario())
 
 
-def test_whoever_loses_its_place_in_line_waits_on_at_the_end_of_it() -> None:
+def test_waiter_that_loses_its_place_rejoins_end_of_queue() -> None:
     async def scenario() -> None:
         store = MemoryStore(SystemClock())
         waiting = Lock(store, "l", clock=SystemClock())
@@ -287,7 +287,7 @@ class LeavingStore(FarStore):
         await super().revoke(lease)
 
 
-def test_a_timeout_around_a_lock_is_kept_to_while_the_store_is_away() -> None:
+def test_timeout_is_honoured_while_store_is_unavailable() -> None:
     async def scenario() -> None:
         store = LeavingStore(MemoryStore(SystemClock()))
 

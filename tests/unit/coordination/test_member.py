@@ -320,7 +320,7 @@ def test_a_lease_ends_about_ttl_after_its_last_renewal_with_its_keys(world: Worl
     assert lost.refusal is Refusal.LEASE_LOST
 
 
-def test_a_change_of_leader_neither_cuts_a_lease_nor_keeps_it_for_ever(world: World) -> None:
+def test_leader_change_neither_shortens_lease_nor_extends_it_forever(world: World) -> None:
     old = world.leader()
     session = world.open(old)
     lease = world.grant(old, session, 2.0)
@@ -362,7 +362,7 @@ def test_status_shows_what_is_left_of_leases_on_the_leader_only(world: World) ->
         assert (2.5 < left_s[lease] <= 3.0) if name == leader else not left_s
 
 
-def test_a_member_far_behind_takes_over_a_snapshot_and_tells_its_watches() -> None:
+def test_lagging_member_installs_snapshot_and_notifies_watches() -> None:
     world = World(snapshot_entries=50)
     leader = world.leader()
     session = world.open(leader)
@@ -378,7 +378,7 @@ def test_a_member_far_behind_takes_over_a_snapshot_and_tells_its_watches() -> No
     assert len({tuple(m.kv.freeze()) for m in world.members.values()}) == 1
 
 
-def test_no_state_but_a_leader_of_its_term_lets_leases_end() -> None:
+def test_only_current_leader_expires_leases() -> None:
     world = World()
     leader = world.leader()
     session = world.open(leader)

@@ -95,7 +95,7 @@ def test_a_missing_package_is_named(
         adapter.adapter_for(found)
 
 
-def test_the_file_becomes_the_engines_settings(tmp_path: Path) -> None:
+def test_configuration_becomes_engine_settings(tmp_path: Path) -> None:
     found = sqlite_settings(
         config(
             tmp_path,
@@ -127,7 +127,7 @@ def test_the_file_becomes_the_engines_settings(tmp_path: Path) -> None:
     assert found.timing.health_s == pytest.approx(0.6)
 
 
-def test_the_url_leads_through_every_router(tmp_path: Path) -> None:
+def test_url_lists_every_router(tmp_path: Path) -> None:
     found, at = config(tmp_path), SqliteAdapter()
     assert at.url(found, user="", is_read=False) == (
         "primacy://10.1.2.3:3307,[fd00::4]:3307,10.1.2.5:3307/db"
@@ -137,7 +137,7 @@ def test_the_url_leads_through_every_router(tmp_path: Path) -> None:
     )
 
 
-def test_the_shell_of_another_protocol_is_named(tmp_path: Path) -> None:
+def test_shell_error_names_client_for_other_protocol(tmp_path: Path) -> None:
     found = config(tmp_path, "mariadb")
     with pytest.raises(Rejected, match=r"mariadb -h 10\.1\.2\.3 -P 3307"):
         adapter.adapter_for(found).url(found, user="", is_read=False)
@@ -151,14 +151,14 @@ LIBRARIES = {
 
 
 @pytest.mark.parametrize(("version", "options", "rule"), LIBRARIES.values(), ids=LIBRARIES)
-def test_a_library_that_cannot_capture_is_named(
+def test_sqlite_library_without_change_capture_is_reported(
     version: str, options: tuple[str, ...], rule: str
 ) -> None:
     found = list(library_problems(version, options))
     assert [rule in each.rule for each in found] == ([True] if rule else [])
 
 
-def test_the_library_that_is_pinned_will_do(tmp_path: Path) -> None:
+def test_pinned_sqlite_library_is_accepted(tmp_path: Path) -> None:
     assert list(SqliteAdapter().program_problems(config(tmp_path))) == []
 
 
@@ -172,7 +172,7 @@ USERS = {
 
 
 @pytest.mark.parametrize(("text", "mode", "rule"), USERS.values(), ids=USERS)
-def test_a_file_of_users_that_cannot_be_used_is_named(
+def test_invalid_users_file_is_reported(
     text: str | None, mode: int, rule: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "users"
@@ -194,7 +194,7 @@ def test_verifiers_are_kept_out_of_a_report(tmp_path: Path) -> None:
     assert SqliteAdapter().secrets(found) == set()
 
 
-def test_data_of_somebody_else_are_named_and_not_touched(tmp_path: Path) -> None:
+def test_foreign_data_is_reported_and_not_touched(tmp_path: Path) -> None:
     found = config(tmp_path)
     assert list(SqliteAdapter().data_problems(found, A)) == []
     data = found.state_dir("a") / "data"

@@ -47,8 +47,6 @@ def test_a_server_trusts_the_router_of_its_own_host(
 
 
 @pytest.mark.parametrize(("ttl_s", "health_s"), [(1.0, 0.6), (1.5, 0.9), (3.0, 1.0), (30.0, 1.0)])
-def test_a_short_lease_makes_a_silent_server_hung_sooner(
-    tmp_path: Path, ttl_s: float, health_s: float
-) -> None:
+def test_short_lease_shortens_hang_timeout(tmp_path: Path, ttl_s: float, health_s: float) -> None:
     settings = mariadb_settings(config(tmp_path, ttl_s=ttl_s), NodeId("a"))
     assert settings.timing.health_s == pytest.approx(health_s)

@@ -19,7 +19,7 @@ def told(story: Callable[[ProcessLifecycle, list[str]], Awaitable[None]]) -> lis
     return happened
 
 
-def test_what_is_slow_ends_before_the_rest() -> None:
+def test_slow_components_stop_first() -> None:
     async def story(life: ProcessLifecycle, happened: list[str]) -> None:
         has_begun = asyncio.Event()
 
@@ -42,7 +42,7 @@ def test_what_is_slow_ends_before_the_rest() -> None:
     assert told(story) == ["the API has ended", "the lease is let go"]
 
 
-def test_without_an_api_or_after_its_end_nothing_is_waited_for() -> None:
+def test_shutdown_does_not_wait_for_absent_or_stopped_api() -> None:
     async def story(life: ProcessLifecycle, happened: list[str]) -> None:
         life.end()
         assert happened == ["the lease is let go"]
@@ -54,7 +54,7 @@ def test_without_an_api_or_after_its_end_nothing_is_waited_for() -> None:
     assert told(story) == ["the lease is let go"] * 2
 
 
-def test_to_begin_again_is_an_end_too() -> None:
+def test_restart_request_triggers_shutdown() -> None:
     async def story(life: ProcessLifecycle, happened: list[str]) -> None:
         assert not life.is_to_begin_again
         life.begin_again()

@@ -81,7 +81,7 @@ def test_programs_that_are_missing_are_named_with_their_package(config: Config) 
     assert "apt-get install --no-install-recommends" in rule
 
 
-def test_the_door_for_http_is_checked_where_it_listens(config: Config, tmp_path: Path) -> None:
+def test_http_port_is_checked_on_its_listen_address(config: Config, tmp_path: Path) -> None:
     port = config.node("a").api_port
     token = str(tmp_path / "no-token")
     odd = config.model_copy(update={"api": config.api.model_copy(update={"token_file": token})})
@@ -96,9 +96,7 @@ def test_the_door_for_http_is_checked_where_it_listens(config: Config, tmp_path:
         assert "nodes.a.api_port" not in found
 
 
-def test_several_things_in_the_way_come_together(
-    config: Config, tmp_path: Path, taken: int
-) -> None:
+def test_all_problems_are_reported_together(config: Config, tmp_path: Path, taken: int) -> None:
     data = tmp_path / "state/a/data"
     data.mkdir(parents=True)
     (data / "x").write_text("x")
@@ -118,7 +116,7 @@ def agent(tmp_path: Path) -> Iterator[int]:
         process.communicate(b"\n")
 
 
-def test_a_node_that_runs_already_is_said_to(config: Config, tmp_path: Path, agent: int) -> None:
+def test_already_running_node_is_reported(config: Config, tmp_path: Path, agent: int) -> None:
     begun = process_start_time(agent)
     for text in (f"{agent}\n", f"{agent} started={begun}\n"):
         (tmp_path / "state/a/run/agent.pid").write_text(text)
@@ -126,7 +124,7 @@ def test_a_node_that_runs_already_is_said_to(config: Config, tmp_path: Path, age
         assert mistakes(config, "a") == expected
 
 
-def test_a_number_that_was_given_again_is_nobody(
+def test_reused_pid_is_not_mistaken_for_agent(
     config: Config, tmp_path: Path, agent: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a container, a new agent gets the same pid as the one that was killed."""
@@ -150,7 +148,7 @@ def test_a_number_that_was_given_again_is_nobody(
     ],
     ids=["router", "server"],
 )
-def test_the_doors_of_what_outlives_an_agent_are_not_in_the_way(
+def test_ports_of_processes_that_outlive_agent_are_not_conflicts(
     config: Config, tmp_path: Path, key: str, file: str, arguments: list[str], *, is_noted: bool
 ) -> None:
     run = tmp_path / "state/a/run"

@@ -52,7 +52,7 @@ def first_event(folder: Path, pid: int, note: str) -> Event:
     ],
     ids=["its own", "another start", "another node's", "somebody else's"],
 )
-def test_only_a_router_of_this_node_is_ended_or_kept(
+def test_only_router_of_this_node_is_stopped_or_adopted(
     tmp_path: Path, arguments: list[str], note: str, expected: str
 ) -> None:
     program = [sys.executable, "-c", "print(flush=True); input()", *arguments]
@@ -76,7 +76,7 @@ def test_only_a_router_of_this_node_is_ended_or_kept(
     ],
     ids=["weights", "a default", "a door", "a default of routers", "its own setting"],
 )
-def test_clients_keep_their_router_where_nothing_of_it_changes(
+def test_router_is_kept_when_its_settings_are_unchanged(
     tmp_path: Path, more: str, *, is_same: bool
 ) -> None:
     hosts = tuple((name, f"127.0.0.{number}") for number, name in enumerate("abc", 1))
@@ -85,7 +85,7 @@ def test_clients_keep_their_router_where_nothing_of_it_changes(
     assert (router_digest(before) == router_digest(after)) == is_same
 
 
-def test_a_pid_file_begins_with_the_number(tmp_path: Path) -> None:
+def test_pid_file_begins_with_pid(tmp_path: Path) -> None:
     with pid_file(tmp_path / "router.pid", note="0123abcd") as is_written:
         assert is_written
         number, note, started = (tmp_path / "router.pid").read_text().split()

@@ -36,7 +36,7 @@ async def outcome(store: MemoryStore, request_id: str) -> RequestOutcome:
             await asyncio.sleep(0.005)
 
 
-def test_it_begins_again_when_its_own_life_is_named_and_the_next_one_says_so() -> None:
+def test_witness_restarts_named_instance_and_successor_reports_it() -> None:
     async def story() -> None:
         clock = SystemClock()
         store = MemoryStore(clock)
@@ -57,7 +57,7 @@ def test_it_begins_again_when_its_own_life_is_named_and_the_next_one_says_so() -
     asyncio.run(story())
 
 
-def test_what_only_a_data_node_can_do_is_refused() -> None:
+def test_witness_rejects_data_node_tasks() -> None:
     async def story() -> None:
         clock = SystemClock()
         store = MemoryStore(clock)

@@ -34,7 +34,7 @@ def test_every_fault_of_the_catalogue_is_described() -> None:
     assert [name for name in FAULTS if f"| `{name}` |" not in text] == []
 
 
-def test_what_this_machine_cannot_do_is_left_out_with_the_reason(
+def test_unsupported_faults_are_skipped_with_reason(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(catalogue, "NEEDS", NOT_ROOT)
@@ -93,9 +93,7 @@ def test_an_unknown_fault_is_refused_with_the_known_ones() -> None:
         "sent and acknowledged after its successor's record",
     ],
 )
-def test_late_is_what_another_than_the_newest_primary_acknowledged(
-    written: LedgerLine, late: int
-) -> None:
+def test_write_acknowledged_by_former_primary_is_late(written: LedgerLine, late: int) -> None:
     assert account([written], present=[1]).late == late
 
 

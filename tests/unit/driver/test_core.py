@@ -74,7 +74,7 @@ def test_the_first_host_that_is_the_primary_is_taken() -> None:
     assert session.core.greeting.node == "a"
 
 
-def test_a_replica_says_who_leads_and_its_word_is_followed_even_beyond_the_list() -> None:
+def test_redirect_to_primary_is_followed_beyond_host_list() -> None:
     world = World(replica("a", leader="c:3307"), Server("b", is_up=False))
     world.servers.update(World(Server("c")).servers)
     session = world.session()
@@ -84,7 +84,7 @@ def test_a_replica_says_who_leads_and_its_word_is_followed_even_beyond_the_list(
     assert world.now_s < 0.1
 
 
-def test_a_named_leader_that_is_silent_is_left_for_the_one_host_that_is_known() -> None:
+def test_silent_redirect_target_falls_back_to_known_host() -> None:
     a, b = replica("a", leader="b:3307"), Server("b", is_frozen=True)
     world = World(a, b)
     session = world.session(hosts="a")
@@ -112,7 +112,7 @@ def test_a_pause_that_outlasts_the_call_ends_it_as_unavailable() -> None:
         execute(world, world.session())
 
 
-def test_whoever_wants_a_replica_gets_one_and_else_the_primary() -> None:
+def test_replica_target_falls_back_to_primary() -> None:
     world = World(Server("a"), replica("b"))
     session = world.session(options="?target=replica")
     world.run(session.core.open())
@@ -148,7 +148,7 @@ def test_a_write_whose_answer_is_lost_is_not_sent_again() -> None:
     ],
     ids=["a read", "a read by WITH", "a write with a key", "a transaction's first request"],
 )
-def test_what_may_be_sent_twice_is_sent_again(sql: str, key: str, level: str | None) -> None:
+def test_idempotent_requests_are_retried(sql: str, key: str, level: str | None) -> None:
     a = Server("a", answers=[Gone, Gone])
     world = World(a, replica("b"))
     session = world.session(isolation_level=level)
@@ -168,7 +168,7 @@ def test_silence_until_the_deadline_ends_a_read_and_leaves_a_write_in_doubt() ->
         execute(world, session, key=KEY)
 
 
-def test_a_call_with_a_key_that_was_sent_is_in_doubt_whatever_comes_after_it() -> None:
+def test_sent_keyed_call_stays_in_doubt_after_later_errors() -> None:
     def busy(message: FromClient) -> list[FromServer]:
         assert isinstance(message, Run)
         return [Failure(message.number, Branch.UNAVAILABLE, "the doors are closed", "")]
@@ -189,7 +189,7 @@ def test_a_call_with_a_key_that_was_sent_is_in_doubt_whatever_comes_after_it() -
         execute(world, session, key=KEY)
 
 
-def test_a_connection_that_died_while_idle_costs_nothing() -> None:
+def test_dead_idle_connection_is_replaced_transparently() -> None:
     a = Server("a")
     world = World(a)
     session = world.session()
@@ -199,7 +199,7 @@ def test_a_connection_that_died_while_idle_costs_nothing() -> None:
     assert (len(a.runs), a.accepted_count) == (2, 2)
 
 
-def test_a_demoted_server_is_left_for_the_one_that_it_names() -> None:
+def test_redirect_from_demoted_server_is_followed() -> None:
     a = Server("a", answers=[not_primary])
     b = Server("b")
     world = World(a, b)
@@ -291,7 +291,7 @@ def test_only_changes_of_rows_begin_a_transaction_by_themselves() -> None:
     assert [each.begin for each in a.runs] == [Access.NONE] * 3 + [Access.WRITE]
 
 
-def test_a_key_covers_a_transaction_of_its_own_only() -> None:
+def test_idempotency_key_is_rejected_inside_transaction() -> None:
     world = World(Server("a"))
     session = world.session()
     with pytest.raises(ProgrammingError, match="not an idempotency key"):
@@ -320,7 +320,7 @@ def test_rows_come_in_pages_and_a_lost_connection_ends_them() -> None:
         world.run(session.row(results))
 
 
-def test_a_result_whose_fetch_was_interrupted_does_not_look_whole() -> None:
+def test_interrupted_fetch_does_not_appear_complete() -> None:
     world = World(Server("a", answers=[first_row, CancelledError, first_row, CancelledError]))
     session = world.session()
     results = execute(world, session, "SELECT a FROM t")
@@ -338,7 +338,7 @@ def test_a_result_whose_fetch_was_interrupted_does_not_look_whole() -> None:
         world.run(session.row(results))
 
 
-def test_whoever_drops_a_cursor_gives_its_reader_back() -> None:
+def test_dropped_cursor_releases_its_reader() -> None:
     a = Server("a", answers=[first_row])
     world = World(a)
     session = world.session()
@@ -366,7 +366,7 @@ def test_reads_carry_the_token_of_the_last_write() -> None:
         session.core.see("b@4")
 
 
-def test_an_answer_to_another_request_is_not_taken_for_this_ones() -> None:
+def test_response_to_another_request_is_not_accepted() -> None:
     def stale(message: FromClient) -> list[FromServer]:
         assert isinstance(message, Run)
         return [Done(message.number - 1, None, [], 0, 1, 1, "", is_in_transaction=False)]
@@ -386,7 +386,7 @@ def test_an_error_without_a_known_code_is_refused_as_written() -> None:
         execute(world, world.session())
 
 
-def test_what_is_too_large_is_not_sent_and_harms_nothing() -> None:
+def test_oversized_request_is_rejected_before_sending() -> None:
     a = Server("a")
     world = World(a)
     session = world.session()
@@ -399,7 +399,7 @@ def test_what_is_too_large_is_not_sent_and_harms_nothing() -> None:
     assert (len(a.runs), a.accepted_count) == (1, 1)
 
 
-def test_a_closed_connection_says_so() -> None:
+def test_closed_connection_raises() -> None:
     world = World(Server("a"))
     session = world.session()
     world.run(session.core.close())

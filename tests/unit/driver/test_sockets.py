@@ -24,7 +24,7 @@ class Interrupted(Generator[Effect, bytes, None]):
         return Close()
 
 
-def test_steps_hear_of_what_came_between_two_effects() -> None:
+def test_interrupt_between_effects_reaches_steps() -> None:
     steps = Interrupted()
     with pytest.raises(KeyboardInterrupt):
         BlockingRunner().run(steps)
@@ -40,7 +40,7 @@ def look() -> Steps[str]:
     return "something has"
 
 
-def test_a_signal_is_heard_though_it_comes_during_a_look(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signal_during_connection_check_propagates(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(_runner: BlockingRunner, _within_s: float) -> bytes:
         raise TimeoutError("the job takes too long")
 

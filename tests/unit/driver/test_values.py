@@ -29,7 +29,7 @@ def test_a_url_names_hosts_database_user_and_options() -> None:
     assert "p@ss" not in str(target)
 
 
-def test_an_option_counts_more_than_the_url() -> None:
+def test_option_overrides_url() -> None:
     target = target_of("primacy://a/?timeout_s=2&user=x", timeout_s=7, user="app")
     assert (target.timeout_s, target.user) == (7.0, "app")
 
@@ -50,7 +50,7 @@ BAD_URLS = {
 
 
 @pytest.mark.parametrize(("url", "what"), BAD_URLS.items())
-def test_a_wrong_url_is_refused_in_words(url: str, what: str) -> None:
+def test_invalid_url_is_rejected_with_message(url: str, what: str) -> None:
     with pytest.raises(InterfaceError, match=what):
         target_of(url)
 
@@ -93,7 +93,7 @@ def test_parameters_become_plain_values() -> None:
 
 
 @pytest.mark.parametrize("given", [[object()], [[1]], "abc", 7, {"a": {}}])
-def test_other_types_are_refused_by_place(given: list[object]) -> None:
+def test_unsupported_parameter_type_is_rejected_with_position(given: list[object]) -> None:
     with pytest.raises(ProgrammingError):
         parameters_of(given)
 
@@ -110,7 +110,7 @@ class WithDescription:
         self.description: Described | None = results.description
 
 
-def test_a_row_answers_as_sqlite3s_does() -> None:
+def test_row_behaves_like_sqlite3_row() -> None:
     row = Row(WithDescription("Id", "name"), (1, "x"))
     connection = sqlite3.connect(":memory:")
     connection.row_factory = sqlite3.Row
@@ -133,7 +133,7 @@ def test_rows_can_be_dicts() -> None:
     assert dict_row(WithDescription("a", "b"), (1, 2)) == {"a": 1, "b": 2}
 
 
-def test_a_script_is_cut_where_sqlite_ends_its_statements() -> None:
+def test_script_is_split_at_sqlite_statement_boundaries() -> None:
     script = """
         CREATE TABLE t (a TEXT DEFAULT ';'); -- the first; of four
         CREATE TRIGGER r AFTER INSERT ON t BEGIN
@@ -155,7 +155,7 @@ def test_a_text_full_of_semicolons_is_read_once() -> None:
     assert time.monotonic() - begun_s < 2
 
 
-def test_a_statement_that_is_too_long_to_be_sent_has_its_long_values_as_parameters() -> None:
+def test_long_literals_of_oversized_statement_become_parameters() -> None:
     text, blob = "it's; " * 100_000, bytes(range(256)) * 4_000
     quoted = text.replace("'", "''")
     sql = f"INSERT INTO t (\"x'00'\", b, c) VALUES ('it''s', '{quoted}', x'{blob.hex()}') -- '"
@@ -164,12 +164,12 @@ def test_a_statement_that_is_too_long_to_be_sent_has_its_long_values_as_paramete
     assert bound(short) == (short, [])
 
 
-def test_a_dict_is_the_same_parameters_in_whatever_order_it_was_filled() -> None:
+def test_named_parameters_ignore_dict_order() -> None:
     one, other = parameters_of({"b": 2, "a": 1}), parameters_of({"a": 1, "b": 2})
     assert list(one) == list(other) == ["a", "b"]
 
 
-def test_the_module_says_what_pep_249_asks_for() -> None:
+def test_module_has_pep_249_attributes() -> None:
     assert (db.apilevel, db.paramstyle) == ("2.0", "qmark")
     assert db.threadsafety == 1
     assert issubclass(db.InterfaceError, db.Error)
@@ -189,7 +189,7 @@ def test_importing_the_driver_is_quick_and_needs_msgspec_alone() -> None:
     assert said.stdout.strip() == "[]"
 
 
-def test_a_key_can_be_made_again_from_what_the_caller_knows() -> None:
+def test_idempotency_key_is_reproducible_from_caller_input() -> None:
     one = db.idempotency_key("order-1", created_at_s=1_700_000_000.5)
     assert one == db.idempotency_key("order-1", created_at_s=1_700_000_000.5)
     assert db.idempotency_key() != db.idempotency_key()

@@ -32,7 +32,7 @@ def content(root: Path) -> str:
     return (root / "data" / "content").read_text()
 
 
-def test_an_empty_one_is_made_whole_with_database_and_log(tmp_path: Path) -> None:
+def test_empty_directory_is_initialised_with_database_and_log(tmp_path: Path) -> None:
     made = directory(tmp_path)
     assert made.state()[0] is ServerState.ABSENT
     made.make_empty()
@@ -72,9 +72,7 @@ def write(folder: Path, name: str, data: bytes) -> None:
 
 
 @pytest.mark.parametrize("kind", strangers())
-def test_what_primacy_did_not_make_for_this_node_is_never_touched(
-    kind: str, tmp_path: Path
-) -> None:
+def test_foreign_directory_is_never_touched(kind: str, tmp_path: Path) -> None:
     strangers()[kind](tmp_path / "data")
     before = snapshot(tmp_path / "data")
     own = directory(tmp_path)
@@ -92,7 +90,7 @@ def snapshot(path: Path) -> dict[str, bytes]:
     return {str(each): each.read_bytes() for each in files}
 
 
-def test_the_old_data_stand_aside_until_they_are_forgotten(tmp_path: Path) -> None:
+def test_old_data_is_set_aside_until_discarded(tmp_path: Path) -> None:
     own = directory(tmp_path)
     filled(tmp_path, "first")
     own.adopt_incoming()
@@ -160,7 +158,7 @@ def test_a_crash_at_any_step_leaves_the_old_data_or_the_new(
     assert content(tmp_path) == "newer"
 
 
-def test_what_stands_aside_is_not_forgotten_while_nothing_else_is_there(tmp_path: Path) -> None:
+def test_old_data_is_not_discarded_without_replacement(tmp_path: Path) -> None:
     own = directory(tmp_path)
     filled(tmp_path, "old")
     own.adopt_incoming()
@@ -171,9 +169,7 @@ def test_what_stands_aside_is_not_forgotten_while_nothing_else_is_there(tmp_path
     assert (found.state()[0], content(tmp_path)) == (ServerState.STOPPED, "old")
 
 
-def test_whether_a_disk_is_full_is_said_whatever_becomes_of_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_disk_full_check_never_raises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The state is read at every poll, so an error would stop the agent but not the database."""
     made = directory(tmp_path)
     assert not made.is_full(full_bytes=0)

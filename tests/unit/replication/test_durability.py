@@ -34,7 +34,7 @@ def seal(node: NodeId, sequence: int, epoch: int = 2) -> SealNote:
 
 
 @given(st.data())
-def test_whoever_is_promoted_holds_every_acknowledged_write(data: st.DataObject) -> None:
+def test_promoted_node_has_every_acknowledged_write(data: st.DataObject) -> None:
     members = NODES[: data.draw(st.integers(1, 6))]
     acks = data.draw(st.integers(1, len(members)))
     received = {node: data.draw(st.integers(0, 8)) for node in members}
@@ -60,7 +60,7 @@ def test_enough_seals_always_allow_exactly_the_most_advanced(count: int, acks: i
     assert allowed == [members[-1]]
 
 
-def test_priority_settles_a_tie_and_the_other_is_told_that_it_is_one() -> None:
+def test_priority_breaks_tie_and_loser_sees_it_as_tie() -> None:
     a, b = NodeId("a"), NodeId("b")
     sealed = [seal(a, 5), seal(b, 5)]
     record = record_of([a, b], 1)
@@ -70,7 +70,7 @@ def test_priority_settles_a_tie_and_the_other_is_told_that_it_is_one() -> None:
     assert (second.is_allowed, second.is_tie) == (True, True)
 
 
-def test_a_node_that_is_given_up_need_not_be_sealed() -> None:
+def test_abandoned_node_need_not_be_sealed() -> None:
     a, b = NodeId("a"), NodeId("b")
     record, own = record_of([a, b], 1), seal(a, 5)
     assert not judge_sealed(record, own, [own], priority={}).is_allowed
@@ -79,7 +79,7 @@ def test_a_node_that_is_given_up_need_not_be_sealed() -> None:
     assert verdict.is_lossy
 
 
-def test_with_the_whole_sync_set_given_up_any_sealed_node_may_go() -> None:
+def test_any_sealed_node_is_eligible_when_sync_set_is_abandoned() -> None:
     own = seal(NodeId("c"), 3)
     record = record_of([NodeId("b")], 1)
     verdict = judge_sealed(record, own, [own], priority={}, accepted_loss=[NodeId("b")])
@@ -105,13 +105,13 @@ def test_without_a_record_equally_advanced_nodes_are_a_tie() -> None:
     assert (second.is_allowed, second.is_tie, second.goes_first) == (True, True, a)
 
 
-def test_a_lossy_promotion_takes_the_most_advanced_and_says_what_it_is() -> None:
+def test_lossy_promotion_picks_most_advanced_and_is_marked_lossy() -> None:
     sealed = [seal(NodeId("a"), 5), seal(NodeId("b"), 7)]
     assert not judge_lossy(sealed[0], sealed, priority={}).is_allowed
     assert judge_lossy(sealed[1], sealed, priority={}).is_lossy
 
 
-def test_the_recorded_primary_returns_unless_it_was_cut_or_wiped() -> None:
+def test_recorded_primary_may_return_unless_truncated_or_wiped() -> None:
     record = record_of([NodeId("a")], 1)
     assert may_return(record, NodeId("p"), LIFE, is_cut=False).is_allowed
     assert not may_return(record, NodeId("p"), LIFE, is_cut=True).is_allowed
@@ -119,7 +119,7 @@ def test_the_recorded_primary_returns_unless_it_was_cut_or_wiped() -> None:
     assert not may_return(record, NodeId("a"), LIFE, is_cut=False).is_allowed
 
 
-def test_the_heir_is_the_winner_in_this_life_unless_it_was_cut() -> None:
+def test_previous_winner_needs_same_incarnation_and_untruncated_log() -> None:
     record = msgspec.structs.replace(
         record_of([NodeId("a")], 1), heirs=(Member(NodeId("a"), LIFE),)
     )
@@ -131,7 +131,7 @@ def test_the_heir_is_the_winner_in_this_life_unless_it_was_cut() -> None:
     assert not is_heir(record_of([NodeId("a")], 1), own)
 
 
-def test_a_lossy_promotion_says_what_allowed_it_also_in_a_tie() -> None:
+def test_lossy_promotion_reports_its_justification_in_tie() -> None:
     a, b = NodeId("a"), NodeId("b")
     sealed = [seal(a, 5), seal(b, 5)]
     why = "epoch 1 was degraded, and degrade_failover = lossy"
@@ -142,7 +142,7 @@ def test_a_lossy_promotion_says_what_allowed_it_also_in_a_tie() -> None:
         assert verdict.reason.startswith(why)
 
 
-def test_of_equals_the_one_that_somebody_wrote_on_goes_last() -> None:
+def test_errant_replica_loses_ties() -> None:
     """Priority does not outweigh this. A longer log does, since it may be acknowledged."""
     b, c = NodeId("b"), NodeId("c")
     record = record_of([b, c], 1)

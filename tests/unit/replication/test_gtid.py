@@ -74,7 +74,7 @@ def test_sets_behave_as_sets_of_transactions(
 
 
 @given(written)
-def test_a_set_has_one_form_and_reads_what_it_prints(
+def test_set_has_canonical_form_that_round_trips(
     given_intervals: dict[str, list[tuple[int, int]]],
 ) -> None:
     made = GtidSet.of(given_intervals)
@@ -108,7 +108,7 @@ PRINTED = {
 
 
 @pytest.mark.parametrize("text", PRINTED)
-def test_what_is_read_prints_in_the_one_form(text: str) -> None:
+def test_parsed_set_prints_canonically(text: str) -> None:
     assert str(GtidSet.parse(text)) == PRINTED[text]
 
 
@@ -134,7 +134,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("text", REFUSED)
-def test_what_cannot_be_read_is_refused_with_its_column_and_the_rule(text: str) -> None:
+def test_parse_error_gives_column_and_rule(text: str) -> None:
     column, rule = REFUSED[text]
     with pytest.raises(Rejected, match=rf"column {column}\b") as refused:
         GtidSet.parse(text)
@@ -142,19 +142,19 @@ def test_what_cannot_be_read_is_refused_with_its_column_and_the_rule(text: str) 
     assert len(str(refused.value)) < 300
 
 
-def test_a_text_without_end_is_refused_before_it_is_read() -> None:
+def test_oversized_text_is_rejected_before_parsing() -> None:
     with pytest.raises(Rejected, match="exceeds the limit"):
         GtidSet.parse("a" * (TEXT_CHARS_MAX + 1))
 
 
 @given(st.text(max_size=40))
-def test_any_text_is_read_or_refused_and_nothing_else(text: str) -> None:
+def test_arbitrary_text_is_parsed_or_cleanly_rejected(text: str) -> None:
     for read in (GtidSet.parse, parse_mariadb):
         with suppress(Rejected):
             read(text)
 
 
-def test_a_mariadb_position_covers_all_of_its_domain_whoever_wrote_it() -> None:
+def test_mariadb_position_covers_its_domain_regardless_of_server_id() -> None:
     position = parse_mariadb(" 5-2-7, 0-1-42 ")
     assert position == (DomainPosition(0, 1, 42), DomainPosition(5, 2, 7))
     assert print_mariadb(position) == "0-1-42,5-2-7"
@@ -183,7 +183,7 @@ def test_a_malformed_mariadb_position_is_refused(text: str) -> None:
     assert rule in refused.value.hint
 
 
-def test_a_source_names_node_and_epoch_both_ways() -> None:
+def test_source_round_trips_node_and_epoch() -> None:
     assert source_of(NodeId("db-1"), Epoch(31)) == "db-1@31"
     assert node_and_epoch("db-1@31") == ("db-1", 31)
     for other in (UUID, "0", "b@", "b@0", "@3"):

@@ -29,7 +29,7 @@ def upstreams(*replicas: Replica, policy: TopologyPolicy) -> dict[str, str]:
     return {node: each.upstream for node, each in plan(P, replicas, policy).items()}
 
 
-def test_in_a_star_everybody_pulls_from_the_primary() -> None:
+def test_all_replicas_follow_primary_in_star() -> None:
     policy = TopologyPolicy(preferred={C: B})
     assert upstreams(Replica(node=B), Replica(node=C), policy=policy) == {"b": "p", "c": "p"}
 
@@ -51,20 +51,20 @@ def test_children_of_a_dead_upstream_go_to_their_grandparent_and_return() -> Non
     assert upstreams(*both_dead, policy=policy)["d"] == "p"
 
 
-def test_preferences_in_a_circle_end_at_the_primary() -> None:
+def test_cyclic_preferences_end_at_primary() -> None:
     chosen = upstreams(
         Replica(node=B), Replica(node=C), Replica(node=D), policy=cascade(b="c", c="b", d="b")
     )
     assert chosen == {"b": "p", "c": "b", "d": "b"}
 
 
-def test_a_preference_for_an_unknown_node_or_oneself_is_passed_over() -> None:
+def test_preference_for_unknown_node_or_self_is_ignored() -> None:
     chosen = plan(P, [Replica(node=B), Replica(node=C)], cascade(b="x", c="c"))
     assert {node: each.upstream for node, each in chosen.items()} == {B: P, C: P}
     assert chosen[B].reason == "x is not a replica of this cluster"
 
 
-def test_a_full_upstream_sends_the_next_one_up() -> None:
+def test_full_upstream_passes_replica_up_the_chain() -> None:
     chosen = plan(
         P,
         [Replica(node=each) for each in (B, C, D, E)],
@@ -88,7 +88,9 @@ policies = st.builds(
 
 
 @given(replica_sets, policies)
-def test_every_way_up_ends_at_the_primary(replicas: list[Replica], policy: TopologyPolicy) -> None:
+def test_every_upstream_chain_ends_at_primary(
+    replicas: list[Replica], policy: TopologyPolicy
+) -> None:
     chosen = plan(P, replicas, policy)
     up = {node: each.upstream for node, each in chosen.items()}
     known = {each.node: each for each in replicas}
@@ -103,7 +105,7 @@ def test_every_way_up_ends_at_the_primary(replicas: list[Replica], policy: Topol
 
 
 @given(replica_sets, policies, policies, st.randoms(use_true_random=False))
-def test_no_order_of_moves_between_two_plans_closes_a_circle_and_all_of_them_end(
+def test_moves_between_plans_terminate_without_cycles_in_any_order(
     replicas: list[Replica], before: TopologyPolicy, after: TopologyPolicy, rng: object
 ) -> None:
     """Nodes switch independently in any order, and reject a path that includes themselves."""

@@ -30,7 +30,7 @@ forwarded = st.none() | st.builds(
 
 
 @given(ends, forwarded, st.binary(max_size=40))
-def test_a_header_comes_back_as_it_was_whatever_follows_it(
+def test_header_round_trips_with_trailing_data(
     ends: Ends, forwarded: Forwarded | None, rest: bytes
 ) -> None:
     raw = encode(ends, forwarded)
@@ -40,7 +40,7 @@ def test_a_header_comes_back_as_it_was_whatever_follows_it(
 
 
 @given(ends, forwarded, st.data())
-def test_a_header_that_is_cut_anywhere_is_not_complete(
+def test_truncated_header_is_incomplete(
     ends: Ends, forwarded: Forwarded | None, data: st.DataObject
 ) -> None:
     raw = encode(ends, forwarded)
@@ -48,7 +48,7 @@ def test_a_header_that_is_cut_anywhere_is_not_complete(
 
 
 @given(st.binary(min_size=1, max_size=700))
-def test_no_input_does_more_than_be_refused(raw: bytes) -> None:
+def test_arbitrary_input_is_parsed_or_cleanly_rejected(raw: bytes) -> None:
     for data in (raw, encode(Ends(("1.2.3.4", 5), ("6.7.8.9", 10)))[:12] + raw):
         with contextlib.suppress(Rejected):
             decode(data)
@@ -61,7 +61,7 @@ def test_the_header_is_what_the_specification_says() -> None:
     )
 
 
-def test_an_ipv4_client_of_a_dual_stack_door_is_an_ipv4_client() -> None:
+def test_ipv4_client_of_dual_stack_port_is_reported_as_ipv4() -> None:
     header = decode(encode(Ends(("::ffff:10.0.0.1", 1), ("::ffff:10.0.0.2", 2))))
     assert header is not None
     assert header.ends == Ends(("10.0.0.1", 1), ("10.0.0.2", 2))
@@ -78,9 +78,7 @@ def test_the_error_packet_has_a_true_length_and_whole_characters(text: str) -> N
 
 @pytest.mark.parametrize("refusal", Refusal)
 @pytest.mark.parametrize("text", ["why", "w\u00e9" * 1000])
-def test_the_failure_is_one_that_a_driver_reads_and_tries_again_after(
-    refusal: Refusal, text: str
-) -> None:
+def test_driver_reads_failure_packet_as_retryable(refusal: Refusal, text: str) -> None:
     decoder = FrameDecoder(size_max=ANSWER_BYTES_MAX)
     (payload,) = decoder.feed(failure_frame(refusal, text))
     failure = from_server(payload)

@@ -90,7 +90,7 @@ def test_rw_goes_to_the_database_on_the_primarys_host_and_through_its_router_els
         ),
     ],
 )
-def test_rw_is_held_with_the_reason(known: RouterView, reason: str | None) -> None:
+def test_rw_is_queued_with_reason(known: RouterView, reason: str | None) -> None:
     found = asked(rw(A), known)
     if reason is None:  # A handover that began longer ago than a switchover takes.
         assert found == ToDatabase(A, Epoch(4))
@@ -123,7 +123,7 @@ def test_a_forwarded_connection_goes_to_the_database_here_or_nowhere() -> None:
                 assert not isinstance(asked(question, view(primary)), ToPeer)
 
 
-def test_a_router_that_is_behind_holds_a_forwarded_connection_and_one_ahead_sends_it_back() -> None:
+def test_stale_router_queues_forwarded_connection_and_newer_one_returns_it() -> None:
     behind = rw(B, is_forwarded=True, asked_epoch=Epoch(5))
     assert asked(behind, view()) == Hold("this router has not heard of epoch 5 yet")
     ahead = rw(B, is_forwarded=True, asked_epoch=Epoch(3))
@@ -137,7 +137,7 @@ def test_ro_prefers_the_replica_here_and_takes_the_others_in_turn() -> None:
     assert asked(ro(A, avoid=frozenset({B})), view()) == ToPeer(C, None)
 
 
-def test_ro_asks_those_that_did_not_answer_again_where_nobody_else_fits() -> None:
+def test_ro_retries_failed_replicas_when_no_other_qualifies() -> None:
     silent = frozenset({B, C})
     assert asked(ro(B, avoid=silent), view()) == ToPeer(A, Epoch(4))
     assert asked(ro(B, avoid=silent | {A}), view(None)) == ToDatabase(B, None)
@@ -172,7 +172,7 @@ def alone(node: NodeId, **changes: object) -> Seen:
     return seen(node, **(known | changes))  # type: ignore[arg-type]  # As above.
 
 
-def test_ro_goes_on_without_a_primary_to_those_that_have_what_there_is() -> None:
+def test_ro_without_primary_uses_up_to_date_replicas() -> None:
     dead = seen(A, age_s=14.0, heartbeat=9, received=Position(Epoch(4), 1050))
     for replica, expected in (
         (alone(B), ToDatabase(B, None)),
@@ -202,7 +202,7 @@ def test_a_replica_is_not_behind_for_heartbeats_that_the_primary_did_not_write()
         assert asked(ro(B), view(nodes={A: leader, B: late})) == expected
 
 
-def test_an_open_session_is_cut_for_each_reason_and_for_no_other() -> None:
+def test_open_session_is_closed_only_for_listed_reasons() -> None:
     here = ToDatabase(A, Epoch(4))
     views = {
         "same": view(),
@@ -223,7 +223,7 @@ def test_an_open_session_is_cut_for_each_reason_and_for_no_other() -> None:
     assert why_cut(ToPeer(B, None), view(B), POLICY, now_s=NOW_S) == "b has become the primary"
 
 
-def test_a_replica_that_stands_still_loses_its_readers_where_others_take_them() -> None:
+def test_stalled_replica_loses_readers_if_others_are_available() -> None:
     leader = seen(A, heartbeat=90)
     stuck = seen(B, is_receiving=False, heartbeat=7, heartbeat_age_s=61.0)
     reason = "b does not follow the primary any more, and others do"
@@ -244,7 +244,7 @@ def test_a_replica_that_stands_still_loses_its_readers_where_others_take_them() 
         assert is_seen == (expected is not None), "every session is looked at for it"
 
 
-def test_what_replicas_tell_of_themselves_concerns_no_open_session() -> None:
+def test_replica_status_updates_do_not_affect_open_sessions() -> None:
     before = state_of_rw(view(), POLICY, now_s=NOW_S)
     busy = view(nodes={B: seen(B, sequence=51)}, confirmed_at_s=NOW_S - 2)
     assert state_of_rw(busy, POLICY, now_s=NOW_S + 0.5) == before

@@ -43,7 +43,7 @@ def test_a_read_that_is_behind_the_watch_confirms_and_changes_nothing() -> None:
     assert after.confirmed_at_s == 1.5
 
 
-def test_only_reads_confirm_and_by_the_time_at_which_they_were_sent() -> None:
+def test_only_reads_confirm_view_as_of_their_send_time() -> None:
     first = listed(RouterView(), RangeResult((), Revision(1)), sent_at_s=1.0, now_s=9.0)
     assert first.confirmed_at_s == 1.0
     assert followed(first, WatchBatch(Revision(2), ()), now_s=5.0).confirmed_at_s == 1.0
@@ -51,7 +51,7 @@ def test_only_reads_confirm_and_by_the_time_at_which_they_were_sent() -> None:
     assert late.confirmed_at_s == 1.0
 
 
-def test_what_a_new_list_repeats_is_as_old_as_it_was() -> None:
+def test_relisting_keeps_age_of_unchanged_records() -> None:
     """A member of the store that restarts makes each router list again."""
     request = encoded(SwitchoverRequest(request_id="1", is_begun=True))
     silent = item(f"{NODES_PREFIX}a", encoded(NodeStatus(node=NodeId("a"))), 3)

@@ -12,11 +12,11 @@ async def kind() -> str:
     return type(asyncio.get_running_loop()).__module__.partition(".")[0]
 
 
-def test_uvloop_is_taken_where_it_is_installed() -> None:
+def test_uvloop_is_used_if_installed() -> None:
     assert run(kind()) == "uvloop"
 
 
-def test_asyncio_does_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_asyncio_is_used_without_uvloop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "uvloop", None)
     loop = new_event_loop()
     loop.close()

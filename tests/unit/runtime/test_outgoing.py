@@ -20,7 +20,7 @@ QUEUES = "0000001B:00000000 00:00000000 00000000"
     ],
     ids=["IPv4", "IPv6", "IPv4 in IPv6"],
 )
-def test_a_line_names_both_ends(local: str, remote: str, host: str) -> None:
+def test_socket_table_line_gives_both_addresses(local: str, remote: str, host: str) -> None:
     found = parsed(f"   3: {local} {remote} 02 {QUEUES}   104        0 3321005 1 ffff 20 4 0 10 -1")
     assert found.host == ipaddress.ip_address(host)
     assert found.undelivered_bytes == 27

@@ -133,7 +133,7 @@ def test_closed_is_final_for_this_guard_and_the_next(path: Path, now: Now) -> No
         successor.arm(7, 2_000, now_ns=now.ns)
 
 
-def test_a_torn_page_still_tells_the_next_guard_its_epoch(path: Path, now: Now) -> None:
+def test_next_guard_reads_epoch_from_torn_page(path: Path, now: Now) -> None:
     with PageWriter(path, guard=GUARD) as writer:
         writer.arm(5, 2_000, now_ns=now.ns)
     torn = bytearray(path.read_bytes())
@@ -195,7 +195,7 @@ def test_a_file_that_is_no_page_is_refused(path: Path) -> None:
     PageWriter(path, guard=GUARD).release()
 
 
-def test_nobody_else_can_lock_the_page(path: Path) -> None:
+def test_other_users_cannot_lock_page(path: Path) -> None:
     """The lock signals a running guard, so any holder could keep the database from starting."""
     path.touch(0o644)  # As earlier releases made it.
     PageWriter(path, guard=GUARD).release()
@@ -203,7 +203,7 @@ def test_nobody_else_can_lock_the_page(path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
-def test_a_page_that_somebody_else_made_is_refused(path: Path) -> None:
+def test_page_owned_by_another_user_is_rejected(path: Path) -> None:
     path.touch()
     os.chown(path, 65534, 65534)
     with pytest.raises(Corrupt, match="belongs to user 65534"):

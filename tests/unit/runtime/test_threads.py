@@ -8,13 +8,13 @@ import pytest
 from primacy.runtime.threads import to_its_end
 
 
-def test_what_the_work_returns_or_raises_is_its_callers() -> None:
+def test_result_and_exception_reach_caller() -> None:
     assert asyncio.run(to_its_end(pow, 2, 5)) == 32
     with pytest.raises(ZeroDivisionError):
         asyncio.run(to_its_end(divmod, 1, 0))
 
 
-def test_a_cancelled_caller_hears_so_when_the_work_has_ended_however_often_it_is_told() -> None:
+def test_repeated_cancellation_waits_for_work_to_finish() -> None:
     has_begun, may_end, done = threading.Event(), threading.Event(), list[str]()
 
     def work() -> None:

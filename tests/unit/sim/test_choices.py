@@ -46,7 +46,7 @@ def drawn_by(rng: random.Random) -> list[object]:
     ]
 
 
-def test_draws_that_are_told_again_are_the_same_by_every_way_to_draw() -> None:
+def test_replayed_draws_match_for_every_draw_method() -> None:
     first = Draws("stream")
     seen = drawn_by(first)
     again = Draws("another stream", first.drawn)
@@ -54,13 +54,13 @@ def test_draws_that_are_told_again_are_the_same_by_every_way_to_draw() -> None:
     assert again.drawn == first.drawn
 
 
-def test_past_what_is_told_the_stream_goes_on() -> None:
+def test_stream_continues_after_replayed_draws() -> None:
     rng = Draws("stream", (0.5,))
     assert rng.random() == 0.5
     assert rng.random() == Draws("stream").random()
 
 
-def test_strikes_that_are_told_come_as_they_are_and_then_none() -> None:
+def test_only_recorded_faults_are_replayed() -> None:
     chooser = Chooser(7, CHOICES)
     seen = [chooser.next_strike(0.0, 1.0, lambda lot: "unused") for _ in range(3)]
     assert [each and (each.number, each.at_s, each.fault, each.node) for each in seen] == [
@@ -72,7 +72,7 @@ def test_strikes_that_are_told_come_as_they_are_and_then_none() -> None:
     assert seen[0].rng.random() == 0.1
 
 
-def test_a_strike_keeps_its_stream_when_others_before_it_are_gone() -> None:
+def test_fault_keeps_its_stream_when_earlier_faults_are_removed() -> None:
     def named(lot: random.Random) -> str:
         return lot.choice(["isolate", "crash-host"])
 
@@ -86,7 +86,7 @@ def test_a_strike_keeps_its_stream_when_others_before_it_are_gone() -> None:
     assert told.rng.random() == third.rng.random()
 
 
-def test_mishaps_are_on_record_and_told_again_whatever_the_rate_says() -> None:
+def test_mishaps_are_recorded_and_replayed_regardless_of_rate() -> None:
     drawn, rng = Luck(), random.Random(1)
     seen = [drawn.strikes("loss", rng, 0.3) for _ in range(50)]
     assert 5 < sum(seen) < 25
@@ -99,7 +99,7 @@ def test_mishaps_are_on_record_and_told_again_whatever_the_rate_says() -> None:
     assert not any(told.strikes("stall", other, 0.9) for _ in range(50))
 
 
-def test_what_is_told_is_drawn_all_the_same() -> None:
+def test_replay_still_consumes_random_stream() -> None:
     told, rng = Luck(()), random.Random(1)
     told.strikes("loss", rng, 0.5)
     reference = random.Random(1)
@@ -107,14 +107,14 @@ def test_what_is_told_is_drawn_all_the_same() -> None:
     assert rng.random() == reference.random()
 
 
-def test_a_client_that_is_not_told_does_not_start() -> None:
+def test_unlisted_client_does_not_start() -> None:
     chooser = Chooser(7, CHOICES)
     assert chooser.start_of("writer-1", 9.0) == 0.25
     assert chooser.start_of("writer-2", 9.0) is None
     assert chooser.clients == [Client(name="writer-1", start_s=0.25)]
 
 
-def test_a_file_of_choices_comes_back_as_it_was() -> None:
+def test_choices_file_round_trips() -> None:
     assert decoded(encoded(CHOICES), "file") == CHOICES
 
 
@@ -154,7 +154,7 @@ def test_a_setup_is_narrowed_to_the_nodes_that_are_named() -> None:
     assert small.clock_rates == tuple(setup.clock_rates[place] for place in (1, 3, 4))
 
 
-def test_what_is_quiet_is_as_by_default() -> None:
+def test_quiet_settings_revert_to_defaults() -> None:
     setup = next(each for each in map(draw, range(100)) if each.network.loss and each.network.spike)
     assert {"network.loss", "network.spike", CLOCK_RATES} <= set(misfortunes(setup))
     quiet = msgspec.structs.replace(CHOICES, nodes=setup.nodes, quiet=("network.loss", CLOCK_RATES))
@@ -170,7 +170,7 @@ def test_choices_of_another_seed_are_refused(change: dict[str, tuple[str, ...]])
         narrowed(draw(7), msgspec.structs.replace(CHOICES, **change))
 
 
-def test_a_client_that_nobody_knows_is_refused() -> None:
+def test_unknown_client_is_rejected() -> None:
     with pytest.raises(Rejected, match="writer-1"):
         Chooser(7, CHOICES).check_clients(["numbers"])
 

@@ -21,7 +21,7 @@ def make(seed: int = 1) -> tuple[World, Process, Disk]:
     return world, process, Disk(world, process, DiskRates())
 
 
-def test_nobody_hears_of_a_write_whose_fsync_failed_and_the_owner_stops() -> None:
+def test_failed_fsync_confirms_nothing_and_stops_owner() -> None:
     for seed in range(20):
         world, _, disk = make(seed)
         durable, told, failures = list[int](), list[int](), list[str]()
@@ -62,14 +62,14 @@ def written(last: int) -> MemberFiles:
     return files
 
 
-def test_a_rotten_entry_is_refused_with_its_place() -> None:
+def test_corrupt_entry_is_rejected_with_its_position() -> None:
     files = written(5)
     place = files.rot(random.Random(1)).removeprefix("entry ")
     with pytest.raises(Corrupt, match=f"entry {place} of the log is damaged"):
         files.restore()
 
 
-def test_a_rotten_snapshot_gives_way_to_an_older_one_that_the_log_reaches() -> None:
+def test_corrupt_snapshot_falls_back_to_older_one() -> None:
     files = written(20)
     older, newer = (SnapshotMeta(index=LogIndex(index), term=Term(1)) for index in (8, 16))
     files.save_snapshot(older, (b"8",), trailing_entries=2)
@@ -80,7 +80,7 @@ def test_a_rotten_snapshot_gives_way_to_an_older_one_that_the_log_reaches() -> N
     assert restored.entries[-1].index == 20
 
 
-def test_a_rotten_snapshot_that_nothing_can_stand_in_for_is_refused() -> None:
+def test_corrupt_snapshot_without_fallback_is_rejected() -> None:
     files = written(20)
     for index in (8, 16):
         meta = SnapshotMeta(index=LogIndex(index), term=Term(1))

@@ -62,7 +62,7 @@ def commits(*servers: Server, holders: list[NodeId]) -> list[str]:
     return failures
 
 
-def test_a_commit_that_a_recorded_member_holds_is_right() -> None:
+def test_commit_on_recorded_member_is_valid() -> None:
     assert commits(Server(A, WRITE), Server(B, WRITE), Server(C), holders=[B]) == []
 
 
@@ -76,7 +76,7 @@ def test_a_commit_that_a_recorded_member_holds_is_right() -> None:
     ],
     ids=["not there", "in the page cache only", "another write in its place", "not counted"],
 )
-def test_a_commit_that_no_counted_disk_holds_is_named(
+def test_commit_on_no_counted_disk_is_violation(
     b_log: tuple[Record, ...], b_synced: int | None, holders: list[NodeId]
 ) -> None:
     server = Server(B, *b_log, synced=b_synced)
@@ -84,7 +84,7 @@ def test_a_commit_that_no_counted_disk_holds_is_named(
     assert broken == ["acks-come-from-the-recorded-set"]
 
 
-def test_a_commit_that_an_earlier_epoch_left_waiting_is_named_until_the_doors_open() -> None:
+def test_commit_from_earlier_epoch_is_violation_until_writes_are_enabled() -> None:
     a, b = Server(A, WRITE), Server(B, WRITE)
     ledger, failures = ledger_of(a, b, Server(C))
     ledger.claimed(E2, A)
@@ -98,7 +98,7 @@ def test_a_commit_that_an_earlier_epoch_left_waiting_is_named_until_the_doors_op
     assert len(failures) == 1
 
 
-def test_a_disk_that_held_it_and_was_replaced_since_counts() -> None:
+def test_replaced_disk_that_had_commit_still_counts() -> None:
     b = Server(B, WRITE)
     ledger, failures = ledger_of(Server(A, WRITE), b, Server(C))
     ledger.disk_replaced(cast(Any, b))
@@ -128,7 +128,7 @@ def test_a_published_seal_is_compared_with_the_disk(
     assert failures == ([] if is_right else ["old-epochs-are-refused"])
 
 
-def test_an_acknowledgement_to_an_older_epoch_than_the_published_seal_is_named() -> None:
+def test_ack_to_epoch_below_published_seal_is_violation() -> None:
     b = Server(B, WRITE)
     b.files.sealed_epoch = E2
     ledger, failures = ledger_of(Server(A, WRITE), b, Server(C))
@@ -138,7 +138,7 @@ def test_an_acknowledgement_to_an_older_epoch_than_the_published_seal_is_named()
     assert failures == ["old-epochs-are-refused"]
 
 
-def test_an_epoch_whose_log_lacks_an_acknowledged_write_is_named() -> None:
+def test_epoch_lacking_acknowledged_write_is_violation() -> None:
     a, b, c = Server(A, WRITE), Server(B, WRITE), Server(C)
     ledger, failures = ledger_of(a, b, c)
     ledger.on_commit(cast(Any, a), WRITE, [B])
@@ -147,13 +147,13 @@ def test_an_epoch_whose_log_lacks_an_acknowledged_write_is_named() -> None:
     assert failures == ["no-acknowledged-write-lost"]
 
 
-def test_an_answer_that_no_commit_stands_behind_is_named() -> None:
+def test_response_without_commit_is_violation() -> None:
     ledger, failures = ledger_of(Server(A, WRITE), Server(B), Server(C))
     ledger.on_told(WRITE.uid)
     assert failures == ["acks-come-from-the-recorded-set"]
 
 
-def test_a_disk_may_go_only_while_another_holds_what_was_acknowledged() -> None:
+def test_disk_may_be_lost_only_if_another_has_acknowledged_writes() -> None:
     a, b, c = Server(A, WRITE), Server(B, WRITE), Server(C)
     ledger, _ = ledger_of(a, b, c)
     ledger.on_commit(cast(Any, a), WRITE, [B])

@@ -141,7 +141,7 @@ def histories(draw: st.DrawFn, asked: st.SearchStrategy[tuple[Any, Any]]) -> His
 
 
 @pytest.mark.parametrize("kind", TRIED)
-def test_it_says_what_trying_every_order_says(kind: str) -> None:
+def test_checker_agrees_with_brute_force(kind: str) -> None:
     model, asked = TRIED[kind]
     seen = {True: 0, False: 0}
 
@@ -158,7 +158,11 @@ def test_it_says_what_trying_every_order_says(kind: str) -> None:
 
 @settings(max_examples=150)
 @given(st.randoms(use_true_random=False), st.integers(2, 6), st.booleans())
-def test_it_says_the_same_of_the_store(rng: random.Random, count: int, is_spoilt: bool) -> None:  # noqa: FBT001 - drawn
+def test_checker_agrees_with_brute_force_on_store(
+    rng: random.Random,
+    count: int,
+    is_spoilt: bool,  # noqa: FBT001 - drawn
+) -> None:
     history = made.stretched(rng, made.store(rng, count))
     for place, each in enumerate(history):
         if rng.random() < 0.2:
@@ -186,7 +190,7 @@ REGISTER: Model[Any, Any, Any] = Register()
 
 @settings(max_examples=40)
 @given(st.integers(0, 10**9), st.integers(1, 80), st.sampled_from([0.0, 0.05]))
-def test_what_happened_in_an_order_is_accepted(seed: int, count: int, open_share: float) -> None:
+def test_history_from_sequential_run_is_accepted(seed: int, count: int, open_share: float) -> None:
     rng = random.Random(seed)
     cases = (
         (made.register(rng, count, values=3), REGISTER),
@@ -239,20 +243,20 @@ def op(request: Any, answer: Any, called: float, answered: float = inf) -> Opera
     return Operation("c", request, answer, called, answered)
 
 
-def test_a_wrong_history_comes_with_the_longest_order_that_explains_its_beginning() -> None:
+def test_invalid_history_reports_longest_valid_prefix() -> None:
     history = [op(Write(1), None, 1, 2), op(Write(2), None, 3, 4), op(Read(), 1, 5, 6)]
     finding = check(history, Register())
     assert not finding.is_linearizable
     assert list(finding.order) == history[:2]
 
 
-def test_past_its_steps_it_says_that_it_does_not_know() -> None:
+def test_verdict_is_unknown_beyond_step_limit() -> None:
     history = [op(Write(n), None, 1, 9) for n in range(12)] + [op(Read(), 99, 10, 11)]
     with pytest.raises(Rejected, match="undecided after 100 steps"):
         check(history, Register(), steps_max=100)
 
 
-def test_a_window_goes_on_from_every_state_in_which_the_last_one_may_have_ended() -> None:
+def test_window_starts_from_every_possible_end_state_of_previous_one() -> None:
     opens = [op(Write(3), None, 1)]
     first = Search(Register(), [op(Write(1), None, 1, 4), op(Write(2), None, 1, 4)], opens)
     ends = first.ends([(None, 0)])
@@ -267,7 +271,7 @@ def test_a_window_goes_on_from_every_state_in_which_the_last_one_may_have_ended(
 # ---- the parts of a keyspace
 
 
-def test_keys_that_nothing_joins_are_judged_apart() -> None:
+def test_independent_keys_are_checked_separately() -> None:
     history = [op(name, None, 1, 2) for name in ("a", "b", "c d", "d e", "f")]
     parts = components(history, str.split)
     assert sorted(sorted(each.request for each in part) for part in parts) == [

@@ -46,7 +46,7 @@ def written(*ops: Op) -> SeenKv:
     return kv
 
 
-def test_a_lease_that_ends_with_a_key_that_is_not_its_own_is_named() -> None:
+def test_lease_expiry_that_deletes_unbound_key_is_violation() -> None:
     kv = written(Put("x", b"1", LEASE), Delete("x"), Put("x", b"2"))
     apply(kv, Expire(LEASE, GRANTED_AT))
     kv = written(Put("x", b"1", LEASE))
@@ -56,7 +56,7 @@ def test_a_lease_that_ends_with_a_key_that_is_not_its_own_is_named() -> None:
         apply(kv, Expire(LEASE, GRANTED_AT))
 
 
-def test_whoever_looks_hears_of_each_lease_that_ends_by_itself() -> None:
+def test_observer_is_notified_of_each_lease_expiry() -> None:
     heard: list[LeaseRecord] = []
     kv = written()
     kv.on_expired = heard.append

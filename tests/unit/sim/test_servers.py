@@ -59,7 +59,7 @@ class Pair:
         self.world.run(until_s=self.world.now_s + span_s)
 
 
-def test_a_receiver_that_is_let_in_attaches_and_counts() -> None:
+def test_admitted_receiver_attaches_and_counts() -> None:
     pair = Pair()
     pair.receiver.receiver.start(A, E1, acknowledge=True)
     pair.pass_s(0.5)
@@ -67,7 +67,7 @@ def test_a_receiver_that_is_let_in_attaches_and_counts() -> None:
     assert pair.witness.counted == [B]
 
 
-def test_a_receiver_that_is_locked_out_tries_again_until_it_is_let_in() -> None:
+def test_excluded_receiver_retries_until_admitted() -> None:
     pair = Pair()
     pair.source.files.excluded.add(B)
     pair.receiver.receiver.start(A, E1, acknowledge=True)
@@ -78,7 +78,7 @@ def test_a_receiver_that_is_locked_out_tries_again_until_it_is_let_in() -> None:
     assert pair.receiver.receiver.is_connected
 
 
-def test_a_connection_that_its_receiver_gave_up_counts_nothing_however_late_it_is_let_in() -> None:
+def test_abandoned_connection_never_counts_when_admitted_late() -> None:
     """The connection starts while the replica is excluded and arrives after it has stopped
     acknowledging.
 
@@ -102,7 +102,7 @@ def test_a_connection_that_its_receiver_gave_up_counts_nothing_however_late_it_i
     [(E1, False, 1), (E1, True, 3), (Epoch(0), False, 3)],
     ids=["it led and shall follow", "it may lead again", "a replica, whatever it is started as"],
 )
-def test_only_a_server_that_led_takes_back_what_its_tables_have_not(
+def test_only_former_primary_truncates_uncommitted_records(
     led: Epoch, *, as_primary: bool, left: int
 ) -> None:
     """A second start must not discard a write that the replica has acknowledged."""

@@ -44,13 +44,13 @@ def checksum(setup: Setup) -> int:
 
 
 @pytest.mark.parametrize("seed", DRAWN)
-def test_a_seed_draws_what_it_always_drew(seed: int) -> None:
+def test_settings_of_seed_are_stable(seed: int) -> None:
     random.seed(0)  # The global generator must have no effect.
     draw(seed, "sqlite")
     assert checksum(draw(seed)) == DRAWN[seed]
 
 
-def test_a_seed_is_the_same_for_both_engines_but_for_what_only_one_can_do() -> None:
+def test_seed_draws_same_shared_settings_for_both_engines() -> None:
     drawn = [(draw(seed), draw(seed, "sqlite")) for seed in range(60)]
     for plain, other in drawn:
         assert (other.engine, plain.engine, plain.ack_on) == ("sqlite", "mariadb", "received")
@@ -62,7 +62,7 @@ def test_a_seed_is_the_same_for_both_engines_but_for_what_only_one_can_do() -> N
     assert {other.ack_on for _, other in drawn} == set(get_args(AckOn))
 
 
-def test_what_is_known_late_and_what_people_ask_for_have_seeds_of_their_own() -> None:
+def test_late_moments_and_operator_requests_have_their_own_seeds() -> None:
     late = [draw(seed) for seed in range(0, 5 * LATE_EVERY, LATE_EVERY)]
     assert [setup.faults for setup in late] == [((name, 1.0),) for name, _ in LATE_MOMENTS]
     assert all(setup.follow_s > 0.0 for setup in late)

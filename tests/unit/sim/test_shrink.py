@@ -88,7 +88,7 @@ def test_only_the_faults_that_matter_are_left(rule: Rule, expected: set[int]) ->
         assert not rule(msgspec.structs.replace(found, strikes=rest))
 
 
-def test_clients_and_misfortunes_that_do_not_matter_go() -> None:
+def test_irrelevant_clients_and_mishaps_are_removed() -> None:
     rules = Rules(
         lambda asked: (
             any(each.name == "direct-a" for each in asked.clients)
@@ -135,7 +135,7 @@ def test_waits_before_the_faults_become_short_and_the_run_ends_after_the_break()
     assert not found.is_converging
 
 
-def test_what_a_fault_drew_becomes_plain_where_that_does_not_matter() -> None:
+def test_irrelevant_fault_draws_are_simplified() -> None:
     rules = Rules(lambda asked: any(each.draws[0] > 0.4 for each in asked.strikes))
     found, _ = shrunk(rules, choices(2))
     assert [each.draws for each in found.strikes] == [(0.5,)]
@@ -143,13 +143,13 @@ def test_what_a_fault_drew_becomes_plain_where_that_does_not_matter() -> None:
     assert [each.draws for each in found.strikes] == [(0.0,)]
 
 
-def test_a_dead_end_keeps_its_repair_and_its_patience() -> None:
+def test_liveness_failure_keeps_its_repair_and_timeout() -> None:
     found, _ = shrunk(Rules(lambda asked: 1 in numbers(asked), NO_DEAD_END), choices(4))
     assert found.is_converging
     assert found.strikes[-1].at_s < found.heal_at_s < found.duration_s < 10.0
 
 
-def test_another_break_does_not_count() -> None:
+def test_different_violation_does_not_count() -> None:
     def run(asked: Choices) -> Outcome:
         name = "it-holds" if len(asked.strikes) > 5 else "something-else"
         return Outcome(name, name, 1.0, asked)
@@ -158,7 +158,7 @@ def test_another_break_does_not_count() -> None:
     assert len(shrinker.shrink(run(choices())).record.strikes) == 6
 
 
-def test_a_smaller_run_may_need_other_luck() -> None:
+def test_smaller_run_may_need_different_salt() -> None:
     """One fault is enough, but only under another salt than the seed's own."""
     rules = Rules(
         lambda asked: len(asked.strikes) == 20 or (asked.salt == 2 and bool(asked.strikes))
@@ -168,7 +168,7 @@ def test_a_smaller_run_may_need_other_luck() -> None:
     assert 2 in OTHER_LUCKS
 
 
-def test_it_stops_when_time_is_up_with_the_best_so_far() -> None:
+def test_shrinking_returns_best_result_at_time_limit() -> None:
     rules = Rules(lambda asked: {2, 17} <= numbers(asked))
     found, shrinker = shrunk(rules, choices(), attempts_max=12)
     assert shrinker.effort.is_out_of_time
@@ -176,7 +176,7 @@ def test_it_stops_when_time_is_up_with_the_best_so_far() -> None:
     assert {2, 17} <= numbers(found)
 
 
-def test_every_smaller_run_is_told_with_the_pass_that_found_it() -> None:
+def test_each_smaller_run_is_reported_with_its_pass() -> None:
     told: list[tuple[str, int]] = []
 
     def tell(name: str, outcome: Outcome | None, effort: Effort) -> None:

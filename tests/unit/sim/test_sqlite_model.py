@@ -99,7 +99,7 @@ def pair() -> Pair:
     return Pair()
 
 
-def test_a_start_neither_cuts_nor_applies(pair: Pair) -> None:
+def test_start_neither_truncates_nor_applies(pair: Pair) -> None:
     pair.holds(pair.a, rows(E1, 1, 2, 3), applied=1)
     for as_primary in (True, False):
         pair.a.crash()
@@ -111,7 +111,7 @@ def test_a_start_neither_cuts_nor_applies(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize(("applied", "left"), [(1, 1), (2, 3)], ids=["not applied", "applied"])
-def test_a_saved_tail_is_cut_once_and_only_where_nothing_of_it_is_applied(
+def test_saved_tail_is_truncated_once_and_only_if_unapplied(
     pair: Pair, applied: int, left: int
 ) -> None:
     pair.holds(pair.a, rows(E1, 1, 2, 3), applied=applied)
@@ -121,7 +121,7 @@ def test_a_saved_tail_is_cut_once_and_only_where_nothing_of_it_is_applied(
     assert (len(pair.a.data.log), pair.a.data.is_cut) == (left, True)
 
 
-def test_what_was_cut_once_is_not_cut_out_of_the_next_history(pair: Pair) -> None:
+def test_truncation_is_not_repeated_on_next_history(pair: Pair) -> None:
     pair.holds(pair.a, rows(E1, 1, 2, 3), applied=1)
     pair.world.kill(pair.a.process)
     pair.a.found = Diverged(count=2, parts_at=2)
@@ -156,7 +156,7 @@ def test_a_tail_is_applied_once_its_source_has_compared_it(pair: Pair) -> None:
     assert pair.b.data.applied == 4
 
 
-def test_a_tail_that_parts_is_found_at_connect_and_stays_as_it_was(pair: Pair) -> None:
+def test_diverged_tail_is_detected_on_connect_and_unchanged(pair: Pair) -> None:
     pair.holds(pair.a, rows(E1, 1), applied=1)
     pair.holds(pair.b, rows(E1, 1, 2), applied=1)
     pair.reigns(E2)
@@ -181,7 +181,7 @@ def test_a_tail_that_cannot_be_applied_is_an_error_whatever_becomes_of_the_serve
         pair.a.crash()
 
 
-def test_a_log_that_reaches_back_too_little_serves_nobody_who_lacks_more(pair: Pair) -> None:
+def test_short_log_cannot_serve_replica_that_is_further_behind(pair: Pair) -> None:
     pair.holds(pair.a, rows(E1, 1, 2, 3), applied=3)
     pair.a.data.first = 3
     pair.holds(pair.b, rows(E1, 1), applied=1)
@@ -193,7 +193,7 @@ def test_a_log_that_reaches_back_too_little_serves_nobody_who_lacks_more(pair: P
 
 
 @pytest.mark.parametrize("ack_on", get_args(AckOn))
-def test_a_commit_waits_until_it_is_where_the_policy_wants_it(pair: Pair, ack_on: AckOn) -> None:
+def test_commit_waits_for_acks_required_by_policy(pair: Pair, ack_on: AckOn) -> None:
     pair.a.ack_on = ack_on
     pair.b.slowness = 1_000.0  # Received at once, applied a second later.
     pair.reigns(E1)
@@ -218,7 +218,7 @@ def test_nothing_reaches_the_log_behind_a_commit_that_waits(pair: Pair) -> None:
     assert pair.a.data.applied == 1
 
 
-def test_an_excluded_member_is_not_served_and_what_it_said_counts_no_more(pair: Pair) -> None:
+def test_excluded_member_is_not_served_and_its_acks_stop_counting(pair: Pair) -> None:
     pair.reigns(E1)
     pair.follows(E1)
     end = len(pair.a.data.log)
@@ -239,7 +239,7 @@ def test_a_server_that_is_down_shows_what_it_has_published(pair: Pair) -> None:
     assert (seen.received, seen.sealed_epoch) == (Position(E1, 3), E2)
 
 
-def test_a_crash_takes_back_commits_and_no_record() -> None:
+def test_crash_loses_database_commits_but_no_log_record() -> None:
     files = SqliteFiles()
     files.log = rows(E1, 1, 2, 3)
     files.synced = 3

@@ -60,7 +60,7 @@ def item(value: str, create: int, mod: int, version: int) -> KeyValue:
     return KeyValue("k", value.encode(), Revision(create), Revision(mod), version)
 
 
-def test_a_window_goes_on_from_where_the_last_one_ended(story: Story) -> None:
+def test_window_continues_from_previous_end_state(story: Story) -> None:
     story.wrote(story.call(put("1")), 5)
     story.read(story.call(Range("k")), 7, item("1", 5, 5, 1))
     assert story.seen["window of a store history"] == 2
@@ -68,7 +68,7 @@ def test_a_window_goes_on_from_where_the_last_one_ended(story: Story) -> None:
         story.read(story.call(Range("k")), 8)
 
 
-def test_operations_at_a_time_are_one_window(story: Story) -> None:
+def test_overlapping_operations_share_window(story: Story) -> None:
     write, read = story.call(put("1")), story.call(Range("k"), client="b")
     story.read(read, 4)
     assert story.seen["window of a store history"] == 0
@@ -82,13 +82,13 @@ def test_groups_wait_for_their_own_operations_alone(story: Story) -> None:
     assert story.seen["window of a store history"] == 1
 
 
-def test_a_refused_write_that_is_there_is_a_break(story: Story) -> None:
+def test_visible_rejected_write_is_violation(story: Story) -> None:
     story.histories.refuse(story.call(put("ghost")))
     with pytest.raises(InvariantBroken, match="ghost"):
         story.read(story.call(Range("k")), 5, item("ghost", 5, 5, 1))
 
 
-def test_a_lost_write_may_come_at_any_time_and_once(story: Story) -> None:
+def test_write_in_doubt_may_apply_once_at_any_time(story: Story) -> None:
     story.histories.lose(story.call(put("late")))
     story.read(story.call(Range("k")), 4)
     story.wrote(story.call(put("1")), 5)
@@ -103,14 +103,14 @@ def test_a_lost_read_is_forgotten(story: Story) -> None:
     assert story.histories.group("g").opens == []
 
 
-def test_what_is_under_way_at_the_end_is_lost_and_the_last_window_checked(story: Story) -> None:
+def test_pending_operations_at_end_are_in_doubt_and_last_window_is_checked(story: Story) -> None:
     story.call(put("never answered"))
     story.read(story.call(Range("k"), client="b"), 5, item("nobody's", 5, 5, 1))
     with pytest.raises(InvariantBroken, match="nobody's"):
         story.histories.close()
 
 
-def test_a_swap_that_said_no_and_did_it_is_a_break(story: Story) -> None:
+def test_failed_swap_that_took_effect_is_violation(story: Story) -> None:
     story.wrote(story.call(put("1")), 5)
     swap = Txn((unchanged("k", Revision(5)),), (Put("k", b"2"),))
     story.wrote(story.call(swap), 6)
@@ -121,7 +121,7 @@ def test_a_swap_that_said_no_and_did_it_is_a_break(story: Story) -> None:
         story.wrote(story.call(again), 8, is_success=False)
 
 
-def test_a_break_shows_the_state_before_and_only_the_operations_that_matter(story: Story) -> None:
+def test_violation_shows_prior_state_and_relevant_operations(story: Story) -> None:
     story.wrote(story.call(put("1")), 5)
     story.histories.lose(story.call(Txn(then=(Delete("k"),)), client="lost"))
     other = story.call(put("2"), client="other")

@@ -70,12 +70,12 @@ def test_the_first_word_is_found_behind_spaces_and_comments(sql: str, word: str)
 
 
 @pytest.mark.parametrize("sql", ["", " ;; -- nothing\n;", "/* not closed", "\ufeff"])
-def test_spaces_comments_and_empty_statements_are_nothing(sql: str) -> None:
+def test_spaces_comments_and_empty_statements_are_blank(sql: str) -> None:
     assert is_blank(sql)
 
 
 @pytest.mark.parametrize("sql", ["(SELECT 1)", "123", "-- a duck\n🦆", "/* one */ 'x'", "SELECT 1"])
-def test_what_begins_with_no_word_is_something_all_the_same(sql: str) -> None:
+def test_text_without_leading_keyword_is_not_blank(sql: str) -> None:
     assert not is_blank(sql)
 
 
@@ -87,7 +87,7 @@ def test_statements_about_transactions_are_recognised(
 
 
 @given(st.text(alphabet="SAVEPOINTROLBCK-/*;\"'[]` \nx"))
-def test_any_text_has_an_answer(sql: str) -> None:
+def test_arbitrary_text_is_classified_without_error(sql: str) -> None:
     with suppress(Rejected):
         control_of(sql)
     assert first_word(sql) == first_word(sql).upper()

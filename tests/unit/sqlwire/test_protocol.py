@@ -87,17 +87,17 @@ def payload_of(message: FromClient | FromServer) -> bytes:
 
 
 @pytest.mark.parametrize("message", CLIENT.values(), ids=CLIENT)
-def test_what_a_client_says_arrives_as_it_was(message: FromClient) -> None:
+def test_client_messages_round_trip(message: FromClient) -> None:
     assert from_client(payload_of(message)) == message
 
 
 @pytest.mark.parametrize("message", SERVER.values(), ids=SERVER)
-def test_what_a_server_says_arrives_as_it_was(message: FromServer) -> None:
+def test_server_messages_round_trip(message: FromServer) -> None:
     assert from_server(payload_of(message)) == message
 
 
 @given(st.lists(VALUES, max_size=5))
-def test_every_value_of_sqlite_travels_both_ways(values: list[Value]) -> None:
+def test_every_sqlite_value_round_trips(values: list[Value]) -> None:
     run = Run(1, [Statement("SELECT ?", [values])])
     assert from_client(payload_of(run)) == run
     done = Done(1, ["a"], [tuple(values)], 0, -1, 0, "", is_in_transaction=False)
@@ -105,7 +105,7 @@ def test_every_value_of_sqlite_travels_both_ways(values: list[Value]) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_noise_is_refused_and_nothing_else_happens(noise: bytes) -> None:
+def test_random_bytes_are_rejected_cleanly(noise: bytes) -> None:
     for read in (from_client, from_server):
         with contextlib.suppress(Corrupt):
             read(noise)
@@ -138,12 +138,12 @@ def test_a_message_above_the_limit_is_not_sent() -> None:
         frame_of(run, size_max=protocol.REQUEST_BYTES_MAX)
 
 
-def test_fields_that_a_newer_release_adds_are_passed_over() -> None:
+def test_unknown_fields_are_ignored() -> None:
     raw = msgspec.msgpack.encode(["fetch", 1, 2, 3, "new"])
     assert from_client(raw) == Fetch(1, 2, 3)
 
 
-def test_a_kind_of_error_is_said_only_where_the_code_does_not_say_it() -> None:
+def test_error_kind_is_sent_only_if_code_does_not_imply_it() -> None:
     failure = SERVER["failure"]
     assert isinstance(failure, Failure)
     assert failure.kind is Kind.BY_CODE

@@ -33,7 +33,7 @@ def test_a_wrong_password_proves_nothing() -> None:
     assert signature_for(VERIFIER, proof, said=SAID) is None
 
 
-def test_a_proof_that_was_overheard_is_worth_nothing_in_another_login() -> None:
+def test_proof_cannot_be_replayed_in_another_login() -> None:
     proof, _ = prove("secret")
     assert signature_for(VERIFIER, proof, said=b"another nonce") is None
 
@@ -43,12 +43,12 @@ def test_a_proof_of_another_length_is_wrong(proof: bytes) -> None:
     assert signature_for(VERIFIER, proof, said=SAID) is None
 
 
-def test_the_file_of_users_holds_what_was_made() -> None:
+def test_users_file_round_trips() -> None:
     text = f"# who may connect\n\napp {VERIFIER}  # the shop\n"
     assert verifiers_in(text, source="users") == {"app": VERIFIER}
 
 
-def test_the_sums_are_those_of_rfc_7677() -> None:
+def test_proofs_match_rfc_7677_example() -> None:
     """Uses the example in section 3 of the RFC."""
     nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"
     said = (
@@ -65,7 +65,7 @@ def test_the_sums_are_those_of_rfc_7677() -> None:
     "line",
     ["app", "app secret", f"app {VERIFIER} more", "app SCRAM-SHA-256$4096:!$!:!"],
 )
-def test_a_line_that_is_none_is_refused_with_its_number(line: str) -> None:
+def test_malformed_line_is_rejected_with_its_number(line: str) -> None:
     with pytest.raises(Rejected, match="users, line 2"):
         verifiers_in(f"# first\n{line}\n", source="users")
 

@@ -16,14 +16,14 @@ from primacy.sqlwire.tokens import (
 )
 
 
-def test_a_token_is_read_as_it_is_written() -> None:
+def test_token_round_trips() -> None:
     assert token_in("a@3:17") == Token(3, 17, "a")
     assert str(Token(3, 17, "a")) == "a@3:17"
     assert token_in("") == NO_TOKEN
 
 
 @pytest.mark.parametrize("text", ["a", "a@3", "@3:1", "a@x:1", "a@3:1-5", "a b@3:1", "a@3:1 "])
-def test_what_is_no_token_is_refused(text: str) -> None:
+def test_malformed_token_is_rejected(text: str) -> None:
     with pytest.raises(Rejected, match="is not a token"):
         token_in(text)
 

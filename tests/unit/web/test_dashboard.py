@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
-from tests.unit.cluster.control.test_picture import A, B, C, primary, replica, store, well
+from tests.unit.cluster.control.test_status import A, B, C, primary, replica, store, well
 
 from primacy.clock import SystemClock
 from primacy.cluster.control.status import answer_of

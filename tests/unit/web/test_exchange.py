@@ -9,7 +9,7 @@ from starlette.types import Message
 from primacy.web.exchange import Refused, whole_body
 
 
-def test_whoever_leaves_in_the_middle_of_a_body_has_found_no_bug() -> None:
+def test_disconnect_during_body_is_not_an_internal_error() -> None:
     async def receive() -> Message:
         return {"type": "http.disconnect"}
 

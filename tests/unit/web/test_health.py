@@ -180,7 +180,7 @@ TABLE: dict[str, tuple[Check, Facts, str]] = {
 
 
 @pytest.mark.parametrize(("check", "facts", "expected"), TABLE.values(), ids=TABLE)
-def test_the_answer_to(check: Check, facts: Facts, expected: str) -> None:
+def test_health_check_result(check: Check, facts: Facts, expected: str) -> None:
     answer = judged(check, facts)
     assert (answer.reason, answer.is_ok) == (expected, expected == YES)
 
@@ -229,11 +229,11 @@ LAGS: dict[str, tuple[str, Facts, str]] = {
 
 
 @pytest.mark.parametrize(("lag", "facts", "expected"), LAGS.values(), ids=LAGS)
-def test_the_lag_allowed_in(lag: str, facts: Facts, expected: str) -> None:
+def test_lag_limit_is_applied(lag: str, facts: Facts, expected: str) -> None:
     assert judged(Check.REPLICA, facts, lag=lag_max(lag)).reason == expected
 
 
-def test_what_is_received_counts_where_the_caller_says_so() -> None:
+def test_write_mode_measures_lag_by_received_position() -> None:
     few = LagMax(transactions=2)
     assert not judged(Check.READINESS, replica(), lag=few).is_ok
     assert judged(Check.READINESS, replica(), lag=few, mode="write").is_ok
@@ -242,12 +242,12 @@ def test_what_is_received_counts_where_the_caller_says_so() -> None:
 @pytest.mark.parametrize(
     "text", ["", "abc", "-1", "1.5s", "10 parsecs", "9" * 16, "1e3", "10MB ", "٣", "999999999999tb"]
 )
-def test_a_lag_that_is_no_amount_is_refused(text: str) -> None:
+def test_invalid_lag_is_rejected(text: str) -> None:
     with pytest.raises(Rejected, match="not a valid amount"):
         lag_max(text)
 
 
-def test_the_paths_of_patroni_are_there() -> None:
+def test_patroni_paths_are_supported() -> None:
     asked = {"/", "/primary", "/read-write", "/leader", "/master", "/replica", "/read-only"}
     assert asked | {"/health", "/liveness", "/readiness"} <= set(PATHS)
 

@@ -48,7 +48,7 @@ def samples(facts: Facts) -> dict[str, float]:
     return found
 
 
-def test_a_primary() -> None:
+def test_primary_metrics() -> None:
     found = samples(primary(store=member(A), process=PROCESS))
     expected = {
         "primacy_node_role{role=primary}": 1,
@@ -80,7 +80,7 @@ def test_a_primary() -> None:
     assert "primacy_replica_lag_transactions" not in found
 
 
-def test_a_replica() -> None:
+def test_replica_metrics() -> None:
     found = samples(replica())
     assert found["primacy_replica_lag_transactions"] == 20
     assert found["primacy_replica_heartbeat_age_seconds"] == pytest.approx(0.5)
@@ -111,7 +111,7 @@ def test_a_member_that_does_not_answer_is_down_and_has_no_term() -> None:
     assert "primacy_store_term" not in found
 
 
-def test_a_router_says_what_it_carries_and_one_that_is_silent_nothing() -> None:
+def test_router_metrics_appear_only_when_router_responds() -> None:
     found = samples(replica(router=router()))
     assert found["primacy_router_connections{state=passing}"] == 10
     assert found["primacy_router_connections{state=held}"] == 2

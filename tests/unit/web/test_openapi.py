@@ -30,7 +30,7 @@ def test_golden_the_committed_document_is_the_one_that_is_served() -> None:
     assert COMMITTED.read_text() == text, "`make golden` writes it again"
 
 
-def test_it_names_every_route_with_its_methods_and_no_other() -> None:
+def test_document_lists_exactly_the_served_routes_and_methods() -> None:
     clock, store, node = SystemClock(), MemoryStore(SystemClock()), NodeId("a")
     look = FactCollector(
         Node(
@@ -61,7 +61,7 @@ def test_it_names_every_route_with_its_methods_and_no_other() -> None:
     assert described == served
 
 
-def test_every_reference_leads_somewhere() -> None:
+def test_every_reference_resolves() -> None:
     text = COMMITTED.read_text()
     schemas = json.loads(text)["components"]["schemas"]
     for part in text.split('"#/components/schemas/')[1:]:

@@ -35,7 +35,7 @@ async def saved(*records: DivergedRecord) -> ControlContext:
     return at
 
 
-def test_all_are_listed_and_each_is_dismissed_once() -> None:
+def test_records_are_listed_and_dismissed_once() -> None:
     async def story() -> None:
         at = await saved(record("a-3-9", 9.0), record("a-2-5", 5.0))
         assert [each.id for each in (await list_diverged(at.store)).diverged] == ["a-2-5", "a-3-9"]
@@ -49,7 +49,7 @@ def test_all_are_listed_and_each_is_dismissed_once() -> None:
     asyncio.run(story())
 
 
-def test_found_again_it_stays_dismissed() -> None:
+def test_rediscovered_record_stays_dismissed() -> None:
     async def story() -> None:
         at = await saved(record("a-2-5"))
         await dismiss(at, None)
@@ -59,7 +59,7 @@ def test_found_again_it_stays_dismissed() -> None:
     asyncio.run(story())
 
 
-def test_an_unknown_id_is_refused_with_those_that_there_are() -> None:
+def test_unknown_id_error_lists_known_ids() -> None:
     async def story() -> None:
         at = await saved(record("a-2-5"))
         with pytest.raises(Rejected, match="a-2-5"):
@@ -70,7 +70,7 @@ def test_an_unknown_id_is_refused_with_those_that_there_are() -> None:
     asyncio.run(story())
 
 
-def test_the_file_is_shown_where_it_is_and_its_node_is_named_elsewhere(tmp_path: Path) -> None:
+def test_file_is_shown_locally_and_other_hosts_name_its_node(tmp_path: Path) -> None:
     answer = diverged_answer(record("a-2-5", path=str(tmp_path / "transactions.sql")))
     with pytest.raises(Unavailable, match="Node a saved it"):
         read_text(answer)

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import msgspec
 import pytest
-from tests.unit.cluster.control.forgetful import Forgetful
+from tests.unit.cluster.control.compacted_store import Forgetful
 
 from primacy.clock import SystemClock
 from primacy.cluster.control.answers import PolicyAnswer
@@ -100,7 +100,7 @@ def test_without_a_record_the_files_values_are_in_force() -> None:
     asyncio.run(story())
 
 
-def test_a_policy_that_is_set_is_waited_for_until_the_record_keeps_it() -> None:
+def test_set_waits_until_durability_record_meets_policy() -> None:
     async def story() -> None:
         at = desk()
         answer = await set_and_brought_about(at, PolicyChange(acks=0), LOSSY)
@@ -112,7 +112,7 @@ def test_a_policy_that_is_set_is_waited_for_until_the_record_keeps_it() -> None:
     asyncio.run(story())
 
 
-def test_it_is_waited_for_though_a_member_forgot_the_changes_before() -> None:
+def test_set_keeps_waiting_after_history_compaction() -> None:
     async def story() -> PolicyAnswer:
         clock = SystemClock()
         at = ControlContext(Forgetful(clock), ROSTER, clock)
@@ -121,7 +121,7 @@ def test_it_is_waited_for_though_a_member_forgot_the_changes_before() -> None:
     assert asyncio.run(story()).is_in_force
 
 
-def test_a_second_wish_adds_to_the_first_and_a_reset_ends_both() -> None:
+def test_overrides_accumulate_and_reset_clears_them() -> None:
     async def story() -> None:
         at = desk()
         await set_and_brought_about(at, PolicyChange(on_timeout="degrade"), SAFE)
@@ -151,9 +151,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("wish", "why"), REFUSED.values(), ids=REFUSED)
-def test_what_cannot_be_kept_is_refused_and_nothing_is_written(
-    wish: PolicyChange, why: str
-) -> None:
+def test_unsupported_policy_is_rejected_and_not_written(wish: PolicyChange, why: str) -> None:
     async def story() -> None:
         at = desk()
         await act(at, SAFE, 0)
@@ -164,7 +162,7 @@ def test_what_cannot_be_kept_is_refused_and_nothing_is_written(
     asyncio.run(story())
 
 
-def test_one_data_node_has_no_replica_to_ask_for() -> None:
+def test_single_data_node_cannot_require_acks() -> None:
     async def story() -> None:
         clock = SystemClock()
         alone = replace(ROSTER, data_nodes=(A,), durability=CONFIGURED)
@@ -204,12 +202,12 @@ STANDINGS = {
 
 
 @pytest.mark.parametrize(("standing", "why"), STANDINGS.values(), ids=STANDINGS)
-def test_what_keeps_a_policy_from_being_in_force(standing: EffectivePolicy, why: str) -> None:
+def test_reasons_why_policy_is_not_in_force(standing: EffectivePolicy, why: str) -> None:
     with pytest.raises(AssertionError, match=why):
         raise AssertionError(missing(standing, CONFIGURED))
 
 
-def test_the_brain_goes_by_the_record_and_else_by_the_file() -> None:
+def test_stored_policy_overrides_configuration_file() -> None:
     policy = Policy(data_nodes=(A, B, C), timeout_s=3.0)
     assert policy.under(None) is policy
     own = DurabilityPolicy(
@@ -233,16 +231,16 @@ WORDS: dict[str, tuple[int | AcksWord, int]] = {
 
 
 @pytest.mark.parametrize(("wished", "number"), WORDS.values(), ids=WORDS)
-def test_a_word_means_a_number_of_these_nodes(wished: int | AcksWord, number: int) -> None:
+def test_ack_keyword_resolves_to_node_count(wished: int | AcksWord, number: int) -> None:
     assert resolved(PolicyChange(acks=wished), ENGINES["sqlite"], (A, B, C)).acks == number
 
 
-def test_an_engine_that_keeps_one_acknowledgement_keeps_no_word_for_it() -> None:
+def test_single_ack_engine_rejects_ack_keywords() -> None:
     with pytest.raises(Rejected, match="acks = quorum: mariadb supports 0 or 1; for any number"):
         resolved(PolicyChange(acks="quorum"), MARIADB, (A, B, C))
 
 
-def test_two_acknowledgements_are_set_where_the_engine_keeps_them() -> None:
+def test_two_acks_can_be_set_if_engine_supports_them() -> None:
     record = merged(CONFIGURED, PolicyChange(acks=2), wall_s=1.0)
     assert policy_problems(record, ENGINES["sqlite"], (A, B, C)) == []
     assert policy_problems(record, ENGINES["sqlite"], (A, B)) == [
@@ -250,7 +248,7 @@ def test_two_acknowledgements_are_set_where_the_engine_keeps_them() -> None:
     ]
 
 
-def test_what_an_acknowledgement_means_is_waited_for_and_checked() -> None:
+def test_ack_on_is_validated_and_awaited() -> None:
     once_applied = PolicyChange(ack_on="applied")
     record = merged(CONFIGURED, once_applied, wall_s=1.0)
     assert policy_problems(record, ENGINES["sqlite"], (A, B, C)) == []

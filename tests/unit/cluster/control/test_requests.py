@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 import pytest
-from tests.unit.cluster.control.forgetful import Forgetful
+from tests.unit.cluster.control.compacted_store import Forgetful
 
 from primacy.clock import SystemClock
 from primacy.cluster.actions import Swap
@@ -105,7 +105,7 @@ def test_a_switchover_returns_how_it_ended() -> None:
     assert outcome.detail == "b leads"
 
 
-def test_a_switchover_is_seen_to_its_end_though_a_member_forgot_its_beginning() -> None:
+def test_switchover_outcome_is_seen_after_history_compaction() -> None:
     async def scenario() -> RequestOutcome:
         clock = SystemClock()
         at = ControlContext(Forgetful(clock), ROSTER, clock)
@@ -119,7 +119,7 @@ def test_a_switchover_is_seen_to_its_end_though_a_member_forgot_its_beginning() 
     assert asyncio.run(scenario()).detail == "b leads"
 
 
-def test_what_the_brain_refuses_is_a_conflict_with_its_reason() -> None:
+def test_planner_refusal_raises_conflict_with_reason() -> None:
     async def play(at: ControlContext) -> None:
         request = decoded(SwitchoverRequest, await value_of(at, SWITCHOVER_KEY))
         no = RequestOutcome(request_id=request.request_id, is_done=False, detail="b lags")
@@ -130,7 +130,7 @@ def test_what_the_brain_refuses_is_a_conflict_with_its_reason() -> None:
     assert refused.group_contains(Conflict, match="not done: b lags")
 
 
-def test_a_request_that_nobody_takes_up_is_withdrawn() -> None:
+def test_unaccepted_request_is_withdrawn() -> None:
     async def story() -> None:
         at = desk()
         with pytest.raises(Withdrawn, match="withdrawn"):
@@ -171,7 +171,7 @@ class Unheard(MemoryStore):
         return await super().txn(txn)
 
 
-def test_a_request_whose_waiter_died_ends_by_itself_and_not_before_its_time() -> None:
+def test_request_of_dead_client_expires_at_its_timeout() -> None:
     """Otherwise an accepted loss would apply to the next outage and lose other writes."""
 
     async def story() -> None:
@@ -191,7 +191,7 @@ def test_a_request_whose_waiter_died_ends_by_itself_and_not_before_its_time() ->
     asyncio.run(story())
 
 
-def test_a_request_that_was_taken_up_is_not_called_withdrawn() -> None:
+def test_accepted_request_is_not_reported_as_withdrawn() -> None:
     async def story() -> None:
         at = desk()
         asking = asyncio.get_running_loop().create_task(switchover(at, to=None, timeout_s=0.2))
@@ -233,7 +233,7 @@ WRONG: dict[str, tuple[Callable[[ControlContext], Coroutine[Any, Any, object]], 
 
 
 @pytest.mark.parametrize(("ask", "why"), WRONG.values(), ids=WRONG)
-def test_nothing_is_written_for(
+def test_invalid_request_writes_nothing(
     ask: Callable[[ControlContext], Coroutine[Any, Any, object]],
     why: str,
 ) -> None:
@@ -247,7 +247,7 @@ def test_nothing_is_written_for(
     asyncio.run(story())
 
 
-def test_a_failover_hears_of_the_record_that_accepts_its_loss() -> None:
+def test_failover_returns_when_its_accepted_loss_is_recorded() -> None:
     async def play(at: ControlContext) -> None:
         request = decoded(FailoverRequest, await value_of(at, FAILOVER_KEY))
         record = DurabilityRecord(
@@ -264,7 +264,7 @@ def test_a_failover_hears_of_the_record_that_accepts_its_loss() -> None:
     assert outcome.detail == "b is primary of epoch 4"
 
 
-def test_the_data_of_a_host_that_has_left_the_file_can_be_given_up() -> None:
+def test_loss_can_be_accepted_for_node_removed_from_config() -> None:
     async def story() -> None:
         at = desk()
         gone = Member(NodeId("z"), Incarnation("life"))
@@ -279,7 +279,7 @@ def test_the_data_of_a_host_that_has_left_the_file_can_be_given_up() -> None:
     asyncio.run(story())
 
 
-def test_a_pause_stands_until_it_is_ended_and_either_may_be_said_twice() -> None:
+def test_pause_lasts_until_resume_and_both_are_idempotent() -> None:
     async def story() -> None:
         at = desk()
         for _ in range(2):
@@ -302,7 +302,7 @@ def test_a_failover_during_a_pause_is_refused_at_once() -> None:
     asyncio.run(story())
 
 
-def test_a_stranger_is_told_from_a_node_that_cannot_lead() -> None:
+def test_unknown_node_and_unpromotable_node_give_different_errors() -> None:
     with pytest.raises(NotFound):
         ROSTER.candidate("z")
     with pytest.raises(Rejected) as refused:

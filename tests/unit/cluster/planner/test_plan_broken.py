@@ -96,6 +96,6 @@ SITUATIONS: dict[str, tuple[View, type[do.Action] | None]] = {
 
 
 @pytest.mark.parametrize(("view", "expected"), SITUATIONS.values(), ids=SITUATIONS)
-def test_a_broken_replica_takes_this_step(view: View, expected: type[do.Action] | None) -> None:
+def test_next_step_for_broken_replica(view: View, expected: type[do.Action] | None) -> None:
     step = plan(view, POLICY)
     assert (None if step.action is None else type(step.action)) is expected, step.reason

@@ -78,7 +78,7 @@ def test_next_step(view: View, expected: type[do.Action] | None) -> None:
     assert (type(step.action) if step.action else None) is expected, step.reason
 
 
-def test_while_elections_are_paused_no_lead_is_given_up_that_nobody_could_take() -> None:
+def test_primary_does_not_step_down_while_elections_are_paused() -> None:
     paused = store(primary=record(), pause=Pause())
     assert not isinstance(plan(full(primary(store=paused)), POLICY).action, do.GiveUp)
     down = won_and_down(failed_starts=STARTS_PER_CLAIM)
@@ -95,7 +95,7 @@ def test_while_elections_are_paused_no_lead_is_given_up_that_nobody_could_take()
     assert not isinstance(plan(replace(stuck, store=paused), POLICY).action, do.GiveUp)
 
 
-def test_the_first_of_a_new_cluster_claims_nothing_either() -> None:
+def test_first_node_of_new_cluster_does_not_claim_with_full_disk() -> None:
     nodes = {node: status(node, state="stopped", received=ORIGIN) for node in (A, B, C)}
     stopped = Observation(state=ServerState.STOPPED, incarnation=INC[C])
     first = replace(vacant(C, durability=None, nodes=nodes), engine=stopped)
@@ -103,12 +103,12 @@ def test_the_first_of_a_new_cluster_claims_nothing_either() -> None:
     assert plan(full(first), POLICY).action is None
 
 
-def test_it_says_so() -> None:
+def test_full_disk_is_reported() -> None:
     for view in (full(primary()), full(replica()), full(vacant(B, **BOTH_SEALED))):
         assert "disk of this node is full" in plan(view, POLICY).reason
 
 
-def test_a_member_whose_disk_is_full_is_no_fit_receiver() -> None:
+def test_member_with_full_disk_is_unfit() -> None:
     assert status(B).is_healthy_replica
     assert not status(B, is_disk_full=True).is_healthy_replica
 
@@ -145,7 +145,7 @@ def stopped(node: NodeId, record_of: DurabilityRecord, *, failed_starts: int) ->
         "the record of this epoch does not stand yet",
     ],
 )
-def test_a_server_that_cannot_start(
+def test_next_step_when_server_cannot_start(
     record_of: DurabilityRecord, failed_starts: int, expected: type[do.Action]
 ) -> None:
     step = plan(stopped(A, record_of, failed_starts=failed_starts), POLICY)
@@ -190,7 +190,7 @@ def first_and_down(*, failed_starts: int, won_count: int) -> View:
         "which goes first once more",
     ],
 )
-def test_a_winner_whose_server_cannot_start(view: View, expected: type[do.Action]) -> None:
+def test_next_step_when_winner_cannot_start(view: View, expected: type[do.Action]) -> None:
     step = plan(view, POLICY)
     assert type(step.action) is expected, step.reason
 
@@ -219,7 +219,7 @@ def starting(*, for_s: float, epoch: Epoch = E2, b_is: str = "running") -> View:
         "which ends, too",
     ],
 )
-def test_a_winner_whose_server_hangs_while_it_starts(view: View, expected: type[do.Action]) -> None:
+def test_next_step_when_winner_hangs_at_startup(view: View, expected: type[do.Action]) -> None:
     step = plan(view, POLICY)
     assert type(step.action) is expected, step.reason
 
@@ -247,7 +247,7 @@ def test_without_acknowledgements_others_go_first_where_the_recorded_primary_can
     ],
     ids=["it is tried again", "it is given up", "the record counts on it"],
 )
-def test_a_relay_log_that_cannot_be_applied(
+def test_next_step_when_relay_log_cannot_be_applied(
     record_of: DurabilityRecord, failed: int, expected: type[do.Action]
 ) -> None:
     nodes = {A: status(A, is_read_only=False), B: status(B), C: status(C)}

@@ -68,7 +68,7 @@ def opening(*, told: NodeStatus, untold: NodeStatus, excluded: frozenset[NodeId]
     )
 
 
-def test_a_replica_that_was_never_told_of_the_epoch_is_cut_off_before_the_record_stands() -> None:
+def test_replica_unaware_of_epoch_is_excluded_before_record_is_written() -> None:
     # C's agent is down, but its server has reconnected by itself.
     view = opening(
         told=follower(B, E2),
@@ -88,7 +88,7 @@ def test_a_replica_that_was_never_told_of_the_epoch_is_cut_off_before_the_record
     assert [member.node for member in swap.record.members] == [B]
 
 
-def test_a_silent_follower_of_the_epoch_need_not_be_cut_off() -> None:
+def test_non_acknowledging_follower_of_epoch_need_not_be_excluded() -> None:
     behind = follower(C, E2)
     view = opening(
         told=follower(B, E2),
@@ -106,7 +106,7 @@ def test_a_silent_follower_of_the_epoch_need_not_be_cut_off() -> None:
     assert isinstance(plan(view, POLICY).action, do.Swap)
 
 
-def test_an_exclusion_of_an_earlier_epoch_ends_while_the_doors_are_still_closed() -> None:
+def test_earlier_exclusion_ends_before_writes_are_enabled() -> None:
     view = opening(told=follower(B, E2), untold=follower(C, E1), excluded=frozenset({B, C}))
     step = plan(view, POLICY)
     assert isinstance(step.action, do.Admit)
@@ -129,19 +129,19 @@ def stopped_with_a_tail(node: NodeId, stopped_for_s: float) -> View:
     )
 
 
-def test_a_node_outside_the_old_record_is_cut_at_once_to_hold_the_new_row() -> None:
+def test_node_outside_old_record_is_truncated_at_once() -> None:
     # Otherwise the replicas would wait for the record while the record waits for them.
     step = plan(stopped_with_a_tail(B, 0.1), POLICY)
     assert isinstance(step.action, do.Start)
     assert not step.action.as_primary
 
 
-def test_a_node_that_the_old_record_names_leaves_it_to_others_for_a_while_only() -> None:
+def test_member_of_old_record_delays_truncation_for_limited_time() -> None:
     assert plan(stopped_with_a_tail(C, 0.1), POLICY).action is None
     assert isinstance(plan(stopped_with_a_tail(C, 60.0), POLICY).action, do.Start)
 
 
-def test_a_winner_that_cannot_apply_what_it_received_gives_the_record_up() -> None:
+def test_winner_that_cannot_apply_its_log_steps_down() -> None:
     base = opening(told=follower(B, E1), untold=follower(C, E1), excluded=frozenset())
     broken = replace(
         base.engine,
@@ -153,7 +153,7 @@ def test_a_winner_that_cannot_apply_what_it_received_gives_the_record_up() -> No
     assert isinstance(step.action, do.GiveUp), step.reason
 
 
-def test_a_winner_whose_relay_log_cannot_be_replayed_leaves_the_lead_to_an_heir() -> None:
+def test_winner_with_broken_relay_log_yields_to_previous_winner() -> None:
     """The recorded primary's applier broke while it followed a later winner."""
     base = opening(told=follower(B, E1), untold=follower(C, E1), excluded=frozenset())
     stuck = replace(base, engine=replace(base.engine, needs_salvage=True))

@@ -139,13 +139,13 @@ def test_next_step(policy: Policy, view: View, expected: type[do.Action] | None)
     assert (type(step.action) if step.action else None) is expected, step.reason
 
 
-def test_who_leaves_is_the_one_that_is_never_promoted() -> None:
+def test_unpromotable_member_is_the_one_to_leave() -> None:
     action = plan(primary(), NEVER_C).action
     assert isinstance(action, do.Exclude)
     assert action.node == C
 
 
-def test_a_return_is_asked_for_as_an_operator_would() -> None:
+def test_failback_is_requested_as_ordinary_switchover() -> None:
     view = primary(store=store(primary=record(), revision=Revision(77), **CALM))
     action = plan(view, BACK_TO_B).action
     assert isinstance(action, do.AskSwitchover)
@@ -156,5 +156,5 @@ def test_a_return_is_asked_for_as_an_operator_would() -> None:
 @pytest.mark.parametrize(
     ("acks", "counted"), [(0, (A, B)), (1, (A, B)), (2, (A, B, C))], ids=["none", "one", "both"]
 )
-def test_whose_acknowledgement_counts(acks: int, counted: tuple[NodeId, ...]) -> None:
+def test_which_replicas_may_acknowledge(acks: int, counted: tuple[NodeId, ...]) -> None:
     assert replace(NEVER_C, acks=acks).ack_nodes == counted

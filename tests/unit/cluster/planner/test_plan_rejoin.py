@@ -144,7 +144,7 @@ def test_next_step(view: View, expected: type[do.Action] | None) -> None:
     assert step.reason
 
 
-def test_all_that_is_known_of_epochs_is_compared_oldest_first() -> None:
+def test_all_known_epochs_are_compared_oldest_first() -> None:
     action = plan(back(STOPPED), FOUR).action
     assert isinstance(action, do.SaveDiverged)
     assert action.branches == (BRANCHES[E1], BRANCHES[E2])
@@ -156,7 +156,7 @@ def is_cut_by(view: View) -> bool:
     return not action.as_primary
 
 
-def test_only_a_log_that_is_no_part_of_the_new_history_is_cut() -> None:
+def test_only_diverged_log_is_truncated() -> None:
     assert is_cut_by(back(STOPPED, FOUND))
     assert not is_cut_by(back(STOPPED, Diverged()))
     assert is_cut_by(back(STOPPED, Diverged(is_certain=False)))
@@ -183,13 +183,13 @@ DONORS: dict[str, tuple[View, NodeId | None, NodeId | None]] = {
 
 
 @pytest.mark.parametrize(("view", "asked", "donor"), DONORS.values(), ids=DONORS)
-def test_from_whom_a_copy_comes(view: View, asked: NodeId, donor: NodeId | None) -> None:
+def test_choice_of_donor(view: View, asked: NodeId, donor: NodeId | None) -> None:
     step = plan(view, FOUR)
     assert step.donor == asked, step.reason
     assert (step.action.donor if isinstance(step.action, do.Clone) else None) == donor
 
 
-def test_a_donor_stays_out_while_the_other_is_there_to_copy() -> None:
+def test_node_counts_as_donor_only_while_its_receiver_is_alive() -> None:
     asking = {B: status(B), C: status(C), D: well(D, donor=B)}
     view = replica(A, store=store(primary=record(), nodes=asking))
     assert is_donor(view, FOUR, B)

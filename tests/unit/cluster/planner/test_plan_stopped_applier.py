@@ -34,7 +34,7 @@ def broken_seal() -> SealNote:
     return seal_note(B, E2, BROKEN)
 
 
-def test_its_seal_says_so_and_it_does_not_claim() -> None:
+def test_node_with_stopped_applier_seals_as_broken_and_does_not_claim() -> None:
     assert broken_seal().is_broken
     seals = {**BOTH_SEALED, "seals": {B: broken_seal(), C: seal(C)}}
     step = plan(replace(vacant(B, **seals), engine=BROKEN), POLICY)
@@ -50,7 +50,7 @@ def test_a_relay_log_that_could_not_be_applied_is_tried_again() -> None:
     assert isinstance(action, do.Salvage)
 
 
-def test_once_its_applier_goes_on_it_says_that_and_may_claim() -> None:
+def test_node_with_resumed_applier_reseals_and_may_claim() -> None:
     seals = {**BOTH_SEALED, "seals": {B: broken_seal(), C: seal(C)}}
     mark_repaired = seen(B, received=AHEAD, applied=AHEAD)
     assert isinstance(
@@ -62,7 +62,7 @@ def test_once_its_applier_goes_on_it_says_that_and_may_claim() -> None:
     )
 
 
-def test_where_a_loss_is_allowed_it_is_passed_by() -> None:
+def test_broken_node_is_skipped_when_loss_is_allowed() -> None:
     fields = {
         "durability": LOSSY,
         "seals": {B: broken_seal(), C: seal(C)},
@@ -75,7 +75,7 @@ def test_where_a_loss_is_allowed_it_is_passed_by() -> None:
     assert action.compared_seals == ((C, Revision(9)),)
 
 
-def test_where_it_alone_may_hold_a_write_nobody_passes_it_by() -> None:
+def test_broken_node_is_not_skipped_if_it_alone_may_have_a_write() -> None:
     seals = {**BOTH_SEALED, "seals": {B: broken_seal(), C: seal(C)}}
     view = vacant(C, **seals)
     waited = replace(view, store=replace(view.store, vacant_for_s=60.0))

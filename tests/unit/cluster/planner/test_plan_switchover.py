@@ -57,7 +57,7 @@ def led_by(node: NodeId, request: SwitchoverRequest) -> View:
     return primary(node=node, store=known, engine=engine, lease=lease, page=page)
 
 
-def test_whoever_took_over_does_not_hand_over_again() -> None:
+def test_new_primary_does_not_repeat_switchover() -> None:
     """The new primary's agent restarted before it could complete the request."""
     request = begun_by_a()
     assert request.target == C
@@ -66,13 +66,13 @@ def test_whoever_took_over_does_not_hand_over_again() -> None:
     assert step.action.is_done
 
 
-def test_another_winner_still_hands_over_to_the_target() -> None:
+def test_other_winner_still_switches_over_to_target() -> None:
     action = plan(led_by(B, begun_by_a()), POLICY).action
     assert isinstance(action, do.OfferHandover)
     assert action.target == C
 
 
-def test_doors_that_cannot_be_closed_end_the_request() -> None:
+def test_failure_to_disable_writes_ends_request() -> None:
     """Otherwise it would be retried forever, because a begun request cannot be withdrawn."""
     view = primary(store=store(primary=record(), switchover=begun_by_a()))
     failed = {"OfferHandover": OFFERS_MAX - 1}

@@ -274,7 +274,7 @@ def test_next_step(view: View, policy: Policy, expected: type[do.Action] | None)
     assert step.reason
 
 
-def test_the_way_back_from_a_degradation_has_two_records() -> None:
+def test_recovery_from_degradation_writes_two_records() -> None:
     first = plan(
         leading(acks=0, stands=degraded(), nodes=QUIET, sending={"acknowledging_count": 0}),
         DEGRADING,
@@ -294,7 +294,7 @@ def test_commits_are_released_only_by_a_record_that_allows_it() -> None:
     assert (action.acks, action.may_release) == (0, True)
 
 
-def test_a_sent_change_comes_before_everything_else_also_before_the_doors_open() -> None:
+def test_pending_change_is_settled_first_even_before_enabling_writes() -> None:
     view = leading(
         acks=1,
         stands=degraded(),
@@ -308,7 +308,7 @@ def test_a_sent_change_comes_before_everything_else_also_before_the_doors_open()
         assert action.record == durability()
 
 
-def test_doors_open_under_a_degraded_record_without_waiting_for_anybody() -> None:
+def test_degraded_record_enables_writes_without_replicas() -> None:
     view = replace(
         leading(acks=1, stands=degraded(), nodes={}, sending={"acknowledging_count": 0}),
         page=PageView(epoch=E1, state="armed"),
@@ -321,7 +321,7 @@ def test_doors_open_under_a_degraded_record_without_waiting_for_anybody() -> Non
     assert isinstance(plan(ready, DEGRADING).action, do.Open)
 
 
-def test_a_surplus_of_acknowledging_clients_is_timed_from_its_first_look() -> None:
+def test_surplus_acknowledgers_are_timed_from_first_observation() -> None:
     sight = ViewBuilder(A, 0.0)
     engine = Observation(
         state=ServerState.RUNNING,

@@ -225,13 +225,13 @@ def both_asked(kinds: tuple[Any, Any], **more: Any) -> Any:
     return store(primary=record(), tasks=tasks, task_mods={B: Revision(9), C: Revision(10)}, **more)
 
 
-def test_of_two_copies_that_are_asked_for_the_first_is_made_first() -> None:
+def test_two_reinits_run_in_request_order() -> None:
     step = plan(primary(store=both_asked(("reinit", "reinit"))), POLICY)
     assert isinstance(step.action, do.Exclude), step.reason
     assert step.action.node == B
 
 
-def test_a_member_that_has_gone_leaves_although_the_other_one_is_to_be_copied() -> None:
+def test_dead_member_leaves_sync_set_despite_pending_reinit_of_other() -> None:
     """Otherwise no node could be promoted if the primary also failed."""
     gone = {"unfit_for_s": {B: 60.0}, "silent_for_s": {B: 60.0}}
     waits = asked("reinit", node=C, of=INC[C], **gone)
@@ -257,7 +257,7 @@ def test_two_servers_of_the_sync_set_do_not_stop_at_once(first: str) -> None:
         )
 
 
-def test_a_copy_that_has_to_wait_says_for_what() -> None:
+def test_waiting_reinit_reports_reason() -> None:
     two = replace(POLICY, data_nodes=(A, B))
     known = asked("reinit", durability=durability(E1, A, B), nodes={A: status(A), B: status(B)})
     step = plan(replica(store=known), two)
@@ -265,7 +265,7 @@ def test_a_copy_that_has_to_wait_says_for_what() -> None:
     assert "a new copy was requested, but without b writes would be blocked" in step.reason
 
 
-def test_only_the_life_that_was_named_is_given_up() -> None:
+def test_reinit_discards_only_named_incarnation() -> None:
     """A node that got a new incarnation after the request was made is not cloned again."""
     view = replica(
         store=asked("reinit", durability=durability(E1, A, C)),

@@ -67,7 +67,7 @@ def seen_with(io_running: str, *, io_error_code: int = 0) -> NodeId | None:
         ("No", 0, None),
     ],
 )
-def test_a_receiver_that_was_stopped_is_attached_to_nobody(
+def test_stopped_receiver_has_no_upstream(
     io_running: str, code: int, upstream: NodeId | None
 ) -> None:
     # A replica may be told to follow a primary that is not responding yet. That incomplete
@@ -85,7 +85,7 @@ PUBLISHED = {
 
 
 @pytest.mark.parametrize(("published", "left"), PUBLISHED.values(), ids=PUBLISHED)
-def test_a_node_that_follows_goes_on_to_stand_for(
+def test_follower_keeps_reporting_published_position(
     published: tuple[int, int], left: tuple[int, int]
 ) -> None:
     """This holds even if its log has lost records. It cannot seal until it has them again."""

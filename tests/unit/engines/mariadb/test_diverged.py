@@ -135,13 +135,13 @@ NOT_REVERSIBLE = {
 
 
 @pytest.mark.parametrize(("lines", "why"), NOT_REVERSIBLE.values(), ids=NOT_REVERSIBLE)
-def test_what_has_no_reverse_is_said_with_its_reason(lines: list[bytes], why: str) -> None:
+def test_irreversible_transaction_is_reported_with_reason(lines: list[bytes], why: str) -> None:
     scan = scanned(*lines)
     assert len(scan.changes) == 1
     assert why in obstacle(scan.changes, read(scan))
 
 
-def test_only_few_transactions_and_rows_are_reversed() -> None:
+def test_rewind_is_limited_in_transactions_and_rows() -> None:
     tables, reading = frozenset({"`s`.`t`"}), Reading(columns={"`s`.`t`": 1})
     many = [Change(Gtid(0, 1, n), tables, 1) for n in range(TRANSACTIONS_MAX + 1)]
     assert "at most 1000" in obstacle(many, reading)
@@ -176,14 +176,14 @@ PARTINGS = {
 
 
 @pytest.mark.parametrize(("branches", "held", "end", "at"), PARTINGS.values(), ids=PARTINGS)
-def test_histories_part(
+def test_divergence_point_is_found(
     branches: list[Branch], held: list[Branch], end: int, at: int | None
 ) -> None:
     found = parting(branches, held, end)
     assert (found.first_sequence if found else None) == at
 
 
-def test_the_place_before_a_sequence_and_the_parts_of_a_name() -> None:
+def test_position_before_sequence_and_name_splitting() -> None:
     assert before(101) == "0-1-100"
     assert before(1) == ""
     assert parts_of("`shop`.`odd``name`") == ("shop", "odd`name")
@@ -192,7 +192,7 @@ def test_the_place_before_a_sequence_and_the_parts_of_a_name() -> None:
 # ---- readable output
 
 
-def test_it_reads_as_statements_and_rows() -> None:
+def test_log_is_rendered_as_statements_and_rows() -> None:
     told = BinlogText()
     text = b"".join(
         line

@@ -82,7 +82,7 @@ KNOWN = Known(
         "stopped: only `follow` starts it, and sets the switch first": ("No", False, True, False),
     }.values(),
 )
-def test_a_replica_is_silent_only_if_it_stays_so_when_it_connects_again(
+def test_replica_is_non_acknowledging_only_if_it_stays_so_on_reconnect(
     io_running: str, *, in_effect: bool, switch: bool, acknowledges: bool
 ) -> None:
     seen = observation(status(io_running, in_effect=in_effect, switch=switch), KNOWN)
@@ -138,7 +138,7 @@ EPOCHS = (
         "nothing but its own is left to be seen": (f"0-{C2}-61", 0, f"0-{C2}-61"),
     }.values(),
 )
-def test_what_a_replica_wrote_by_itself_counts_for_nothing(
+def test_errant_transactions_do_not_advance_position(
     state: str, applied: int, errant: str | None
 ) -> None:
     found = parse_list(state)

@@ -83,7 +83,7 @@ def sequences(*parts: str) -> list[int]:
     return [each.gtid.sequence for each in scan.changes]
 
 
-def test_the_rest_of_a_transaction_that_was_left_out_is_left_out() -> None:
+def test_remainder_of_skipped_transaction_is_skipped() -> None:
     """Replaying the remainder would duplicate a row and log it under a new GTID."""
     assert passed(HEAD, REST, END) == HEAD + END
 
@@ -93,18 +93,18 @@ def test_whole_transactions_pass_as_they_are() -> None:
     assert passed(whole) == whole
 
 
-def test_a_transaction_that_goes_on_in_the_next_file_passes_whole() -> None:
+def test_transaction_spanning_files_is_kept_intact() -> None:
     both = HEAD + BEGINNING + STOP + HEAD + REST + END
     assert passed(both) == both
 
 
-def test_after_a_statement_that_stands_alone_a_rest_is_left_out() -> None:
+def test_remainder_after_standalone_statement_is_skipped() -> None:
     assert passed(HEAD, DDL, STOP, HEAD, REST, BEGINNING, REST, END) == (
         HEAD + DDL + STOP + HEAD + BEGINNING + REST + END
     )
 
 
-def test_a_beginning_at_the_end_is_no_transaction() -> None:
+def test_unfinished_last_transaction_is_ignored() -> None:
     """The ROLLBACK that the decoder appends is not in the log and does not end a transaction."""
     assert sequences(HEAD, REST, BEGINNING, STOP, HEAD, END) == []
     assert sequences(HEAD, BEGINNING, STOP, HEAD, REST, END) == [8]

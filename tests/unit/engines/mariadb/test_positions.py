@@ -29,7 +29,7 @@ def test_a_gtid_reads_back_as_it_was_written() -> None:
 
 
 @pytest.mark.parametrize("text", ["x", "0-1", "0-1-2-3", "0-1-two", "0--1", "'; DROP"])
-def test_anything_else_is_refused(text: str) -> None:
+def test_malformed_gtid_is_rejected(text: str) -> None:
     with pytest.raises(Corrupt):
         parse(text)
 
@@ -61,7 +61,7 @@ def test_anything_else_is_refused(text: str) -> None:
         ),
     }.values(),
 )
-def test_a_log_is_a_prefix_or_it_parts(
+def test_log_is_either_prefix_or_diverged(
     own_epochs: tuple[EpochRow, ...], own: Position, *, is_prefix: bool
 ) -> None:
     assert (parting(own_epochs, own, THEIRS) is None) is is_prefix

@@ -103,7 +103,7 @@ def run(story: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(story())  # type: ignore[arg-type] # A story is a coroutine function.
 
 
-def test_what_the_server_says_is_what_the_caller_gets(tmp_path: Path) -> None:
+def test_server_reply_reaches_caller(tmp_path: Path) -> None:
     def answer(request: Request) -> Reply:
         match request:
             case Observe():
@@ -138,9 +138,7 @@ def test_an_observation_is_answered_while_something_else_is_under_way(tmp_path: 
 
 
 @pytest.mark.parametrize("request_", [Observe(), Beat()])
-def test_a_silent_server_is_not_sent_more_and_more_of_the_same(
-    tmp_path: Path, request_: Request
-) -> None:
+def test_requests_to_silent_server_do_not_accumulate(tmp_path: Path, request_: Request) -> None:
     async def story() -> None:
         async with served(tmp_path, lambda _: None) as (server, client):
             for _ in range(5):
@@ -151,7 +149,7 @@ def test_a_silent_server_is_not_sent_more_and_more_of_the_same(
     run(story)
 
 
-def test_a_late_answer_is_the_next_askers(tmp_path: Path) -> None:
+def test_late_reply_goes_to_next_caller(tmp_path: Path) -> None:
     async def story() -> None:
         async with served(tmp_path, lambda _: None) as (server, client):
             with pytest.raises(Unavailable):
@@ -178,7 +176,7 @@ def test_a_lost_connection_leaves_a_command_in_doubt_and_is_made_again(tmp_path:
     run(story)
 
 
-def test_a_server_that_is_down_or_speaks_nonsense_is_an_error_of_the_tree(tmp_path: Path) -> None:
+def test_unreachable_server_or_malformed_reply_raises_primacy_error(tmp_path: Path) -> None:
     async def story() -> None:
         with pytest.raises(Unavailable, match=r"control\.sock does not answer"):
             await ControlClient(tmp_path / "control.sock").observe(within_s=1)

@@ -67,14 +67,14 @@ def same(first: object, second: object) -> bool:
 
 
 @given(NUMBERS, REQUESTS.filter(is_whole))
-def test_what_an_agent_asks_arrives_as_it_was(number: int, request: Request) -> None:
+def test_requests_round_trip(number: int, request: Request) -> None:
     got_number, got = request_in(payload_of(request_frame(number, request)))
     assert got_number == number
     assert same(got, request)
 
 
 @given(NUMBERS, REPLIES.filter(is_whole))
-def test_what_a_server_answers_arrives_as_it_was(number: int, reply: Reply) -> None:
+def test_replies_round_trip(number: int, reply: Reply) -> None:
     if isinstance(reply, Shown):
         newer = msgspec.structs.replace(reply, version=CONTROL_VERSION + 1)
         assert isinstance(reply_in(payload_of(reply_frame(number, newer)))[1], Failed)
@@ -85,7 +85,7 @@ def test_what_a_server_answers_arrives_as_it_was(number: int, reply: Reply) -> N
 
 
 @given(st.binary(max_size=200))
-def test_noise_is_refused_and_nothing_else_happens(noise: bytes) -> None:
+def test_random_bytes_are_rejected_cleanly(noise: bytes) -> None:
     for read in (request_in, reply_in):
         with contextlib.suppress(Corrupt):
             read(noise)
@@ -102,7 +102,7 @@ def test_noise_is_refused_and_nothing_else_happens(noise: bytes) -> None:
     ],
     ids=["unknown", "incomplete", "of another type", "a reply", "no message"],
 )
-def test_a_request_that_is_not_understood_is_answered_under_its_number(message: object) -> None:
+def test_unknown_request_gets_error_with_its_number(message: object) -> None:
     number, reply = request_in(msgspec.msgpack.encode((41, message)))
     assert number == 41
     assert isinstance(reply, Failed)
@@ -110,17 +110,17 @@ def test_a_request_that_is_not_understood_is_answered_under_its_number(message: 
     assert "same release" in reply.hint
 
 
-def test_a_field_from_a_later_release_is_passed_over() -> None:
+def test_unknown_field_is_ignored() -> None:
     message = {"type": "cut", "after": 5, "why": "later"}
     assert request_in(msgspec.msgpack.encode((1, message))) == (1, Cut(after=5))
 
 
-def test_what_has_no_number_ends_the_connection() -> None:
+def test_message_without_number_ends_connection() -> None:
     with pytest.raises(Corrupt, match="cannot be read"):
         request_in(msgspec.msgpack.encode(Observe()))
 
 
-def test_a_reply_that_nobody_knows_is_corrupt() -> None:
+def test_unknown_reply_is_corrupt() -> None:
     with pytest.raises(Corrupt, match="cannot be read"):
         reply_in(msgspec.msgpack.encode((1, {"type": "from-a-later-release"})))
 
@@ -136,9 +136,7 @@ def test_a_reply_that_nobody_knows_is_corrupt() -> None:
         (Corrupt("byte 7", hint="Clone it."), Rejected),
     ],
 )
-def test_an_error_keeps_its_branch_and_its_words(
-    error: PrimacyError, kind: type[PrimacyError]
-) -> None:
+def test_error_keeps_its_class_and_message(error: PrimacyError, kind: type[PrimacyError]) -> None:
     (_, reply) = reply_in(payload_of(reply_frame(3, failed(error))))
     assert isinstance(reply, Failed)
     again = raised(reply)
@@ -151,7 +149,7 @@ def test_a_request_larger_than_its_limit_is_not_sent() -> None:
         request_frame(1, Snapshot(name="x", path="y" * REQUEST_BYTES_MAX))
 
 
-def test_every_request_says_what_it_does_and_no_two_share_a_name() -> None:
+def test_every_request_is_documented_and_uniquely_named() -> None:
     kinds = get_args(Request)
     tags = [each.__struct_config__.tag for each in (*kinds, *get_args(Reply))]
     assert len(set(tags)) == len(tags)
@@ -160,7 +158,7 @@ def test_every_request_says_what_it_does_and_no_two_share_a_name() -> None:
         assert kind.__doc__.startswith("-> `"), kind
 
 
-def test_the_smallest_picture_is_one_of_a_server_that_rests() -> None:
+def test_minimal_status_is_that_of_idle_server() -> None:
     shown = Shown(
         cluster="shop",
         node=NodeId("a"),

@@ -29,7 +29,7 @@ class Maker:
         self.released.append(name)
 
 
-def test_of_two_that_ask_in_the_same_moment_one_is_told_to_wait(tmp_path: Path) -> None:
+def test_one_of_two_simultaneous_requests_is_rejected(tmp_path: Path) -> None:
     async def work() -> None:
         copies = Copies(tmp_path, Maker(), clock=SystemClock(), events=ignore)
         said = await asyncio.gather(
@@ -46,7 +46,7 @@ def test_of_two_that_ask_in_the_same_moment_one_is_told_to_wait(tmp_path: Path) 
     asyncio.run(work())
 
 
-def test_a_sweep_leaves_what_has_just_begun_its_mark(tmp_path: Path) -> None:
+def test_cleanup_keeps_mark_of_new_copy(tmp_path: Path) -> None:
     async def work() -> None:
         maker = Maker()
         copies = Copies(tmp_path, maker, clock=SystemClock(), events=ignore)
@@ -64,7 +64,7 @@ def test_a_sweep_leaves_what_has_just_begun_its_mark(tmp_path: Path) -> None:
     asyncio.run(work())
 
 
-def test_a_disk_that_refuses_once_ends_no_sweeping(
+def test_cleanup_continues_after_disk_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work() -> None:

@@ -106,7 +106,7 @@ def test_the_tail_is_saved_as_sql_and_as_records_and_counted(old: Old) -> None:
     assert Path(found.path).parent.stat().st_mode & 0o777 == 0o700
 
 
-def test_found_again_it_is_the_same_folder_and_nothing_was_removed(old: Old) -> None:
+def test_saving_again_reuses_directory_and_removes_nothing(old: Old) -> None:
     old.writes("INSERT INTO t VALUES (2, 2)", markers=1)
     before = {each: each.read_bytes() for each in old.log.iterdir()}
     first = old.saved()
@@ -134,7 +134,7 @@ def folder_of(found: Diverged) -> Path:
         ([("2", B, 9)], None),
     ],
 )
-def test_the_place_is_the_first_later_epoch_that_does_not_stand_in_the_log(
+def test_divergence_starts_at_first_later_epoch_missing_from_log(
     branches: list[tuple[str, NodeId, int]], parts_behind: int | None, old: Old
 ) -> None:
     old.writes(markers=4)
@@ -152,7 +152,7 @@ def test_the_place_is_the_first_later_epoch_that_does_not_stand_in_the_log(
         assert found.count == 4 - parts_behind
 
 
-def test_an_epoch_that_was_begun_in_vain_is_a_part_of_the_tail(old: Old) -> None:
+def test_incomplete_epoch_belongs_to_tail(old: Old) -> None:
     log = Log.open(old.log, limits=LogLimits(), events=ignore)
     with log:
         log.append([epoch_entry(A, schema_hash=0, commit_time_us=0)], epoch=Epoch(2), source=A)
@@ -162,9 +162,7 @@ def test_an_epoch_that_was_begun_in_vain_is_a_part_of_the_tail(old: Old) -> None
     assert (found.first, found.epoch) == (f"a@2:{old.common + 1}", Epoch(3))
 
 
-def test_what_is_saved_can_be_applied_to_a_copy_that_has_what_is_shared(
-    old: Old, tmp_path: Path
-) -> None:
+def test_saved_records_apply_to_copy_at_common_position(old: Old, tmp_path: Path) -> None:
     scratch = tmp_path / "scratch.sqlite"
     primary = Primary(old.data, is_new=False)
     primary.copy(scratch)
@@ -184,14 +182,14 @@ def test_what_is_saved_can_be_applied_to_a_copy_that_has_what_is_shared(
         ("ANALYZE", "a change of the schema has no inverse"),
     ],
 )
-def test_what_has_no_reverse_says_why(sql: str, why: str, old: Old) -> None:
+def test_irreversible_change_is_reported_with_reason(sql: str, why: str, old: Old) -> None:
     old.writes("INSERT INTO t VALUES (2, 2)", sql)
     found = old.saved()
     assert (found.count, found.is_certain, found.is_reversible) == (2, True, False)
     assert found.obstacle == f"record 1/{old.common + 2}: {why}: {sql!r}"
 
 
-def test_too_much_is_not_taken_back(old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_tail_is_not_rewound(old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
     old.writes("INSERT INTO t VALUES (2, 2)", "INSERT INTO t VALUES (3, 3), (4, 4)")
     for name, limit, why in (
         ("TRANSACTIONS_MAX", 1, "2 transactions, at most 1 can be undone"),
@@ -224,7 +222,7 @@ def damage(path: Path, needle: bytes) -> None:
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-def test_what_stands_before_damage_is_saved_and_the_rest_is_uncertain(
+def test_records_before_corruption_are_saved_and_rest_is_uncertain(
     is_closed: bool,  # noqa: FBT001 - a parameter of the test.
     old: Old,
 ) -> None:
@@ -263,7 +261,7 @@ def test_a_torn_tail_was_never_durable_and_is_not_counted(old: Old) -> None:
     assert (found.count, found.is_certain) == (2, True)
 
 
-def test_what_was_purged_of_it_makes_it_uncertain(old: Old) -> None:
+def test_partly_purged_tail_is_uncertain(old: Old) -> None:
     with Log.open(old.log, limits=LogLimits(), events=ignore) as log:
         log.append([Entry(Kind.MARKER, b"", 0, 0)] * 3, epoch=Epoch(1), source=A)
         log.rotate()

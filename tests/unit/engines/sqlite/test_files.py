@@ -52,7 +52,7 @@ def parted_at(index: int) -> Diverged:
     return Diverged(count=1, parts_at=index)
 
 
-def test_log_and_database_say_how_far_they_go(tmp_path: Path) -> None:
+def test_log_and_database_positions_are_read(tmp_path: Path) -> None:
     settings = made(tmp_path, records=5, applied_records=3)
     found = asyncio.run(on_disk(settings))
     assert found.end == asyncio.run(log_end(settings))
@@ -60,7 +60,7 @@ def test_log_and_database_say_how_far_they_go(tmp_path: Path) -> None:
     assert (found.applied.epoch, found.applied.index) == (1, 3)
 
 
-def test_a_tail_is_cut_where_the_histories_part_and_no_further(tmp_path: Path) -> None:
+def test_tail_is_truncated_exactly_at_divergence(tmp_path: Path) -> None:
     settings = made(tmp_path, records=5, applied_records=3)
     assert asyncio.run(cut_unapplied(settings, parted_at(5)))
     assert asyncio.run(log_end(settings)).index == 4
@@ -68,7 +68,7 @@ def test_a_tail_is_cut_where_the_histories_part_and_no_further(tmp_path: Path) -
     assert asyncio.run(log_end(settings)).index == 4
 
 
-def test_what_is_applied_is_not_cut_from_under_the_database(tmp_path: Path) -> None:
+def test_applied_records_are_not_truncated(tmp_path: Path) -> None:
     settings = made(tmp_path, records=5, applied_records=3)
     assert not asyncio.run(cut_unapplied(settings, parted_at(3)))
     assert asyncio.run(log_end(settings)).index == 5
@@ -80,7 +80,7 @@ def test_a_log_that_a_server_has_open_is_not_read(tmp_path: Path) -> None:
         asyncio.run(log_end(settings))
 
 
-def test_a_database_that_is_none_is_named(tmp_path: Path) -> None:
+def test_invalid_database_file_is_reported(tmp_path: Path) -> None:
     settings = made(tmp_path, records=2, applied_records=2)
     path = settings.layout.data / "db.sqlite"
     path.write_bytes(b"not a database, and long enough to be looked at" * 100)

@@ -12,7 +12,7 @@ from primacy.model import Address, NodeId
 A, B = NodeId("a"), NodeId("b")
 
 
-def test_a_server_is_told_its_own_doors_and_files_and_understands_it(tmp_path: Path) -> None:
+def test_server_specification_has_its_ports_and_files_and_parses(tmp_path: Path) -> None:
     def addresses(port: int) -> dict[NodeId, Address]:
         return {A: Address("10.0.0.1", port), B: Address("10.0.0.2", port)}
 
@@ -39,7 +39,7 @@ def test_a_server_is_told_its_own_doors_and_files_and_understands_it(tmp_path: P
     assert bytes(range(32)).hex() not in written.read_text()
 
 
-def test_what_servers_wrote_does_not_grow_without_end(tmp_path: Path) -> None:
+def test_server_output_is_bounded(tmp_path: Path) -> None:
     output = tmp_path / "server.out"
     keep_short(output, bytes_max=10)
     assert not output.exists()

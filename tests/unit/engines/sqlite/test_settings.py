@@ -24,16 +24,16 @@ def settings(folder: Path) -> SqliteSettings:
     )
 
 
-def test_a_socket_whose_path_the_kernel_refuses_is_refused_with_its_length() -> None:
+def test_overlong_socket_path_is_rejected_with_its_length() -> None:
     with pytest.raises(Rejected, match="at most 107 bytes"):
         settings(Path("/" + "x" * 100))
 
 
-def test_pages_of_two_state_directories_are_two() -> None:
+def test_state_directories_get_distinct_pages() -> None:
     assert settings(Path("/one")).page != settings(Path("/two")).page
 
 
-def test_only_data_nodes_are_peers_and_the_secret_is_in_no_text() -> None:
+def test_only_data_nodes_are_peers_and_secret_is_never_printed() -> None:
     told = settings(Path("/one"))
     told.check_peer(B)
     with pytest.raises(Rejected, match="The data nodes are a, b"):

@@ -57,7 +57,7 @@ def test_an_empty_log_begins_at_the_origin(tmp_path: Path) -> None:
         assert not log.gtids
 
 
-def test_what_was_appended_is_read_before_it_is_durable_and_after_a_restart(tmp_path: Path) -> None:
+def test_appended_records_are_readable_before_sync_and_after_restart(tmp_path: Path) -> None:
     with opened(tmp_path / "log") as log:
         sent = log.append([*start(A), *rows(3, 4)], epoch=ONE, source=A)
         assert everything(log) == sent
@@ -71,7 +71,7 @@ def test_what_was_appended_is_read_before_it_is_durable_and_after_a_restart(tmp_
         assert [payload for _, payload in decode(sent)][1:] == [e.payload for e in rows(3, 4)]
 
 
-def test_a_replica_that_receives_holds_the_same_bytes_and_goes_on_as_primary(
+def test_replica_stores_same_bytes_and_can_continue_as_primary(
     tmp_path: Path,
 ) -> None:
     with with_rows(tmp_path / "a", *range(60), file_bytes=SMALL) as primary:
@@ -113,9 +113,7 @@ def test_received_bytes_are_taken_whole_or_not_at_all(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("cache_bytes", [0, 1_000, 1 << 20])
-def test_every_record_is_found_by_its_index_wherever_it_stands(
-    tmp_path: Path, cache_bytes: int
-) -> None:
+def test_every_record_is_found_by_index(tmp_path: Path, cache_bytes: int) -> None:
     directory = tmp_path / "log"
     with with_rows(directory, *range(50), file_bytes=SMALL, cache_bytes=cache_bytes) as log:
         assert len(names(directory)) > 3
@@ -154,7 +152,7 @@ def test_a_record_in_the_middle_of_a_large_batch_is_found(tmp_path: Path) -> Non
     log.close()
 
 
-def test_one_record_larger_than_asked_for_is_read_all_the_same(tmp_path: Path) -> None:
+def test_record_larger_than_read_limit_is_returned(tmp_path: Path) -> None:
     for cache_bytes in (0, 8 << 20):
         directory = tmp_path / str(cache_bytes)
         with with_rows(directory, 3 << 20, 2, cache_bytes=cache_bytes) as log:
@@ -162,7 +160,7 @@ def test_one_record_larger_than_asked_for_is_read_all_the_same(tmp_path: Path) -
             assert len(list(decode(log.read(1, bytes_max=4 << 20)))) == (2 if cache_bytes else 1)
 
 
-def test_growth_is_told_when_it_can_be_read_and_durability_when_it_is_there(
+def test_growth_and_durability_are_notified_when_reached(
     tmp_path: Path,
 ) -> None:
     with with_rows(tmp_path / "log", 1) as log:
@@ -209,7 +207,7 @@ def test_a_new_log_begins_where_a_copy_of_the_data_ends(tmp_path: Path) -> None:
                 )
 
 
-def test_a_cut_removes_the_tail_at_every_place_and_the_log_goes_on_behind_it(
+def test_log_can_be_truncated_at_any_index_and_appended_to(
     tmp_path: Path,
 ) -> None:
     for after in range(27):
@@ -236,7 +234,7 @@ def test_a_cut_removes_the_tail_at_every_place_and_the_log_goes_on_behind_it(
             assert str(log.gtids).endswith(f"b@3:{after + 1}-{after + 2}")
 
 
-def test_a_cut_does_not_reach_below_what_was_purged(tmp_path: Path) -> None:
+def test_truncation_cannot_go_below_purged_index(tmp_path: Path) -> None:
     with with_rows(tmp_path / "log", *range(30), file_bytes=SMALL) as log:
         log.purge(keep_bytes=0, before_index=20)
         with pytest.raises(Purged):
@@ -245,7 +243,7 @@ def test_a_cut_does_not_reach_below_what_was_purged(tmp_path: Path) -> None:
         assert log.end == log.first
 
 
-def test_behind_a_cut_the_older_epoch_may_go_on(tmp_path: Path) -> None:
+def test_older_epoch_can_continue_after_truncation(tmp_path: Path) -> None:
     """A replica discards the records of a short-lived epoch."""
     with with_rows(tmp_path / "a", 1, 2, 3) as primary, opened(tmp_path / "b") as replica:
         replica.append_received(primary.read(0, bytes_max=200))
@@ -258,7 +256,7 @@ def test_behind_a_cut_the_older_epoch_may_go_on(tmp_path: Path) -> None:
         assert replica.node_of(TWO) is None
 
 
-def test_behind_a_cut_there_is_nothing_to_read(tmp_path: Path) -> None:
+def test_truncated_records_cannot_be_read(tmp_path: Path) -> None:
     with with_rows(tmp_path / "log", 1, 2, 3) as log:
         log.cut(2)
         with pytest.raises(Conflict, match="was truncated"):
@@ -266,7 +264,7 @@ def test_behind_a_cut_there_is_nothing_to_read(tmp_path: Path) -> None:
         assert log.read(2, bytes_max=1) == b""
 
 
-def test_a_purge_removes_whole_files_that_nobody_needs(tmp_path: Path) -> None:
+def test_purge_removes_whole_unneeded_files(tmp_path: Path) -> None:
     directory = tmp_path / "log"
     with with_rows(directory, *range(60), file_bytes=SMALL) as log:
         files = names(directory)
@@ -307,7 +305,7 @@ def test_a_purge_stops_at_the_first_record_that_is_to_stay(tmp_path: Path) -> No
         assert log.first.index == second - 1
 
 
-def test_a_purge_goes_by_no_hold_that_a_restart_would_not_find(tmp_path: Path) -> None:
+def test_purge_uses_only_persisted_holds(tmp_path: Path) -> None:
     directory = tmp_path / "log"
     with with_rows(directory, *range(60), file_bytes=SMALL) as log:
         log.hold("c", 10)
@@ -324,7 +322,7 @@ def test_a_purge_leaves_the_bytes_that_are_to_be_kept(tmp_path: Path) -> None:
         assert 5_000 <= log.size_bytes <= 5_000 + SMALL
 
 
-def test_a_hold_outlives_a_restart_and_is_never_later_than_it_was(tmp_path: Path) -> None:
+def test_hold_survives_restart_without_advancing(tmp_path: Path) -> None:
     directory = tmp_path / "log"
     with with_rows(directory, *range(60), file_bytes=SMALL) as log:
         log.hold("backup", 10)
@@ -340,7 +338,7 @@ def test_a_hold_outlives_a_restart_and_is_never_later_than_it_was(tmp_path: Path
         assert log.holds == {"c": 50}
 
 
-def test_a_hold_that_goes_back_or_goes_is_remembered_at_once(tmp_path: Path) -> None:
+def test_lowered_or_released_hold_is_persisted_at_once(tmp_path: Path) -> None:
     directory = tmp_path / "log"
     with with_rows(directory, *range(9)) as log:
         log.hold("c", 5)
@@ -381,7 +379,7 @@ def opened_holds(directory: Path) -> dict[str, int]:
         return log.holds
 
 
-def test_a_purge_between_a_look_at_the_log_and_its_file_is_told_as_one(
+def test_purge_during_read_is_reported_as_purged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with with_rows(tmp_path / "log", *range(90), file_bytes=SMALL, cache_bytes=0) as log:
@@ -397,7 +395,7 @@ def test_a_purge_between_a_look_at_the_log_and_its_file_is_told_as_one(
             log.read(log.first.index, bytes_max=1)
 
 
-def test_a_bound_inside_one_append_is_kept_from_memory_and_from_files(tmp_path: Path) -> None:
+def test_read_bound_within_batch_applies_to_cache_and_files(tmp_path: Path) -> None:
     for cache_bytes in (0, 1 << 20):
         with with_rows(tmp_path / str(cache_bytes), cache_bytes=cache_bytes) as log:
             log.append(rows(*range(10)), epoch=ONE, source=A)
@@ -409,7 +407,7 @@ def test_a_bound_inside_one_append_is_kept_from_memory_and_from_files(tmp_path: 
                     assert indexes == list(range(after + 1, until + 1))
 
 
-def test_a_damaged_list_of_holds_or_a_newer_ones_is_refused(tmp_path: Path) -> None:
+def test_corrupt_or_newer_holds_file_is_rejected(tmp_path: Path) -> None:
     directory = tmp_path / "log"
     with with_rows(directory, 1) as log:
         log.hold("c", 1)
@@ -421,13 +419,13 @@ def test_a_damaged_list_of_holds_or_a_newer_ones_is_refused(tmp_path: Path) -> N
         opened(directory)
 
 
-def test_only_one_process_has_the_directory(tmp_path: Path) -> None:
+def test_directory_is_locked_by_one_process(tmp_path: Path) -> None:
     with opened(tmp_path / "log"), pytest.raises(Conflict, match="another process uses"):
         opened(tmp_path / "log")
     opened(tmp_path / "log").close()
 
 
-def test_a_closed_log_says_so(tmp_path: Path) -> None:
+def test_closed_log_raises(tmp_path: Path) -> None:
     log = with_rows(tmp_path / "log", 1)
     log.close()
     log.close()

@@ -18,7 +18,7 @@ steps = st.lists(st.one_of(batches, st.just("sync")), min_size=1, max_size=10)
 
 @settings(max_examples=30)
 @given(steps, st.data())
-def test_what_was_durable_is_there_and_the_rest_is_a_prefix_of_what_was_appended(
+def test_power_loss_keeps_durable_records_and_prefix_of_the_rest(
     taken: list[list[int] | str], data: st.DataObject
 ) -> None:
     with tempfile.TemporaryDirectory() as name:

@@ -47,7 +47,7 @@ def reign(made: list[Entry], *, node: NodeId = A, epoch: int = 1) -> tuple[bytes
 
 
 @given(entries)
-def test_what_is_encoded_is_decoded(made: list[Entry]) -> None:
+def test_records_round_trip(made: list[Entry]) -> None:
     data, end = reign(made)
     found = list(decode(data))
     assert [
@@ -60,7 +60,7 @@ def test_what_is_encoded_is_decoded(made: list[Entry]) -> None:
     assert judged(data, after=ORIGIN_POINT, spans=[]) == (end, [Span(ONE, A, 1)])
 
 
-def test_every_bit_of_a_record_counts() -> None:
+def test_any_flipped_bit_is_detected() -> None:
     data, _ = reign(rows(3))
     for place in range(len(data)):
         for bit in range(8):
@@ -70,7 +70,7 @@ def test_every_bit_of_a_record_counts() -> None:
                 judged(bytes(damaged), after=ORIGIN_POINT, spans=[])
 
 
-def test_half_a_record_is_no_record() -> None:
+def test_partial_record_is_rejected() -> None:
     data, _ = reign(rows(3))
     whole = len(list(decode(data)))
     ends = [0]
@@ -97,7 +97,7 @@ def test_any_change_of_the_past_changes_the_chain(made: list[Entry], data: st.Da
     assert (other == made) == (end.chain == other_end.chain)
 
 
-def test_a_fork_is_found_at_the_first_record_behind_it() -> None:
+def test_divergence_is_detected_at_next_record() -> None:
     _, end = reign(rows(1, 2))
     _, forked = reign(rows(1, 3))
     more, _ = encode(rows(4), after=end, epoch=ONE, source=source_id(A))
@@ -108,7 +108,7 @@ def test_a_fork_is_found_at_the_first_record_behind_it() -> None:
         judged(more, after=forked, spans=spans)
 
 
-def test_a_gap_a_repetition_and_an_older_epoch_do_not_follow() -> None:
+def test_gap_repeat_and_older_epoch_are_rejected() -> None:
     data, end = reign(rows(1))
     spans = [Span(ONE, A, 1)]
     with pytest.raises(Conflict, match="1/1 does not follow 1/2"):
@@ -138,7 +138,7 @@ def test_an_epoch_begins_with_its_record_and_has_one_primary() -> None:
         judged(heads, after=end, spans=spans)
 
 
-def test_what_the_own_primary_appends_is_held_to_the_same() -> None:
+def test_local_appends_are_validated_like_received_ones() -> None:
     end = Point(ONE, 5, 1)
     check_entries([*start(B), *rows(1)], after=end, epoch=Epoch(2))
     check_entries(rows(1, 2), after=end, epoch=ONE)
@@ -161,7 +161,7 @@ def test_a_transaction_beyond_the_limit_is_refused() -> None:
         encode(rows(fits + 1), after=ORIGIN_POINT, epoch=ONE, source=source_id(A))
 
 
-def test_what_a_newer_primacy_wrote_is_refused_and_said_so() -> None:
+def test_record_of_newer_version_is_rejected_with_reason() -> None:
     data, _ = reign([])
     for place, value in ((16, 2), (17, 200), (18, 1)):  # Version, kind, flags.
         newer = bytearray(data)
@@ -170,7 +170,7 @@ def test_what_a_newer_primacy_wrote_is_refused_and_said_so() -> None:
             header_at(bytes(newer))
 
 
-def test_a_long_name_is_shortened_in_records_and_whole_in_the_epochs_first() -> None:
+def test_long_node_name_is_shortened_except_in_epoch_record() -> None:
     assert source_id(A) == b"a" + bytes(15)
     assert source_id(NodeId("x" * 16)) == b"x" * 16
     data, _ = reign([], node=LONG)
@@ -182,12 +182,12 @@ def test_a_long_name_is_shortened_in_records_and_whole_in_the_epochs_first() -> 
 
 
 @pytest.mark.parametrize("payload", [b"", b"\x80", b"\xa3abc", b"\x81\xa4node\x01"])
-def test_an_epoch_record_that_names_nobody_is_refused(payload: bytes) -> None:
+def test_epoch_record_without_node_is_rejected(payload: bytes) -> None:
     with pytest.raises(Corrupt, match="does not name its node"):
         epoch_start(payload)
 
 
-def test_an_epoch_record_of_a_later_release_may_say_more() -> None:
+def test_epoch_record_may_have_unknown_fields() -> None:
     entry = epoch_entry(A, schema_hash=0, commit_time_us=0)
     more = b"\x82" + entry.payload[1:] + b"\xa5extra\x01"
     assert epoch_start(more).node == A

@@ -126,7 +126,7 @@ def test_unsynced_writes_may_reach_the_disk_in_any_order(tmp_path: Path) -> None
         assert [event.name for event in told] == ["log-tail-cut"]
 
 
-def test_what_is_cut_is_gone_before_anything_is_written_behind_it(tmp_path: Path) -> None:
+def test_torn_tail_is_erased_before_next_append(tmp_path: Path) -> None:
     """Otherwise a stale mark or record could reappear after a shorter new tail."""
     crashed = Crashed(tmp_path, unsynced=5)
     holed = bytearray(crashed.whole)
@@ -137,7 +137,7 @@ def test_what_is_cut_is_gone_before_anything_is_written_behind_it(tmp_path: Path
         assert crashed.path.read_bytes() == holed[:begin]
 
 
-def test_a_mark_says_no_more_than_what_a_sync_had_covered_when_it_began(
+def test_mark_covers_only_records_appended_before_sync_began(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another thread may append while a sync runs."""
@@ -175,13 +175,13 @@ def test_a_record_by_another_node_than_its_epochs_primary_is_refused(tmp_path: P
     assert f"offset {offset}: a record is not by the primary of its epoch" in message
 
 
-def test_zeros_behind_the_end_are_no_damage(tmp_path: Path) -> None:
+def test_trailing_zeros_are_not_corruption(tmp_path: Path) -> None:
     crashed = Crashed(tmp_path)
     end, data, told = crashed.opened_with(crashed.whole + bytes(5_000))
     assert (end, data, told) == (crashed.end, crashed.end_bytes, [])
 
 
-def test_garbage_behind_the_end_is_cut(tmp_path: Path) -> None:
+def test_trailing_garbage_is_truncated(tmp_path: Path) -> None:
     crashed = Crashed(tmp_path)
     for garbage in (b"x", b"\0\0\0\0x", b"\x18\0\0\0" + bytes(20), b"\xff" * 100):
         end, data, told = crashed.opened_with(crashed.whole + garbage)
@@ -189,7 +189,7 @@ def test_garbage_behind_the_end_is_cut(tmp_path: Path) -> None:
         assert told[0].fields["cut_bytes"] == len(garbage)
 
 
-def test_after_a_clean_stop_any_damage_is_damage(tmp_path: Path) -> None:
+def test_any_damage_after_clean_close_is_corruption(tmp_path: Path) -> None:
     log = with_rows(tmp_path / "log", 3, 30)
     log.append(rows(5), epoch=ONE, source=A)
     log.close()
@@ -253,7 +253,7 @@ def test_a_missing_file_is_refused(tmp_path: Path) -> None:
         opened(log.directory)
 
 
-def test_a_head_cut_short_is_refused_since_it_was_renamed_whole(tmp_path: Path) -> None:
+def test_truncated_file_header_is_rejected(tmp_path: Path) -> None:
     with_rows(tmp_path / "log").close()
     path = only_file(tmp_path / "log")
     whole = path.read_bytes()
@@ -280,7 +280,7 @@ def test_a_log_of_a_newer_version_is_refused_and_not_changed(tmp_path: Path) -> 
     assert path.read_bytes() == newer
 
 
-def test_a_file_that_was_being_made_is_removed(tmp_path: Path) -> None:
+def test_partly_created_file_is_removed(tmp_path: Path) -> None:
     log = with_rows(tmp_path / "log", 1)
     data = everything(log)
     log.close()
@@ -291,7 +291,7 @@ def test_a_file_that_was_being_made_is_removed(tmp_path: Path) -> None:
     assert not leftover.exists()
 
 
-def test_a_cut_that_a_crash_stopped_leaves_a_log_that_the_same_cut_finishes(
+def test_truncation_interrupted_by_crash_completes_on_retry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = with_rows(tmp_path / "log", *range(60), file_bytes=1_500)
@@ -324,7 +324,7 @@ def everything_of(directory: Path) -> bytes:
         return everything(log)
 
 
-def test_what_was_read_at_a_restart_is_durable_before_it_is_reported(tmp_path: Path) -> None:
+def test_recovered_records_are_made_durable_before_being_reported(tmp_path: Path) -> None:
     """Recovery rewrites the data to another file.
 
     It may exist only in the page cache, where the pages of a failed sync are marked clean.

@@ -45,7 +45,7 @@ def say(acks: Acks[str], member: Member, received: int, applied: int = 0) -> Non
     ],
     ids=lambda each: str(each.acks) if isinstance(each, Requirement) else None,
 )
-def test_k_of_those_that_acknowledge(requirement: Requirement, expected: int) -> None:
+def test_commit_needs_required_number_of_acks(requirement: Requirement, expected: int) -> None:
     acks = opened(requirement, durable=10)
     say(acks, B, 9, 3)
     say(acks, C, 4, 1)
@@ -53,7 +53,7 @@ def test_k_of_those_that_acknowledge(requirement: Requirement, expected: int) ->
     assert acks.acknowledged == expected
 
 
-def test_the_primary_itself_must_hold_it_durably() -> None:
+def test_commit_must_be_durable_on_primary() -> None:
     acks = opened(needs(1), durable=5)
     say(acks, B, 8)
     assert acks.acknowledged == 5
@@ -61,14 +61,14 @@ def test_the_primary_itself_must_hold_it_durably() -> None:
     assert acks.acknowledged == 7
 
 
-def test_words_to_another_reign_do_not_count() -> None:
+def test_acks_for_another_epoch_do_not_count() -> None:
     acks = opened(needs(1), durable=9)
     acks.report(B, BEFORE, received=9, applied=9)
     acks.report(B, LATER, received=9, applied=9)
     assert acks.acknowledged == 0
 
 
-def test_whoever_is_forgotten_counts_from_its_next_word_on_only() -> None:
+def test_forgotten_replica_counts_only_from_its_next_ack() -> None:
     acks = opened(needs(1), durable=9)
     say(acks, B, 8)
     acks.forget(B.node)
@@ -79,7 +79,7 @@ def test_whoever_is_forgotten_counts_from_its_next_word_on_only() -> None:
     assert acks.released() == ["held by one who was told away"]
 
 
-def test_nothing_is_acknowledged_before_the_doors_open() -> None:
+def test_nothing_is_acknowledged_before_writes_are_enabled() -> None:
     acks: Acks[str] = Acks(NOW, held=4)
     acks.require(needs(1))
     acks.wait(4, "left waiting")
@@ -91,13 +91,13 @@ def test_nothing_is_acknowledged_before_the_doors_open() -> None:
     assert acks.released() == ["left waiting"]
 
 
-def test_doors_do_not_open_before_somebody_said_what_a_commit_waits_for() -> None:
+def test_enabling_writes_needs_ack_requirement() -> None:
     acks: Acks[str] = Acks(NOW, held=4)
     with pytest.raises(Conflict, match="is not set"):
         acks.open()
 
 
-def test_after_close_nothing_is_released_and_who_waited_is_named() -> None:
+def test_close_returns_waiters_and_releases_nothing() -> None:
     acks = opened(needs(1), durable=9)
     acks.wait(1, "one")
     acks.wait(2, "two")
@@ -111,7 +111,7 @@ def test_after_close_nothing_is_released_and_who_waited_is_named() -> None:
 
 
 @pytest.mark.parametrize("after", [B, REBORN_B], ids=["a disk that lied", "another life"])
-def test_nobody_is_answered_on_a_word_that_was_taken_back(after: Member) -> None:
+def test_withdrawn_ack_releases_no_commit(after: Member) -> None:
     acks = opened(needs(1), durable=9)
     say(acks, B, 8)
     say(acks, after, 2)
@@ -135,7 +135,7 @@ def test_waiters_are_released_in_order() -> None:
         acks.wait(8, "between the first and the last")
 
 
-def test_more_is_asked_for_at_once_and_less_only_where_nobody_waits() -> None:
+def test_requirement_rises_at_once_but_falls_only_without_waiters() -> None:
     acks = opened(needs(1), durable=9)
     say(acks, B, 4)
     acks.wait(5, "waits")
@@ -165,7 +165,7 @@ def test_more_is_asked_for_at_once_and_less_only_where_nobody_waits() -> None:
         (needs(0), needs(0, "applied"), False),
     ],
 )
-def test_what_is_less(to: Requirement, known: Requirement, *, is_less: bool) -> None:
+def test_ordering_of_requirements(to: Requirement, known: Requirement, *, is_less: bool) -> None:
     assert to.is_less_than(known) is is_less
 
 

@@ -48,9 +48,7 @@ def test_lag_is_the_age_of_the_oldest_record_that_is_missing() -> None:
 
 
 @given(st.integers(0, 5000), st.integers(0, 5000), st.integers(0, 5000))
-def test_the_last_common_point_is_found_with_few_questions(
-    low: int, length: int, common: int
-) -> None:
+def test_last_common_point_is_found_in_few_round_trips(low: int, length: int, common: int) -> None:
     high = low + length
     own = {index: Point(Epoch(1), index, index) for index in range(low, high + 1)}
     other = {
@@ -103,7 +101,7 @@ def test_a_proof_is_for_one_role_one_greeting_and_one_nonce() -> None:
     assert receiver_proof(secret, HELLO, challenge) == receiver_proof(secret, HELLO, challenge)
 
 
-def test_what_is_no_message_of_the_other_end_is_corrupt() -> None:
+def test_message_invalid_for_its_sender_is_corrupt() -> None:
     [payload] = FrameDecoder().feed(message_frame(HELLO))
     assert from_receiver(payload) == HELLO
     for noise in (b"", b"\x00", b"\x01records", b"\x00\xc1", payload[:-3]):

@@ -40,7 +40,7 @@ def test_each_end_wants_to_be_woken_when_something_is_due_and_not_before() -> No
     assert lab.receiver.step(1.0, at_receiver.Ticked()) == ()
 
 
-def test_a_part_of_a_record_is_a_word_once_records_come_and_not_before() -> None:
+def test_partial_frame_counts_as_activity_only_while_streaming() -> None:
     lab = streaming()
     assert lab.receiver.step(3.9, at_receiver.Arriving()) == ()
     assert not isinstance(lab.receiver.step(7.8, at_receiver.Ticked())[0], at_receiver.Ended)
@@ -52,7 +52,7 @@ def test_a_part_of_a_record_is_a_word_once_records_come_and_not_before() -> None
     assert ended == at_receiver.Ended(Lost("the source was silent for 4.0 s"))
 
 
-def test_what_is_over_is_never_woken() -> None:
+def test_ended_session_sets_no_timer() -> None:
     lab = streaming()
     assert lab.source.end("the door closes") == [at_source.Close("the door closes")]
     assert lab.source.end("again") == ()
@@ -60,7 +60,7 @@ def test_what_is_over_is_never_woken() -> None:
     assert lab.source.wake_at_s == lab.receiver.wake_at_s == float("inf")
 
 
-def test_while_logs_are_compared_silence_ends_the_session_and_nothing_else_is_said() -> None:
+def test_silence_during_comparison_ends_session_without_other_messages() -> None:
     lab = lab_of("source=90@1 receiver=40@1,9@1x", "settle")
     assert isinstance(lab.ending, HasParted)
     assert lab.source.state is SourceState.COMPARING
@@ -72,7 +72,7 @@ def test_while_logs_are_compared_silence_ends_the_session_and_nothing_else_is_sa
 
 
 @pytest.mark.parametrize("is_awaited", [False, True])
-def test_what_is_applied_is_told_at_once_only_where_it_is_awaited(*, is_awaited: bool) -> None:
+def test_applied_position_is_reported_at_once_only_when_awaited(*, is_awaited: bool) -> None:
     lab = streaming()
     end = lab.logs[B].end
     beat = Beat(end=end, size_bytes=0, delay_s=0.0, path=(), awaits_applied=is_awaited)
@@ -87,7 +87,7 @@ def test_what_is_applied_is_told_at_once_only_where_it_is_awaited(*, is_awaited:
     assert tell.message.applied == end
 
 
-def test_while_it_is_compared_a_receiver_reports_nothing() -> None:
+def test_receiver_sends_no_reports_during_comparison() -> None:
     lab = lab_of("source=90@1 receiver=40@1,9@1x", "deliver a", "deliver b", "deliver a")
     list(lab.deliver("b"))
     assert lab.receiver.wake_at_s == 4.0
@@ -107,14 +107,14 @@ def test_logs_that_keep_one_index_in_common_are_compared_at_it() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 65])
-def test_points_are_asked_for_in_bounds(count: int) -> None:
+def test_point_requests_are_bounded(count: int) -> None:
     lab = lab_of("source=90@1 receiver=40@1,9@1x", "settle")
     asked = AskPoints(indexes=tuple(range(count)))
     [closed] = lab.source.step(0.0, at_source.Said(asked))
     assert closed == at_source.Close(f"it asked for {count} points")
 
 
-def test_points_that_nobody_asked_for_end_the_session() -> None:
+def test_unsolicited_points_end_session() -> None:
     lab = lab_of("source=90@1 receiver=40@1,9@1x", "deliver a", "deliver b", "deliver a")
     list(lab.deliver("b"))
     asked = len(lab.to_source[-1].indexes)  # type: ignore[union-attr]  # It is an AskPoints.
@@ -123,7 +123,7 @@ def test_points_that_nobody_asked_for_end_the_session() -> None:
     assert ended == at_receiver.Ended(Lost("the source sent unrequested points"))
 
 
-def test_a_node_is_known_once_it_has_proven_who_it_is() -> None:
+def test_node_is_identified_only_after_authentication() -> None:
     lab = lab_of("source=5@1 receiver=3@1", "deliver a")
     assert lab.source.member is None
     list(lab.settle())
@@ -139,7 +139,7 @@ def test_one_batch_is_asked_for_at_a_time() -> None:
     assert source.step(0.0, at_source.Fetched(12, 400)) == ()
 
 
-def test_a_batch_that_was_purged_before_it_was_read_ends_the_session_with_a_word() -> None:
+def test_batch_purged_before_read_ends_session_with_reason() -> None:
     lab = streaming()
     lab.source.step(0.0, at_source.Grew(9))
     gone, closed = lab.source.step(0.0, at_source.FetchedNothing(lab.logs[A].points[4]))
@@ -148,7 +148,7 @@ def test_a_batch_that_was_purged_before_it_was_read_ends_the_session_with_a_word
     assert closed.is_told
 
 
-def test_records_and_looks_out_of_turn_end_the_session() -> None:
+def test_unexpected_records_and_lookups_end_session() -> None:
     lab = lab_of("source=5@1 receiver=3@1")
     [ended] = lab.receiver.step(0.0, at_receiver.Came())
     assert ended == at_receiver.Ended(Lost("records came before the source was known"))
@@ -162,7 +162,7 @@ def test_records_and_looks_out_of_turn_end_the_session() -> None:
     assert closed == at_source.Close("the log was looked at out of turn")
 
 
-def test_what_comes_after_the_end_is_not_answered() -> None:
+def test_messages_after_session_end_are_ignored() -> None:
     lab = streaming()
     lab.source.end("over")
     lab.receiver.stop()

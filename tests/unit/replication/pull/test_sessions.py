@@ -104,7 +104,9 @@ def pulls_from_the_receiver(lab: Lab) -> None:
         (pulls_from_the_receiver, Refusal.CYCLE, "p > b > a"),
     ],
 )
-def test_is_turned_away(change: Callable[[Lab], None], refusal: Refusal, words: str) -> None:
+def test_invalid_receiver_is_rejected(
+    change: Callable[[Lab], None], refusal: Refusal, words: str
+) -> None:
     lab = Lab()
     run(lab, "given source=5@1 receiver=3@1")
     change(lab)
@@ -116,7 +118,7 @@ def test_is_turned_away(change: Callable[[Lab], None], refusal: Refusal, words: 
     assert lab.unsynced == []
 
 
-def test_a_source_refuses_whoever_only_claims_to_know_the_secret() -> None:
+def test_source_rejects_forged_proof() -> None:
     """An honest receiver stops at the source's wrong proof, but an impostor sends its own."""
     lab = Lab()
     run(lab, "given source=5@1 receiver=3@1", "connect", "deliver a")
@@ -127,7 +129,7 @@ def test_a_source_refuses_whoever_only_claims_to_know_the_secret() -> None:
     assert lab.source.member is None
 
 
-def test_the_sources_own_proof_sent_back_is_none() -> None:
+def test_source_rejects_its_own_reflected_proof() -> None:
     lab = Lab()
     run(lab, "given source=5@1 receiver=3@1", "connect", "deliver a")
     challenge = lab.to_receiver[0]
@@ -149,7 +151,7 @@ def streaming() -> Lab:
     return lab
 
 
-def test_a_path_that_comes_to_lead_through_the_receiver_ends_the_session() -> None:
+def test_path_that_forms_cycle_ends_session() -> None:
     lab = streaming()
     lab.reign = SourceEpoch(Epoch(1), (Hop(P), Hop(B), Hop(A)))
     run(lab, "wait 1", "tick", "settle")
@@ -162,9 +164,7 @@ def test_a_path_that_comes_to_lead_through_the_receiver_ends_the_session() -> No
     [(6, 0, 200), (5, 0, 300), (5, 6, 200), (4, 0, 100), (5, 0, 100)],
     ids=["never sent", "more bytes than sent", "applied, not received", "back", "fewer bytes"],
 )
-def test_a_report_that_cannot_be_ends_the_session(
-    received: int, applied: int, size_bytes: int
-) -> None:
+def test_impossible_report_ends_session(received: int, applied: int, size_bytes: int) -> None:
     lab = streaming()
     points = MemoryLog.of("9@1").points
     report = Report(
@@ -241,9 +241,7 @@ STEPS = st.sampled_from(
 
 @given(st.lists(STEPS, max_size=80), st.integers(0, 40))
 @settings(max_examples=200)
-def test_what_is_reported_is_durable_and_what_is_sent_is_bounded(
-    steps: list[str], behind: int
-) -> None:
+def test_reports_are_durable_and_data_in_flight_is_bounded(steps: list[str], behind: int) -> None:
     lab = Lab()
     run(lab, f"given source={behind}@1 receiver=0@1", "connect")
     for step in steps:

@@ -54,7 +54,7 @@ def test_a_disk_keeps_its_incarnation_and_another_disk_has_another(tmp_path: Pat
 
 
 @pytest.mark.parametrize(("cluster", "node"), [("other", "a"), ("shop", "b")])
-def test_the_directory_of_another_is_refused(tmp_path: Path, cluster: str, node: str) -> None:
+def test_directory_of_another_member_is_rejected(tmp_path: Path, cluster: str, node: str) -> None:
     opened(tmp_path).close()
     with pytest.raises(Rejected, match="belongs to node a of cluster shop"):
         opened(tmp_path, cluster=cluster, node=NodeId(node))
@@ -90,7 +90,7 @@ def test_an_unusable_directory_is_a_clear_message(tmp_path: Path) -> None:
         opened(tmp_path / "file")
 
 
-def test_the_log_goes_on_from_the_newest_snapshot_and_keeps_a_tail(tmp_path: Path) -> None:
+def test_log_continues_from_newest_snapshot_and_keeps_tail(tmp_path: Path) -> None:
     with_log_and_snapshots(tmp_path, at=[5, 10, 15])
     with opened(tmp_path) as storage:
         assert storage.restored.snapshot == meta(15)
@@ -124,7 +124,7 @@ def test_a_received_snapshot_that_the_log_does_not_know_yet_is_found(tmp_path: P
         assert storage.restored.snapshot == meta(70, 2)
 
 
-def test_a_member_that_crashed_with_its_first_snapshot_goes_on_behind_it(tmp_path: Path) -> None:
+def test_member_recovers_from_crash_with_its_first_snapshot(tmp_path: Path) -> None:
     async def receive_and_go_on() -> None:
         opened(tmp_path).close()
         await SnapshotStore(tmp_path).save(meta(70), iter([b"state"]), SystemClock())

@@ -150,7 +150,7 @@ def test_a_log_flipped_anywhere_before_its_last_record_is_refused_and_not_change
         assert path.read_bytes() == damaged
 
 
-def test_a_head_that_is_cut_is_refused_since_it_was_renamed_whole(tmp_path: Path) -> None:
+def test_truncated_segment_header_is_rejected(tmp_path: Path) -> None:
     _, _, ends = three_records(tmp_path)
     path = segment_path(tmp_path, 1)
     whole = path.read_bytes()
@@ -176,7 +176,7 @@ def test_data_that_looks_like_a_record_does_not_pose_as_one(tmp_path: Path) -> N
     assert recovered(tmp_path).entries == [entry(1, 1)]
 
 
-def test_a_torn_tail_is_reported_and_the_log_goes_on_behind_the_cut(tmp_path: Path) -> None:
+def test_torn_tail_is_reported_and_log_continues_after_truncation(tmp_path: Path) -> None:
     three_records(tmp_path)
     path = segment_path(tmp_path, 1)
     os.truncate(path, path.stat().st_size - 1)
@@ -189,7 +189,7 @@ def test_a_torn_tail_is_reported_and_the_log_goes_on_behind_the_cut(tmp_path: Pa
     assert recovered(tmp_path).entries == [*entries(1, 6), entry(7, 3)]
 
 
-def test_what_is_asked_for_while_a_sync_runs_shares_the_next_one(tmp_path: Path) -> None:
+def test_writes_during_sync_share_next_sync(tmp_path: Path) -> None:
     writer = Writer(tmp_path)
     for number in range(1, 2001):
         writer.ask(Persist(number, entries=(entry(number, 1),)))
@@ -268,7 +268,7 @@ def test_a_write_that_fails_is_final_and_nothing_is_reported_durable_after_it(
     assert tuple(recovered(tmp_path).entries) == entries(1, 1)
 
 
-def test_a_full_disk_leaves_no_doubt_and_the_log_goes_on_from_what_it_holds(
+def test_full_disk_leaves_log_consistent_and_able_to_continue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writer = Writer(tmp_path)

@@ -32,7 +32,7 @@ from primacy.telemetry import ignore
 # ---- the specification ------------------------------------------------------------------------
 
 
-def test_a_specification_needs_little(tmp_path: Path) -> None:
+def test_minimal_specification_is_accepted(tmp_path: Path) -> None:
     path = tmp_path / "spec.json"
     path.write_text(json.dumps({"cluster": "shop", "node": "a", "directory": "/data"}))
     spec = read_spec(path)
@@ -60,7 +60,7 @@ BAD = {
 
 
 @pytest.mark.parametrize(("raw", "what"), BAD.values(), ids=BAD)
-def test_a_wrong_specification_is_refused_in_words(
+def test_invalid_specification_is_rejected_with_message(
     raw: dict[str, object], what: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "spec.json"
@@ -81,13 +81,13 @@ def test_a_file_that_is_not_there_is_refused(tmp_path: Path) -> None:
     ("text", "address"),
     [("10.0.0.1:7105", Address("10.0.0.1", 7105)), ("[::1]:80", Address("::1", 80))],
 )
-def test_an_address_is_read_as_it_is_shown(text: str, address: Address) -> None:
+def test_address_round_trips(text: str, address: Address) -> None:
     assert address_in(text) == address
     assert str(address) == text
 
 
 @pytest.mark.parametrize("text", ["", "host", ":80", "host:", "host:x", "host:0", "host:65536"])
-def test_what_is_no_address_is_refused_in_words(text: str) -> None:
+def test_invalid_address_is_rejected_with_message(text: str) -> None:
     with pytest.raises(Rejected, match="is not HOST:PORT"):
         address_in(text)
 
@@ -121,13 +121,13 @@ V4 = SIGNATURE + b"\x21\x11\x00\x0c" + bytes([10, 0, 0, 7, 10, 0, 0, 1]) + b"\x1
 V6 = SIGNATURE + b"\x21\x21\x00\x24" + bytes(15) + b"\x01" + bytes(16) + b"\x00\x50\x0c\xea"
 
 
-def test_a_header_says_who_the_client_is() -> None:
+def test_proxy_header_gives_client_address() -> None:
     assert header_in(V4 + b"more") == ("10.0.0.7:4660", len(V4))
     assert header_in(V6) == ("[::1]:80", len(V6))
     assert header_in(SIGNATURE + b"\x20\x00\x00\x00") == ("", 16)  # As sent by a health check.
 
 
-def test_a_header_may_come_in_pieces_and_need_not_come() -> None:
+def test_proxy_header_may_be_fragmented_or_absent() -> None:
     for size in range(len(V4)):
         assert header_in(V4[:size]) is (None if size else header_in(b"")) or size == 0
     assert header_in(b"\x05\x00\x00\x00\x01") == ("", 0)
@@ -153,7 +153,7 @@ FAILURES = {
 
 
 @pytest.mark.parametrize(("error", "branch", "kind"), FAILURES.values(), ids=FAILURES)
-def test_each_error_is_answered_in_its_branch(error: Exception, branch: Branch, kind: Kind) -> None:
+def test_each_error_maps_to_its_error_class(error: Exception, branch: Branch, kind: Kind) -> None:
     failure = failure_of(error, 7, is_in_transaction=True)
     assert (failure.number, failure.branch, failure.kind) == (7, branch, kind)
     assert failure.is_in_transaction
@@ -203,14 +203,14 @@ def test_a_primary_answers_only_while_the_page_permits_it() -> None:
     assert state.may_answer()
 
 
-def test_how_old_a_replica_is_must_be_known_where_it_matters() -> None:
+def test_staleness_limit_requires_known_replica_age() -> None:
     state = state_at(5)
     state.check_fresh(None)
     with pytest.raises(Unavailable, match="not known"):
         state.check_fresh(100)
 
 
-def test_an_end_begins_no_transaction() -> None:
+def test_ending_a_transaction_does_not_begin_one() -> None:
     assert not Job(End(1, is_commit=True), 1e9, ignore, None).begins
     done = Done(1, None, [], 0, -1, 0, "", is_in_transaction=False)
     assert done.cursor == 0

@@ -55,7 +55,7 @@ class Disk:
         return path
 
 
-def test_a_rewind_is_durable_before_its_records_go(
+def test_rewind_is_durable_before_log_is_truncated(
     primary: Primary, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     common = primary.writer.position
@@ -67,7 +67,7 @@ def test_a_rewind_is_durable_before_its_records_go(
         assert applier.position == common
 
 
-def test_what_is_purged_is_in_the_database_for_good(
+def test_purged_records_are_durable_in_database(
     primary: Primary, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = Disk(primary.path, monkeypatch)
@@ -82,9 +82,7 @@ def test_what_is_purged_is_in_the_database_for_good(
         assert applier.position == applied
 
 
-def test_a_database_from_before_all_that_its_log_has_is_of_no_use(
-    primary: Primary, tmp_path: Path
-) -> None:
+def test_database_older_than_its_log_is_unusable(primary: Primary, tmp_path: Path) -> None:
     """Only the database file was restored, and the log records that follow it are purged."""
     old = tmp_path / "old.sqlite"
     primary.copy(old)
@@ -98,7 +96,7 @@ def test_a_database_from_before_all_that_its_log_has_is_of_no_use(
 
 
 @pytest.mark.parametrize("free_bytes", [0, 1 << 40])
-def test_a_replica_far_behind_keeps_the_log_until_the_disk_has_no_more_room(
+def test_log_is_retained_for_lagging_replica_until_disk_is_low(
     free_bytes: int, primary: Primary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A clone's hold always applies, because its receiver would otherwise need another clone."""

@@ -51,7 +51,9 @@ DAMAGE: dict[str, tuple[str, str, type[ApplyFailed], str]] = {
 
 
 @pytest.mark.parametrize(("damage", "sql", "error", "said"), DAMAGE.values(), ids=DAMAGE)
-def test_stops(pair: Pair, damage: str, sql: str, error: type[ApplyFailed], said: str) -> None:
+def test_applier_stops_on_mismatch(
+    pair: Pair, damage: str, sql: str, error: type[ApplyFailed], said: str
+) -> None:
     pair.run("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE, c)")
     pair.run("CREATE TABLE v(a, b AS (a) UNIQUE)")
     pair.run("INSERT INTO t(b) VALUES('x'), ('y')")
@@ -96,7 +98,7 @@ STRANGERS = {
 
 
 @pytest.mark.parametrize("actions", STRANGERS.values(), ids=STRANGERS)
-def test_a_file_that_somebody_else_writes_to_is_of_no_use(pair: Pair, actions: list[str]) -> None:
+def test_externally_modified_file_is_unusable(pair: Pair, actions: list[str]) -> None:
     """This holds even if the outside write conflicts with no replicated row."""
     pair.run("CREATE TABLE t(a)")
     pair.run("INSERT INTO t VALUES(1)")
@@ -121,7 +123,7 @@ HARMLESS = ["SELECT * FROM t", "PRAGMA integrity_check", "PRAGMA wal_checkpoint(
 
 
 @pytest.mark.parametrize("action", HARMLESS)
-def test_who_reads_or_moves_the_wal_into_the_file_is_no_stranger(pair: Pair, action: str) -> None:
+def test_external_read_or_checkpoint_is_not_a_modification(pair: Pair, action: str) -> None:
     pair.run("CREATE TABLE t(a)")
     for number in range(3):
         for path in pair.paths:
@@ -133,7 +135,7 @@ def test_who_reads_or_moves_the_wal_into_the_file_is_no_stranger(pair: Pair, act
     pair.assert_equal()
 
 
-def test_a_writer_whose_file_somebody_else_writes_to_writes_nothing_more(pair: Pair) -> None:
+def test_writer_stops_after_external_write(pair: Pair) -> None:
     pair.run("CREATE TABLE t(a)")
     reached = pair.writer.position
     with closing(apsw.Connection(str(pair.paths[0]))) as other:
@@ -146,7 +148,7 @@ def test_a_writer_whose_file_somebody_else_writes_to_writes_nothing_more(pair: P
         assert again.position == reached
 
 
-def test_passes_over_what_it_has_and_refuses_a_gap(pair: Pair) -> None:
+def test_applier_skips_applied_records_and_rejects_gap(pair: Pair) -> None:
     for sql in ("CREATE TABLE t(a)", "INSERT INTO t VALUES(1)", "INSERT INTO t VALUES(2)"):
         pair.run(sql)
     pair.applier.apply(pair.records)
@@ -163,7 +165,7 @@ def test_passes_over_what_it_has_and_refuses_a_gap(pair: Pair) -> None:
     pair.assert_equal()
 
 
-def test_its_position_survives_a_restart(pair: Pair) -> None:
+def test_applied_position_survives_restart(pair: Pair) -> None:
     pair.run("CREATE TABLE t(a)")
     pair.applier.close()
     pair.applier = Applier(pair.paths[1], pair.settings)
@@ -173,7 +175,7 @@ def test_its_position_survives_a_restart(pair: Pair) -> None:
     pair.assert_equal()
 
 
-def test_a_record_without_data_moves_the_position_alone(pair: Pair) -> None:
+def test_empty_record_only_advances_position(pair: Pair) -> None:
     pair.run("CREATE TABLE t(a)")
     header = pair.records[0][0]
     marker = structs.replace(header, index=2, kind=Kind.MARKER, schema_hash=0, chain=1 << 63)
@@ -187,7 +189,7 @@ def test_a_record_without_data_moves_the_position_alone(pair: Pair) -> None:
 @pytest.mark.parametrize(
     "payload", [b"", b"\xc1", b"\x91\x92\x09\x00", b"\x91\x93\x00\x90\x91\x94\x00\x05"]
 )
-def test_a_payload_that_is_none_is_corrupt(pair: Pair, payload: bytes) -> None:
+def test_malformed_payload_is_corrupt(pair: Pair, payload: bytes) -> None:
     pair.run("CREATE TABLE t(a)")
     header = structs.replace(pair.records[0][0], index=2)
     with pytest.raises(Corrupt, match=f"a change of {len(payload)} bytes"):
@@ -203,7 +205,7 @@ def test_a_table_that_is_not_here_is_a_mismatch(pair: Pair) -> None:
         pair.applier.apply([(structs.replace(header, index=3), renamed)])
 
 
-def test_triggers_and_keys_act_once_in_whatever_form(tmp_path: Path) -> None:
+def test_triggers_and_foreign_keys_act_once_in_every_log_format(tmp_path: Path) -> None:
     """Row records include the effects of triggers, whereas a replayed statement fires them."""
     pair = Pair(tmp_path, StorageSettings(logging=Logging.STATEMENT))
     for sql in (

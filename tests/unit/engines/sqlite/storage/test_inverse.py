@@ -50,7 +50,7 @@ def filled(pair: Pair) -> Pair:
 
 
 @pytest.mark.parametrize("tail", TAILS.values(), ids=TAILS)
-def test_a_tail_is_taken_back(pair: Pair, tail: list[str]) -> None:
+def test_tail_is_undone(pair: Pair, tail: list[str]) -> None:
     filled(pair)
     before, point, kept = contents_of(pair.paths[1]), pair.point, len(pair.records)
     for sql in tail:
@@ -63,7 +63,7 @@ def test_a_tail_is_taken_back(pair: Pair, tail: list[str]) -> None:
     pair.assert_equal()
 
 
-def test_all_tails_at_once_and_a_record_without_data(pair: Pair) -> None:
+def test_combined_tails_and_empty_record_are_undone(pair: Pair) -> None:
     filled(pair)
     before, point, kept = contents_of(pair.paths[1]), pair.point, len(pair.records)
     pair.together(*[sql for tail in list(TAILS.values())[:3] for sql in tail])
@@ -73,7 +73,7 @@ def test_all_tails_at_once_and_a_record_without_data(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_random_tails_are_taken_back(pair: Pair, seed: int) -> None:
+def test_random_tails_are_undone(pair: Pair, seed: int) -> None:
     for sql in START:
         pair.run(sql)
     clients = RandomClients(pair, random.Random(seed))
@@ -98,7 +98,7 @@ def test_random_tails_are_taken_back(pair: Pair, seed: int) -> None:
     ("sql", "said"),
     [("CREATE TABLE x(a)", "change of the schema"), ("UPDATE v SET a = 2", "without its rows")],
 )
-def test_what_has_no_inverse_is_refused_whole(pair: Pair, sql: str, said: str) -> None:
+def test_irreversible_tail_is_rejected_entirely(pair: Pair, sql: str, said: str) -> None:
     filled(pair)
     pair.run("CREATE TABLE v(a, b AS (a))")
     pair.run("INSERT INTO v VALUES(1)")
@@ -126,7 +126,7 @@ def test_minimal_images_have_no_inverse(tmp_path: Path) -> None:
     pair.close()
 
 
-def test_a_file_that_is_not_as_the_tail_left_it_stays_as_it_is(pair: Pair) -> None:
+def test_file_that_mismatches_tail_is_left_unchanged(pair: Pair) -> None:
     filled(pair)
     point, kept = pair.point, len(pair.records)
     pair.run("INSERT INTO n VALUES(3)")
@@ -172,7 +172,7 @@ def test_a_change_reads_as_sql(pair: Pair) -> None:
         assert read(pair, sql) == lines, sql
 
 
-def test_what_reads_as_sql_can_be_run(pair: Pair, tmp_path: Path) -> None:
+def test_rendered_sql_can_be_executed(pair: Pair, tmp_path: Path) -> None:
     """The SQL runs on a database with the same schema and with triggers disabled."""
     filled(pair)
     with closing(apsw.Connection(str(tmp_path / "copy.db"))) as copy:
@@ -190,6 +190,6 @@ def test_what_reads_as_sql_can_be_run(pair: Pair, tmp_path: Path) -> None:
     "value",
     [None, 0, -(2**63), 1.5, 1e300, float("inf"), float("-inf"), "", "'", "a\0b", b"", b"\0"],
 )
-def test_a_literal_is_the_value(value: int | float | str | bytes | None) -> None:
+def test_literal_evaluates_to_original_value(value: int | float | str | bytes | None) -> None:
     with closing(apsw.Connection(":memory:")) as connection:
         assert connection.execute(f"SELECT {literal(value)}").get == value

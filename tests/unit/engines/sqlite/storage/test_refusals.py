@@ -86,7 +86,7 @@ def filled(pair: Pair) -> Pair:
 
 
 @pytest.mark.parametrize("sql", REFUSED)
-def test_is_refused_and_harms_nobody(filled: Pair, sql: str) -> None:
+def test_forbidden_statement_is_rejected_without_effect(filled: Pair, sql: str) -> None:
     before = contents_of(filled.paths[0])
     for way in (filled.writer.run, filled.writer.execute):
         filled.begin()
@@ -119,11 +119,11 @@ ALLOWED = (
 
 
 @pytest.mark.parametrize("sql", ALLOWED)
-def test_is_allowed(filled: Pair, sql: str) -> None:
+def test_permitted_statement_is_accepted(filled: Pair, sql: str) -> None:
     assert filled.run(sql).columns or sql.startswith("INSERT")
 
 
-def test_a_statement_of_primacy_itself_is_not_lent_to_a_client(filled: Pair) -> None:
+def test_client_cannot_reuse_cached_internal_statement(filled: Pair) -> None:
     """Prepared statements are cached by their text, which is the same for both."""
     filled.together(lambda writer: writer.execute_own("CREATE TABLE _primacy_x(a PRIMARY KEY)"))
     sql = "INSERT INTO _primacy_x VALUES(?)"
@@ -136,13 +136,13 @@ def test_a_statement_of_primacy_itself_is_not_lent_to_a_client(filled: Pair) -> 
     assert contents_of(filled.paths[1])["_primacy_x"] == ["(1, 1)"]
 
 
-def test_own_tables_do_not_count_in_the_schema_hash(filled: Pair) -> None:
+def test_internal_tables_are_excluded_from_schema_hash(filled: Pair) -> None:
     before = filled.writer.schema_hash
     filled.together(lambda writer: writer.execute_own("CREATE TABLE _primacy_x(a)"))
     assert filled.writer.schema_hash == before == filled.applier.schema_hash
 
 
-def test_an_answer_has_a_limit(filled: Pair) -> None:
+def test_result_size_is_limited(filled: Pair) -> None:
     many = "WITH RECURSIVE n AS (SELECT 1 i UNION ALL SELECT i+1 FROM n LIMIT 50) SELECT * FROM n"
     filled.begin()
     with pytest.raises(Rejected, match="more than 10 rows"):
@@ -158,7 +158,7 @@ def test_an_answer_has_a_limit(filled: Pair) -> None:
     filled.writer.rollback()
 
 
-def test_a_long_text_with_its_values_in_it_is_not_remembered(filled: Pair) -> None:
+def test_long_statement_with_literals_is_not_cached(filled: Pair) -> None:
     texts = [f"INSERT INTO t(b) VALUES ('{letter * 20_000}')" for letter in "xyz"]
     before = [sys.getrefcount(each) for each in texts]
     filled.together(lambda writer: [writer.execute(each) for each in texts])
@@ -171,7 +171,7 @@ def test_an_oversized_value_is_refused(filled: Pair) -> None:
     assert contents_of(filled.paths[0])["t"] == ["(1, 1, 1)"]
 
 
-def test_a_parameter_without_a_form_in_the_log_is_refused(filled: Pair) -> None:
+def test_unloggable_parameter_is_rejected(filled: Pair) -> None:
     with pytest.raises((Rejected, TypeError)):
         filled.run("INSERT INTO v(a) VALUES(?)", (object(),))  # type: ignore[arg-type]  # Wrong.
     filled.run("INSERT INTO v(a) VALUES(:x)", {"x": bytearray(b"x")})  # type: ignore[dict-item]  # Wide.
@@ -179,7 +179,7 @@ def test_a_parameter_without_a_form_in_the_log_is_refused(filled: Pair) -> None:
     filled.assert_equal()
 
 
-def test_a_deferred_key_is_not_left_to_a_statement_that_violates_it(pair: Pair) -> None:
+def test_deferred_foreign_key_violation_is_not_logged_as_statement(pair: Pair) -> None:
     """A replica would count the violation but not the row that resolves it."""
     pair.run("CREATE TABLE t(a INTEGER PRIMARY KEY)")
     pair.run("CREATE TABLE u(b REFERENCES t DEFERRABLE INITIALLY DEFERRED, c AS (b))")
@@ -204,7 +204,7 @@ def test_calls_in_a_wrong_order_are_refused(pair: Pair) -> None:
     pair.writer.rollback()
 
 
-def test_a_reader_reads_and_does_nothing_else(filled: Pair) -> None:
+def test_reader_is_read_only(filled: Pair) -> None:
     reader = open_reader(filled.paths[0], StorageSettings(), rules=Authorizer())
     assert list(reader.execute("SELECT b FROM t")) == [(1,)]
     with pytest.raises(apsw.ReadOnlyError):
@@ -214,7 +214,7 @@ def test_a_reader_reads_and_does_nothing_else(filled: Pair) -> None:
     reader.close()
 
 
-def test_what_was_committed_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_commits_survive_restart(tmp_path: Path) -> None:
     pair = Pair(tmp_path)
     pair.run("CREATE TABLE t(a)")
     pair.run("INSERT INTO t VALUES(1)")

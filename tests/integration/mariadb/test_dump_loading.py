@@ -1,0 +1,100 @@
+"""A dump of all databases that is loaded into the cluster it came from, or into another one."""
+
+import subprocess
+
+import pytest
+from tests.integration.mariadb.conftest import WITHIN_S, A, B, C, Node, Trio, run
+
+from primacy.engines.api import ServerState
+from primacy.engines.mariadb import server
+from primacy.model import NodeId
+
+
+def program(node: Node, *arguments: str, text: str = "") -> str:
+    """Run a MariaDB client program as the database's root user."""
+    name, *options = arguments
+    argv = [name, "-uroot", f"--socket={node.settings.layout.socket}", *options]
+    return subprocess.run(
+        argv, input=text, capture_output=True, text=True, check=True, timeout=WITHIN_S
+    ).stdout
+
+
+async def hand_over(trio: Trio, old: NodeId, new: NodeId, epoch: int) -> None:
+    end = await trio[old].engine.close_doors()
+    await trio[new].until(lambda seen: seen.applied.sequence >= end)
+    await trio[old].engine.demote()
+    await trio.lead(new, epoch, old, C)
+
+
+def test_epoch_history_survives_loading_older_dump(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "RESTORED_WITHIN_S", WITHIN_S)  # Loading is slow.
+
+    async def story() -> None:
+        async with trio:
+            await trio.up()
+            dump = program(trio[A], "mariadb-dump", "--all-databases", "--single-transaction")
+            await hand_over(trio, A, B, 2)
+            await trio[B].app("INSERT INTO shop.t VALUES (1, 1)")
+            await hand_over(trio, B, A, 3)
+            await trio.caught_up(A, B, C)
+            program(trio[A], "mariadb", text=dump)
+            await trio.caught_up(A, B, C)
+            for node in trio.nodes.values():
+                seen = await node.engine.observe()
+                assert seen.received.epoch == 3
+                assert not seen.is_errant
+            await trio[A].engine.beat()
+            await trio.caught_up(A, B, C)
+            for node in trio.nodes.values():
+                assert await node.number("SELECT SUM(epoch) FROM primacy.epochs") == 1 + 2 + 3
+
+    run(story())
+
+
+def test_epoch_history_from_foreign_dump_is_discarded(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A foreign epoch in the tables or the node state would corrupt the node's rank for good."""
+    monkeypatch.setattr(server, "RESTORED_WITHIN_S", 1.0)
+
+    async def story() -> None:
+        async with trio:
+            await trio.up()
+            await trio[A].engine.beat()
+            await trio[A].sql("REPLACE INTO primacy.epochs VALUES (1, 'x', 7), (40, 'y', 1)")
+            await trio[A].until(lambda seen: seen.received.epoch != 1)
+            await trio[A].engine.beat()
+            await trio[A].until(lambda seen: seen.received.epoch == 1 and not seen.is_errant)
+            await trio.caught_up(A, B, C)
+            for node in trio.nodes.values():
+                epochs = await node.sql("SELECT epoch, node FROM primacy.epochs")
+                assert epochs == [{"epoch": 1, "node": "a"}]
+                await node.until(lambda seen: seen.received.epoch == 1 and not seen.is_errant)
+
+    run(story())
+
+
+def test_agent_accounts_are_restored_after_foreign_dump(trio: Trio) -> None:
+    """A restart recreates the accounts, and excluded replicas stay excluded."""
+
+    async def story() -> None:
+        async with trio:
+            await trio.up()
+            await trio[B].engine.exclude(C)
+            for table in ("global_priv", "db", "tables_priv"):
+                who = "User LIKE 'primacy%' AND User <> 'primacy_repl_c'"
+                await trio[A].sql(f"DELETE FROM mysql.{table} WHERE {who}")
+            await trio.caught_up(A, B, C)
+            for node in (A, B):
+                await trio[node].engine.kill()
+                await trio[node].engine.start(as_primary=True)
+                assert (await trio[node].engine.observe()).state is ServerState.RUNNING
+                assert await trio[node].number("SELECT COUNT(*) FROM mysql.global_priv") > 0
+            assert (await trio[B].engine.observe()).sending.excluded == {C}
+            assert not (await trio[B].engine.observe()).is_errant
+            await trio.lead(B, 2, A, C)
+            await trio.caught_up(B, A, C)
+
+    run(story())

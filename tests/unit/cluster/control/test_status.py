@@ -1,0 +1,307 @@
+"""Rendering the cluster status as a table, as JSON and as a list of problems."""
+
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from primacy.cli.commands.status import COLUMNS, headline, rows
+from primacy.cluster.control.answers import as_json
+from primacy.cluster.control.status import (
+    answer_of,
+    behind,
+    health,
+    is_in_sync_set,
+    problems,
+    role,
+    suspicion,
+)
+from primacy.cluster.control.status_snapshot import ClusterStatus, snapshot_of
+from primacy.coordination.api import KeyValue, LeaseId, StoreStatus
+from primacy.errors import Rejected
+from primacy.model import Epoch, Incarnation, Member, NodeId, Position, Revision, Role
+from primacy.replication.records import (
+    DURABILITY_KEY,
+    EPOCH_KEY,
+    NODES_PREFIX,
+    PAUSE_KEY,
+    PRIMARY_KEY,
+    DurabilityRecord,
+    NodeStatus,
+    Pause,
+    PrimaryRecord,
+    encoded,
+)
+
+A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
+LIFE = Incarnation("life")
+NOW_S = 1_800_000_000.0
+
+
+def replica(node: NodeId, **changes: Any) -> NodeStatus:
+    status = NodeStatus(
+        node=node,
+        incarnation=LIFE,
+        state="running",
+        received=Position(Epoch(4), 120),
+        applied=Position(Epoch(4), 118),
+        position_text="0-1-118",
+        upstream=A,
+        is_receiving=True,
+        is_applying=True,
+        acknowledges=True,
+        heartbeat=9,
+        heartbeat_age_s=0.4,
+        wall_s=NOW_S - 1,
+    )
+    return msgspec.structs.replace(status, **changes)
+
+
+def primary(**changes: Any) -> NodeStatus:
+    status = replica(A, is_read_only=False, upstream=None, lease_left_s=2.2)
+    status = msgspec.structs.replace(status, applied=status.received, is_receiving=False)
+    return msgspec.structs.replace(status, **changes)
+
+
+def store(node: NodeId) -> StoreStatus:
+    return StoreStatus(
+        node=node,
+        leader=B,
+        term=7,
+        commit_index=50,
+        applied_index=50,
+        revision=Revision(30),
+        lease_left_s={12: 2.5} if node == B else {},
+    )
+
+
+def well(**changes: Any) -> ClusterStatus:
+    snapshot = ClusterStatus(
+        cluster="shop",
+        members=(A, B, C),
+        read_at_s=NOW_S,
+        epoch=Epoch(4),
+        primary=PrimaryRecord(node=A, incarnation=LIFE, epoch=Epoch(4)),
+        primary_lease=LeaseId(12),
+        durability=DurabilityRecord(
+            epoch=Epoch(4), primary=Member(A, LIFE), acks=1, members=(Member(B, LIFE),)
+        ),
+        nodes={A: primary(), B: replica(B), C: replica(C)},
+        stores={node: store(node) for node in (A, B, C)},
+    )
+    return replace(snapshot, **changes)
+
+
+def test_a_healthy_cluster_has_no_problems() -> None:
+    assert problems(well()) == []
+
+
+def test_roles_come_from_the_primary_record_and_the_file() -> None:
+    snapshot = well(witnesses=frozenset({C}))
+    assert [role(snapshot, node) for node in (A, B, C)] == [
+        Role.PRIMARY,
+        Role.REPLICA,
+        Role.WITNESS,
+    ]
+
+
+def test_lag_counts_what_the_primary_has_and_the_replica_has_not_applied() -> None:
+    assert behind(well(), B) == 2
+    assert behind(well(), A) is None
+
+
+def test_only_recorded_incarnation_is_in_sync_set() -> None:
+    assert is_in_sync_set(well(), B)
+    assert not is_in_sync_set(well(), C)
+    reborn = well(nodes={B: replica(B, incarnation=Incarnation("other"))})
+    assert not is_in_sync_set(reborn, B)
+
+
+HEALTH = {
+    "a replica that works": (replica(B), "ok"),
+    "a replica whose receiver stopped": (replica(B, is_receiving=False), "not receiving the log"),
+    "a replica whose applier stopped": (replica(B, is_applying=False), "not applying the log"),
+    "a replica with an error": (replica(B, error="1062 duplicate key"), "1062 duplicate key"),
+    "a diverged replica": (replica(B, is_diverged=True), "diverged: it has transactions"),
+    "a stopped server": (replica(B, state="stopped"), "stopped"),
+    "an agent that went silent": (
+        replica(B, wall_s=NOW_S - 40),
+        "has not reported for 40 s (last state: running)",
+    ),
+}
+
+
+@pytest.mark.parametrize(("status", "expected"), HEALTH.values(), ids=HEALTH)
+def test_node_health(status: NodeStatus, expected: str) -> None:
+    assert health(well(nodes={A: primary(), B: status}), B).startswith(expected)
+
+
+def test_agent_that_never_reported_is_shown() -> None:
+    snapshot = well(nodes={A: primary()}, stores={A: store(A), B: store(B)})
+    assert health(snapshot, B) == "its agent has not reported yet"
+    assert health(snapshot, C) == "its agent does not answer"
+
+
+def test_a_blocked_primary_names_whom_its_writes_wait_for() -> None:
+    snapshot = well(nodes={A: primary(waiting_commits=3, blocked_on=(B,)), B: replica(B)})
+    assert health(snapshot, A) == "blocked: 3 writes wait for b"
+
+
+def test_primary_without_heartbeats_is_unhealthy() -> None:
+    """Under FLUSH TABLES WITH READ LOCK, this is the only sign that all writes are waiting."""
+    at = primary().received
+    nodes = {A: primary(), B: replica(B, applied=at, heartbeat_age_s=21.0)}
+    assert health(well(nodes=nodes), A).startswith("has written no heartbeat for 21 s")
+    busy = replica(B, applied=Position(at.epoch, at.sequence - 1), heartbeat_age_s=21.0)
+    assert health(well(nodes={A: primary(), B: busy}), A) == "ok"
+
+
+def test_primary_with_record_of_older_epoch_is_not_yet_writable() -> None:
+    snapshot = well(epoch=Epoch(5))
+    assert health(snapshot, A) == "writes are not enabled yet"
+
+
+def test_lease_time_comes_from_store_leader_or_else_from_holder() -> None:
+    assert well().lease_left_s == 2.5
+    assert well(stores={A: store(A)}).lease_left_s == 2.2
+
+
+def test_status_without_majority_is_marked_stale_and_names_its_source() -> None:
+    snapshot = well(has_majority=False, source=A, stores={A: store(A)})
+    said = problems(snapshot)
+    assert said[0].startswith("the store has no majority: 1 of 3 members answer")
+    assert "from a and may be stale" in said[0]
+    assert as_json(answer_of(snapshot))["source"] == A
+
+
+def test_row_values_match_their_columns() -> None:
+    nodes = {A: primary(suspicion={B: 0.4}), B: replica(B), C: replica(C, suspicion={B: 0.2})}
+    row = dict(zip(COLUMNS, rows(answer_of(well(nodes=nodes)))[1], strict=True))
+    assert row == {
+        "node": "b",
+        "role": "replica",
+        "state": "running",
+        "health": "ok",
+        "epoch": "4",
+        "position": "0-1-118",
+        "io": "yes",
+        "sql": "yes",
+        "behind": "2",
+        "heartbeat": "0.4 s",
+        "sync": "yes",
+        "phi": "0.4",
+        "store": "leader",
+        "doing": "",
+    }
+
+
+def test_the_headline_names_primary_epoch_lease_policy_and_store() -> None:
+    assert headline(answer_of(well()))[:3] == [
+        "cluster shop: primary a, epoch 4, lease left 2.5 s",
+        "durability: 1 of {b} must hold a write",
+        "store: leader b, 3 of 3 members answer",
+    ]
+
+
+def test_json_holds_what_the_table_shows() -> None:
+    shown = as_json(answer_of(well()))
+    assert shown["primary"] == A
+    nodes = shown["nodes"]
+    assert isinstance(nodes, list)
+    assert nodes[1]["is_in_sync_set"] is True
+    assert nodes[1]["behind_transactions"] == 2
+    assert nodes[1]["behind_bytes"] is None
+
+
+def test_a_lag_in_bytes_is_part_of_the_table_where_it_is_known() -> None:
+    snapshot = well()
+    told = msgspec.structs.replace(snapshot.nodes[B], lag_bytes=4096)
+    answer = answer_of(replace(snapshot, nodes={**snapshot.nodes, B: told}))
+    assert answer.nodes[1].behind_bytes == 4096
+    assert "2, 4096 B" in rows(answer)[1]
+
+
+def item(key: str, value: bytes, lease: int = 0) -> KeyValue:
+    return KeyValue(key, value, Revision(1), Revision(1), 1, LeaseId(lease))
+
+
+def test_status_is_read_from_store_keys() -> None:
+    found = well()
+    assert found.primary is not None
+    assert found.durability is not None
+    base = ClusterStatus(cluster="shop", members=(A, B, C), read_at_s=NOW_S)
+    snapshot = snapshot_of(
+        base,
+        [
+            item(EPOCH_KEY, encoded(Epoch(4))),
+            item(PRIMARY_KEY, encoded(found.primary), lease=12),
+            item(DURABILITY_KEY, encoded(found.durability)),
+            item(f"{NODES_PREFIX}b", encoded(replica(B))),
+            item(PAUSE_KEY, encoded(Pause(reason="upgrade", wall_s=NOW_S))),
+            item("cluster/something-newer", b"\x00"),
+        ],
+    )
+    assert (snapshot.epoch, snapshot.primary, snapshot.primary_lease) == (4, found.primary, 12)
+    assert snapshot.nodes == {B: replica(B)}
+    assert any("paused since 2027-01-15 08:00:00 (upgrade)" in each for each in problems(snapshot))
+
+
+def test_a_record_of_another_version_is_refused_with_its_key() -> None:
+    with pytest.raises(Rejected, match="cluster/primary holds no PrimaryRecord"):
+        snapshot_of(ClusterStatus(cluster="shop", members=(A,)), [item(PRIMARY_KEY, b"\xc1")])
+
+
+def test_node_seen_by_peers_is_not_silent_despite_clock_skew() -> None:
+    said = {
+        A: primary(suspicion={B: 0.4, C: 0.1}),
+        B: replica(B, suspicion={A: 0.2}),
+        C: replica(C),
+    }
+    assert problems(well(nodes=said, read_at_s=NOW_S + 3600)) == []
+    gone = said | {A: primary(suspicion={B: 9.0, C: 0.1})}
+    assert health(well(nodes=gone, read_at_s=NOW_S + 3600), B).startswith("has not reported for")
+
+
+def test_suspicions_of_silent_node_are_omitted() -> None:
+    long_ago = replica(C, suspicion={B: 90.0}, wall_s=NOW_S - 100)
+    snapshot = well(nodes={A: primary(suspicion={B: 0.4}), B: replica(B), C: long_ago})
+    assert suspicion(snapshot, B) == {A: 0.4}
+
+
+def test_the_position_shows_the_newest_epochs_only() -> None:
+    text = "a@1:1-9,b@2:10-46,a@3:47-62,c@4:63-97"
+    table = rows(answer_of(well(nodes={A: primary(position_text=text), B: replica(B)})))
+    shown = [row[COLUMNS.index("position")] for row in table]
+    assert shown == ["..,a@3:47-62,c@4:63-97", "0-1-118", "-"]
+
+
+def test_a_dead_node_does_not_show_its_last_report_as_current():
+    nodes = {**well().nodes, C: replica(C, doing="primary of epoch 3")}
+    answer = answer_of(well(nodes=nodes, stores={A: store(A), B: store(B)}))
+    row = dict(zip(COLUMNS, rows(answer)[2], strict=True))
+    assert (row["role"], row["state"], row["io"], row["doing"]) == ("-", "unreachable", "-", "")
+    assert row["position"] == "0-1-118"
+
+
+def test_a_first_start_names_the_missing_node():
+    blank = {node: msgspec.structs.replace(store(node), term=0, leader=None) for node in (A, B)}
+    first = problems(well(has_majority=False, stores=blank))[0]
+    assert first == "a first start needs all nodes; waiting for c"
+
+
+def test_a_blocked_election_names_what_it_waits_for():
+    nodes = {A: primary(doing="primary of epoch 4"), B: replica(B, doing="waiting for a")}
+    first = problems(well(primary=None, nodes=nodes, stores={B: store(B), C: store(C)}))[0]
+    assert "b: waiting for a" in first
+    assert "primary of epoch 4" not in first
+
+
+def test_a_replica_that_falls_behind_is_a_problem():
+    nodes = {**well().nodes, C: replica(C, lag_s=44.0, is_lag_growing=True)}
+    assert problems(well(nodes=nodes)) == ["c: falling behind: 44 s behind the primary"]
+
+
+def test_a_distance_in_bytes_is_not_shown_as_transactions():
+    node = answer_of(well(position_unit="bytes")).nodes[1]
+    assert (node.behind_transactions, node.behind_bytes) == (None, 2)

@@ -1,0 +1,125 @@
+"""Stored results for idempotency keys: expiry and the effect of clock changes."""
+
+import random
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from primacy.clock import SystemClock
+from primacy.engines.sqlite.server.execution import run_alone
+from primacy.engines.sqlite.server.idempotency import FORGET_EVERY_S, IdempotencyTable
+from primacy.engines.sqlite.storage.connection import StorageSettings
+from primacy.engines.sqlite.storage.writer import Writer
+from primacy.errors import OutcomeUnknown
+from primacy.sqlwire.protocol import Run, Statement
+from primacy.sqlwire.tokens import key_at
+
+KEEP_S = 3600.0
+DAY_S = 86_400.0
+
+
+class SetClock(SystemClock):
+    """A clock whose wall and monotonic times the test sets."""
+
+    def __init__(self) -> None:
+        self.at_s = 1_800_000_000.0
+        self.passed_s = 0.0
+
+    def now_s(self) -> float:
+        return self.passed_s
+
+    def wall_s(self) -> float:
+        return self.at_s
+
+
+class Stage:
+    """A writer whose requests have keys, each in a transaction of its own."""
+
+    def __init__(self, writer: Writer, clock: SetClock) -> None:
+        self._writer = writer
+        self._clock = clock
+        self._kept = IdempotencyTable(keep_s=KEEP_S, clock=clock)
+        writer.begin()
+        with writer.transaction():
+            self._kept.prepare(writer)
+        with writer.transaction():
+            writer.execute("CREATE TABLE t (a)")
+
+    def forget(self) -> None:
+        with self._writer.transaction():
+            self._kept.forget(self._writer)
+
+    @property
+    def is_due(self) -> bool:
+        return self._kept.is_due
+
+    @property
+    def kept_count(self) -> int:
+        """Count the stored results, excluding the horizon row."""
+        sql = "SELECT count(*) FROM _primacy_requests WHERE key > ''"
+        with self._writer.transaction():
+            return int(str(self._writer.execute_own(sql).rows[0][0]))
+
+    def insert(self, key: str, *, returning: str = "1") -> int:
+        """Insert a row with an idempotency key and return the table's row count."""
+        run = Run(1, [Statement(f"INSERT INTO t VALUES (1) RETURNING {returning}", [[]])], key=key)
+        run_alone(self._writer, run, self._kept)
+        (row,) = self._writer.run("SELECT count(*) FROM t").rows
+        return int(str(row[0]))
+
+    def key(self, text: str, *, age_s: float = 0.0) -> str:
+        return key_at(int((self._clock.at_s - age_s) * 1000), text)
+
+
+@pytest.fixture
+def clock() -> SetClock:
+    return SetClock()
+
+
+@pytest.fixture
+def stage(tmp_path: Path, clock: SetClock) -> Iterator[Stage]:
+    seeds = random.Random(1)
+    path = tmp_path / "db.sqlite"
+    with closing(Writer(path, StorageSettings(), clock=clock, seeds=seeds)) as writer:
+        yield Stage(writer, clock)
+        writer.rollback()
+
+
+def test_a_clock_that_was_ahead_for_a_while_leaves_new_keys_usable(
+    stage: Stage, clock: SetClock
+) -> None:
+    before = stage.key("before")
+    assert stage.insert(before) == 1
+    clock.at_s += 30 * DAY_S
+    stage.forget()
+    clock.at_s -= 30 * DAY_S - FORGET_EVERY_S
+    with pytest.raises(OutcomeUnknown):
+        stage.insert(before)
+    assert stage.insert(stage.key("behind")) == 2
+
+
+def test_expired_key_is_never_executed_again(stage: Stage, clock: SetClock) -> None:
+    oldest, old = stage.key("a"), stage.key("b")
+    assert [stage.insert(oldest), stage.insert(old)] == [1, 2]
+    clock.at_s += KEEP_S + 1
+    stage.forget()
+    for key in (oldest, old):
+        with pytest.raises(OutcomeUnknown, match="older than the answers that are kept"):
+            stage.insert(key)
+    assert stage.insert(stage.key("c")) == 3
+    stage.forget()
+    with pytest.raises(OutcomeUnknown):
+        stage.insert(old)
+
+
+def test_many_large_results_expire_in_records_that_fit_the_log(
+    stage: Stage, clock: SetClock
+) -> None:
+    for number in range(600):
+        stage.insert(stage.key(f"{number:04d}"), returning="zeroblob(60000)")
+    clock.at_s += KEEP_S + 1
+    while stage.is_due:
+        stage.forget()
+    assert stage.kept_count == 0
