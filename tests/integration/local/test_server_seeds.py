@@ -14,9 +14,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
 
 
 def start(engine, **options):
-    servers.directory(engine)
     settings = {"cluster": {"lease_ttl_s": 20.0}}
-    if engine != "postgresql":
+    if engine == "mysql":
         settings[engine] = {"server": servers.program(engine, f"{engine}d"), "user": "nobody"}
     return primacy.local_cluster(engine=engine, settings=settings, partitions=False, **options)
 
@@ -35,7 +34,9 @@ def query(cluster, sql):
 
 @pytest.mark.parametrize("engine", ["postgresql", "mariadb", "mysql"])
 @pytest.mark.filterwarnings("ignore:.*not taken over")
-def test_imported_rows_reach_a_replica(engine):
+def test_imported_rows_reach_a_replica(engine, monkeypatch):
+    servers.directory(engine)
+    monkeypatch.setenv("PATH", "/usr/bin:/bin")  # An ordinary user has no /usr/sbin.
     with start(engine, nodes=1) as old:
         query(old, "CREATE TABLE t AS SELECT 7 AS id")
         source = old.directory / "a/data"

@@ -25,6 +25,7 @@ from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import renew_identity
 from primacy.engines.mariadb.tls import tls_files
 from primacy.engines.node_state import replace_durably
+from primacy.engines.process import program_path
 from primacy.engines.seed import copy_tree, discard_seed, require_seed
 from primacy.errors import Rejected, Unavailable
 from primacy.model import ORIGIN, Epoch, Position
@@ -214,17 +215,14 @@ class Directory(DataDirectory[ServerMark]):
     def _run_installer(self, argv: list[str], incoming: Path, script: str = "") -> None:
         user = self.unix_user
         self._give(incoming)
-        argv = [*argv, f"--datadir={incoming}", f"--tmpdir={self._files.temporary}"]
+        argv = [program_path(argv[0]), *argv[1:]]
+        argv += [f"--datadir={incoming}", f"--tmpdir={self._files.temporary}"]
         if user is not None:
             argv.append(f"--user={user}")
         try:
             done = subprocess.run(
                 argv, input=script, capture_output=True, text=True, timeout=INSTALL_S, check=False
             )
-        except FileNotFoundError as error:
-            raise Rejected(
-                f"{argv[0]} is not installed", hint="Install the database server."
-            ) from error
         except subprocess.TimeoutExpired as error:
             raise Unavailable(
                 f"{argv[0]} took longer than {INSTALL_S:.0f} s", hint="Try again."
