@@ -24,7 +24,9 @@ async def read_view(store: Store, clock: Clock) -> StoreView:
 def primary_problems(view: StoreView, nodes: Collection[NodeId], since_s: float) -> list[str]:
     """Say why none of `nodes` has reported itself a writable primary since a wall-clock time."""
     if view.primary is None or view.primary.node not in nodes:
-        return ["no primary has been elected"]
+        activities = {name: view.nodes[name].doing for name in nodes if name in view.nodes}
+        failures = [f"{name}: {text}" for name, text in activities.items() if " failed " in text]
+        return ["no primary has been elected", *failures]
     status = view.nodes.get(view.primary.node)
     if status is None or status.wall_s < since_s or status.is_read_only:
         return [f"{view.primary.node} does not accept writes yet"]

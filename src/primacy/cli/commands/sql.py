@@ -136,8 +136,7 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
         )
     found = loaded(config)
     if not run_to_end(_holds_shard_map(found)):
-        if found.store.only:
-            raise Rejected("a store-only cluster has no database", hint="Use `primacy kv`.")
+        _check_has_shell(found)
         return adapter_for(found).url(found, user=user, is_read=is_read)
     if is_read:
         raise Rejected("a sharded database reads from its primaries", hint="Leave --read out.")
@@ -145,6 +144,20 @@ def _url(url: str | None, config: Path | None, user: str, *, is_read: bool) -> s
 
     sharded = sharded_url(found)
     return (replace(sharded, user=user, secret="") if user else sharded).render()
+
+
+def _check_has_shell(config: Config) -> None:
+    """Name the right command for a store-only cluster or a local cluster of another engine."""
+    if config.store.only:
+        raise Rejected("a store-only cluster has no database", hint="Use `primacy kv`.")
+    if (engine := config.cluster.engine) != "sqlite":
+        from primacy.local.setup import is_local
+
+        if is_local(config.directory):
+            raise Rejected(
+                f"`primacy sql` works with the SQLite engine, and this cluster runs {engine}",
+                hint="`primacy up` prints the command for its own client, with the login.",
+            )
 
 
 async def _holds_shard_map(config: Config) -> bool | None:
