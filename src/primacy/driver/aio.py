@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from types import TracebackType
 from typing import Any, Literal, Self
 
+from primacy.driver.async_sockets import READ_AHEAD_MAX as READ_AHEAD_MAX
 from primacy.driver.async_sockets import AsyncRunner as AsyncRunner
 from primacy.driver.attributes import (
     LEGACY_TRANSACTION_CONTROL,
