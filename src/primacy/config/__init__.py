@@ -44,6 +44,9 @@ from primacy.config.sections import (
 )
 from primacy.config.sqlite import Sqlite
 
+# The names of release 0.1.0.
+ROUTER_DOORS, SERVER_DOORS, door_keys = ROUTER_PORTS, SERVER_PORTS, port_keys
+
 __all__ = [
     "CONFIG_BYTES_MAX",
     "CONFIG_NAME",
@@ -57,8 +60,10 @@ __all__ = [
     "NODES_MAX",
     "OWNED_SETTINGS",
     "PROFILES",
+    "ROUTER_DOORS",
     "ROUTER_PORTS",
     "SECRET_BYTES",
+    "SERVER_DOORS",
     "SERVER_PORTS",
     "Api",
     "Cluster",
@@ -71,6 +76,7 @@ __all__ = [
     "Router",
     "Section",
     "Sqlite",
+    "door_keys",
     "is_loopback",
     "load",
     "parse",

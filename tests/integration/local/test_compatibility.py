@@ -61,3 +61,12 @@ def test_program_written_for_the_release_runs(upgraded):
     line = [sys.executable, RELEASES / "program_0_1_0.py", upgraded.url, *ports]
     output = subprocess.check_output(line, text=True, timeout=120)
     assert output == "1 duplicate tea 1 held True host-a"
+
+
+def test_configuration_keeps_its_released_names(upgraded):
+    from primacy.config import ROUTER_DOORS, SERVER_DOORS, door_keys
+
+    node = upgraded.config.node("a")
+    assert {*ROUTER_DOORS, *SERVER_DOORS} <= {*door_keys("sqlite", has_database=True)}
+    assert upgraded.config.api_door("a").port == node.api_port
+    assert node.database_door.port == node.database_port
