@@ -98,7 +98,7 @@ def test_a_planted_bug_is_shrunk_to_one_fault_or_two(
     assert decoded(path.read_bytes(), "file") == smallest.record
     assert f"{len(smallest.record.nodes)} nodes" in shrinking.lines()[1]
     assert shrinking.as_json()["faults_before"] == len(first.record.strikes)
-    assert "breaks at" in capsys.readouterr().err
+    assert "fails at" in capsys.readouterr().err
     assert smallest.broken == first.broken
     assert len(first.record.strikes) >= FAULTS_MIN
     assert len(smallest.record.strikes) <= 2
@@ -118,7 +118,7 @@ def test_a_file_of_choices_is_replayed_by_the_command(
     path.write_bytes(encoded(choices))
     assert exit_code_of(["sim", "replay", "4", "--choices", str(path)]) == 0
     said = capsys.readouterr()
-    assert "nothing broke" in said.out
+    assert "no violation" in said.out
     assert said.err == ""
     path.write_bytes(encoded(msgspec.structs.replace(choices, broken="election-safety")))
     assert exit_code_of(["sim", "replay", "4", "--choices", str(path)]) == 0
@@ -149,5 +149,5 @@ def test_a_seed_that_breaks_nothing_has_nothing_to_shrink(
 ) -> None:
     path = tmp_path / "choices.json"
     assert exit_code_of(["sim", "shrink", "4", "--seconds", "5", "--out", str(path)]) == 2
-    assert "seed 4 broke nothing" in capsys.readouterr().err
+    assert "seed 4 violated no invariant" in capsys.readouterr().err
     assert not path.exists()

@@ -106,7 +106,7 @@ WRONG = {
     "a name that is no file's": (
         file(more='[sqlite]\ndatabase = "../db"'),
         "sqlite.database",
-        "lower-case letters, digits, - and _",
+        "lower-case letters, digits, - or _",
     ),
     "an idle limit that is never reached": (
         file(more="[sqlite]\ntransaction_idle_s = 31"),
@@ -201,7 +201,7 @@ def test_cascade_must_leave_enough_direct_replicas_for_acks() -> None:
     assert config.upstreams == {"n4": "n2"}
     assert not any("upstream" in each for each in warnings(config))
     few = accepted(_below(file(), "n3", "n2"))
-    assert any("writes wait until a node of the cascade" in each for each in warnings(few))
+    assert any("until a cascading replica replaces it" in each for each in warnings(few))
     none = _below(_below(file(), "n3", "n2"), "n2", "n1")
     assert "2 nodes that may be primary must have no upstream" in mistakes(none)["nodes"]
     circle = _below(_below(FOUR, "n3", "n4"), "n4", "n3")

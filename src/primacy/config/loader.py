@@ -109,8 +109,8 @@ def parse(tree: dict[str, object], directory: Path) -> tuple[Config | None, list
 
 
 _NAME_RULES = {
-    "sqlite.database": "lower-case letters, digits, - and _, a letter first, at most 63 long",
-    "cluster.name": "lower-case letters, digits and hyphens, a letter first, at most 31 long",
+    "sqlite.database": "up to 63 lower-case letters, digits, - or _, starting with a letter",
+    "cluster.name": "up to 31 lower-case letters, digits or hyphens, starting with a letter",
 }
 
 
@@ -120,7 +120,7 @@ def _problem(loc: tuple[int | str, ...], kind: str, message: str, value: object)
     if loc[:2] == ("durability", "acks"):
         place, message = place[:2], "must be a whole number >= 0, 'quorum' or 'all'"
     elif loc[1:2] == ("settings",) and len(loc) > 2:
-        place, message = place[:3], "must be a text, a whole number, true or false"
+        place, message = place[:3], "must be a string, a whole number, true or false"
     key = ".".join(place)
     match kind:
         case "extra_forbidden":

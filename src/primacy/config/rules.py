@@ -98,10 +98,12 @@ def _address_problems(config: Config) -> Iterator[Problem]:
 def _node_problems(config: Config) -> Iterator[Problem]:
     for name in config.members:
         if not all(each.isalnum() or each == "-" for each in name) or not name[:1].isalpha():
-            rule = "a node's name is letters, digits and hyphens, a letter first"
+            rule = "a node's name must be letters, digits and hyphens, starting with a letter"
             yield Problem(f"nodes.{name}", "", rule)
         elif len(name) > 32 or not name.isascii() or name != name.lower():
-            yield Problem(f"nodes.{name}", "", "a node's name is lower-case ASCII, at most 32 long")
+            yield Problem(
+                f"nodes.{name}", "", "a node's name must be at most 32 lower-case ASCII characters"
+            )
     yield from config.store.problems(
         has_databases=bool(config.data_nodes), consensus=config.cluster.consensus
     )
@@ -228,8 +230,8 @@ def _durability_warnings(config: Config) -> Iterator[str]:
     direct = len(direct_nodes(config))
     if is_strict and config.upstreams and direct == acks + 1:
         yield (
-            f"{direct} nodes without an upstream and acks = {acks}: while one of them is down,"
-            " writes wait until a node of the cascade has taken its place, about a second."
+            f"{direct} nodes without an upstream and acks = {acks}: if one of them fails, writes"
+            " wait about a second until a cascading replica replaces it."
         )
     if acks == 0:
         yield "acks = 0: a failover may lose acknowledged writes. They are counted and saved."

@@ -23,7 +23,7 @@ def unread(error: Exception, hint: str) -> str:
     """
     match error.__cause__ or error:
         case PermissionError():
-            return "only its owner may read it. Run this as that user, such as by sudo"
+            return "only its owner may read it. Run this as that user, for example with sudo"
         case OSError() as cause:
             return f"{cause.strerror}. {hint}"
         case Rejected():

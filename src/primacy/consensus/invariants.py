@@ -39,7 +39,7 @@ class Invariant:
 
 INVARIANTS = (
     Invariant("election-safety", "group", "a term has at most one leader", "Raft, figure 3"),
-    Invariant("one-vote-per-term", "voter", "a name votes once in a term", "Raft, 5.2"),
+    Invariant("one-vote-per-term", "voter", "a node votes once per term", "Raft, 5.2"),
     Invariant("leader-append-only", "leader", "a leader only appends", "Raft, figure 3"),
     Invariant("log-matching", "group", "same index and term: same prefix", "Raft, figure 3"),
     Invariant("leader-completeness", "group", "committed: in later leaders", "Raft, figure 3"),
@@ -211,7 +211,7 @@ class RaftHistory:
         name = "durable-before-acknowledged"
         if before is not None:
             holds = before.is_kept_by(member)
-            _require(name, holds, f"{member}: its disk has forgotten a term or a vote")
+            _require(name, holds, f"{member}: a term or a vote was lost from its disk")
         entries = member.log.slice(member.log.base_index + 1, member.last_index)
         self._note_entries(member, entries)
         disk, earlier = _Disk(), self._disks.get(member.node)
@@ -221,7 +221,7 @@ class RaftHistory:
         self._incarnations[disk] = member.incarnation
         unanswered = [] if before is None else before.writes
         lost = None if earlier is None else disk.lacks_after(earlier, unanswered)
-        detail = f"{member}: its disk answered for {lost} and has it no more"
+        detail = f"{member}: its disk lost {lost} after reporting it durable"
         _require(name, lost is None, detail)
 
     def applied_term(self, index: LogIndex) -> Term:

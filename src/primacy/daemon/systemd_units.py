@@ -141,7 +141,7 @@ def _command(program: Path, arguments: Iterable[object]) -> str:
     """Build an ExecStart line. systemd expands `$` in arguments, but not in the program path."""
     if any(letter in UNSAFE for letter in str(program)):
         raise Rejected(
-            f"systemd starts no program whose path has quotes or backslashes: {program}",
+            f"systemd cannot start a program whose path has quotes or backslashes: {program}",
             hint="Install primacy elsewhere.",
         )
     words = (_quoted(str(word)).replace("$", "$$") for word in arguments)

@@ -97,7 +97,7 @@ class Channel:
             return message
         if isinstance(message, Failure) and message.number == 0:
             raise Lost(message.what)
-        raise Lost(f"the server sent {type(message).__name__} out of turn")
+        raise Lost(f"the server sent an unexpected {type(message).__name__}")
 
     def forget_cursor(self, cursor: int, *, deadline_s: float) -> Steps[None]:
         yield from self.send(CloseCursor(cursor), deadline_s=deadline_s)

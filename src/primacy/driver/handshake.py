@@ -148,7 +148,7 @@ class Connector:
             return self._refused(welcome)
         is_proof_missing = greeting.needs_login and not signature and not target.tls_cert
         if is_proof_missing or not isinstance(welcome, Welcome):
-            raise Lost(f"the server sent {type(welcome).__name__} out of turn")
+            raise Lost(f"the server sent an unexpected {type(welcome).__name__}")
         if welcome.signature != signature:
             raise ProgrammingError(
                 f"{greeting.node} does not know the password that it asks for",

@@ -72,7 +72,7 @@ def value_of(value: object, place: str) -> Value:
             if not _INTEGER_MIN <= value <= _INTEGER_MAX:
                 raise IntegerOverflow(
                     f"parameter {place} is an integer of more than 64 bits",
-                    hint="SQLite's integers have 64 bits with a sign. Store it as text.",
+                    hint="SQLite's integers are signed 64-bit values. Store it as text.",
                 )
             return int(value)
         case bytes() | bytearray() | memoryview():

@@ -115,7 +115,7 @@ async def give_piece(writer: asyncio.StreamWriter, piece: bytes, ends: Ends) -> 
             await wire.send_piece(writer, piece)
     except TimeoutError as error:
         raise Unavailable(
-            f"the receiver took nothing for {ends.silence_s:.0f} s",
+            f"the receiver read no data for {ends.silence_s:.0f} s",
             hint="Check the receiving node.",
         ) from error
 
@@ -153,7 +153,10 @@ async def asking(
         await wire.send(writer, wire.Proof(mac=mac))
         answer = await wire.receive(reader, wire.Header, within_s=ends.silence_s)
         if not proofs.is_proof(answer.mac, wire.mac(ends.secret, "donor", hello, challenge)):
-            raise Rejected("the donor does not know the secret", hint="Check the secret of both.")
+            raise Rejected(
+                "the donor does not know the secret",
+                hint="Check that both nodes have the same secret.",
+            )
         yield reader, writer, answer.total_bytes
     except (ConnectionError, ssl.SSLError) as error:
         raise Unavailable("the clone's connection was lost", hint="Try again.") from error

@@ -111,7 +111,7 @@ async def receive_piece(
             return await reader.readexactly(length)
     except TimeoutError as error:
         raise Unavailable(
-            f"the clone was silent for {within_s:.0f} s", hint="Try again."
+            f"the clone received no data for {within_s:.0f} s", hint="Try again."
         ) from error
     except (asyncio.IncompleteReadError, OSError) as error:
         raise Unavailable("the clone's connection was lost", hint="Try again.") from error

@@ -192,8 +192,8 @@ def _check_bond(program: str, uid: int) -> None:
         gains = "file capabilities"
     if gains and not is_ignored:
         raise StartRefused(
-            f"{program} has {gains}: the kernel would not end it together with its guard."
-            f" Remove them: setcap -r {program}; chmod ug-s {program}"
+            f"{program} has {gains}, so the kernel would not kill it when its guard exits. Run:"
+            f" setcap -r {program}; chmod ug-s {program}"
         )
 
 

@@ -104,7 +104,7 @@ class Namespaces:
             if self._take():
                 break
         else:
-            raise Unavailable(f"{TRIES} networks were taken already", hint="Run it again.")
+            raise Unavailable(f"no free subnet was found in {TRIES} attempts", hint="Run it again.")
         try:
             for node in self._nodes:
                 self._add(node)

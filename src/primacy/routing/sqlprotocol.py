@@ -27,7 +27,7 @@ def failure_frame(refusal: Refusal, message: str) -> bytes:
 def _hint(refusal: Refusal) -> str:
     match refusal:
         case Refusal.NO_DATABASE:
-            return "Connect again; `primacy status` says what the cluster waits for."
+            return "Reconnect. `primacy status` shows what the cluster is waiting for."
         case Refusal.TOO_MANY:
             return "Close some connections, or raise router.max_connections."
         case _:

@@ -52,7 +52,8 @@ class LivenessCheck:
             end = min(len(files.log), len(primary.files.log))
             if files.log[:end] != primary.files.log[:end]:
                 self._invariants.fail(
-                    "replica-is-a-prefix", f"after the repair {name} differs from {record.node}"
+                    "replica-is-a-prefix",
+                    f"{name} differs from {record.node} after all faults were healed",
                 )
 
     def _in_store(self) -> str:
@@ -60,7 +61,7 @@ class LivenessCheck:
         for name, node in self._nodes.items():
             member = node.member.member
             if member is None or not node.agent_process.is_running:
-                return f"the agent of {name} does not run"
+                return f"the agent of {name} is not running"
             if name in self._spoiled and not member.raft.is_admitted:
                 continue  # A voter with a new disk stays excluded until an operator acts.
             members[name] = member
@@ -82,10 +83,10 @@ class LivenessCheck:
             return "there is no primary record"
         durability = self._invariants.ledger.durability.get(record.epoch)
         if durability is None:
-            return f"{record.node} has not recorded a D for epoch {record.epoch}"
+            return f"{record.node} has no durability record for epoch {record.epoch}"
         node = self._nodes[record.node]
         if not node.engine.process.is_running or node.engine.is_read_only:
-            return f"the doors of {record.node} are closed"
+            return f"writes are disabled on {record.node}"
         clock = node.router_process.clock
         if not node.page.passes(record.epoch, clock.local_s(self._invariants.world.now_s)):
             return f"the page of {record.node} is {node.page.state} for epoch {node.page.epoch}"
@@ -117,7 +118,7 @@ class LivenessCheck:
             if not engine.process.is_running or engine.receiver.upstream not in upstreams:
                 return f"{name} does not follow {record.node}"
             if engine.receiver.observed().error or not engine.receiver.is_connected:
-                return f"{name} does not receive: {engine.receiver.observed().error}"
+                return f"{name} is not receiving the log: {engine.receiver.observed().error}"
             if engine.files.applied < asked[1]:
                 return f"{name} has applied {engine.files.applied} of {asked[1]}"
         return ""

@@ -50,7 +50,7 @@ class Verdict:
 
     def __str__(self) -> str:
         if self.broken is None:
-            return f"seed {self.seed}: nothing broke in {self.at_s:.0f} s ({self.setup})"
+            return f"seed {self.seed}: no violation in {self.at_s:.0f} s ({self.setup})"
         return f"seed {self.seed}: at {self.at_s:.3f} s {self.broken}. {self.replay_command}"
 
 

@@ -320,7 +320,8 @@ class Run:
         while lacking := healing.lacking() or self._unserved(writers, healed_at_s):
             if self.world.now_s >= deadline_s:
                 self.invariants.fail(
-                    "no-dead-end", f"after {CONVERGE_WITHIN_S:.0f} s of calm: {lacking}"
+                    "no-dead-end",
+                    f"{CONVERGE_WITHIN_S:.0f} s after all faults were healed: {lacking}",
                 )
                 return
             self._advance(self.world.now_s + CONVERGE_LOOK_S)

@@ -348,7 +348,7 @@ def shrink_seed(  # noqa: PLR0913 - one keyword for each input of a run
     first = run(None)
     if first.broken is None:
         raise Rejected(
-            f"seed {seed} broke nothing in {first.at_s:.0f} s",
+            f"seed {seed} violated no invariant in {first.at_s:.0f} s",
             hint="Shrink a seed that `sim run` reports as failed, with the same --seconds.",
         )
     noise = misfortunes(draw(seed, engine))

@@ -132,7 +132,7 @@ def check_sql_port(cluster, port, outsiders):
     with pytest.raises(PrimacyError, match="requires TLS"):
         query(url, "DELETE FROM t")
     for tls in outsiders[1:3]:
-        with pytest.raises(PrimacyError, match="none was named"):
+        with pytest.raises(PrimacyError, match="requires a user name"):
             query(url, "DELETE FROM t", tls_ca=tls.ca_file, tls_cert=tls.cert_file)
     with pytest.raises(PrimacyError, match="wrong user or password"):
         query(url, "SELECT * FROM t", tls_ca=ca_of(cluster), user="admin", password="guess")

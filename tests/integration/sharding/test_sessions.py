@@ -183,7 +183,7 @@ def test_replicas_and_the_change_feed_see_no_prepared_write(cluster, client):
     with open_session(cluster.read_url) as replica:
         until(lambda: replica.prepared() == [branch])
         assert (replica.query(READ), marked_changes()) == ([(0,)], [])
-        with pytest.raises(Error, match="belong to primacy"):
+        with pytest.raises(Error, match="reserved for primacy"):
             replica.query("SELECT * FROM _primacy_prepared")
         client.resolve(branch, commit=True)
         until(lambda: replica.query(READ) == [("marked",)])

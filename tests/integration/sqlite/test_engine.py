@@ -274,7 +274,7 @@ def test_database_from_different_history_than_its_log_is_not_promoted(trio: Trio
                 connection.execute(f"UPDATE {LOCAL} SET chain = chain + 1")
             sealed = await trio[B].engine.seal(Epoch(2))
             assert (sealed.received, sealed.applied) == (held, ORIGIN)
-            assert "two histories" in str(sealed.replication.error)
+            assert "histories differ" in str(sealed.replication.error)
 
     run(story())
 

@@ -380,12 +380,12 @@ def test_a_key_that_has_expired_is_never_executed_again(tmp_path: Path) -> None:
         connection.execute(insert, idempotency_key=old)
         connection.execute(insert, idempotency_key=db.idempotency_key())
         for _ in range(2):
-            with pytest.raises(db.OutcomeUnknown, match="older than the answers that are kept"):
+            with pytest.raises(db.OutcomeUnknown, match="older than the retention period"):
                 connection.execute(insert, idempotency_key=old)
             server.kill()
             server.start()
         assert connection.execute("SELECT count(*) FROM t").fetchone() == (2,)
-        with pytest.raises(db.Error, match="belong to primacy"):
+        with pytest.raises(db.Error, match="reserved for primacy"):
             connection.execute("DELETE FROM _primacy_requests")
         connection.close()
 
@@ -403,7 +403,7 @@ def test_login_requires_valid_user_and_password(tmp_path: Path) -> None:
         for user, password in (("app", "wrong"), ("nobody", "s3cret")):
             with pytest.raises(db.Error, match="wrong user or password"):
                 server.connect(user=user, password=password)
-        with pytest.raises(db.Error, match="none was named"):
+        with pytest.raises(db.Error, match="requires a user name"):
             server.connect()
         with Raw(server.port) as raw:
             assert isinstance(raw.receive(), Greeting)

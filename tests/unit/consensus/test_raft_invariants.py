@@ -85,7 +85,7 @@ def test_unconfirmed_write_may_have_replaced_confirmed_entries() -> None:
         if not is_broken:
             history.started(member(*landed))
             continue
-        with pytest.raises(InvariantBroken, match="has it no more"):
+        with pytest.raises(InvariantBroken, match="after reporting it durable"):
             history.started(member(*landed))
 
 

@@ -372,7 +372,7 @@ def test_response_to_another_request_is_not_accepted() -> None:
         return [Done(message.number - 1, None, [], 0, 1, 1, "", is_in_transaction=False)]
 
     world = World(Server("a", answers=[stale]))
-    with pytest.raises(OutcomeUnknown, match="out of turn"):
+    with pytest.raises(OutcomeUnknown, match="sent an unexpected"):
         execute(world, world.session())
 
 

@@ -136,7 +136,7 @@ REFUSED = {
     ),
     "strikes out of order": (
         encoded(msgspec.structs.replace(CHOICES, strikes=CHOICES.strikes[::-1])),
-        "order of time",
+        "sorted by time",
     ),
 }
 

@@ -252,7 +252,7 @@ async def _until_written(
     except TimeoutError:
         raise Unavailable(
             f"not written within {within_s:.0f} s on {', '.join(missing)}",
-            hint="Nothing was restarted. Their logs say why; apply the old file to go back.",
+            hint="Nothing was restarted. Check these nodes' logs, or apply the old file to revert.",
         ) from None
 
 
@@ -267,7 +267,8 @@ async def _missing(store: Store, members: Sequence[NodeId], record: ConfigRecord
     if refused:
         raise Conflict(
             f"refused by {'; '.join(refused)}",
-            hint="Nothing was restarted. Correct it there, or apply the old file to go back.",
+            hint="Nothing was restarted. Fix the problem on that host, or apply the old file to"
+            " revert.",
         )
     return [name for name in members if seen[name].file != record.digest]
 

@@ -112,7 +112,7 @@ def uninstall(
     for path in removed:
         say(f"{'would remove' if is_dry else 'removed'}: {path}")
     if not removed:
-        say(f"no unit of {node} that `primacy service install` wrote is in {unit_dir}")
+        say(f"{unit_dir} has no unit for {node} from `primacy service install`")
 
 
 # ---- Unit files

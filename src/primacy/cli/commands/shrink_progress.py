@@ -53,7 +53,7 @@ class ShrinkProgress:
         now_s = self._clock.now_s()
         if outcome is not None:
             self._path.write_bytes(encoded(outcome.record))
-            said = f"{outcome.record}, breaks at {outcome.at_s:.1f} s"
+            said = f"{outcome.record}, fails at {outcome.at_s:.1f} s"
         elif now_s - self._told_at_s > PROGRESS_EVERY_S:
             said = "nothing smaller yet"
         else:

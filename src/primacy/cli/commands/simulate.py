@@ -101,7 +101,7 @@ def replay(  # noqa: PLR0913 - one for each option
     elif told is None:
         say(str(verdict))
     else:
-        ended = "nothing broke" if verdict.broken is None else str(verdict.broken)
+        ended = "no violation" if verdict.broken is None else str(verdict.broken)
         say(f"seed {seed} with {choices} ({told}): at {verdict.at_s:.3f} s {ended}")
     raise typer.Exit(0 if verdict.broken is None else 1)
 

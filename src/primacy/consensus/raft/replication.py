@@ -57,7 +57,7 @@ class Replication:
             core.effects.append(Refused(proposal.proposal_id, core.node, reason))
             return
         if not all(proposal.commands):
-            reason = "an empty command stands for the no-op of a new leader"
+            reason = "an empty command is reserved for the no-op of a new leader"
             core.effects.append(Refused(proposal.proposal_id, core.node, reason))
             return
         first = LogIndex(core.log.last_index + 1)

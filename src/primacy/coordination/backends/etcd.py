@@ -194,4 +194,4 @@ class EtcdStore:
 
 
 def _lease_ended() -> LeaseLost:
-    return LeaseLost("the lease has ended", hint="Take a new one; its keys are gone.")
+    return LeaseLost("the lease has ended", hint="Its keys have been deleted. Request a new lease.")

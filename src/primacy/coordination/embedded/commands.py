@@ -203,7 +203,7 @@ def problem_with(body: Body, *, ttl_min_s: float = LEASE_TTL_MIN_S) -> Failure |
                 return None
             return rejected(
                 f"a lease of {ttl_s} s was asked for",
-                f"A ttl lies between {ttl_min_s} and {LEASE_TTL_MAX_S:.0f} s.",
+                f"The ttl must be between {ttl_min_s} and {LEASE_TTL_MAX_S:.0f} s.",
             )
         case Revoke():
             return None

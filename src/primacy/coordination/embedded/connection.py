@@ -35,7 +35,9 @@ WATCH_QUEUE_MAX = 256
 At this limit, a dedicated connection stops reading, and a shared one ends the watch with `BEHIND`.
 """
 
-BEHIND = Failure(Refusal.UNAVAILABLE, "its reader is behind", "Watch on a connection of its own.")
+BEHIND = Failure(
+    Refusal.UNAVAILABLE, "its reader is behind", "Use a separate connection for the watch."
+)
 
 
 TICKETS_MAX = 65_536
@@ -112,7 +114,7 @@ class Connection(asyncio.Protocol):
             if not future.done():
                 error = OutcomeUnknown(
                     f"the connection was lost before the answer came ({exc or 'closed'})",
-                    hint="Read what the request would have changed, then decide anew.",
+                    hint="Check whether the request took effect before retrying.",
                 )
                 future.set_exception(error)
 
@@ -170,7 +172,7 @@ class Connection(asyncio.Protocol):
                 self.close()
             raise OutcomeUnknown(
                 f"no answer came within {within_s:.2f} s",
-                hint="Read what the request would have changed, then decide anew.",
+                hint="Check whether the request took effect before retrying.",
             ) from error
         finally:
             timer.cancel()

@@ -160,7 +160,10 @@ class Kv:
     def _grant(self, index: LogIndex, ttl_s: float) -> Applied:
         if len(self.leases) >= LEASES_MAX:
             return Applied(
-                rejected(f"the store holds {LEASES_MAX} leases", "Revoke some, or let them end.")
+                rejected(
+                    f"the store holds {LEASES_MAX} leases",
+                    "Revoke some leases, or let them expire.",
+                )
             )
         lease = LeaseId(index)
         self.leases.add(LeaseRecord(lease, ttl_s, index))
@@ -339,5 +342,7 @@ class Kv:
 
 def _lease_lost(lease: LeaseId) -> Failure:
     return Failure(
-        Refusal.LEASE_LOST, f"lease {lease} has ended", "Take a new one; its keys are gone."
+        Refusal.LEASE_LOST,
+        f"lease {lease} has ended",
+        "Its keys have been deleted. Request a new lease.",
     )

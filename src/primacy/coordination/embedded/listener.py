@@ -309,7 +309,7 @@ class StoreListener:
                     connection.send(Response(number, failure))
             case body:
                 if connection.outstanding_count >= OUTSTANDING_MAX:
-                    full = f"{OUTSTANDING_MAX} requests of this connection wait"
+                    full = f"this connection has {OUTSTANDING_MAX} pending requests"
                     failure = Failure(Refusal.UNAVAILABLE, full, "Wait for some answers first.")
                     connection.send(Response(request.number, failure))
                     return

@@ -81,7 +81,7 @@ class Sessions:
         if write.sequence < session.floor:
             return Failure(
                 Refusal.ANSWER_GONE,
-                f"write {write.sequence} of session {write.session} was given up by its client",
+                f"write {write.sequence} of session {write.session} was abandoned by its client",
                 "Read the keys to see whether the write took effect.",
             )
         known = session.answers.get(write.sequence)

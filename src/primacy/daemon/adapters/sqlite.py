@@ -187,10 +187,10 @@ def library_problems(version: str, options: tuple[str, ...]) -> Iterator[Problem
     if known < LIBRARY_MIN:
         wanted = ".".join(map(str, LIBRARY_MIN))
         rule = f"at least {wanted} is needed: pip install --upgrade apsw"
-        yield Problem("the SQLite of apsw", version, rule)
+        yield Problem("apsw's SQLite library", version, rule)
     if NEEDED_OPTION not in options:
-        rule = f"was built without {NEEDED_OPTION}: install apsw from a wheel of its own"
-        yield Problem("the SQLite of apsw", version, rule)
+        rule = f"was built without {NEEDED_OPTION}: install an official apsw wheel"
+        yield Problem("apsw's SQLite library", version, rule)
 
 
 def users_problems(path: Path) -> Iterator[Problem]:
@@ -199,7 +199,10 @@ def users_problems(path: Path) -> Iterator[Problem]:
         mode = stat.S_IMODE(path.stat().st_mode)
         users = users_in(path)
     except OSError as error:
-        rule = f"{error.strerror}. Copy it to every host; `primacy sql --new-user` makes its lines"
+        rule = (
+            f"{error.strerror}. Create entries with `primacy sql --new-user`, and copy the file to"
+            " every host"
+        )
         yield Problem(key, shown, rule)
         return
     except Rejected as error:
@@ -208,7 +211,7 @@ def users_problems(path: Path) -> Iterator[Problem]:
     if mode & 0o077:
         yield Problem(key, shown, f"others may read it (mode {mode:04o}). Run: chmod 600 {path}")
     if not users:
-        yield Problem(key, shown, "names no user: nobody could connect")
+        yield Problem(key, shown, "names no user, so no client could connect")
 
 
 def _directory_problems(config: Config, node: NodeId) -> Iterator[Problem]:

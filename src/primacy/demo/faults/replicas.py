@@ -158,7 +158,7 @@ async def replica_agent(stage: FaultContext, primary: NodeId) -> None:
     """
     epoch = stage.epoch
     replica = stage.any_replica(primary)
-    stage.say("demo", f"{replica}'s agent is killed, its server goes on acknowledging")
+    stage.say("demo", f"{replica}'s agent is killed while its server keeps acknowledging")
     try:
         stage.cluster.signal_part(replica, "agent", signal.SIGKILL)
         await stage.pause(AGENT_DEAD_S)

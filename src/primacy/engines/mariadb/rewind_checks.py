@@ -74,11 +74,15 @@ def check_tables(connection: Connection, tables: Collection[str], reading: Readi
         total_bytes += int(str(found[0]["bytes"] or 0))
         columns = integer(connection, _COLUMNS, schema, name)
         if reading.columns.get(table) != columns or integer(connection, _GENERATED, schema, name):
-            raise _cannot(f"{table} has {columns} columns, its rows in the log have others")
+            raise _cannot(
+                f"{table} has {columns} columns, but its rows in the log have a different number"
+            )
         if integer(connection, _CASCADES, schema, name):
             raise _cannot(f"foreign keys change other tables when {table} changes")
     if total_bytes > TABLE_BYTES_MAX:
-        raise _cannot(f"the touched tables have {total_bytes >> 20} MB, too much to be compared")
+        raise _cannot(
+            f"the affected tables have {total_bytes >> 20} MB, which is too much to compare"
+        )
 
 
 def parts_of(table: str) -> tuple[str, str]:

@@ -152,7 +152,7 @@ class Source:
                 return
             if clock.now_s() >= deadline_s:
                 raise Unavailable(
-                    "no replica acknowledges yet, so the first write would wait for ever",
+                    "no replica acknowledges yet, so the first write would block forever",
                     hint="Writes are enabled when one does.",
                 )
             await clock.sleep(POLL_S)

@@ -94,7 +94,8 @@ class Rewinder:
         at = theirs.point.index
         if at < rewind.current_position.sequence:
             raise Conflict(
-                f"{primary} has applied {theirs.point.position}, less than what both have",
+                f"{primary} has applied only up to {theirs.point.position}, which is before the"
+                " last common record",
                 hint="Clone the node.",
             )
         await self._actions.follow(primary, epoch, apply_until=at)

@@ -43,7 +43,7 @@ class Holds:
     def hold(self, name: str, index: int) -> None:
         if name not in self._indexes and len(self._indexes) >= HOLDS_MAX:
             raise Rejected(
-                f"the log is held by {HOLDS_MAX} names already: {name} would be one more",
+                f"the log already has the maximum of {HOLDS_MAX} holds, so {name} cannot be added",
                 hint="Release a hold that is no longer needed.",
             )
         self._indexes[name] = index

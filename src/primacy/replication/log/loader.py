@@ -98,7 +98,7 @@ def needing_space(directory: Path) -> Iterator[None]:
             raise
         raise DiskFull(
             f"no space for the log in {directory}",
-            hint="Nothing was written. Make space on the disk of the node's state directory.",
+            hint="Nothing was written. Free some disk space in the node's state directory.",
         ) from error
 
 

@@ -179,7 +179,7 @@ class Log(LogReader):
             elif self._spans[-1].node != source:
                 raise Conflict(
                     f"epoch {epoch} belongs to {self._spans[-1].node}, not to {source}",
-                    hint="Two nodes would write one epoch. Stop this one and look for the reason.",
+                    hint="Two nodes would write in the same epoch. Stop this one and investigate.",
                 )
             if not entries:
                 return b""
@@ -434,6 +434,7 @@ class Log(LogReader):
     def _poison(self, error: OSError) -> Unavailable:
         self._failure = Unavailable(
             f"the log in {self.directory} cannot be written: {error}",
-            hint="This node stops. Look at the disk (space, errors), then start it again.",
+            hint="This node is stopping. Check the disk for errors and free space, then restart"
+            " it.",
         )
         return self._failure

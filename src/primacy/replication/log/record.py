@@ -234,7 +234,7 @@ def decode(data: bytes) -> Iterator[tuple[Header, bytes]]:
 
 def _no_record(offset: int, size: int) -> Corrupt:
     return Corrupt(
-        f"at byte {offset} of {size} no whole record begins",
+        f"no complete record begins at byte {offset} of {size}",
         hint="Read it again; `primacy log verify` finds damage in a file.",
     )
 

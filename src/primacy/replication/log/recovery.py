@@ -131,7 +131,7 @@ class Scanned:
         except (Conflict, Corrupt) as error:
             raise corrupt(self.path, offset, error.what) from error
         if header.source != self._source:
-            raise corrupt(self.path, offset, "a record is not by the primary of its epoch")
+            raise corrupt(self.path, offset, "a record was not written by the primary of its epoch")
         self.index.add(header.index, offset)
 
     def _found_damage(self, what: str) -> None:

@@ -81,33 +81,33 @@ def read_head(path: Path, number: int) -> Head:
         fixed = file.read(_HEAD_BYTES)
         stored, epoch, index, chain, salt, length = _fixed_part(path, fixed)
         if stored != number:
-            raise corrupt(path, _PREFIX.size + 4, f"the head says that this is file {stored}")
+            raise corrupt(path, _PREFIX.size + 4, f"the header has the file number {stored}")
         if length > HEAD_BYTES_MAX:
-            raise corrupt(path, _HEAD.size - 4, f"the head announces {length} bytes")
+            raise corrupt(path, _HEAD.size - 4, f"the header declares {length} bytes")
         listed = file.read(length)
     if length_at(listed, 0) != length or not is_sound(listed, 0, length):
-        raise corrupt(path, _HEAD_BYTES, "the list of GTIDs at its head is damaged")
+        raise corrupt(path, _HEAD_BYTES, "the GTID list in its header is damaged")
     header = header_at(listed)
     before = Point(Epoch(epoch), index, chain)
     if header.kind is not Kind.GTID_LIST or header.point != before:
-        raise corrupt(path, _HEAD_BYTES, "the list of GTIDs at its head belongs to another file")
+        raise corrupt(path, _HEAD_BYTES, "the GTID list in its header belongs to another file")
     gtids = GtidSet.parse(listed[HEADER_BYTES:].decode())
     return Head(number, before, gtids, salt, _HEAD_BYTES + length)
 
 
 def _fixed_part(path: Path, fixed: bytes) -> tuple[int, int, int, int, int, int]:
     if len(fixed) < _HEAD_BYTES:
-        raise corrupt(path, 0, f"the file has {len(fixed)} bytes, its head alone has more")
+        raise corrupt(path, 0, f"the file has {len(fixed)} bytes, which is less than its header")
     magic, version, prefix_crc, number, epoch, index, chain, salt, length = _HEAD.unpack_from(fixed)
     if magic != MAGIC or prefix_crc != zlib.crc32(fixed[: _PREFIX.size]):
-        raise corrupt(path, 0, "the head is damaged, or this is no log of primacy")
+        raise corrupt(path, 0, "the header is damaged, or this is not a primacy log")
     if version != VERSION:
         raise Rejected(
             f"{path} has version {version} of the log's format, this primacy reads {VERSION}",
             hint="Nothing was changed. Run the release that wrote it, or a newer one.",
         )
     if int.from_bytes(fixed[_HEAD.size :], "little") != zlib.crc32(fixed[: _HEAD.size]):
-        raise corrupt(path, 0, "the head is damaged")
+        raise corrupt(path, 0, "the header is damaged")
     return number, epoch, index, chain, salt, length
 
 

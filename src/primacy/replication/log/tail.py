@@ -100,6 +100,6 @@ class Tail:
             self._size_bytes = self.end_offset
             raise DiskFull(
                 f"no space for {len(data)} bytes in {file_path(Path(), self.head.number)}",
-                hint="Nothing was written. Make space on the disk of the node's state directory.",
+                hint="Nothing was written. Free some disk space in the node's state directory.",
             ) from error
         self._size_bytes = max(self._size_bytes, behind + len(spare))

@@ -33,7 +33,7 @@ def judged(data: bytes, *, after: Point, spans: Sequence[Span]) -> tuple[Point, 
         length = length_at(data, offset)
         if not is_sound(data, offset, length):
             raise Corrupt(
-                f"received bytes are damaged: at {offset} of {len(data)} no whole record begins",
+                f"received bytes are damaged: no complete record begins at {offset} of {len(data)}",
                 hint="Reconnect and request the records again.",
             )
         header = header_at(data, offset)
@@ -44,7 +44,8 @@ def judged(data: bytes, *, after: Point, spans: Sequence[Span]) -> tuple[Point, 
             source = source_id(start.node)
         if header.source != source or header.kind is Kind.GTID_LIST:
             raise Conflict(
-                f"record {end.position} ({header.kind.name}) is not by the primary of its epoch",
+                f"record {end.position} ({header.kind.name}) was not written by the primary of its"
+                " epoch",
                 hint="The sender's log is invalid. Clone this node.",
             )
         offset += length

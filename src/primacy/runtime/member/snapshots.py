@@ -134,7 +134,7 @@ class SnapshotFile:
         if offset + len(data) > SNAPSHOT_BYTES_MAX:
             raise Rejected(
                 f"a snapshot exceeds {SNAPSHOT_BYTES_MAX} bytes",
-                hint="Remove keys from the store; it is meant for small facts.",
+                hint="Remove keys from the store, which is meant for small amounts of data.",
             )
         write_all(self._fd, data)
         self.offset += len(data)

@@ -92,8 +92,8 @@ class MemberStorage:
                 ) from error
             raise Rejected(
                 f"{directory} cannot be used: {error}",
-                hint="Give this process a directory of its own that it may write to, on a disk "
-                "that works and has space.",
+                hint="Give this process its own writable directory on a healthy disk with free"
+                " space.",
             ) from error
         return cls(opened, restored, lock, trailing_entries=trailing_entries)
 
@@ -255,7 +255,7 @@ def _newest_usable(snapshots: SnapshotStore, image: Image, sink: Sink) -> Snapsh
         raise damage
     if not _goes_on_from(SnapshotMeta(), image):
         raise Corrupt(
-            f"the log begins behind index {image.snapshot.index}, and no snapshot reaches it",
+            f"the log begins after index {image.snapshot.index}, and no snapshot covers the gap",
             hint="Nothing was changed. Restore the snapshot file, or remove the directory "
             "and run `primacy node replace`.",
         )

@@ -41,9 +41,13 @@ class StoreHistory:
         for item in result.items:
             held = self._value_at(item.key, result.revision)
             if held != item:
-                raise InvariantBroken(NAME, f"read {item} at {result.revision}, it was {held}")
+                raise InvariantBroken(
+                    NAME, f"read {item} at revision {result.revision}, but the store held {held}"
+                )
         if not result.items and self._value_at(key, result.revision) is not None:
-            raise InvariantBroken(NAME, f"read nothing of {key!r} at {result.revision}")
+            raise InvariantBroken(
+                NAME, f"a read of {key!r} at revision {result.revision} wrongly found nothing"
+            )
 
     def wrote(self, asked: Revision, revision: Revision) -> None:
         """Check the response to a transaction."""
@@ -53,7 +57,8 @@ class StoreHistory:
         self.checked_count += 1
         if revision < asked:
             raise InvariantBroken(
-                NAME, f"answered at revision {revision}, but {asked} was known when it was asked"
+                NAME,
+                f"the response has revision {revision}, but {asked} was known before the request",
             )
         if revision > self.revision:
             raise InvariantBroken(NAME, f"revision {revision} was never applied")

@@ -140,7 +140,10 @@ class Invariants:
         term = self._history.applied_term(lease.renewal)
         lived_s = self.world.now_s - self._appended[lease.renewal, term]
         if lived_s < lease.ttl_s / (1.0 + CLOCK_SKEW_MAX) - CLOCK_SLACK_S:
-            self.fail("a-lease-lives-its-ttl", f"{lease} ends {lived_s:.3f} s after its renewal")
+            self.fail(
+                "a-lease-lives-its-ttl",
+                f"lease {lease} ended only {lived_s:.3f} s after its renewal",
+            )
 
     def on_changes(  # noqa: C901  # One case for each kind of record.
         self, node: NodeId, batch: WatchBatch
@@ -149,7 +152,10 @@ class Invariants:
         known = self._batches.get(batch.revision)
         if known is not None:
             if known != batch:
-                self.fail("linearizable-store", f"{node} has another revision {batch.revision}")
+                self.fail(
+                    "linearizable-store",
+                    f"{node} applied different changes at revision {batch.revision}",
+                )
             return
         if batch.revision != self.store.revision + 1:
             self.fail("linearizable-store", f"{node}: {batch.revision} after {self.store.revision}")
@@ -228,20 +234,28 @@ class Invariants:
             return
         self.fail(
             "fenced-before-replaced",
-            f"the record of {old.node}, epoch {old.epoch}, ended; its page is open {left_s:.3f} s",
+            f"the primary record of {old.node}, epoch {old.epoch}, ended with its deadline page"
+            f" open for another {left_s:.3f} s",
         )
 
     def on_passed(self, node: NodeId, epoch: Epoch) -> None:
         """Check that the epoch of a response that a router forwarded has not ended."""
         if epoch in self._ended:
-            self.fail("fenced-before-replaced", f"an answer of {node}, epoch {epoch}, passed late")
+            self.fail(
+                "fenced-before-replaced",
+                f"a response of {node} was forwarded after epoch {epoch} ended",
+            )
 
     def _on_durability(self, record: DurabilityRecord) -> None:
         if record.heirs:
             self._on_heir(record)
             return
         if self.primary is None or self.primary.epoch != record.epoch:
-            self.fail("one-primary-per-epoch", f"D of epoch {record.epoch} under {self.primary}")
+            self.fail(
+                "one-primary-per-epoch",
+                f"a durability record for epoch {record.epoch} was written while the primary was"
+                f" {self.primary}",
+            )
         sites = self._policy.ack_sites
         for node in (member.node for member in record.members):
             if node in self._policy.passive or (
@@ -259,7 +273,10 @@ class Invariants:
         )
         same = before is not None and replace(before, heirs=record.heirs) == record
         if not is_winner or not same:
-            self.fail("one-primary-per-epoch", f"{record} under {primary}, behind {before}")
+            self.fail(
+                "one-primary-per-epoch",
+                f"{record} is not a valid successor of {before} while the primary is {primary}",
+            )
         self.ledger.durability[record.epoch] = record
 
     # ---- watches

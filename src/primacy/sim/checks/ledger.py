@@ -64,8 +64,8 @@ class Ledger:
         if files.sealed_epoch < note.epoch or note.received > files.position(files.synced):
             self._fail(
                 "old-epochs-are-refused",
-                f"{note} is published; its disk notes {files.sealed_epoch} and holds"
-                f" {files.position(files.synced)}",
+                f"{note} was published, but the disk is sealed for epoch {files.sealed_epoch} and"
+                f" ends at {files.position(files.synced)}",
             )
 
     def recorded(self, record: DurabilityRecord) -> None:
@@ -175,7 +175,8 @@ class Ledger:
         if record is None or not record.names(node, incarnation):
             self._fail(
                 "acks-come-from-the-recorded-set",
-                f"{engine.node}, epoch {engine.epoch}, counts {node}#{incarnation}; D is {record}",
+                f"{engine.node} counts {node}#{incarnation} in epoch {engine.epoch}, but the"
+                f" durability record is {record}",
             )
 
     def on_open(self, engine: ObservedServer) -> None:
@@ -185,14 +186,18 @@ class Ledger:
         if record is None or record.primary.node != engine.node:
             self._fail(
                 "acks-come-from-the-recorded-set",
-                f"{engine.node} opens epoch {engine.epoch} without a record of its own",
+                f"{engine.node} enabled writes in epoch {engine.epoch} without its own durability"
+                " record",
             )
         self._moments.has_come(Trigger.OPENED, engine.node)
 
     def on_append(self, engine: ObservedServer, record: Record) -> None:
         """Check that a primary never appends after a record of a newer epoch."""
         if record.epoch < engine.files.position(record.sequence - 1).epoch:
-            self._fail("one-primary-per-epoch", f"{engine.node} writes {record} behind a newer one")
+            self._fail(
+                "one-primary-per-epoch",
+                f"{engine.node} appended {record} after a record of a newer epoch",
+            )
 
     def on_marker(self, engine: ObservedServer) -> None:
         self._moments.has_come(Trigger.MARKED, engine.node)
@@ -216,7 +221,8 @@ class Ledger:
         if served and epoch != served:
             self._fail(
                 "a-session-has-one-epoch",
-                f"{source.node} of epoch {served} hears {node}, which follows {epoch}",
+                f"{source.node} in epoch {served} accepted a report from {node}, which follows"
+                f" epoch {epoch}",
             )
 
     def on_applied(self, engine: ObservedServer) -> None:
@@ -233,14 +239,15 @@ class Ledger:
         if self._welcomed.get(engine.node) != (engine.following_epoch, engine.starts):
             self._fail(
                 "tail-waits-for-its-role",
-                f"{engine.node} applies up to {engine.files.applied} and follows"
-                f" {engine.following_epoch}; it was compared in {self._welcomed.get(engine.node)}",
+                f"{engine.node} applied up to {engine.files.applied} in epoch"
+                f" {engine.following_epoch}, but its last log comparison was at (epoch, start)"
+                f" {self._welcomed.get(engine.node)}",
             )
 
     def on_cut(self, engine: ObservedServer) -> None:
         """Check that a truncation is recorded before durable records are removed."""
         if not engine.files.is_cut:
-            self._fail("a-cut-is-noted", f"{engine.node} cuts its log and has not noted that")
+            self._fail("a-cut-is-noted", f"{engine.node} truncated its log without recording it")
 
     def on_cloned(self, engine: ObservedServer) -> None:
         self._moments.has_come(Trigger.CLONED, engine.node)
@@ -278,8 +285,8 @@ class Ledger:
         if epoch < refused_below:
             self._fail(
                 "old-epochs-are-refused",
-                f"{engine.node} refuses all below {refused_below} and acknowledges"
-                f" {source.node} of epoch {epoch}",
+                f"{engine.node} is sealed for epoch {refused_below} but acknowledged {source.node}"
+                f" of epoch {epoch}",
             )
 
     def on_epoch(self, engine: ObservedServer, epoch: Epoch) -> None:
@@ -288,7 +295,7 @@ class Ledger:
         A row may be written late, after that of a newer epoch. Its branch then ends there.
         """
         if self._primaries.get(epoch) != engine.node:
-            self._fail("one-primary-per-epoch", f"{engine.node} begins epoch {epoch}")
+            self._fail("one-primary-per-epoch", f"{engine.node} began epoch {epoch} unelected")
         held = frozenset(record.uid for record in engine.files.log)
         self._world.note(engine.node, "epoch-row", f"epoch {epoch}, {len(held)} records")
         if not self._is_loss_in_force:
@@ -315,7 +322,7 @@ class Ledger:
         if missing:
             self._fail(
                 "no-acknowledged-write-lost",
-                f"{where} lacks {len(missing)}, the first is {missing[0]}",
+                f"{where} lacks {len(missing)} acknowledged writes, starting with {missing[0]}",
             )
 
     def on_commit(self, engine: ObservedServer, record: Record, holders: list[NodeId]) -> None:
@@ -324,13 +331,16 @@ class Ledger:
         self._committed.add(record.uid)
         durability = self.durability.get(engine.epoch)
         if durability is None:
-            self._fail("acks-come-from-the-recorded-set", f"{record} committed without a record")
+            self._fail(
+                "acks-come-from-the-recorded-set",
+                f"{record} was committed without a durability record",
+            )
             return
         if engine.epoch not in self._opened:
             self._fail(
                 "acks-come-from-the-recorded-set",
-                f"{record} was left waiting; {engine.node} commits it in epoch {engine.epoch}"
-                " before its doors open",
+                f"{record} was left waiting, and {engine.node} committed it in epoch"
+                f" {engine.epoch} before enabling writes",
             )
         if durability.acks == 0 and (durability.is_lossy or self._is_degraded_lossy):
             self._unprotected[record.uid] = record
@@ -344,8 +354,8 @@ class Ledger:
         if len(counted) < durability.acks or record.sequence > engine.files.synced:
             self._fail(
                 "acks-come-from-the-recorded-set",
-                f"{record} of {engine.node} committed with {holders}, it is on the disks of"
-                f" {holding}; D is {durability}",
+                f"{record} of {engine.node} was acknowledged by {holders} but is on the disks of"
+                f" {holding}; the durability record is {durability}",
             )
         self.acknowledged[record.uid] = record
         for epoch, held in self._begun.items():
@@ -365,13 +375,13 @@ class Ledger:
         if uid not in self._committed:
             self._fail(
                 "acks-come-from-the-recorded-set",
-                f"write {uid} was answered OK and never committed",
+                f"write {uid} was reported as successful but never committed",
             )
 
     def check_end(self, primary: ObservedServer) -> None:
         """Check that the last primary has every acknowledged write, once all faults are healed."""
         held = frozenset(record.uid for record in primary.files.log)
-        self._check_held(held, Epoch(primary.epoch + 1), f"after the repair {primary.node}")
+        self._check_held(held, Epoch(primary.epoch + 1), f"the final primary {primary.node}")
 
 
 def _history_of(source: ObservedServer) -> Epoch:

@@ -195,7 +195,7 @@ class Search(Generic[State, Request, Answer]):
             raise Rejected(
                 f"undecided after {self._steps_max} steps: {len(self._answered)} operations,"
                 f" {len(self._opens)} of them open",
-                hint="Check fewer at once, or give the search more steps.",
+                hint="Check fewer operations at once, or raise the step limit.",
             )
         entry = self._next[0]
         if entry == self._end:

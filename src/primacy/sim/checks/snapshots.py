@@ -53,7 +53,10 @@ class SeenKv(Kv):
         batch = super()._end(lease)
         gone = set() if batch is None else {change.key for change in batch.changes}
         if gone != bound:
-            detail = f"lease {lease} ends with {sorted(gone)}, bound to it are {sorted(bound)}"
+            detail = (
+                f"the end of lease {lease} deleted {sorted(gone)}, but its keys were"
+                f" {sorted(bound)}"
+            )
             raise InvariantBroken("a-lease-ends-with-its-keys", detail)
         return batch
 
@@ -63,7 +66,7 @@ class SeenKv(Kv):
             raise _broken(f"{meta}: its last entry is of term {term}")
         copy = Kv.from_pieces(iter(pieces), ttl_min_s=self.ttl_min_s)
         if tuple(copy.freeze()) != pieces:
-            raise _broken(f"{meta}: read back it is another state")
+            raise _broken(f"{meta}: the restored state differs from the saved one")
         if self._copy is not None:
             self._go_on(self._copy, meta, pieces)
         self._copy, self._since = copy, []
@@ -73,7 +76,7 @@ class SeenKv(Kv):
             if (other := copy.apply(index, term, data)) != applied:
                 raise _broken(f"entry {index}: {applied}, and {other} after a restart")
         if tuple(copy.freeze()) != pieces:
-            raise _broken(f"{meta}: another state after a restart from the one before")
+            raise _broken(f"{meta}: replaying from the previous snapshot gives a different state")
 
 
 def _broken(detail: str) -> InvariantBroken:

@@ -90,7 +90,7 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         quiet = f", quiet: {' '.join(self.quiet)}" if self.quiet else ""
         return (
             f"{len(self.strikes)} faults, {len(self.clients)} clients, {len(self.nodes)} nodes,"
-            f" {self.duration_s:.1f} s, {self.mishaps_count} mishaps{quiet}"
+            f" {self.duration_s:.1f} s, {self.mishaps_count} minor faults{quiet}"
         )
 
 
@@ -212,7 +212,8 @@ class Chooser:
         unknown = [each.name for each in told if each.name not in names]
         if unknown:
             raise Rejected(
-                f"the choices start {', '.join(unknown)}; the clients are {', '.join(names)}",
+                f"the choices name the unknown clients {', '.join(unknown)}; the clients are"
+                f" {', '.join(names)}",
                 hint="Correct the choices file.",
             )
 
@@ -274,5 +275,7 @@ def decoded(data: bytes, source: str) -> Choices:
             hint="Correct it by hand, or shrink the seed again.",
         )
     if any(later.at_s < sooner.at_s for sooner, later in pairwise(choices.strikes)):
-        raise Rejected(f"{source}: the strikes are not in order of time", hint="Sort them.")
+        raise Rejected(
+            f"{source}: the faults in `strikes` are not sorted by time", hint="Sort them."
+        )
     return choices

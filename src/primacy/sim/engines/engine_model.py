@@ -139,7 +139,7 @@ class ModelEngine(ModelServer):
         files = self.files
         files.applied = self._applicable()
         if files.is_applier_broken:
-            raise Unavailable("the relay log cannot be replayed", hint="Clone this node anew.")
+            raise Unavailable("the relay log cannot be replayed", hint="Clone this node again.")
         self.needs_salvage = False
         self.world.trace.sometimes("relay log salvaged")
 
@@ -163,7 +163,7 @@ class ModelEngine(ModelServer):
         end, published = files.position(files.synced), files.still_published()
         if end < published:
             self.world.trace.sometimes("undercut what it had published")
-            raise Unavailable(f"this log goes to {end}", hint=f"It went to {published}.")
+            raise Unavailable(f"this log ends at {end}", hint=f"Its seal reported {published}.")
         files.published = end
 
     async def _prepare_seal(self) -> None:
@@ -186,9 +186,9 @@ class ModelEngine(ModelServer):
             await self._pass(self.follow_s)
         self._require_running()
         if not self.is_read_only:
-            raise Conflict(f"{self.node} has open doors", hint="Demote or kill it.")
+            raise Conflict(f"{self.node} accepts writes", hint="Demote or kill it.")
         if self.needs_salvage:
-            raise Conflict("a tail stands only in the relay log", hint="Salvage it first.")
+            raise Conflict("some transactions are only in the relay log", hint="Salvage it first.")
         if epoch < self.files.sealed_epoch:
             raise Conflict(
                 f"sealed for {self.files.sealed_epoch}, epoch {epoch} is refused",
@@ -224,7 +224,7 @@ class ModelEngine(ModelServer):
         self._require_running()
         while self.files.applied < len(self.files.log):
             if self.files.is_applier_broken:
-                raise Unavailable("the applier stopped", hint="Clone this node anew.")
+                raise Unavailable("the applier stopped", hint="Clone this node again.")
             self.schedule_apply()
             await self._pass(POLL_S)
             self._require_running()
@@ -259,7 +259,7 @@ class ModelEngine(ModelServer):
                 files.led_from = record.sequence
                 return record.sequence
         if files.applied < len(files.log):
-            raise Conflict("the own tail is not applied", hint="Drain first.")
+            raise Conflict("the log's tail is not applied", hint="Drain first.")
         self.sender.forget()
         files.excluded.clear()
         self.epoch = epoch
@@ -342,7 +342,7 @@ class ModelEngine(ModelServer):
         await self._pass(POLL_S)
         self._require_running()
         if not self.is_read_only or self.commits or self._closed_at != len(self.files.log):
-            raise Conflict("the log moved after the doors were closed", hint="Kill it instead.")
+            raise Conflict("the log grew after writes were disabled", hint="Kill it instead.")
         self._abdicate()
 
     def _abdicate(self) -> None:
@@ -365,7 +365,7 @@ class ModelEngine(ModelServer):
         if epoch > self.files.sealed_epoch:
             await self._pass(NOTE_S * self.disk.slowness)
             if self.disk.is_full:
-                raise Unavailable("the note cannot be written", hint="Make space.")
+                raise Unavailable("the node's state cannot be saved", hint="Free disk space.")
             self.files.sealed_epoch = max(self.files.sealed_epoch, epoch)
 
     async def _synced(self) -> None:
@@ -380,6 +380,6 @@ class ModelEngine(ModelServer):
 
     def _require_running(self) -> None:
         if not self.process.is_up:
-            raise Conflict(f"the server of {self.node} does not run", hint="Observe it again.")
+            raise Conflict(f"the server of {self.node} is not running", hint="Observe it again.")
         if self.process.is_paused:
             raise Unavailable(f"the server of {self.node} does not answer", hint="Try again.")

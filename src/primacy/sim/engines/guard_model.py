@@ -73,7 +73,7 @@ class SimGuard:
         await self._reach()
         page = self.page
         if page.closed_epoch >= epoch:
-            raise Conflict(f"epoch {epoch} is closed", hint="Closed is final.")
+            raise Conflict(f"epoch {epoch} is closed", hint="It cannot be reopened.")
         if page.state != "closed" and page.epoch != epoch:
             raise Conflict(f"epoch {page.epoch} is {page.state}", hint="Close it first.")
         if deadline_s <= self._clock.boottime_s():

@@ -293,7 +293,7 @@ class Receiver:
     def on_diverged(self, connection: int) -> None:
         if connection == self._connection:
             self.is_connected = False
-            self.error = "the source has not the transaction that this log ends with"
+            self.error = "the source lacks the last transaction of this log"
             self._engine.world.trace.sometimes("diverged log")
 
     def on_alive(self, connection: int, sent: int) -> None:

@@ -80,5 +80,5 @@ class SqliteFiles(Files):
     def diverged(self, branches: Sequence[Branch]) -> Diverged:
         found = super().diverged(branches)
         if found.count and found.parts_at <= self.first:
-            return replace(found, obstacle="the log does not reach back to where they part")
+            return replace(found, obstacle="the log does not reach back to the point of divergence")
         return found

@@ -144,7 +144,7 @@ class SqliteModel(ModelEngine):
 
     def _run_primary(self) -> Pipeline:
         if self.pipeline is None:
-            raise Conflict(f"{self.node} does not reign", hint="Win an epoch.")
+            raise Conflict(f"{self.node} is not the primary", hint="Win an epoch.")
         return self.pipeline
 
     # ---- applying records
@@ -159,7 +159,7 @@ class SqliteModel(ModelEngine):
     def give_up(self) -> None:
         """Record that the next record cannot be applied. The node stops acknowledging."""
         self.world.trace.sometimes("applier gave up")
-        self.data.unfit = "a row is not as the record says"
+        self.data.unfit = "a row does not match its log record"
 
     def _applicable(self) -> int:
         return super()._applicable() if self.pull.may_apply else self.files.applied
@@ -200,7 +200,7 @@ class SqliteModel(ModelEngine):
         """Durably give up promotion under rule 5(a), before anything is truncated."""
         await self._pass(NOTE_S * self.disk.slowness)
         if self.disk.is_full:
-            raise Unavailable("the note cannot be written", hint="Make space.")
+            raise Unavailable("the node's state cannot be saved", hint="Free disk space.")
         self.files.is_cut = True
 
     async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:
@@ -252,7 +252,7 @@ class SqliteModel(ModelEngine):
 
     async def seal(self, epoch: Epoch) -> Observation:
         if self.data.is_torn:
-            raise Conflict("a rewind of these data has not ended", hint="Clone the node.")
+            raise Conflict("a rewind is unfinished", hint="Clone the node.")
         seen, files = await super().seal(epoch), self.data
         return replace(seen, received=files.published, applied=files.position(files.applied))
 
@@ -265,7 +265,9 @@ class SqliteModel(ModelEngine):
         upstream: NodeId | None = None,
     ) -> None:
         if self.pipeline is not None or self.data.is_torn or self.pull.trouble:
-            raise Conflict(f"{self.node} reigns, or is of no use", hint="Demote or clone it.")
+            raise Conflict(
+                f"{self.node} is primary or has unusable data", hint="Demote or clone it."
+            )
         if self.pull_source.serving != epoch:
             self.pull_source.withdraw()  # Until this log is verified against the new history.
         await super().follow(primary, epoch, acknowledge=acknowledge, upstream=upstream)
@@ -285,7 +287,7 @@ class SqliteModel(ModelEngine):
             reached = min(super()._applicable(), files.applied + REPLAYED_AT_ONCE)
             if reached <= files.applied:
                 self.give_up()
-                raise Unavailable("the tail cannot be applied", hint="Clone this node anew.")
+                raise Unavailable("the tail cannot be applied", hint="Clone this node again.")
             await self._pass(REPLAY_S * self.slowness)
             self._require_running()
             self._applied_to(reached)
@@ -305,7 +307,7 @@ class SqliteModel(ModelEngine):
             await self.drain()
             self._begin_primary_role(epoch)
         elif self.epoch != epoch:
-            raise Conflict(f"{self.node} reigns in epoch {self.epoch}", hint="Kill it first.")
+            raise Conflict(f"{self.node} is primary in epoch {self.epoch}", hint="Kill it first.")
         await self._synced()
         self._require_running()  # A paused agent may get the reply much later.
         self.files.is_cut = False
@@ -318,7 +320,7 @@ class SqliteModel(ModelEngine):
     def _begin_primary_role(self, epoch: Epoch) -> None:
         files = self.files
         if self.disk.is_full:
-            raise Unavailable("there is no space for an epoch's record", hint="Make space.")
+            raise Unavailable("there is no space for an epoch's record", hint="Free disk space.")
         files.led_epoch = self.epoch = epoch
         files.excluded.clear()
         self.is_begun = False
@@ -359,7 +361,7 @@ class SqliteModel(ModelEngine):
         if self.commits:
             return len(self.files.log)
         if self.disk.is_full:
-            raise Unavailable("there is no space for a marker", hint="Make space.")
+            raise Unavailable("there is no space for a marker", hint="Free disk space.")
         record = pipeline.append(Kind.MARKER, 0)
         await self._synced()
         self.witnesses.on_marker(self)
@@ -372,7 +374,7 @@ class SqliteModel(ModelEngine):
         self._require_running()
         pipeline = self._run_primary()
         if self.is_read_only:
-            raise Conflict("the doors are closed", hint="Open them first.")
+            raise Conflict("writes are disabled", hint="Enable them first.")
         is_taken = self.is_permitted() and not self.disk.is_full
         if is_taken and not pipeline.has(Kind.BEAT):
             pipeline.put(Job(Kind.BEAT, 0))

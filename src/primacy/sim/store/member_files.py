@@ -88,11 +88,14 @@ class MemberFiles:
 
     def check(self) -> None:
         """Raise `Corrupt` if the damage must prevent the member from starting."""
-        hint = "Nothing was changed. Remove the directory and let this member join anew."
+        hint = "Nothing was changed. Remove the directory and add this member again."
         if self.rotten:
             raise Corrupt(f"entry {min(self.rotten)} of the log is damaged", hint=hint)
         if not self.is_snapshot_rotten:
             return
         reaches_to = self.entries[0].index if self.entries else self.snapshot.index + 1
         if self.older[0].index + 1 < reaches_to:
-            raise Corrupt(f"snapshot {self.snapshot.index} is damaged, no other fits", hint=hint)
+            raise Corrupt(
+                f"snapshot {self.snapshot.index} is damaged, and no other matches the log",
+                hint=hint,
+            )

@@ -80,7 +80,7 @@ def test_partial_record_is_rejected() -> None:
         if size in ends:
             assert len(list(decode(data[:size]))) == ends.index(size) < whole
         else:
-            with pytest.raises(Corrupt, match="no whole record"):
+            with pytest.raises(Corrupt, match="no complete record"):
                 list(decode(data[:size]))
 
 
@@ -131,7 +131,7 @@ def test_an_epoch_begins_with_its_record_and_has_one_primary() -> None:
     with pytest.raises(Conflict, match="begins with its EPOCH record, and has one"):
         judged(second, after=end, spans=spans)
     foreign, _ = encode(rows(2), after=end, epoch=ONE, source=source_id(B))
-    with pytest.raises(Conflict, match="not by the primary of its epoch"):
+    with pytest.raises(Conflict, match="not written by the primary"):
         judged(foreign, after=end, spans=spans)
     heads, _ = encode([Entry(Kind.GTID_LIST, b"", 0, 0)], after=end, epoch=ONE, source=source_id(A))
     with pytest.raises(Conflict, match="GTID_LIST"):

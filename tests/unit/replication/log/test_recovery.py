@@ -172,7 +172,7 @@ def test_a_record_by_another_node_than_its_epochs_primary_is_refused(tmp_path: P
     log.close()
     path = only_file(directory)
     message = refused(directory, path, path.read_bytes()[:offset] + foreign)
-    assert f"offset {offset}: a record is not by the primary of its epoch" in message
+    assert f"offset {offset}: a record was not written by the primary" in message
 
 
 def test_trailing_zeros_are_not_corruption(tmp_path: Path) -> None:
@@ -264,7 +264,7 @@ def test_truncated_file_header_is_rejected(tmp_path: Path) -> None:
 def test_a_file_under_another_name_is_refused(tmp_path: Path) -> None:
     with_rows(tmp_path / "log", 1).close()
     only_file(tmp_path / "log").rename(file_path(tmp_path / "log", 7))
-    with pytest.raises(Corrupt, match="this is file 1"):
+    with pytest.raises(Corrupt, match="file number 1"):
         opened(tmp_path / "log")
 
 

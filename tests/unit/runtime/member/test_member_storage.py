@@ -109,7 +109,7 @@ def test_a_damaged_snapshot_gives_way_to_an_older_one_that_the_log_reaches(tmp_p
     with pytest.raises(Corrupt, match=path.name):
         opened(tmp_path)
     path.unlink()
-    with pytest.raises(Corrupt, match="no snapshot reaches it"):
+    with pytest.raises(Corrupt, match="no snapshot covers the gap"):
         opened(tmp_path)
 
 

@@ -46,7 +46,8 @@ class Cursor:
         if fetch.cursor != self.number or not self.number:
             raise Unavailable(
                 f"cursor {fetch.cursor} is closed",
-                hint="A later query, the end of its transaction, or its time limit has closed it.",
+                hint="It was closed by a later query, the end of its transaction or its time"
+                " limit.",
             )
         if (reader := self.reader) is None:
             return Page(self._pages.popleft(), is_last=not self._pages)

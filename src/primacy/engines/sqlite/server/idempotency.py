@@ -91,7 +91,7 @@ class IdempotencyTable:
         horizon = writer.execute_own(_FIND, ("",)).rows
         if horizon and run.key < _text(horizon[0][1]):
             raise OutcomeUnknown(
-                f"the key {run.key!r} is older than the answers that are kept",
+                f"the key {run.key!r} is older than the retention period for responses",
                 hint="Check whether the request was applied, then use a new key.",
             )
         ahead_ms = created_ms_of(run.key) - self._now_ms()

@@ -264,7 +264,7 @@ class Connection(asyncio.Protocol):
             signature = signature_for(verifier, proof.proof, said=said)
         if signature is None and not login.user:
             raise Rejected(
-                "this server has users, and none was named",
+                "this server requires a user name",
                 hint="Name one in the URL: primacy://USER:PASSWORD@HOST/DATABASE.",
             )
         if signature is None:

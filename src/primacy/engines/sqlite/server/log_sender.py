@@ -100,4 +100,6 @@ def _finish(waiters: Iterable[Waiter]) -> None:
 
 
 def _ended(why: str) -> Conflict:
-    return Conflict(f"the epoch ended first: {why}", hint="The next primary decides.")
+    return Conflict(
+        f"the epoch ended first: {why}", hint="The outcome depends on the next primary's log."
+    )

@@ -81,7 +81,8 @@ def check_same_history(reached: Point, log: Log) -> None:
     known = log.point(reached.index)
     if known is not None and known != reached:
         raise Rejected(
-            f"the database is at {reached}, its log has {known} there: two histories",
+            f"the database is at {reached}, but its log has {known} there, so their histories"
+            " differ",
             hint=_RESTORED,
         )
 

@@ -126,15 +126,16 @@ def _problems(spec: Spec) -> list[str]:
     limits = spec.limits
     checks = {
         "node and cluster must have names": bool(spec.node and spec.cluster),
-        "database is a file's name: letters, digits, - and _": spec.database.replace(
+        "database must consist of letters, digits, - and _": spec.database.replace(
             "-", "_"
         ).isidentifier(),
-        f"port = {spec.port}: 1 to 65535": 0 < spec.port < 65536,
-        f"pull.port = {spec.pull.port if spec.pull else 0}: 1 to 65535": spec.pull is None
+        f"port = {spec.port}: must be from 1 to 65535": 0 < spec.port < 65536,
+        f"pull.port = {(spec.pull.port if spec.pull else 0)}: must be from 1 to 65535": spec.pull
+        is None
         or 0 < spec.pull.port < 65536,
-        f"epoch = {spec.epoch}: not below 0": spec.epoch >= 0,
-        f"readers = {limits.readers}: 1 to 64": 1 <= limits.readers <= 64,
-        f"group_max = {limits.group_max}: at least 1": limits.group_max >= 1,
+        f"epoch = {spec.epoch}: must not be negative": spec.epoch >= 0,
+        f"readers = {limits.readers}: must be from 1 to 64": 1 <= limits.readers <= 64,
+        f"group_max = {limits.group_max}: must be at least 1": limits.group_max >= 1,
         "every time limit must be above 0": min(
             limits.login_s,
             limits.transaction_idle_s,

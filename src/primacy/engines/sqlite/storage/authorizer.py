@@ -166,7 +166,9 @@ def refused(action: Action, *, has_argument: bool) -> Refusal | None:
             f"These are: {', '.join(sorted(MODULES))}.",
         )
     if code == apsw.SQLITE_DROP_TABLE and action.first.lower().startswith("sqlite_stat"):
-        return Refusal("statistics belong to ANALYZE", "Run ANALYZE to renew them.")
+        return Refusal(
+            "statistics tables can only be changed by ANALYZE", "Run ANALYZE to renew them."
+        )
     if code in (apsw.SQLITE_ANALYZE, apsw.SQLITE_REINDEX) or (code, action.first) in _RECEIPTS:
         return None  # Without a name, ANALYZE and REINDEX go over all tables.
     if code == apsw.SQLITE_READ and action.first.startswith(SITE):
@@ -178,7 +180,9 @@ def refused(action: Action, *, has_argument: bool) -> Refusal | None:
         code in (apsw.SQLITE_CREATE_TRIGGER, apsw.SQLITE_CREATE_INDEX)
         and is_reserved(action.second)
     ):
-        return Refusal(f"names that begin with {OWN} belong to primacy", "Choose another name.")
+        return Refusal(
+            f"names that begin with {OWN} are reserved for primacy", "Choose another name."
+        )
     return None
 
 

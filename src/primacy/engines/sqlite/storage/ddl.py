@@ -101,7 +101,7 @@ def _check_own_names(before: Schema, after: Schema, caller: Caller) -> None:
     """Reject reserved names, which ALTER TABLE ... RENAME TO does not show to the authorizer."""
     if caller is Caller.CLIENT and _own(before) != _own(after):
         raise Rejected(
-            f"names that begin with {OWN} belong to primacy", hint="Choose another name."
+            f"names that begin with {OWN} are reserved for primacy", hint="Choose another name."
         )
 
 

@@ -164,7 +164,7 @@ class ChangeRecorder:
         self._counters = counters.read(self._connection)
         if len({name for name, _ in self._counters.values()}) < len(self._counters):
             raise Rejected(
-                "a table would have two counters of AUTOINCREMENT",
+                "a table would have two AUTOINCREMENT counters",
                 hint="Delete its row of sqlite_sequence first, or set `seq`.",
             )
         if (step := counters.moved(before, self._counters)) is not None:

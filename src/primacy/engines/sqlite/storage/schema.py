@@ -185,8 +185,8 @@ def _rowid_name(name: str, columns: tuple[str, ...], alias: int | None) -> str:
         if free not in taken:
             return free
     raise Rejected(
-        f"table {name} has columns rowid, _rowid_ and oid and no INTEGER PRIMARY KEY: its rows "
-        "have no name",
+        f"table {name} has columns rowid, _rowid_ and oid and no INTEGER PRIMARY KEY, so its rows"
+        " cannot be identified",
         hint="Rename one of the three columns, or give the table an INTEGER PRIMARY KEY.",
     )
 

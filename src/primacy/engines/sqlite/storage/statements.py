@@ -211,7 +211,7 @@ def _savepoint(actions: Iterable[Action]) -> tuple[str, str]:
     action = next(each for each in actions if each.code == apsw.SQLITE_SAVEPOINT)
     if action.second.lower().startswith(OWN):
         raise Rejected(
-            f"names that begin with {OWN} belong to primacy", hint="Choose another name."
+            f"names that begin with {OWN} are reserved for primacy", hint="Choose another name."
         )
     return action.first, action.second
 
@@ -301,11 +301,14 @@ def _check_written(actions: Iterable[Action]) -> None:
         if action.code not in _WRITING:
             continue
         if action.first.lower().startswith("sqlite_stat"):
-            raise Rejected("statistics belong to ANALYZE", hint="Run ANALYZE to renew them.")
+            raise Rejected(
+                "statistics tables can only be changed by ANALYZE",
+                hint="Run ANALYZE to renew them.",
+            )
         is_name = action.code == apsw.SQLITE_UPDATE and action.second.lower() != "seq"
         if action.first == SEQUENCE and is_name:
             raise Rejected(
-                f"of {SEQUENCE} only `seq` can be set, and rows inserted and deleted",
+                f"{SEQUENCE} allows only inserts, deletes and updates of `seq`",
                 hint="Delete the row, and insert another.",
             )
 

@@ -234,7 +234,7 @@ class Writer:
             return self._run_simple(sql, params)
         plan = self._runner.plan(sql, params)
         if plan.form is Form.SAVEPOINT:
-            raise Rejected("a savepoint needs a transaction around it", hint="Open one first.")
+            raise Rejected("a savepoint requires an open transaction", hint="Open one first.")
         self._open()
         try:
             result = self._runner.carry_out(plan, sql, params, rows_max=rows_max)
@@ -477,13 +477,13 @@ class Writer:
             None,
         )
         if self._start is None:
-            raise Rejected("a savepoint needs a transaction around it", hint="Open one first.")
+            raise Rejected("a savepoint requires an open transaction", hint="Open one first.")
         if action != _BEGINS and at is None:
             raise NotFound(f"no such savepoint: {name}", hint="Open it in this transaction.")
         if at is not None and action != _BEGINS and at < self._request_at():
             raise Rejected(
                 f"the savepoint {name} is older than this request, which is undone as a whole",
-                hint="Send RELEASE or ROLLBACK TO as a request of its own.",
+                hint="Send RELEASE or ROLLBACK TO as a separate request.",
             )
         self._execute(sql)
         if at is None or action == _BEGINS:

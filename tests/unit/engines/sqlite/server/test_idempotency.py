@@ -106,7 +106,7 @@ def test_expired_key_is_never_executed_again(stage: Stage, clock: SetClock) -> N
     clock.at_s += KEEP_S + 1
     stage.forget()
     for key in (oldest, old):
-        with pytest.raises(OutcomeUnknown, match="older than the answers that are kept"):
+        with pytest.raises(OutcomeUnknown, match="older than the retention period"):
             stage.insert(key)
     assert stage.insert(stage.key("c")) == 3
     stage.forget()

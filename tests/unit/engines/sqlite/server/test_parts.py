@@ -51,7 +51,7 @@ BAD = {
         {**GOOD, "pull": {"host": "h", "port": 70000, "secret_path": "s"}},
         "pull.port = 70000",
     ),
-    "a database's name": ({**GOOD, "database": "../x"}, "a file's name"),
+    "a database's name": ({**GOOD, "database": "../x"}, "must consist of letters"),
     "an epoch": ({**GOOD, "epoch": -1}, "epoch = -1"),
     "a limit": ({**GOOD, "limits": {"login_s": 0}}, "time limit"),
     "readers": ({**GOOD, "limits": {"readers": 0}}, "readers = 0"),

@@ -30,19 +30,19 @@ REFUSED = {
     "END": "cannot be sent",
     "VACUUM": "not supported",
     "VACUUM INTO 'copy.db'": "not supported",
-    "SELECT * FROM _primacy_position": "belong to primacy",
-    "UPDATE _primacy_position SET place = 0": "belong to primacy",
-    "DROP TABLE _primacy_position": "belong to primacy",
-    "CREATE TABLE _PRIMACY_x(a)": "belong to primacy",
-    "ALTER TABLE t RENAME TO _primacy_x": "belong to primacy",
-    "CREATE TRIGGER x AFTER INSERT ON _primacy_position BEGIN SELECT 1; END": "belong to primacy",
-    "SAVEPOINT _primacy_t": "belong to primacy",
-    "INSERT INTO sqlite_sequence VALUES('t', 1)": "two counters",
-    "UPDATE sqlite_sequence SET name = 'x'": "can be set",
+    "SELECT * FROM _primacy_position": "reserved for primacy",
+    "UPDATE _primacy_position SET place = 0": "reserved for primacy",
+    "DROP TABLE _primacy_position": "reserved for primacy",
+    "CREATE TABLE _PRIMACY_x(a)": "reserved for primacy",
+    "ALTER TABLE t RENAME TO _primacy_x": "reserved for primacy",
+    "CREATE TRIGGER x AFTER INSERT ON _primacy_position BEGIN SELECT 1; END": "reserved for primacy",
+    "SAVEPOINT _primacy_t": "reserved for primacy",
+    "INSERT INTO sqlite_sequence VALUES('t', 1)": "two AUTOINCREMENT counters",
+    "UPDATE sqlite_sequence SET name = 'x'": "allows only",
     "DROP TABLE p": "VIRTUAL generated column",
-    "INSERT INTO sqlite_stat1 VALUES('t', NULL, random())": "belong to ANALYZE",
-    "DROP TABLE sqlite_stat1": "belong to ANALYZE",
-    "CREATE TABLE x(rowid, _rowid_, oid)": "have no name",
+    "INSERT INTO sqlite_stat1 VALUES('t', NULL, random())": "changed by ANALYZE",
+    "DROP TABLE sqlite_stat1": "changed by ANALYZE",
+    "CREATE TABLE x(rowid, _rowid_, oid)": "cannot be identified",
     "INSERT OR ROLLBACK INTO t VALUES(1, 1)": "would roll back more",
     "INSERT INTO r VALUES(1)": "would roll back more",
     "INSERT INTO u VALUES(2)": "would roll back more",
@@ -129,7 +129,7 @@ def test_client_cannot_reuse_cached_internal_statement(filled: Pair) -> None:
     sql = "INSERT INTO _primacy_x VALUES(?)"
     filled.together(lambda writer: writer.execute_own(sql, (1,)))
     filled.begin()
-    with pytest.raises(Rejected, match="belong to primacy"):
+    with pytest.raises(Rejected, match="reserved for primacy"):
         filled.writer.run(sql, (2,))
     filled.writer.rollback()
     filled.assert_equal()
