@@ -1,60 +1,58 @@
 ------------------------------- MODULE failover -------------------------------
 (*
-The promotion rule: who may be primary, whose acknowledgement counts, and when
-an acknowledgement may be passed on. `docs/protocols/failover.md` says the same
-in words and names the function behind each action.
+The promotion rules: which node may become primary, which acknowledgements count, and
+when a client may be answered. `docs/protocols/failover.md` describes them in prose and
+names the functions behind each action. D is the durability record.
 
-  store       linearizable; what a transaction compares is the guard of its action
-  lease       ends at any moment (`LeaseEnds`), and its former holder may go on for
-              as long as it likes: frozen and thawed, slow, or never told. Nothing
-              here rests on a clock; `lease.tla` has the clocks.
-  frozen      a process that takes no step for a while; every process may be one
-  down        the same; a crash is the moment at which memory is lost (`Restart`)
-  replicas    point at a source and pull its log, one record at a time. A source
-              counts whoever acknowledges, as MariaDB does: it does not look into
-              the record. So "acknowledges only if recorded" is kept by switching
-              the replica, by locking it out, and by the order of both.
+  store       Linearizable. A transaction's comparisons are the guard of its action.
+  lease       Can end at any moment (`LeaseEnds`), and its former holder may keep running
+              indefinitely. Nothing here depends on clocks; `lease.tla` models them.
+  frozen      Any process may take no step for a while.
+  down        The same as frozen. Memory is lost at the `Restart` step.
+  replicas    Pull a source's log one record at a time. As in MariaDB, the source counts
+              every acknowledgement without consulting D. Replicas outside D are kept from
+              acknowledging by their own setting, by lockouts, and by the order of the two.
 
-`Broken` names rules that are switched off: each must let an invariant break.
+`Broken` names disabled rules. Disabling any rule must violate an invariant.
 *)
 EXTENDS Naturals, Sequences, FiniteSets
 
 CONSTANTS
     Node,              \* the data nodes
-    None,              \* nobody, nothing
-    Acks,              \* the policy's k
+    None,              \* no node, or no value
+    Acks,              \* required acknowledgements (k)
     MayDegrade,        \* on_timeout = "degrade"
     DegradedMayLose,   \* degrade_failover = "lossy"
     FirstMembers,      \* sizes that the first sync set may have
     EpochMax, WriteMax, RecordMax, CrashMax, WipeMax, LifeMax,
-    Idle,              \* actions that take no part: keeps a configuration small
-    Broken             \* rules that are off
+    Idle,              \* actions that are disabled to keep the state space small
+    Broken             \* rules that are disabled
 
 VARIABLES
     \* the store
-    winners,    \* epoch -> who claimed it: [node, life]; `cluster/epoch` is its length
-    held,       \* whether the primary record of the last winner stands
-    durs,       \* revision -> durability record; the last one is in force
+    winners,    \* epoch -> its winner: [node, life]; `cluster/epoch` is its length
+    held,       \* whether the last winner's primary record exists
+    durs,       \* revision -> durability record; the last one, D, is in effect
     seals,      \* node -> its published seal, or None
     swaps,      \* swaps that were sent and may still be applied
     offer,      \* a planned hand-over: [epoch, target, length], or None
     \* each node, durable
     log,        \* records <<epoch, write>>; write 0 is the epoch row
     life,       \* incarnation
-    refuses,    \* "every sender below is refused"
-    cut,        \* the log was cut since this node was primary
-    excluded,   \* whom this node, as a source, locks out
+    refuses,    \* the sealed epoch: sources of older epochs are refused
+    cut,        \* whether the log was truncated since this node was primary
+    excluded,   \* the replicas that this node locks out
     \* each node, in memory
     leads,      \* the epoch that its server is primary of, or 0
-    doors,      \* "closed", "open", "offered"
+    doors,      \* whether writes are enabled: "closed", "open" or "offered"
     waits,      \* how many acknowledgements a commit waits for
-    got,        \* got[p][n]: how far n has told p that it holds p's log
-    change,     \* a transition that this node has begun: [new, base, mark, sent], or None
-    source,     \* whom it follows: [node, epoch, acks], or None
+    got,        \* got[p][n]: how much of p's log n has acknowledged
+    change,     \* a pending change of D: [new, base, mark, sent], or None
+    source,     \* its replication source: [node, epoch, acks], or None
     acted,      \* the epoch and the revision of D by which it last acted
-    \* what was promised
+    \* history, for the invariants and the bounds
     wrote,      \* how many writes clients sent
-    acked,      \* writes that clients heard "committed" of, under a promise
+    acked,      \* writes acknowledged to clients under a policy that allows no loss
     lost,       \* a lossy failover took place: rule 6
     crashes, wipes
 
@@ -66,7 +64,7 @@ faults == <<crashes, wipes>>
 vars == <<store, disk, server, source, acted, wrote, acked, lost, faults>>
 
 -------------------------------------------------------------------------------
-\* Small parts
+\* Helpers
 
 On(rule) == rule \notin Broken
 Max(a, b) == IF a > b THEN a ELSE b
@@ -99,17 +97,17 @@ IsBehind(p, q) ==
     ELSE p[2] < q[2]
 
 Follows(n, p, e) == source[n] # None /\ source[n].node = p /\ source[n].epoch = e
-\* The switch of a replica: it acknowledges now, or will when it connects again.
+\* The replica acknowledges now, or will when it reconnects.
 IsSwitchedOn(n) == source[n] # None /\ source[n].acks
-\* As far as the server shows it in its status: only what is connected acknowledges.
+\* Whether its status reports that. With the rule disabled, a locked-out replica reports no.
 ShowsAcks(p, n) == IsSwitchedOn(n) /\ (On("locked-out-is-not-silent") \/ n \notin excluded[p])
-\* It has durably noted this very epoch, and will acknowledge by no older record.
+\* The replica has durably recorded epoch e and does not acknowledge under an older record.
 IsToldSilently(p, n, e) ==
     /\ acted[n].epoch = e
     /\ refuses[n] >= e \/ ~On("follower-notes")
     /\ ~ShowsAcks(p, n)
 
-\* Who counts in the record: this very life, or only the name.
+\* Whether the record names this incarnation of n. With the rule disabled, its name is enough.
 Names(d, n) == IF On("lives-are-told-apart") THEN Self(n) \in d.members ELSE n \in Nodes(d.members)
 
 Forgotten == [n \in Node |-> 0]
@@ -117,7 +115,7 @@ Unknown == [epoch |-> 0, primary |-> <<None, 0>>, acks |-> 0, members |-> {}, lo
 Nothing == [epoch |-> 0, rev |-> 0]
 
 -------------------------------------------------------------------------------
-\* The beginning: some node leads epoch 1 with open doors.
+\* Initial state: one node is primary of epoch 1 and accepts writes.
 
 First(p, members) ==
     /\ winners = <<[node |-> p, life |-> 1]>>
@@ -150,18 +148,18 @@ Init == \E p \in Node : \E members \in SUBSET (Node \ {p}) :
     Cardinality(members) \in FirstMembers /\ First(p, members)
 
 -------------------------------------------------------------------------------
-\* Clients, and the log on its way
+\* Client writes and replication
 
-\* A client's write reaches a server with open doors: appended and durable there. What a former
-\* primary takes it might as well have taken before: here, and below, that order is enough.
+\* The primary appends a client's write durably. A write to a former primary is equivalent to one
+\* just before its lease ended, so only that order is modelled, here and below.
 Write(p) ==
     /\ IsCurrent(p) /\ doors[p] = "open" /\ wrote < WriteMax
     /\ wrote' = wrote + 1
     /\ log' = [log EXCEPT ![p] = Append(@, <<leads[p], wrote + 1>>)]
     /\ UNCHANGED <<store, life, refuses, cut, excluded, server, source, acted, lost, faults>>
 
-\* Rule 1. What a primary may pass on counts as passed on at once: later would promise no more. A
-\* former primary does so as well, for as long as its doors stand open.
+\* Rule 1. A write counts as acknowledged as soon as the primary may answer, which is the worst
+\* case. A former primary also acknowledges until its writes are disabled.
 Acknowledged == UNION {{log[p][i] : i \in {j \in 1..Len(log[p]) :
     /\ log[p][j][2] # 0
     /\ \/ /\ log[p][j][1] = leads[p] /\ doors[p] # "closed"
@@ -170,8 +168,8 @@ Acknowledged == UNION {{log[p][i] : i \in {j \in 1..Len(log[p]) :
        \/ /\ ~On("waiting-commits-are-not-released")
           /\ log[p][j][1] < leads[p] /\ winners[log[p][j][1]].node = p}} : p \in Node}
 
-\* A replica receives the next record of its source, durably, and says so at once where it is
-\* switched on. A source that has restarted is connected to anew; one that locks it out is not.
+\* A replica durably receives its source's next record, and acknowledges it if enabled. It
+\* reconnects to a source that has restarted, unless it is locked out.
 Receive(n) ==
     /\ source[n] # None
     /\ LET p == source[n].node IN
@@ -184,7 +182,7 @@ Receive(n) ==
                    promises, faults>>
 
 -------------------------------------------------------------------------------
-\* A node's life
+\* Restarts and disk loss
 
 ForgetServer(n) ==
     /\ leads' = [leads EXCEPT ![n] = 0]
@@ -194,15 +192,15 @@ ForgetServer(n) ==
     /\ change' = [change EXCEPT ![n] = None]
     /\ source' = [source EXCEPT ![n] = None]
 
-\* By the store's count of time, or given up: whatever compares the record is void from now on.
+\* The lease expires or is released. Pending transactions that compare the primary record now fail.
 NoRecord ==
     /\ held' = FALSE
     /\ swaps' = {}
     /\ offer' = None
 
-\* A crash, the guard's kill, or giving up: the page is closed for good, memory is gone. A lease that
-\* is held ends then or a little later, which makes no difference: nothing is left to do with it.
-\* (Whom it locked out stays so in truth. Here it is forgotten: that lets more happen.)
+\* A crash, a kill by the guard or a step down closes the deadline page and clears memory. The lease
+\* ends in the same step, since nothing can use it afterwards. Real servers remember which replicas
+\* are locked out. The model forgets them, which allows more behaviours.
 Restart(n) ==
     /\ \/ leads[n] # 0 /\ UNCHANGED crashes
        \/ source[n] # None /\ crashes < CrashMax /\ crashes' = crashes + 1
@@ -211,7 +209,7 @@ Restart(n) ==
     /\ IF IsCurrent(n) THEN NoRecord ELSE UNCHANGED <<held, swaps, offer>>
     /\ UNCHANGED <<winners, durs, seals, log, life, refuses, cut, acted, promises, wipes>>
 
-\* The disk is lost, notes included.
+\* The disk is lost, including the node's persisted state.
 Wipe(n) ==
     /\ wipes < WipeMax
     /\ wipes' = wipes + 1
@@ -225,8 +223,8 @@ Wipe(n) ==
     /\ IF IsCurrent(n) THEN NoRecord ELSE UNCHANGED <<held, swaps, offer>>
     /\ UNCHANGED <<winners, durs, seals, promises, crashes>>
 
-\* The agent of a primary restarts and adopts its server. It does not know whether its former
-\* self sent a swap, so it records D once more: a swap that is on its way compares the old one.
+\* A primary's agent restarts and adopts its server. The previous agent may have sent a swap, so
+\* this one writes D again, which makes the comparison of any such swap fail.
 Adopt(p) ==
     /\ IsCurrent(p) /\ HasOwn(epoch)
     /\ change[p] # None /\ change[p].new # D
@@ -242,15 +240,15 @@ Adopt(p) ==
 -------------------------------------------------------------------------------
 \* There is no primary record: rules 4, 5 and 6
 
-\* At any moment; its holder need not know.
+\* The lease can end at any moment, without its holder knowing.
 LeaseEnds ==
     /\ held
     /\ NoRecord
     /\ change' = [n \in Node |-> None]
     /\ UNCHANGED <<winners, durs, seals, disk, leads, doors, waits, got, source, acted, promises, faults>>
 
-\* Rule 4: note, stop receiving, publish. The note and the publication are one step here: what
-\* happens between them happens before both as well. What it acted on before is refused from now on.
+\* Rule 4: persist the seal, stop receiving, and publish. These are one step here, because anything
+\* that happens between them could also happen before them. Earlier plans are refused from now on.
 Seal(n) ==
     LET seal == [epoch |-> epoch + 1, life |-> life[n], at |-> End(n)] IN
     /\ ~held /\ epoch < EpochMax
@@ -279,7 +277,7 @@ Win(n) ==
     /\ held' = TRUE
     /\ swaps' = {}
     /\ offer' = None
-    \* Seals for other epochs are never looked at again.
+    \* Seals for other epochs are never read again.
     /\ seals' = IF On("seal-counts-for-its-epoch") THEN [m \in Node |-> None] ELSE seals
 
 \* Rule 5(b).
@@ -303,8 +301,8 @@ Return(n) ==
     /\ Win(n)
     /\ UNCHANGED <<durs, disk, server, source, acted, promises, faults>>
 
-\* Rule 5(c). Who won an epoch since D was recorded, and could not record its own, held all that counts
-\* under D when it won, and nobody has acknowledged anything since.
+\* Rule 5(c). A node that won an epoch after D was written, but wrote no record of its own, held
+\* every write acknowledged under D when it won. Nothing has been acknowledged since.
 Inherit(n) ==
     LET since == IF On("heir-won-since-the-record") THEN (D.epoch + 1)..epoch ELSE 1..epoch IN
     /\ ~held /\ epoch < EpochMax /\ leads[n] = 0
@@ -325,8 +323,8 @@ ClaimLossy(n) ==
     /\ Win(n)
     /\ UNCHANGED <<durs, disk, server, source, acted, wrote, faults>>
 
-\* The store was restored: the counter of epochs starts above all that any node has seen, and D is
-\* unknown until the next primary records its own.
+\* The store was restored. Epochs continue above any that a node has seen, and D is unknown until
+\* the next primary writes its own.
 LoseStore ==
     /\ D # Unknown /\ rev < RecordMax
     /\ NoRecord
@@ -335,7 +333,7 @@ LoseStore ==
     /\ change' = [n \in Node |-> None]
     /\ UNCHANGED <<winners, disk, leads, doors, waits, got, source, acted, promises, faults>>
 
-\* The last words of rule 5: every data node is sealed.
+\* The last case of rule 5: D is unknown, and every data node is sealed.
 ClaimUnknown(n) ==
     /\ ~held /\ epoch < EpochMax /\ leads[n] = 0
     /\ D = Unknown
@@ -345,10 +343,10 @@ ClaimUnknown(n) ==
     /\ UNCHANGED <<durs, disk, server, source, acted, promises, faults>>
 
 -------------------------------------------------------------------------------
-\* Rule 3: from the claim to the open doors
+\* Rule 3: from the claim to enabling writes
 
-\* The epoch row, doors closed. A winner refuses older epochs first, receives nothing any more,
-\* and counts no acknowledgement that was given to it before.
+\* The winner writes the epoch row with client writes disabled. It first refuses older epochs, stops
+\* receiving, and discards earlier acknowledgements.
 Begin(n) ==
     /\ held /\ holder = n /\ winners[epoch].life = life[n]
     /\ leads[n] = 0 /\ ~Holds(n, Row(epoch))
@@ -361,8 +359,8 @@ Begin(n) ==
     /\ acted' = [acted EXCEPT ![n] = Nothing]
     /\ UNCHANGED <<store, life, cut, excluded, doors, change, promises, faults>>
 
-\* Its own D is sent. Whoever will not be in it cannot acknowledge: it is locked out, or has noted
-\* this epoch. Without enough holders of the row only a degradation can be recorded.
+\* The new primary sends its own D. Every node outside it must be unable to acknowledge, being
+\* locked out or having recorded this epoch. If too few hold the epoch row, D can only be degraded.
 RecordOwn(p) ==
     LET e == leads[p]
         holders == {n \in Node : Follows(n, p, e) /\ Holds(n, Row(e))}
@@ -390,14 +388,14 @@ OpenDoors(p) ==
 -------------------------------------------------------------------------------
 \* Rule 2: every change of D is one transition
 
-\* The transaction of a swap: the primary record and D are what its sender saw.
+\* A swap applies only if the primary record and D are unchanged since it was sent.
 ApplySwap == \E swap \in swaps :
     /\ held /\ swap.epoch = epoch /\ swap.base = rev
     /\ durs' = Append(durs, swap.new)
     /\ swaps' = {}
     /\ UNCHANGED <<winners, held, seals, offer, disk, server, source, acted, promises, faults>>
 
-\* Locked out, and every connection cut: it can acknowledge nothing any more.
+\* The replica is locked out and disconnected, so it can no longer acknowledge.
 Exclude(p, n) ==
     /\ IsCurrent(p) /\ n # p /\ n \notin excluded[p]
     /\ IF HasOwn(leads[p])
@@ -408,7 +406,7 @@ Exclude(p, n) ==
     /\ excluded' = [excluded EXCEPT ![p] = @ \cup {n}]
     /\ UNCHANGED <<store, log, life, refuses, cut, server, source, acted, promises, faults>>
 
-\* Let back in: D names it, or it has read a record that does not and is switched off.
+\* A replica is readmitted if D names it, or if it has read D and stopped acknowledging.
 Admit(p, n) ==
     /\ IsCurrent(p) /\ n \in excluded[p] /\ change[p] = None
     /\ IF HasOwn(leads[p])
@@ -418,8 +416,8 @@ Admit(p, n) ==
     /\ excluded' = [excluded EXCEPT ![p] = @ \ {n}]
     /\ UNCHANGED <<store, log, life, refuses, cut, server, source, acted, promises, faults>>
 
-\* What D may become: a follower comes in, a member goes out, another k. From k = 0 the members come in
-\* first, then k is raised.
+\* The possible successors of D: add a member, remove a member, or change k. From k = 0, members are
+\* added before k is raised.
 Wanted(p) ==
     LET d == Own(leads[p])
         CanJoin(n) == Follows(n, p, leads[p]) /\ n \notin excluded[p] /\ End(n)[1] = leads[p]
@@ -431,8 +429,8 @@ Wanted(p) ==
     \cup {[d EXCEPT !.acks = k] : k \in 1..Acks}
     \cup (IF MayDegrade THEN {[d EXCEPT !.acks = 0, !.members = {}]} ELSE {})
 
-\* Who goes out is locked out first; commits wait for what either record asks. Then the marker: the
-\* end of the log.
+\* Leaving members are locked out first, and commits wait for the larger k of the two records. The
+\* marker is the end of the log at that point.
 Mark(p) ==
     /\ IsCurrent(p) /\ doors[p] = "open" /\ HasOwn(epoch) /\ change[p] = None /\ rev < RecordMax
     /\ \E new \in Wanted(p) :
@@ -445,7 +443,7 @@ Mark(p) ==
         /\ waits' = [waits EXCEPT ![p] = Max(@, new.acks)]
     /\ UNCHANGED <<store, disk, leads, doors, got, source, acted, promises, faults>>
 
-\* The marker is held under D': the swap is sent, once or again.
+\* Once enough members of the new record hold the marker, the swap is sent.
 SendSwap(p) ==
     LET new == change[p].new
         holders == {m \in new.members : /\ life[m[1]] = m[2]
@@ -459,14 +457,14 @@ SendSwap(p) ==
     /\ UNCHANGED <<winners, held, durs, seals, offer, disk, leads, doors, waits, got, source, acted,
                    promises, faults>>
 
-\* Given up before its swap is sent; after that only another record ends it.
+\* A change can be abandoned until its swap is sent. After that, only a newer record ends it.
 EndChange(p) ==
     /\ IsCurrent(p) /\ change[p] # None
     /\ ~change[p].sent \/ change[p].base < rev \/ ~On("sent-swaps-bind")
     /\ change' = [change EXCEPT ![p] = None]
     /\ UNCHANGED <<store, disk, leads, doors, waits, got, source, acted, promises, faults>>
 
-\* Fewer acknowledgements are waited for only once the record says so.
+\* The server waits for fewer acknowledgements only after that is recorded.
 Relax(p) ==
     LET k == IF On("degradation-is-recorded-first") THEN Own(leads[p]).acks ELSE 0 IN
     /\ leads[p] # 0 /\ HasOwn(leads[p]) /\ change[p] = None
@@ -475,11 +473,11 @@ Relax(p) ==
     /\ UNCHANGED <<store, disk, leads, doors, got, change, source, acted, promises, faults>>
 
 -------------------------------------------------------------------------------
-\* The record names another node
+\* Replicas: the primary record names another node
 
-\* Follow the primary of epoch e, acknowledging if d says so: note first, then point there. A
-\* server that points there already is only switched; another attaches only with a prefix, and only
-\* if it is let in.
+\* Persist epoch e, then follow its primary, acknowledging if d names this node. A replica that
+\* already follows that node only changes its settings. Any other attaches only if its log is a
+\* prefix of the primary's and it is not locked out.
 FollowBy(n, e, r) ==
     LET p == winners[e].node
         d == durs[r]
@@ -495,7 +493,7 @@ FollowBy(n, e, r) ==
     /\ got' = IF acks /\ isLetIn /\ leads[p] # 0
               THEN [got EXCEPT ![p][n] = Max(@, Len(log[n]))] ELSE got
 
-\* A node's status names the record by which it acts: the action may not be performed yet.
+\* A node reports the record that it acts on, possibly before the action is performed.
 Read(n) ==
     /\ held /\ holder # n /\ acted[n].epoch = epoch /\ acted[n].rev < rev
     /\ acted' = [acted EXCEPT ![n].rev = rev]
@@ -507,7 +505,7 @@ Follow(n) ==
     /\ acted' = [acted EXCEPT ![n] = [epoch |-> epoch, rev |-> rev]]
     /\ UNCHANGED <<store, log, life, cut, excluded, leads, doors, waits, change, promises, faults>>
 
-\* A plan of an earlier view that is carried out late: only the durable note stands in its way.
+\* A plan from an earlier view is executed late. Only the persisted epoch can prevent it.
 FollowLate(n) == \E e \in 1..acted[n].epoch :
     /\ source[n] = None
     /\ HasOwn(e)
@@ -515,8 +513,8 @@ FollowLate(n) == \E e \in 1..acted[n].epoch :
     /\ UNCHANGED <<store, log, life, cut, excluded, leads, doors, waits, change, acted, promises,
                    faults>>
 
-\* An old primary whose log left the history: what the engine did not commit is cut at the start.
-\* It had committed all that stood before the row of the epoch that it led.
+\* A diverged former primary truncates its uncommitted tail at startup. Everything before the epoch
+\* row of its own epoch was committed.
 Cut(n) ==
     LET p == holder
         last == End(n)[1]
@@ -533,8 +531,8 @@ Cut(n) ==
     /\ cut' = [cut EXCEPT ![n] = TRUE]
     /\ UNCHANGED <<store, life, refuses, excluded, server, source, acted, promises, faults>>
 
-\* What a log has beyond the history is taken back row by row; the life goes on, and the right of 5(a)
-\* ends as by a cut.
+\* Diverged transactions are undone. The node keeps its incarnation but, as after a truncation, can
+\* no longer return under rule 5(a).
 Rewind(n) ==
     LET p == holder IN
     /\ held /\ p # n /\ leads[p] = epoch /\ leads[n] = 0
@@ -545,8 +543,7 @@ Rewind(n) ==
     /\ source' = [source EXCEPT ![n] = None]
     /\ UNCHANGED <<store, life, excluded, server, acted, promises, faults>>
 
-\* No data, or a log that is no prefix: a copy of the primary's, or of a node that follows it, under a
-\* new life.
+\* An empty or diverged node copies the primary or one of its replicas, and gets a new incarnation.
 Clone(n) == \E donor \in Node \ {n} :
     /\ held /\ holder # n /\ leads[holder] = epoch /\ leads[n] = 0 /\ life[n] < LifeMax
     /\ log[n] = <<>> \/ ~IsPrefix(log[n], log[holder])
@@ -559,9 +556,10 @@ Clone(n) == \E donor \in Node \ {n} :
     /\ UNCHANGED <<store, refuses, server, acted, promises, faults>>
 
 -------------------------------------------------------------------------------
-\* A planned hand-over
+\* Switchover
 
-\* The doors are closed and no commit is in flight; the lead is offered at the log's end.
+\* With writes disabled and no commit in flight, the primary offers a handover at the end of its
+\* log.
 Offer(p, n) ==
     /\ IsCurrent(p) /\ doors[p] = "open" /\ change[p] = None /\ offer = None
     /\ HasOwn(epoch) /\ D.acks > 0 /\ Self(n) \in D.members
@@ -572,15 +570,16 @@ Offer(p, n) ==
     /\ UNCHANGED <<winners, held, durs, seals, swaps, disk, leads, waits, got, change, source, acted,
                    promises, faults>>
 
-\* One transaction: the record moves if the offer stands. The winner refuses older epochs when it
-\* begins: a target that refused them before, and whose claim came too late, could follow nobody.
+\* One transaction moves the primary record if the offer still exists. The target refuses older
+\* epochs only in `Begin`. If it did so earlier and its claim failed, it could not follow any
+\* primary.
 TakeOver(n) ==
     /\ held /\ epoch < EpochMax /\ offer # None /\ offer.epoch = epoch /\ offer.target = n
     /\ leads[n] = 0 /\ Len(log[n]) >= offer.length
     /\ Win(n)
     /\ UNCHANGED <<durs, disk, server, source, acted, promises, faults>>
 
-\* Taken back in a transaction; only then the doors open again.
+\* The offer is withdrawn in a transaction before writes are enabled again.
 Withdraw(p) ==
     /\ doors[p] = "offered" /\ IsCurrent(p) /\ offer # None /\ offer.epoch = epoch
     /\ offer' = IF On("withdrawn-before-reopened") THEN None ELSE offer
@@ -618,14 +617,14 @@ Next == Step /\ acked' = acked \cup Acknowledged'
 Spec == Init /\ [][Next]_vars
 
 -------------------------------------------------------------------------------
-\* What must hold, by the names of the simulator's checks
+\* Invariants, named after the simulator's checks
 
 OnePrimaryPerEpoch ==
     /\ \A p, q \in Node : p # q /\ leads[p] # 0 => leads[p] # leads[q]
     /\ \A p \in Node : leads[p] # 0 => winners[leads[p]].node = p
     /\ \A n \in Node : \A i \in 2..Len(log[n]) : log[n][i - 1][1] <= log[n][i][1]
 
-\* Whoever can acknowledge to open doors is a recorded member, and enough are waited for.
+\* Only recorded members can acknowledge to a writable primary, and it waits for enough of them.
 AcksComeFromTheRecordedSet == \A p \in Node : leads[p] # 0 /\ doors[p] = "open" =>
     /\ HasOwn(leads[p])
     /\ waits[p] >= Own(leads[p]).acks
@@ -636,7 +635,7 @@ AcksComeFromTheRecordedSet == \A p \in Node : leads[p] # 0 /\ doors[p] = "open" 
 
 OldEpochsAreRefused == \A n \in Node : source[n] # None => source[n].epoch >= refuses[n]
 
-\* Where an epoch begins in any log, everything acknowledged in older ones stands before it.
+\* In every log, all acknowledged writes of older epochs precede each epoch row.
 NoAcknowledgedWriteLost == lost \/ \A write \in acked : \A n \in Node : \A i \in 1..Len(log[n]) :
     log[n][i][2] = 0 /\ log[n][i][1] > write[1] => \E j \in 1..(i - 1) : log[n][j] = write
 

@@ -1,19 +1,19 @@
 --------------------------------- MODULE lease ---------------------------------
 (*
-A lease with stamps: its holder's deadline has passed before the store can end it.
-`docs/protocols/lease.md` says the same in words.
+Leases: the holder's deadline passes before the store can end the lease.
+`docs/protocols/lease.md` describes the protocol in prose.
 
-  time     no clock is read; what counts is how long ago something was, up to Ttl
-  Ttl      the least true time that a ttl lasts on a clock of the store
-  Trust    the most true time that the holder's share of a ttl lasts on its clock. With
-           clocks within 2.5 % of true, 0.95 ttl lasts at most 0.9744 ttl, and a ttl at
-           least 0.9756: so Trust <= Ttl, and that is all that is used of clocks.
-  frozen   a holder that takes no step; whoever passes something on for it looks at the
-           page and then at the clock, so it acts exactly while `left` is above 0
+  time     Modelled as the ages of events, capped at Ttl.
+  Ttl      The shortest real time that a ttl can last on a store member's clock.
+  Trust    The longest real time that the holder's share of a ttl can last on its clock.
+           With clock rates within 2.5 %, 0.95 ttl lasts at most 0.9744 ttl, and a ttl at
+           least 0.9756. So Trust <= Ttl, which is the only assumption about clocks.
+  frozen   A holder that takes no step. Its router reads the deadline page and then the
+           clock before each response, so the holder acts exactly while `left` is above 0.
 
-The store is Raft with its log in full and its messages left out: entries reach members
-one by one, a leader that was deposed may not know it, uncommitted entries are replaced.
-Time is not in the log. Each member stamps an entry when it appends it.
+The store is Raft with full logs but no messages. Entries reach members one by one, a
+deposed leader may not know it, and uncommitted entries can be replaced. The log contains
+no times: each member timestamps an entry when it appends it.
 *)
 EXTENDS Naturals, Sequences, FiniteSets
 
@@ -21,20 +21,20 @@ CONSTANTS
     Member,     \* the store's voters
     Ttl, Trust,
     EntryMax, TermMax, RestartMax, AskMax,
-    MayRelease, \* the holder may give its lease up early
-    Broken      \* rules that are off
+    MayRelease, \* whether the holder may release its lease early
+    Broken      \* rules that are disabled
 
 VARIABLES
     log,        \* member -> entries: [term, kind, ask, saw]; the first is the grant
     ages,       \* member -> how long ago it appended each of them
     seen,       \* member -> the highest term that it knows
-    leads,      \* member -> the term that it believes to lead, or 0
-    committed,  \* what a majority has held: the log that is applied
+    leads,      \* member -> the term in which it believes it is leader, or 0
+    committed,  \* the committed log
     asks,       \* how long ago each renewal was sent
     arriving,   \* renewals that have not reached the store
-    answers,    \* "renewed", on its way back
-    left,       \* the holder acts until this is over
-    released,   \* "no", "asked", "done": the holder has let go
+    answers,    \* confirmations of renewals that have not reached the holder
+    left,       \* the time for which the holder may still act
+    released,   \* the state of the release: "no", "asked" or "done"
     restarts
 
 vars == <<log, ages, seen, leads, committed, asks, arriving, answers, left, released, restarts>>
@@ -49,7 +49,7 @@ Renewals(entries, before) == {i \in 1..before : entries[i].kind = "renew"}
 LastRenewal(entries, before) ==
     CHOOSE i \in Renewals(entries, before) : \A j \in Renewals(entries, before) : j <= i
 
-\* An end that names its renewal is refused where a later one was applied before it.
+\* An expiry names the renewal that it is based on, and is ignored after a later renewal.
 Ends(entries, i) ==
     \/ entries[i].kind = "revoke"
     \/ /\ entries[i].kind = "expire"
@@ -79,7 +79,7 @@ Init ==
 
 Older(age) == IF age < Ttl THEN age + 1 ELSE age
 
-\* Time passes. Once the holder acts no more it never will again: nothing is left to be seen.
+\* Time passes only until the holder's deadline, since the holder never acts again after it.
 Tick ==
     /\ left > 0
     /\ ages' = [m \in Member |-> [i \in 1..Len(ages[m]) |-> Older(ages[m][i])]]
@@ -97,7 +97,7 @@ Ask ==
     /\ arriving' = arriving \cup {Len(asks) + 1}
     /\ UNCHANGED <<log, ages, seen, leads, committed, answers, left, released, restarts>>
 
-\* An answer counts from the moment at which that very attempt was sent.
+\* A confirmed renewal counts from the moment at which that attempt was sent.
 Hear == \E ask \in answers :
     LET share == Trust + (IF On("fence-comes-before-the-end") THEN 0 ELSE 1)
         mine == IF On("counts-from-the-send") THEN Minus(share, asks[ask]) ELSE share
@@ -107,7 +107,7 @@ Hear == \E ask \in answers :
     /\ left' = IF isIgnored THEN left ELSE Max(left, mine)
     /\ UNCHANGED <<log, ages, seen, leads, committed, asks, arriving, released, restarts>>
 
-\* First the page is closed and nothing is left that could act; then the lease is given up.
+\* The holder closes its deadline page and stops acting before it releases the lease.
 Release ==
     /\ MayRelease /\ released = "no" /\ left > 0
     /\ released' = "asked"
@@ -122,7 +122,7 @@ AppendTo(m, entry) ==
     /\ log' = [log EXCEPT ![m] = Append(@, entry)]
     /\ ages' = [ages EXCEPT ![m] = Append(@, 0)]
 
-\* A renewal arrives at a member that believes to lead. It is answered once it is applied.
+\* A renewal reaches a member that believes it is leader. It is confirmed once it is applied.
 Renew(m) == \E ask \in arriving :
     /\ leads[m] # 0
     /\ AppendTo(m, Entry(leads[m], "renew", ask, 0))
@@ -136,8 +136,8 @@ Revoke(m) ==
     /\ AppendTo(m, Entry(leads[m], "revoke", 0, 0))
     /\ UNCHANGED <<seen, leads, committed, asks, arriving, answers, left, restarts>>
 
-\* The ttl has passed on this member's own stamp of the last renewal that it has applied; it may be
-\* behind with applying.
+\* The ttl has passed since this member's timestamp of the last renewal that it applied. The member
+\* may be behind in applying.
 Expire(m) == \E applied \in 1..Len(committed) :
     LET renewal == LastRenewal(log[m], applied) IN
     /\ leads[m] # 0 /\ applied <= Len(log[m])
@@ -145,7 +145,8 @@ Expire(m) == \E applied \in 1..Len(committed) :
     /\ AppendTo(m, Entry(leads[m], "expire", 0, renewal))
     /\ UNCHANGED <<seen, leads, committed, asks, arriving, answers, left, released, restarts>>
 
-\* The next entry of a leader reaches a member. What stands there instead is replaced, stamp too.
+\* A member receives the leader's next entry, which replaces conflicting entries and their
+\* timestamps.
 Replicate(l, m) ==
     LET common == Common(log[m], log[l]) IN
     /\ l # m /\ leads[l] # 0 /\ seen[m] <= leads[l]
@@ -156,8 +157,8 @@ Replicate(l, m) ==
     /\ leads' = [leads EXCEPT ![m] = IF leads[l] > seen[m] THEN 0 ELSE @]
     /\ UNCHANGED <<committed, asks, arriving, answers, left, released, restarts>>
 
-\* A majority holds an entry of its leader's own term: it is applied, and its sender hears so. For a
-\* lease that has ended it hears that instead.
+\* An entry of the leader's own term is on a majority, so it is applied. Renewals are confirmed
+\* unless the lease has ended.
 Commit(l) == \E i \in 2..Len(log[l]) :
     LET entries == SubSeq(log[l], 1, i) IN
     /\ leads[l] # 0 /\ log[l][i].term = leads[l]
@@ -173,7 +174,7 @@ IsUpToDate(m, than) ==
     \/ last(m) > last(than)
     \/ last(m) = last(than) /\ Len(log[m]) >= Len(log[than])
 
-\* The old leader, unless it voted, does not know.
+\* The old leader does not learn of the election unless it votes.
 Elect(m) == \E voters \in SUBSET Member :
     LET term == seen[m] + 1 IN
     /\ term <= TermMax
@@ -183,7 +184,7 @@ Elect(m) == \E voters \in SUBSET Member :
     /\ leads' = [v \in Member |-> IF v = m THEN term ELSE IF v \in voters THEN 0 ELSE leads[v]]
     /\ UNCHANGED <<log, ages, committed, asks, arriving, answers, left, released, restarts>>
 
-\* Stamps are in memory only: after a restart all that the log holds was appended "now".
+\* Timestamps are only in memory. After a restart, every entry counts as just appended.
 Restart(m) ==
     /\ restarts < RestartMax
     /\ restarts' = restarts + 1
@@ -201,13 +202,13 @@ Next ==
 Spec == Init /\ [][Next]_vars
 
 -------------------------------------------------------------------------------
-\* The lease has ended for everybody: its holder does not act any more.
+\* Once the lease has ended in the store, its holder no longer acts.
 FencedBeforeReplaced == HasEnded(committed, Len(committed)) => left = 0
 
-\* What is applied stays applied: the newest leader has it.
+\* The newest leader has every committed entry.
 CommittedStands == \A m \in Member :
     leads[m] # 0 /\ (\A n \in Member : seen[n] <= leads[m]) => Holds(m, committed)
 
-\* For a smaller search: a holder that has stopped without letting go never acts again.
+\* Prunes the search: a holder whose deadline passed without a release never acts again.
 IsWorthALook == left > 0 \/ released # "no"
 ===============================================================================

@@ -1,30 +1,30 @@
 --------------------------------- MODULE lock ----------------------------------
 (*
-A lock with its fencing token: `coordination/lock.py` over `coordination/contention.py`.
+A lock with a fencing token: `coordination/lock.py` and `coordination/contention.py`.
 
-Whoever wants the lock puts a key under a lease; the key's create revision is its token. The
-oldest key holds. A holder may freeze for as long as it likes: its lease ends, the next one
-holds, and it goes on believing. So what the lock protects compares tokens.
+Each contender creates a key under a lease, and the key's create revision is its token. The
+oldest key holds the lock. A frozen holder can lose its lease and still believe that it holds
+the lock, so the protected resource must compare tokens.
 *)
 EXTENDS Naturals, Sequences, FiniteSets
 
 CONSTANTS
     Client,
     RevisionMax, WriteMax,
-    Broken          \* rules that are off
+    Broken          \* rules that are disabled
 
 VARIABLES
-    revision,   \* of the store
+    revision,   \* the store's revision
     keys,       \* client -> the create revision of its key, or 0
     token,      \* client -> its token, as it knows it, or 0
     state,      \* "out", "waiting", "holding", as the client believes
-    leaving,    \* deletions on their way: <<client, token>>
-    writes,     \* writes on their way to what the lock protects, by token
+    leaving,    \* deletions in flight: <<client, token>>
+    writes,     \* the tokens of writes in flight to the protected resource
     highest,    \* the highest token that the resource has seen
-    accepted,   \* the tokens of the writes that it took, in order
+    accepted,   \* the tokens of the writes that it accepted, in order
     granted,    \* the tokens of all holders, in order
     wrote,      \* writes sent
-    robbed      \* a key was deleted by somebody who left another
+    robbed      \* whether a delayed deletion removed a newer key
 
 vars == <<revision, keys, token, state, leaving, writes, highest, accepted, granted, wrote, robbed>>
 
@@ -56,7 +56,7 @@ Enter(c) ==
     /\ state' = [state EXCEPT ![c] = "waiting"]
     /\ UNCHANGED <<leaving, writes, highest, accepted, granted, wrote, robbed>>
 
-\* `Contender.wait_turn`: a linearizable look at the line.
+\* `Contender.wait_turn`: a linearizable read of the queue.
 TurnComes(c) ==
     /\ state[c] = "waiting" /\ keys[c] = token[c]
     /\ IsFirst(c) \/ ~On("oldest-holds")
@@ -64,13 +64,13 @@ TurnComes(c) ==
     /\ granted' = Append(granted, token[c])
     /\ UNCHANGED <<revision, keys, token, leaving, writes, highest, accepted, wrote, robbed>>
 
-\* At any moment, and its holder need not know.
+\* The lease can end at any moment, without its holder knowing.
 LeaseEnds(c) ==
     /\ keys[c] # 0
     /\ keys' = [keys EXCEPT ![c] = 0]
     /\ UNCHANGED <<revision, token, state, leaving, writes, highest, accepted, granted, wrote, robbed>>
 
-\* `LeaseKeeper`: the loss is noticed, sooner or later.
+\* `LeaseKeeper`: the client eventually notices that its lease has ended.
 Notice(c) ==
     /\ state[c] # "out" /\ keys[c] # token[c]
     /\ state' = [state EXCEPT ![c] = "out"]
@@ -100,7 +100,7 @@ Write(c) ==
     /\ writes' = writes \cup {token[c]}
     /\ UNCHANGED <<revision, keys, token, state, leaving, highest, accepted, granted, robbed>>
 
-\* What the lock protects takes no write of an older holder once it has seen a newer one.
+\* The resource rejects a write whose token is lower than one that it has seen.
 Take == \E sent \in writes :
     /\ writes' = writes \ {sent}
     /\ highest' = Max(highest, sent)
@@ -116,15 +116,15 @@ Next ==
 Spec == Init /\ [][Next]_vars
 
 -------------------------------------------------------------------------------
-\* By the store's count there is one holder. (A former one may believe that it is another.)
+\* At most one holder has its key in the store. A former holder may not know that it lost the lock.
 OneHolder == Cardinality({c \in Client : state[c] = "holding" /\ keys[c] = token[c]}) <= 1
 
 \* Each holder's token is higher than all before.
 TokensGrow == \A i \in 2..Len(granted) : granted[i - 1] < granted[i]
 
-\* After a write of a newer holder none of an older one is taken.
+\* No write of an older holder is accepted after one of a newer holder.
 NoStaleWriteIsTaken == \A i \in 2..Len(accepted) : accepted[i - 1] <= accepted[i]
 
-\* Whoever leaves takes its own key with it and no later one.
+\* A release deletes only the key that it was sent for.
 OnlyTheOwnKeyGoes == ~robbed
 ===============================================================================

@@ -257,16 +257,16 @@ def known(resume: Path | None) -> dict[str, Found]:
 def options_of() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*")
-    parser.add_argument("--only", action="append", default=[], help="this bug, and others so named")
+    parser.add_argument("--only", action="append", default=[], help="a mutant to run; repeatable")
     parser.add_argument("--seeds", type=int, default=SEEDS_MAX)
-    parser.add_argument("--first-seed", type=int, help="go on from here, whatever is known")
+    parser.add_argument("--first-seed", type=int, help="start here, ignoring the known seeds")
     parser.add_argument("--workers", type=int, default=len(os.sched_getaffinity(0)))
-    parser.add_argument("--resume", type=Path, help="keep results here, and go on from what it has")
+    parser.add_argument("--resume", type=Path, help="save results to this file and resume from it")
     options = parser.parse_args()
     options.names = [*options.names, *options.only] or list(MUTANTS)
     unknown = [name for name in options.names if name not in MUTANTS]
     if unknown:
-        parser.error(f"no such bug: {', '.join(unknown)}; there are {', '.join(MUTANTS)}")
+        parser.error(f"no such mutant: {', '.join(unknown)}; there are {', '.join(MUTANTS)}")
     return options
 
 

@@ -197,4 +197,4 @@ class AdoptsFromTheReply(PrimaryLease):
     async def adopt(self, lease: int, epoch: Epoch, ttl_s: float) -> None:
         await super().adopt(lease, epoch, ttl_s)
         if self._keeper is not None:
-            self._keeper._extend(self._clock.boottime_s())  # noqa: SLF001 - where the bug is planted
+            self._keeper._extend(self._clock.boottime_s())  # noqa: SLF001 - the mutation.

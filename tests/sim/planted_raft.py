@@ -54,7 +54,7 @@ class RaftThatForgetsItsInstall(SeenRaft):
 
     def __init__(self, *arguments: Any, **more: Any) -> None:
         super().__init__(*arguments, **more)
-        self._core._unsaved_snapshot = None  # noqa: SLF001 - where the bug is planted
+        self._core._unsaved_snapshot = None  # noqa: SLF001 - the mutation.
 
 
 # ---- Agreement

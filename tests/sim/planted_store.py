@@ -247,7 +247,7 @@ def member_with(sessions: type[Sessions]) -> type[StoreMember]:
     """Return a store member class that uses `sessions`."""
 
     def plant(kv: Kv) -> None:
-        kv._sessions.__class__ = sessions  # noqa: SLF001 - where the bug is planted
+        kv._sessions.__class__ = sessions  # noqa: SLF001 - the mutation.
 
     class Planted(StoreMember):
         def __init__(self, *arguments: Any, **more: Any) -> None:
@@ -284,7 +284,7 @@ class CutsLeases(StoreMember):
         super().__init__(*arguments, **more)
         stamps = self._stamps
         stamps.__class__ = StampsWhileLeading
-        stamps.member = self  # type: ignore[attr-defined]  # Of the class that it has now.
+        stamps.member = self  # type: ignore[attr-defined]  # Its class was just replaced.
 
 
 class StampsFromTheGrave(LeaseStamps):

@@ -23,7 +23,7 @@ DURATION_S = 60.0
 
 def assembly_of(name: str) -> Assembly:
     if name not in MUTANTS:
-        sys.exit(f"no such bug: {name}; there are {', '.join(MUTANTS)}")
+        sys.exit(f"no such mutant: {name}; there are {', '.join(MUTANTS)}")
     return MUTANTS[name]
 
 
@@ -33,7 +33,7 @@ def main() -> int:
     parser.add_argument("seed", type=int)
     parser.add_argument("--within-s", type=float, default=120.0)
     parser.add_argument("--out", type=Path)
-    parser.add_argument("--choices", type=Path, help="replay these, with all events of note")
+    parser.add_argument("--choices", type=Path, help="replay this choices file with a trace")
     options = parser.parse_args()
     assembly = assembly_of(options.name)
     if options.choices is not None:

@@ -22,7 +22,7 @@ RUNS_MAX = 100
 
 
 @pytest.mark.parametrize("seed", [2, 4, 5])
-def test_a_run_told_its_own_choices_is_the_same_event_by_event(seed: int) -> None:
+def test_replay_from_recorded_choices_is_identical(seed: int) -> None:
     drawn = run_seed(seed, 30.0)
     told = run_seed(seed, 0.0, choices=decoded(encoded(drawn.choices), "memory"))
     assert (told.digest, told.events_count) == (drawn.digest, drawn.events_count)
@@ -30,13 +30,13 @@ def test_a_run_told_its_own_choices_is_the_same_event_by_event(seed: int) -> Non
     assert told.counters == drawn.counters
 
 
-def test_the_command_of_a_run_names_its_duration_unless_it_is_the_usual() -> None:
+def test_replay_command_includes_non_default_duration() -> None:
     assert run_seed(4, 3.0).replay_command == "primacy sim replay 4 --seconds 3 --trace"
     usual = run_seed(4, 60.0, until_s=1.0)
     assert usual.replay_command == "primacy sim replay 4 --trace"
 
 
-def test_a_fault_that_is_left_out_does_not_happen_and_the_others_do() -> None:
+def test_removing_a_fault_keeps_the_others() -> None:
     drawn = run_seed(5, 30.0).choices
     struck = [each for each in drawn.strikes if each.node is not None]
     assert len(struck) > 3
@@ -47,7 +47,7 @@ def test_a_fault_that_is_left_out_does_not_happen_and_the_others_do() -> None:
     assert seen == [(f"{each.at_s:.6f}", each.fault) for each in fewer.strikes]
 
 
-def test_messages_are_lost_as_told_and_no_others() -> None:
+def test_only_recorded_messages_are_lost() -> None:
     drawn = next(
         verdict.choices
         for verdict in (run_seed(seed, 5.0) for seed in range(1, 30))
@@ -59,7 +59,7 @@ def test_messages_are_lost_as_told_and_no_others() -> None:
     assert told.counters["message lost"] == 2
 
 
-def test_other_luck_is_another_run() -> None:
+def test_different_salt_changes_the_run() -> None:
     drawn = run_seed(4, 12.0)
     other = run_seed(4, 0.0, choices=msgspec.structs.replace(drawn.choices, salt=1))
     assert other.digest != drawn.digest
@@ -85,7 +85,7 @@ class CountingClock(SystemClock):
         return self._now_s
 
 
-def test_a_planted_bug_is_shrunk_to_one_fault_or_two(
+def test_mutant_run_shrinks_to_at_most_two_faults(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assembly = MUTANTS[PLANTED]
@@ -110,9 +110,7 @@ def test_a_planted_bug_is_shrunk_to_one_fault_or_two(
     assert run_seed(seed, 60.0, choices=smallest.record).broken is None
 
 
-def test_a_file_of_choices_is_replayed_by_the_command(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_command_replays_choices_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "choices.json"
     choices = run_seed(4, 12.0).choices
     path.write_bytes(encoded(choices))
@@ -130,7 +128,7 @@ def test_a_file_of_choices_is_replayed_by_the_command(
     assert "is not a choices file" in capsys.readouterr().err
 
 
-def test_a_fault_or_a_client_that_is_unknown_is_refused(
+def test_unknown_fault_or_client_is_rejected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     choices = json.loads(encoded(run_seed(4, 4.0).choices))
@@ -144,9 +142,7 @@ def test_a_fault_or_a_client_that_is_unknown_is_refused(
         assert said in capsys.readouterr().err
 
 
-def test_a_seed_that_breaks_nothing_has_nothing_to_shrink(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_shrink_rejects_passing_seed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "choices.json"
     assert exit_code_of(["sim", "shrink", "4", "--seconds", "5", "--out", str(path)]) == 2
     assert "seed 4 violated no invariant" in capsys.readouterr().err

@@ -80,7 +80,7 @@ def says_that_swaps_failed(asked: Txn | None, answer: Answer) -> Answer:
     return Committed(said) if answer.result.is_success else answer
 
 
-def test_operations_of_the_contest_overlap_and_some_answers_are_lost() -> None:
+def test_contending_operations_overlap() -> None:
     verdict = run_seed(SEED, 60.0)
     assert verdict.broken is None
     windows = verdict.counters["window of a store history"]
@@ -91,7 +91,7 @@ def test_operations_of_the_contest_overlap_and_some_answers_are_lost() -> None:
 
 
 @pytest.mark.parametrize("lie", [sees_nothing, says_that_swaps_failed])
-def test_a_wrong_answer_to_a_client_is_the_verdict_of_the_run(
+def test_wrong_response_violates_linearizability(
     lie: Callable[[Txn | None, Answer], Answer],
 ) -> None:
     verdict = run_seed(SEED, DURATION_S, assembly=lying(lie))
@@ -100,7 +100,7 @@ def test_a_wrong_answer_to_a_client_is_the_verdict_of_the_run(
     assert verdict.at_s < DURATION_S
 
 
-def test_a_retried_write_that_is_applied_twice_is_found_by_the_histories(
+def test_history_check_detects_write_applied_twice(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The `exactly-once` check is disabled, because it would detect the mutant first."""
@@ -114,7 +114,7 @@ def test_a_retried_write_that_is_applied_twice_is_found_by_the_histories(
     raise AssertionError(texts)
 
 
-def test_a_swap_that_said_no_is_told_with_the_operations_that_show_it() -> None:
+def test_violation_report_lists_the_conflicting_operations() -> None:
     verdict = run_seed(SEED, DURATION_S, assembly=lying(says_that_swaps_failed))
     assert verdict.broken is not None
     assert "no order explains" in verdict.broken.text

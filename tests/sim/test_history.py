@@ -37,7 +37,7 @@ class Interrupted(Run):
         return [decoded(HistoryRecord, item.value) for item in found.items]
 
 
-def test_its_successor_says_how_the_epoch_came_about() -> None:
+def test_restarted_agent_records_the_failover_in_history() -> None:
     calm = msgspec.structs.replace(
         run_seed(SEED, 1.0).choices, duration_s=END_S, heal_at_s=END_S, is_converging=False
     )

@@ -74,7 +74,7 @@ class Operated(Run):
 @pytest.mark.parametrize(
     ("engine", "seed"), [*(("mariadb", seed) for seed in SEEDS), ("sqlite", 2), ("sqlite", 6)]
 )
-def test_nothing_breaks_whatever_an_operator_asks_for(engine: EngineName, seed: int) -> None:
+def test_invariants_hold_under_operator_requests(engine: EngineName, seed: int) -> None:
     run = Operated(seed, engine=engine)
     run.begin()
     verdict = run.go(DURATION_S)
@@ -103,7 +103,7 @@ class Asked(Run):
             self.world.at(at_s, None, self._ask_switchover, None)
 
 
-def test_a_switchover_that_was_refused_is_not_done_later_and_the_next_one_is() -> None:
+def test_refused_switchover_is_dropped_and_next_one_succeeds() -> None:
     def assembly(setup: Setup) -> Parts:
         return replace(genuine(setup), engine=Stuck)
 

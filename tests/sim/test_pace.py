@@ -16,7 +16,7 @@ PER_ACTION = 10
 """Allows for the extra polls that follow actions and urgent decisions."""
 
 
-def test_a_wait_for_milliseconds_is_no_spin(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_agent_does_not_busy_poll(monkeypatch: pytest.MonkeyPatch) -> None:
     """A first primary waits for seconds until a replica has its first copy."""
     looks: Counter[tuple[int, int]] = Counter()
     calm = msgspec.structs.replace(

@@ -25,9 +25,7 @@ def policies() -> ModuleType:
 
 
 @pytest.mark.parametrize(("seed", "acks"), FOUND)
-def test_a_policy_that_changes_all_the_time_breaks_nothing(
-    seed: int, acks: tuple[int, ...]
-) -> None:
+def test_invariants_hold_under_policy_changes(seed: int, acks: tuple[int, ...]) -> None:
     (verdict,) = policies().verdicts(seed, 1, acks)
     assert verdict.broken is None, f"{verdict} (it once found: {FOUND[seed, acks]})"
     assert verdict.commits_count > 0

@@ -15,61 +15,61 @@ from primacy.sim.run import genuine, replay, run_seed, run_seeds
 from primacy.sim.settings import Setup
 
 FOUND = {
-    2: "bootstrap: the first primary died before its first record, and that was the end; and again:"
-    " a replica whose applier had stopped followed nobody, and was never cloned",
+    2: "bootstrap: the first primary died before its first record, and none followed; also:"
+    " a replica whose applier had stopped neither replicated nor was cloned",
     5: "two data nodes: the winner waited for a holder, the holder for the winner's record",
-    17: "the simulator: a message to a dead agent brought it back to life",
+    17: "the simulator: a message to a dead agent restarted it",
     65: "a replica that was cut off acknowledged to a primary that had returned",
     69: "acks = 2: every possible holder of the epoch row stayed down",
     77: "a winner that died before its record left its bare epoch row on the others",
     90: "a replica whose agent was down acknowledged to a primary that had returned",
     113: "the same, on a partition",
-    133: "a winner waited for a replica whose relay log could not be applied, and that was all",
-    195: "the simulator: a connection that was given up counted once its node was let in again",
-    1106: "a member whose relay log could not be applied never said how far it goes",
-    1124: "an epoch row that was written and not heard of left its winner without its right",
-    1201: "the simulator: a lease was counted from an entry of a later term, which lost its place",
-    1472: "the simulator: the network went on to be slower than an election after the repair",
+    133: "a winner waited forever for a replica whose relay log could not be applied",
+    195: "the simulator: an abandoned connection counted after its node was readmitted",
+    1106: "a member whose relay log could not be applied never published its position",
+    1124: "a winner whose epoch row was written but not reported could not be promoted again",
+    1201: "the simulator: a lease was counted from an entry of a later term, which was replaced",
+    1472: "the simulator: network delays still exceeded the election timeout after healing",
     2096: "the simulator: a server that had lost more than its own tail sealed all the same",
     2643: "the first server of a new cluster could not start five times, and was not started again",
     4565: "the simulator: a request to the store was refused, and a late copy of it carried out",
-    5067: "no durability record: equals waited for one that is never promoted",
+    5067: "no durability record: equally advanced nodes waited for a never_promote node",
 }
 """The bug that each seed originally exposed."""
 
 
 @pytest.mark.parametrize("seed", FOUND)
-def test_a_seed_that_once_found_a_bug_breaks_nothing(seed: int) -> None:
+def test_regression_seed_passes(seed: int) -> None:
     verdict = run_seed(seed, 60.0)
     assert verdict.broken is None, f"{verdict} (it once found: {FOUND[seed]})"
     assert verdict.commits_count > 0
 
 
-def test_a_node_that_says_less_than_it_said_before_loses_what_it_had_acknowledged() -> None:
+def test_seal_with_lower_position_loses_acknowledged_write() -> None:
     verdict = run_seed(714, 60.0, assembly=MUTANTS["says-less-than-before"])
     assert verdict.broken is not None
     assert verdict.broken.name == "no-acknowledged-write-lost"
 
 
-def test_the_same_seed_runs_the_same_way_twice() -> None:
+def test_seed_is_deterministic() -> None:
     first, second = run_seed(4, 25.0), run_seed(4, 25.0)
     assert (first.digest, first.events_count) == (second.digest, second.events_count)
     assert first.counters == second.counters
 
 
-def test_looking_at_a_run_does_not_change_it() -> None:
+def test_tracing_does_not_change_the_run() -> None:
     lines: list[str] = []
     watched = replay(4, duration_s=25.0, listener=lines.append)
     assert watched.digest == run_seed(4, 25.0).digest
     assert any("doors-open" in line for line in lines)
 
 
-def test_a_run_can_be_stopped_at_a_moment() -> None:
+def test_run_stops_at_given_time() -> None:
     verdict = replay(4, duration_s=60.0, until_s=5.0)
     assert verdict.at_s == 5.0
 
 
-def test_a_budget_of_seeds_is_run_in_order_and_counted() -> None:
+def test_batch_reports_seeds_in_order() -> None:
     seen: list[int] = []
     report = run_seeds(1, 3, 12.0, on_verdict=lambda verdict: seen.append(verdict.seed), workers=2)
     assert seen == [1, 2, 3]
@@ -78,7 +78,7 @@ def test_a_budget_of_seeds_is_run_in_order_and_counted() -> None:
     assert any("per CPU second" in line for line in report.lines())
 
 
-def test_a_planted_bug_is_found_and_comes_with_the_command_that_replays_it() -> None:
+def test_mutant_is_reported_with_replay_command() -> None:
     planted = MUTANTS["opened-before-row"]
     runs = (run_seed(seed, 60.0, assembly=planted) for seed in range(1, 11))
     verdict = next(run for run in runs if run.broken is not None)
@@ -97,7 +97,7 @@ class IsOvertaken(Agent):
         await super()._act(step, view)
 
 
-def test_a_target_whose_claim_is_overtaken_can_go_on_following() -> None:
+def test_target_keeps_replicating_after_failed_switchover_claim() -> None:
     """A target sealed for an unclaimed epoch could not replicate, which would block writes."""
 
     def assembly(setup: Setup) -> Parts:

@@ -42,7 +42,7 @@ class Watched(Run):
         self.nodes[A].start_agent()
 
 
-def test_a_watch_does_not_go_on_at_a_members_next_life() -> None:
+def test_watch_ends_when_member_restarts() -> None:
     """A delayed batch from before the restart must not keep the client waiting forever."""
     calm = Choices(
         seed=SEED,

@@ -26,7 +26,7 @@ def make_process(world: World, name: str = "p", *, rate: float = 1.0) -> Process
     return process
 
 
-def test_events_run_in_order_of_time_then_of_number() -> None:
+def test_events_run_by_time_then_scheduling_order() -> None:
     world, seen = make_world(), list[str]()
     world.after(2.0, None, seen.append, "late")
     world.after(1.0, None, seen.append, "first")
@@ -36,19 +36,19 @@ def test_events_run_in_order_of_time_then_of_number() -> None:
     assert world.now_s == 10.0
 
 
-def test_what_a_dead_life_expected_never_happens() -> None:
+def test_events_of_killed_process_are_dropped() -> None:
     world, seen = make_world(), list[str]()
     process = make_process(world)
-    world.after(1.0, process, seen.append, "of the first life")
+    world.after(1.0, process, seen.append, "before the restart")
     world.kill(process)
     world.after(1.0, process, seen.append, "to a dead process")
     world.start(process)
-    world.after(1.0, process, seen.append, "of the second life")
+    world.after(1.0, process, seen.append, "after the restart")
     world.run(until_s=2.0)
-    assert seen == ["of the second life"]
+    assert seen == ["after the restart"]
 
 
-def test_a_paused_process_does_later_what_it_missed() -> None:
+def test_paused_process_runs_missed_events_on_resume() -> None:
     world, seen = make_world(), list[float]()
     process = make_process(world)
     world.after(1.0, process, lambda: seen.append(world.now_s))
@@ -58,13 +58,13 @@ def test_a_paused_process_does_later_what_it_missed() -> None:
     assert seen == [5.0]
 
 
-def test_streams_of_chance_do_not_disturb_each_other() -> None:
+def test_random_streams_are_independent() -> None:
     one, other = make_world(7), make_world(7)
     one.stream("faults").random()
     assert one.stream("network").random() == other.stream("network").random()
 
 
-def test_a_crash_keeps_only_a_first_part_of_what_was_not_synced() -> None:
+def test_crash_keeps_a_prefix_of_unsynced_writes() -> None:
     for seed in range(20):
         world, durable = make_world(seed), list[int]()
         process = make_process(world)
@@ -79,7 +79,7 @@ def test_a_crash_keeps_only_a_first_part_of_what_was_not_synced() -> None:
         assert told == []
 
 
-def test_a_writer_is_told_only_after_its_write_is_durable() -> None:
+def test_write_completes_only_when_durable() -> None:
     world, seen = make_world(), list[str]()
     process = make_process(world)
     disk = Disk(world, process, DiskRates())
@@ -88,7 +88,7 @@ def test_a_writer_is_told_only_after_its_write_is_durable() -> None:
     assert seen == ["durable", "told"]
 
 
-def test_a_cut_link_carries_nothing_one_way_only() -> None:
+def test_one_way_partition_blocks_one_direction() -> None:
     world, seen = make_world(), list[str]()
     a, b = make_process(world, "a"), make_process(world, "b")
     network = Network(world, NetworkRates())
@@ -118,7 +118,7 @@ def test_asyncio_runs_on_the_clock_of_its_process() -> None:
     assert seen == [1.0, 1.5]
 
 
-def test_tasks_of_a_dead_process_never_go_on() -> None:
+def test_tasks_of_killed_process_never_resume() -> None:
     world, seen = make_world(), list[str]()
     process = make_process(world)
     loop, clock = new_loop(world, process), SimClock(world, process)

@@ -120,7 +120,7 @@ WRONG_KEYS = {
     "a name that is no name": (
         '[nodes."d e"]\nhost = "10.0.0.9"',
         "nodes.d e",
-        "digits or hyphens",
+        "digits and hyphens",
     ),
     "a setting that safety rests on": (
         "[mariadb.settings]\nsync-binlog = 0",

@@ -119,7 +119,7 @@ def exit_code_of(arguments: Sequence[str]) -> int:
         return end.code if isinstance(end.code, int) else EXIT_NOT_NOW if end.code else 0
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
-    except Exception as error:  # noqa: BLE001 - the outermost edge: an operator gets a sentence.
+    except Exception as error:  # noqa: BLE001 - users get a message instead of a traceback.
         return _explained(_cause(error))
     return 0
 

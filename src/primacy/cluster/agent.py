@@ -77,7 +77,7 @@ class Agent:
     Cancellation leaves the database running, and the guard still enforces its deadline.
     """
 
-    def __init__(  # noqa: PLR0913  # The parts list of an agent: each is handed in.
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         *,
         node: NodeId,

@@ -41,7 +41,7 @@ from primacy.telemetry import Event, Sink
 class Executor:
     """Performs the actions of one node's planner, one at a time."""
 
-    def __init__(  # noqa: PLR0913  # The parts list of the hands.
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         *,
         store: Store,

@@ -271,7 +271,7 @@ class ViewBuilder:
         self._detours.observe(seen.replication, now_s)
         self.engine = seen
 
-    def view(  # noqa: PLR0913  # One argument for each source of what is known.
+    def view(  # noqa: PLR0913 - one argument per input.
         self,
         store: StoreView,
         now_s: float,

@@ -52,7 +52,7 @@ NEEDS_SERVER = re.compile(
 """Keys that the database server reads only when it starts."""
 
 LOADS_CODE = frozenset(
-    "basedir chroot init_connect init_file init_slave plugin_dir secure_file_priv".split()  # noqa: SIM905 - as in `rules`.
+    "basedir chroot init_connect init_file init_slave plugin_dir secure_file_priv".split()  # noqa: SIM905 - easier to read than a list.
 )
 _LOADS_CODE_TOO = re.compile(r"plugin|load_|wsrep|init_replica", re.I)
 """Server variables that load or run code. They must be edited on each host."""

@@ -263,7 +263,7 @@ class Config(Section):
         return found
 
     def ports(self, name: str) -> dict[str, int]:
-        """Key -> port, of the ports on which this node listens."""
+        """Return the ports on which this node listens, by configuration key."""
         node = self.node(name)
         keys = port_keys(self.cluster.engine, has_database=node.database)
         return {key: getattr(node, key) for key in keys}

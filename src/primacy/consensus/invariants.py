@@ -408,7 +408,7 @@ class RaftHistory:
         self.commit_index = max(self.commit_index, index)
 
 
-def _require(name: str, holds: bool, detail: str) -> None:  # noqa: FBT001 - the claim itself
+def _require(name: str, holds: bool, detail: str) -> None:  # noqa: FBT001 - the condition.
     """Check an invariant. Hot paths use `if` instead, to avoid formatting `detail`."""
     if not holds:
         raise InvariantBroken(name, detail)

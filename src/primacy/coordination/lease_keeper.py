@@ -60,7 +60,7 @@ class LeaseKeeper:
     `abandon`.
     """
 
-    def __init__(  # noqa: PLR0913 - a lease, its clock, and what its holder wants to be told
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         store: Leases,
         lease: Lease,
@@ -88,7 +88,7 @@ class LeaseKeeper:
         on_extended(self._deadline_s)
 
     @classmethod
-    async def acquire(  # noqa: PLR0913 - those of the constructor
+    async def acquire(  # noqa: PLR0913 - the constructor's arguments.
         cls,
         store: Store,
         ttl_s: float,

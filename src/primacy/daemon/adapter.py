@@ -51,7 +51,7 @@ class EngineAdapter(Protocol):
         ...
 
     def words(self, refusal: Refusal, message: str) -> bytes:
-        """How a router sends a client away (`routing/refusals.py`)."""
+        """Encode the error with which a router refuses a client (`routing/refusals.py`)."""
         ...
 
     def page(self, config: Config, node: NodeId) -> Path:

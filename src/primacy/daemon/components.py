@@ -87,9 +87,11 @@ def router_pid_file(config: Config, node: NodeId) -> Path:
 
 
 def router_digest(config: Config) -> str:
-    """Names the settings by which a router runs: one with others is started again, which costs its
-    clients their connections. So neither what only the planner reads is in it, nor a default, such
-    as that of a key that a later release knows."""
+    """Return a digest of the router's settings.
+
+    A change restarts the router and disconnects its clients. The digest therefore omits keys that
+    only the planner reads, and default values, which a later release may add.
+    """
     shown = config.model_dump_json(
         include={"router", "tls", "nodes", "cluster", "store"},
         exclude={"nodes": {"__all__": PLANNER_KEYS}, "cluster": PLANNER_KEYS},

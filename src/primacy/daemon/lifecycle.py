@@ -63,7 +63,7 @@ class ProcessLifecycle:
 async def until_signal(
     work: Callable[[], Awaitable[None]], instance: ProcessLifecycle | None = None
 ) -> None:
-    """SIGTERM and SIGINT cancel the work, and so does `instance`; it cleans up and ends."""
+    """Run `work` until SIGTERM, SIGINT or `instance` cancels it."""
     loop = asyncio.get_running_loop()
     running = asyncio.current_task()
     if running is None:

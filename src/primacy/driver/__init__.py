@@ -69,7 +69,7 @@ def idempotency_key(text: str = "", *, created_at_s: float | None = None) -> str
     Create it before the first attempt and use it for every retry. The same `text` and
     `created_at_s`, such as an order's number and time, give the same key again after a crash.
     """
-    at_s = time.time() if created_at_s is None else created_at_s  # noqa: TID251 - the caller's edge.
+    at_s = time.time() if created_at_s is None else created_at_s  # noqa: TID251 - never simulated.
     try:
         return key_at(int(at_s * 1000), text or secrets.token_hex(12))
     except Rejected as error:

@@ -180,7 +180,7 @@ class AsyncRunner:
             case Close():
                 self.close()
             case Pause(seconds):
-                await asyncio.sleep(seconds)  # noqa: TID251 - the runner is where time passes.
+                await asyncio.sleep(seconds)  # noqa: TID251 - the I/O layer uses real time.
         return b""
 
     async def _receive(self, within_s: float) -> bytes:

@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 def monotonic_s() -> float:
-    return time.monotonic()  # noqa: TID251 - the edge: the core takes time as an argument.
+    return time.monotonic()  # noqa: TID251 - the I/O layer uses real time.
 
 
 def nonce() -> bytes:

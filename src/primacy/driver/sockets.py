@@ -85,7 +85,7 @@ class BlockingRunner:
         try:
             effect = next(steps) if thrown is None else steps.throw(thrown)
             while True:
-                begun_s = time.monotonic()  # noqa: TID251 - the edge: how long the system took.
+                begun_s = time.monotonic()  # noqa: TID251 - measures real elapsed time.
                 try:
                     told = self._carry_out(effect)
                 except TimeoutError as error:
@@ -96,7 +96,7 @@ class BlockingRunner:
                         or 0 < 0.9 * _within_s(effect) <= took_s
                     )
                     effect = steps.throw(error if is_ours else _OfASignal(error))
-                except BaseException as error:  # noqa: BLE001 - thrown on: the core raises it again.
+                except BaseException as error:  # noqa: BLE001 - the core raises it again.
                     effect = steps.throw(error)
                 else:
                     effect = steps.send(told)
@@ -163,7 +163,7 @@ class BlockingRunner:
             case Close():
                 self.close()
             case Pause(seconds):
-                time.sleep(seconds)  # noqa: TID251 - the edge: this is where the core's time passes.
+                time.sleep(seconds)  # noqa: TID251 - the I/O layer uses real time.
         return b""
 
     def _exchange(self, exchange: Exchange) -> bytes:

@@ -68,9 +68,10 @@ class SmallDisk:
 
 
 def why_no_disk(*, supports_user_namespace: bool) -> str:
-    """What is missing here, in words; empty where nothing is. `supports_user_namespace`: what is
-    to be on the
-    disk can run where it is taken for root and is not."""
+    """Return why a small disk cannot be mounted, or an empty string if it can.
+
+    `supports_user_namespace` says whether the server can run as the apparent root of one.
+    """
     is_root = os.geteuid() == 0
     if not is_root and not supports_user_namespace:
         return "that needs root"

@@ -72,7 +72,7 @@ class LocalNode:
 class LocalCluster:
     """Controls the processes of a cluster on this machine. Call `stop_all` when done."""
 
-    def __init__(  # noqa: PLR0913 - all that differs between the clusters of demo and tests.
+    def __init__(  # noqa: PLR0913 - one parameter per option.
         self,
         root: Path,
         *,

@@ -78,7 +78,7 @@ OnMessage = Callable[[NodeId, bytes], None]
 class TcpTransport:
     """Listens and keeps reconnecting to every peer while used as an async context manager."""
 
-    def __init__(  # noqa: PLR0913 - all that a transport is made of, once
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         node: NodeId,
         *,

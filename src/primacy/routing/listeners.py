@@ -152,7 +152,7 @@ class Listeners:
         try:
             outcome = await session.run()
             self._note(session, outcome)
-        except Exception as error:  # noqa: BLE001 -- the supervisor: one session's bug is not all's
+        except Exception as error:  # noqa: BLE001 - one session must not stop the others.
             self._events(Event("router-session-failed", {"error": repr(error)}))
         finally:
             self._sessions.discard(session)

@@ -118,7 +118,7 @@ class _ServerInstance:
         try:
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(self._serve())
-        except Exception as error:  # noqa: BLE001 - the thread's outermost edge: the agent is told.
+        except Exception as error:  # noqa: BLE001 - reported to the agent.
             reason = f"{type(error).__name__}: {error}"
         finally:
             tell(reason)

@@ -18,7 +18,7 @@ from primacy.sqlwire.protocol import Value
 from primacy.textfile import read_first_line
 
 
-def changes(  # noqa: PLR0913 - one parameter per option is typer's way.
+def changes(  # noqa: PLR0913 - one parameter per option.
     url: Annotated[
         str | None,
         typer.Argument(help="A primacy:// URL.", show_default="the configuration file's cluster"),

@@ -319,7 +319,7 @@ def _may_need_servers(config: Config, path: Path, running: Set[str]) -> bool:
     return needs_server_restart(changes(before, config))
 
 
-def _parts(needs_servers: bool) -> Parts:  # noqa: FBT001 - its one question.
+def _parts(needs_servers: bool) -> Parts:  # noqa: FBT001 - the only argument.
     return rolling_restart.parts_of(databases=needs_servers, agents=True)
 
 

@@ -19,7 +19,7 @@ RUNNING_MAX = 32
 STOP_WITHIN_S = 5.0
 
 
-def cron(  # noqa: PLR0913 - one for each option
+def cron(  # noqa: PLR0913 - one parameter per option.
     *,
     schedule: Annotated[str, typer.Argument(help="A cron expression, @daily or '@every 30s'.")],
     name: Annotated[str, typer.Argument(help="The job's name, the same on all hosts.")],

@@ -56,7 +56,7 @@ def show_command(
 
 
 @app.command(name="set")
-def set_command(  # noqa: PLR0913 - one parameter per option is typer's way.
+def set_command(  # noqa: PLR0913 - one parameter per option.
     *,
     acks: Annotated[
         str | None, typer.Option(help="Replicas that must hold a write: a number, quorum or all.")

@@ -98,7 +98,7 @@ FileOption = Annotated[
 ]
 
 
-def init(  # noqa: PLR0913 - one parameter per option is typer's way.
+def init(  # noqa: PLR0913 - one parameter per option.
     *,
     name: NameOption,
     node: NodeOption,

@@ -37,7 +37,7 @@ PasswordOption = Annotated[
 
 
 @app.command()
-def add(  # noqa: PLR0913 - one parameter per option is typer's way.
+def add(  # noqa: PLR0913 - one parameter per option.
     name: Annotated[str, typer.Argument(help="The other site's name.")],
     peer: Annotated[
         str, typer.Argument(help="Its URL, or its configuration file to set up both ends at once.")

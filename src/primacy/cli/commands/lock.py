@@ -49,7 +49,7 @@ class Held(Protocol):
     def guarding(self) -> AbstractAsyncContextManager[None]: ...
 
 
-def lock(  # noqa: PLR0913 - the command line: one for each option
+def lock(  # noqa: PLR0913 - one parameter per option.
     *,
     name: Annotated[str, typer.Argument(help="The lock's name.")],
     command: CommandArgument,
@@ -73,7 +73,7 @@ def lock(  # noqa: PLR0913 - the command line: one for each option
     raise typer.Exit(run_until_terminated(work))
 
 
-def elect(  # noqa: PLR0913 - one for each option
+def elect(  # noqa: PLR0913 - one parameter per option.
     *,
     arguments: Annotated[
         list[str],

@@ -42,7 +42,7 @@ def verify_command(*, directory: DirectoryArgument, is_json: JsonOption = False)
 
 
 @app.command(name="dump")
-def dump_command(  # noqa: PLR0913  # The options of one command.
+def dump_command(  # noqa: PLR0913 - one parameter per option.
     *,
     directory: DirectoryArgument,
     after: Annotated[int, typer.Option(min=0, help="Start after this index.")] = 0,

@@ -59,7 +59,7 @@ def router(*, node: NodeOption, config: ConfigOption = None, as_json: JsonOption
     run_router(found, node, path=path_of(config), is_json=as_json)
 
 
-def demo(  # noqa: PLR0913 - one parameter per option is typer's way.
+def demo(  # noqa: PLR0913 - one parameter per option.
     *,
     engine: Annotated[str, typer.Option(help=f"Database engine: {', '.join(ENGINES)}.")] = "sqlite",
     fault: Annotated[

@@ -49,7 +49,7 @@ def list_instances(
 
 
 @app.command()
-def register(  # noqa: PLR0913 - one for each option
+def register(  # noqa: PLR0913 - one parameter per option.
     *,
     service: ServiceArgument,
     address: AddressArgument,

@@ -18,7 +18,7 @@ from primacy.cluster.control.answers import DoneAnswer, as_json
 from primacy.cluster.control.requests import ignore_progress
 
 
-def reinit(  # noqa: PLR0913 - one parameter per option is typer's way.
+def reinit(  # noqa: PLR0913 - one parameter per option.
     *,
     node: Annotated[str, typer.Argument(help="The replica whose data is replaced.")],
     yes: Annotated[

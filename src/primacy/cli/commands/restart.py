@@ -21,7 +21,7 @@ from primacy.cluster.control.rolling_restart import Progress
 from primacy.errors import PrimacyError, Rejected
 
 
-def restart(  # noqa: PLR0913 - one parameter per option is typer's way.
+def restart(  # noqa: PLR0913 - one parameter per option.
     *,
     is_rolling: Annotated[
         bool, typer.Option("--rolling", help="Restart all nodes in turn, the primary last.")

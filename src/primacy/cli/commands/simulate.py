@@ -64,7 +64,7 @@ def run(
 
 
 @app.command()
-def replay(  # noqa: PLR0913 - one for each option
+def replay(  # noqa: PLR0913 - one parameter per option.
     *,
     seed: Annotated[int, typer.Argument(help="The seed to replay.")],
     trace: Annotated[bool, typer.Option("--trace", help="Print one line per event.")] = False,
@@ -107,7 +107,7 @@ def replay(  # noqa: PLR0913 - one for each option
 
 
 @app.command()
-def shrink(  # noqa: PLR0913 - one for each option
+def shrink(  # noqa: PLR0913 - one parameter per option.
     *,
     seed: Annotated[int, typer.Argument(help="A seed that fails.")],
     duration_s: Annotated[float, typer.Option("--seconds", help="Simulated seconds.")] = 60.0,

@@ -197,5 +197,5 @@ def _behind(node: NodeAnswer) -> str:
     return f"{node.behind_transactions}{size}"
 
 
-def _yes(value: bool | None) -> str:  # noqa: FBT001 - a cell of the table is all that it is.
+def _yes(value: bool | None) -> str:  # noqa: FBT001 - the only argument.
     return "yes" if value else "no"

@@ -58,7 +58,7 @@ class Restored:
 class Core:
     """A member's term, vote, log and configuration. Only the other Raft modules change it."""
 
-    def __init__(  # noqa: PLR0913 - all that a member is made of, once
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         node: NodeId,
         initial: Membership,

@@ -60,7 +60,7 @@ __all__ = ["Limits", "Message", "Raft", "Restored", "State", "Timing"]
 class Raft:
     """A Raft member, driven by `step`. Its properties are read-only views."""
 
-    def __init__(  # noqa: PLR0913 - the contract of every host, and the limits that tests lower
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         node: NodeId,
         voters: Collection[NodeId],

@@ -112,7 +112,7 @@ BUSY = Failure(
 class StoreMember:
     """Wraps a consensus member, and is driven in the same way through `step` and `wake_at_s`."""
 
-    def __init__(  # noqa: PLR0913 - the parts of a member.
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         node: NodeId,
         raft: Consensus,

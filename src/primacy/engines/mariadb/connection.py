@@ -237,7 +237,7 @@ class _Worker:
             return None, problem
         except PrimacyError as error:
             return None, error
-        except Exception as error:  # noqa: BLE001 -- the thread's supervisor: raised at the caller
+        except Exception as error:  # noqa: BLE001 - raised again in the caller.
             self._disconnect()
             return None, error
 

@@ -94,7 +94,7 @@ class Receiver:
     ends the block with an `ExceptionGroup`.
     """
 
-    def __init__(  # noqa: PLR0913 - all that a receiver is made of, once
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         log: ReceivedLog,
         *,

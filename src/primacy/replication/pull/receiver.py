@@ -215,7 +215,7 @@ ReceiverEffect = Tell | LookUp | Trusted | Noticed | Ended
 class ReceiverSession:
     """One connection to a source."""
 
-    def __init__(  # noqa: PLR0913 - all that a session knows from the beginning
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         following: Following,
         *,

@@ -92,7 +92,7 @@ A report that does not acknowledge withdraws the node's earlier ones.
 class PullServer:
     """Listens for receivers inside `async with`. Use it from one event loop."""
 
-    def __init__(  # noqa: PLR0913 - all that a door is made of, once
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         identity: Identity,
         log: ServedLog,

@@ -108,7 +108,7 @@ class LogWriter:
 class UpstreamConnection:
     """One connection to an upstream. Each attempt uses a new instance."""
 
-    def __init__(  # noqa: PLR0913 - all that a connection touches, once
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         session: ReceiverSession,
         log: ReceivedLog,

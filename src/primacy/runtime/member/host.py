@@ -83,7 +83,7 @@ class HostCounts:
 class MachineHost(Generic[M, E, F]):
     """Drives a state machine. Start `run` in a task, and call the rest from the same loop."""
 
-    def __init__(  # noqa: PLR0913 - all that a host is made of, once
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         hosted: HostedMachine[M, E, F],
         *,

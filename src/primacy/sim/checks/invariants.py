@@ -142,7 +142,7 @@ class Invariants:
         if lived_s < lease.ttl_s / (1.0 + CLOCK_SKEW_MAX) - CLOCK_SLACK_S:
             self.fail(
                 "a-lease-lives-its-ttl",
-                f"lease {lease} ended only {lived_s:.3f} s after its renewal",
+                f"{lease} ended only {lived_s:.3f} s after its renewal",
             )
 
     def on_changes(  # noqa: C901  # One case for each kind of record.

@@ -74,7 +74,7 @@ class Outside:
 class Committer:
     """Commits under one epoch."""
 
-    def __init__(  # noqa: PLR0913 - all that a commit needs, once.
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         writer: Writer,
         log: Log,

@@ -100,7 +100,7 @@ def _branch_of(error: PrimacyError) -> Branch:
             return Branch.REJECTED
 
 
-def _made(number: int, what: str, is_in_transaction: bool, *, kind: Kind) -> Failure:  # noqa: FBT001 - as the message has it.
+def _made(number: int, what: str, is_in_transaction: bool, *, kind: Kind) -> Failure:  # noqa: FBT001 - a message field.
     hint = "Change the statement or its parameters."
     return Failure(
         number, Branch.REJECTED, what, hint, kind=kind, is_in_transaction=is_in_transaction

@@ -50,7 +50,7 @@ EndClients = Callable[[Branch, str, str], None]
 class PrimaryRole:
     """Has exclusive use of the log and the database until `end` and `join`."""
 
-    def __init__(  # noqa: PLR0913 - all that a reign is made of, once.
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         spec: Spec,
         log: Log,

@@ -52,7 +52,7 @@ class OnApplied(Protocol):
 class Replica:
     """Has exclusive use of the log and the database from `start` to `stop`, across upstreams."""
 
-    def __init__(  # noqa: PLR0913 - all that it is made of, once.
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         receiver: Receiver,
         log: Log,

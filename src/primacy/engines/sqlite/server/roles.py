@@ -47,7 +47,7 @@ T = TypeVar("T")
 class Roles:
     """The current role and its transitions. Call it from the event loop."""
 
-    def __init__(  # noqa: PLR0913 - all that a role is made of, once.
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         spec: Spec,
         log: Log,

@@ -154,7 +154,7 @@ class Capture:
             except TooLarge as error:
                 self.problem = error
                 self._connection.interrupt()
-            except Exception as error:  # noqa: BLE001  # SQLite cannot be told; the caller is.
+            except Exception as error:  # noqa: BLE001 - a hook cannot raise; the caller does.
                 self.problem = error
 
         return hook

@@ -55,7 +55,7 @@ BAD = {
     "an epoch": ({**GOOD, "epoch": -1}, "epoch = -1"),
     "a limit": ({**GOOD, "limits": {"login_s": 0}}, "time limit"),
     "readers": ({**GOOD, "limits": {"readers": 0}}, "readers = 0"),
-    "two at once": ({**GOOD, "port": 0, "epoch": -1}, "port = 0: 1 to 65535; epoch = -1"),
+    "two at once": ({**GOOD, "port": 0, "epoch": -1}, "port = 0: must .*; epoch = -1"),
 }
 
 

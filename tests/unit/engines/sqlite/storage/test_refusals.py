@@ -35,7 +35,7 @@ REFUSED = {
     "DROP TABLE _primacy_position": "reserved for primacy",
     "CREATE TABLE _PRIMACY_x(a)": "reserved for primacy",
     "ALTER TABLE t RENAME TO _primacy_x": "reserved for primacy",
-    "CREATE TRIGGER x AFTER INSERT ON _primacy_position BEGIN SELECT 1; END": "reserved for primacy",
+    "CREATE TRIGGER x AFTER INSERT ON _primacy_position BEGIN SELECT 1; END": "are reserved",
     "SAVEPOINT _primacy_t": "reserved for primacy",
     "INSERT INTO sqlite_sequence VALUES('t', 1)": "two AUTOINCREMENT counters",
     "UPDATE sqlite_sequence SET name = 'x'": "allows only",
@@ -197,7 +197,7 @@ def test_calls_in_a_wrong_order_are_refused(pair: Pair) -> None:
     pair.begin()
     with pytest.raises(Rejected, match="no transaction is open"):
         pair.writer.execute("CREATE TABLE t(a)")
-    with pytest.raises(Rejected, match="needs a transaction"):
+    with pytest.raises(Rejected, match="requires an open transaction"):
         pair.writer.run("SAVEPOINT x")
     with pair.writer.transaction(), pytest.raises(Rejected, match="open already"):
         pair.writer.run("SELECT 1")
