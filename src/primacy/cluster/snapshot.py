@@ -20,7 +20,7 @@ class AgentSnapshot:
 
 
 class SnapshotSlot:
-    """The newest `AgentSnapshot`. The agent's loop replaces it whole; any thread may look."""
+    """Holds the newest `AgentSnapshot`. It is replaced atomically, so any thread may read it."""
 
     def __init__(self) -> None:
         self.newest: AgentSnapshot | None = None

@@ -1,14 +1,14 @@
-"""Where the files of one node are, as far as it is the same for all engines.
+"""The layout of a node's state directory that all engines share.
 
-STATE_DIR/data/            the data directory, with our mark `primacy.json` in it
-STATE_DIR/incoming/        a data directory that is being made
-STATE_DIR/old-data/        what a clone set aside
+STATE_DIR/data/            the data directory, marked by `primacy.json`
+STATE_DIR/incoming/        a data directory that is being created
+STATE_DIR/old-data/        the data that a clone replaced
 STATE_DIR/copies/          copies for other nodes, while they fetch them
 STATE_DIR/run/             sockets of the server
 STATE_DIR/guard/           the guard's own files
-STATE_DIR/secrets/         passwords and the like, 0600
-STATE_DIR/notes/           what must survive a crash of the agent (node_state.py)
-STATE_DIR/diverged/        transactions that lost their place in the history
+STATE_DIR/secrets/         credentials, with mode 0600
+STATE_DIR/notes/           the agent's persisted state (node_state.py)
+STATE_DIR/diverged/        saved diverged transactions
 """
 
 from dataclasses import dataclass

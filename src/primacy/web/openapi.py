@@ -135,7 +135,7 @@ def document() -> Tree:
             "title": "primacy management API",
             "version": VERSION,
             "description": "One primary at a time, and no acknowledged write lost. Health checks"
-            " have Patroni's paths and codes. Reading needs no token.",
+            " have Patroni's paths and codes. If TLS is required, other reads need the token.",
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "paths": paths,

@@ -76,9 +76,12 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
     tell: Tell = ignore_progress,
     in_place: bool = False,
 ) -> None:
-    """Replicas first, the primary last by a switchover; or `only` one of them. `progress` says how
-    far it came, also when an error ends it: `Conflict` where it may not begin, else the error of
-    the step that failed. `in_place` restarts the primary's agent without a switchover."""
+    """Restart the replicas and then, after a switchover, the primary; or `only` one node.
+
+    `progress` records the completed nodes, even after an error. `in_place` restarts the primary's
+    agent without a switchover. Raises `Conflict` if the restart may not begin, and otherwise the
+    error of the failed step.
+    """
     wanted = tuple(part for part in PARTS if part in parts)
     if not wanted:
         raise Rejected("nothing to restart", hint="Use --databases, --agents, or both.")

@@ -373,9 +373,12 @@ def _owed_to(peers: Collection[NodeId], restored: Restored) -> dict[NodeId, tupl
 
 
 def _was_admitted(node: NodeId, restored: Restored) -> bool:
-    """A member that has its own incarnation noted was admitted; so was, for disks of hand-made
-    histories, one that has a term or a log: neither is touched before the admission. The snapshot
-    of term 0 with which every blank disk of a restored cluster starts admits nothing."""
+    """Whether the disk shows that this member was admitted.
+
+    Admission records the member's own incarnation. Hand-written test histories lack that, so a term
+    or a log also counts: neither changes before admission. The snapshot of term 0 on every new disk
+    of a restored cluster does not count.
+    """
     return (
         node in restored.hard.incarnations
         or restored.hard.term > 0

@@ -102,7 +102,7 @@ def set_states(connection: Connection, enabled: dict[ScheduledEvent, bool]) -> N
         except pymysql.MySQLError:
             if not connection.open:
                 raise
-            # An event that the server does not take as it is: no reason to keep writes disabled.
+            # One event that the server rejects must not keep writes disabled.
 
 
 def _switch_on(connection: Connection) -> None:

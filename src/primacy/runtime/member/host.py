@@ -96,8 +96,11 @@ class MachineHost(Generic[M, E, F]):
         sink: Sink = telemetry.ignore,
         membership_of: Callable[[bytes], Membership | None] | None = None,
     ) -> None:
-        """`on_effect` is called, between two steps at the earliest, with every effect that is not
-        Send, Persist or SendSnapshot. `membership_of` reads the first piece of a snapshot."""
+        """Create the host.
+
+        `on_effect` receives every effect other than Send, Persist and SendSnapshot, never during a
+        step. `membership_of` reads the first piece of a snapshot.
+        """
         self.counts = HostCounts()
         self.stalls = StallMeter(sink=sink)
         self._hosted = hosted

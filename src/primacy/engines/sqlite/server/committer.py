@@ -59,8 +59,9 @@ class Outside:
     persisted: Callable[[Point], None] | None
     """Called when a record that needs no acknowledgement (epoch or marker) is durable locally."""
     acknowledged: Callable[[Point], Awaitable[None]] | None
-    """Waits until the policy holds for everything up to the point. What it raises means: it will
-    not be acknowledged here. None: no acknowledgement is asked for."""
+    """Waits for the required acknowledgements up to the point, and raises if they will not come.
+    None if no acknowledgements are required.
+    """
     permits: Callable[[int], bool]
     """Whether the deadline page currently allows a response in this epoch."""
     applied: Callable[[Point], None]

@@ -211,7 +211,10 @@ class Runner:
                 return self._define(plan, sql, params)
 
     def carry_out_own(self, sql: str, params: Params) -> Result:
-        """Rows of primacy's own tables, always as rows. `Authorizer` must know who calls."""
+        """Run a statement on primacy's own tables, whose changes are always logged as rows.
+
+        The caller must first tell the `Authorizer` that the statement is internal.
+        """
         if sql.lstrip()[:6].upper() == "CREATE":
             return self._define(Plan(form=Form.DEFINE), sql, params)
         cursor = self._connection.execute(sql, params)
