@@ -66,8 +66,8 @@ async def join(config: Config, node: NodeId, store: Store, clock: Clock, events:
     if owners != [mark]:
         raise Rejected(
             f"the store already has a cluster named {config.cluster.name} with another secret",
-            hint="Choose another cluster.name or another path in store.url. If you changed the"
-            f" secret on purpose, run `primacy kv delete {OWNER_KEY}`.",
+            hint="Choose another cluster.name or another path in store.url. Only if this is that"
+            f" cluster with a new secret, not a restore, run `primacy kv delete {OWNER_KEY}`.",
         )
     if config.store.service == "etcd":
         from primacy.coordination.backends.etcd import version_warning

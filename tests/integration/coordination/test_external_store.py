@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from tests import coordination_services, servers
+from tests.integration.membership.hosts import wait_for
 from tests.ports import free_addresses
 
 import primacy
@@ -81,6 +82,24 @@ def test_writes_stop_while_the_store_is_down_and_resume_afterwards(services, nam
         cluster.heal()
         write(cluster, "INSERT INTO t VALUES (3)")
         assert write(cluster, "SELECT id FROM t") == [(1,), (3,)]
+
+
+@pytest.mark.servers
+@pytest.mark.soak
+def test_restore_brings_back_the_data_and_the_keys(services, tmp_path, capsys):
+    options = {"store": services("etcd").url, "nodes": 1, "partitions": False}
+    archive, output = tmp_path / "archive", tmp_path / "restored.db"
+    with primacy.local_cluster(backup=archive, **options) as cluster:
+        assert exit_code_of(["kv", "put", "colour", "blue", "-c", str(cluster.config_path)]) == 0
+        write(cluster, "CREATE TABLE t AS SELECT 1 AS id")
+        wait_for(lambda: len(list(archive.glob("keys/*"))) > 1)
+        cluster.wait_until_archived()
+    assert exit_code_of(["restore", str(archive), "-o", str(output)]) == 0
+    with primacy.local_cluster(source=output, **options) as restored:
+        assert write(restored, "SELECT id FROM t") == [(1,)]
+        capsys.readouterr()
+        exit_code_of(["kv", "get", "colour", "-c", str(restored.config_path)])
+        assert capsys.readouterr().out.strip() == "blue"
 
 
 @pytest.mark.servers
