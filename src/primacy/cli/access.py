@@ -43,6 +43,7 @@ from primacy.daemon.store_access import roster, singles_of, store_of
 from primacy.engines.api import Capabilities
 from primacy.errors import Rejected
 from primacy.model import NodeId
+from primacy.sharding.status import ShardingStatus, read_status
 
 REMOTE_SLACK_S = 15.0
 """Extra time for an agent to withdraw a request that timed out, and then respond."""
@@ -68,6 +69,8 @@ class ClusterAccess(Protocol):
     """Cluster operations. They raise the errors of `cluster.control`, or `Unavailable`."""
 
     async def status(self) -> ClusterAnswer: ...
+
+    async def shards(self) -> ShardingStatus: ...
 
     async def history(self, *, limit: int) -> HistoryAnswer: ...
 
@@ -119,6 +122,9 @@ class StoreAccess:
         return answer_of(
             await read_snapshot(desk.roster, desk.store, self.singles, clock=desk.clock)
         )
+
+    async def shards(self) -> ShardingStatus:
+        return await read_status(self.desk.store)
 
     async def history(self, *, limit: int) -> HistoryAnswer:
         return await read_history(self.desk.store, limit=limit)
@@ -207,6 +213,9 @@ class HttpAccess:
 
     async def status(self) -> ClusterAnswer:
         return await asyncio.to_thread(self.remote.get, "/status", {}, ClusterAnswer)
+
+    async def shards(self) -> ShardingStatus:
+        return await asyncio.to_thread(self.remote.get, "/shards", {}, ShardingStatus)
 
     async def history(self, *, limit: int) -> HistoryAnswer:
         return await asyncio.to_thread(

@@ -5,21 +5,20 @@ from contextlib import suppress
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from primacy.cli.access import ClusterAccess, StoreAccess
+from primacy.cli.access import ClusterAccess
 from primacy.cli.format import printable, table
-from primacy.errors import NotFound, Unavailable
-from primacy.sharding.status import Status, read_status
+from primacy.errors import Rejected, Unavailable
+from primacy.sharding.status import ShardingStatus
 
 
-async def stored_shard_status(access: ClusterAccess) -> Status | None:
+async def stored_shard_status(access: ClusterAccess) -> ShardingStatus | None:
     """The status as the cluster's store has it, if that store holds a shard map."""
-    if isinstance(access, StoreAccess):
-        with suppress(NotFound, Unavailable):
-            return await read_status(access.desk.store)
+    with suppress(Rejected, Unavailable):
+        return await access.shards()
     return None
 
 
-def drawn_shards(status: Status) -> Group:
+def drawn_shards(status: ShardingStatus) -> Group:
     parts: list[RenderableType] = [
         Text(
             f"sharded {status.engine} database: map version {status.version},"
@@ -30,4 +29,5 @@ def drawn_shards(status: Status) -> Group:
         if section.rows:
             parts += [Text(), table(section.columns, section.rows, title=section.title)]
     problems = [Text(f"! {printable(each)}", style="bold yellow") for each in status.problems]
-    return Group(*parts, *problems)
+    notes = [Text(f"note: {printable(each)}") for each in status.notes]
+    return Group(*parts, *problems, *notes)

@@ -66,7 +66,7 @@ class Section(msgspec.Struct, frozen=True):
     rows: list[list[str]]
 
 
-class Status(msgspec.Struct, frozen=True, kw_only=True):
+class ShardingStatus(msgspec.Struct, frozen=True, kw_only=True):
     engine: str
     version: int
     shards: dict[str, ShardState]
@@ -76,6 +76,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     in_doubt: list[InDoubt]
     drift: list[str]
     problems: list[str]
+    notes: list[str]
 
     def sections(self) -> list[Section]:
         """The same facts as tables of text."""
@@ -110,17 +111,17 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
 
-async def read_status(store: Store, seen: Observations | None = None) -> Status:
+async def read_status(store: Store, seen: Observations | None = None) -> ShardingStatus:
     """Combine the map with `seen`, or with the stored observations. Raises `NotFound`."""
     current, jobs = await read_map(store), await _jobs(store)
-    if seen is None:
-        items = (await store.range(OBSERVATIONS_KEY)).items
-        seen = msgspec.json.decode(items[0].value if items else b"{}", type=Observations)
+    items = (await store.range(OBSERVATIONS_KEY)).items
+    stored = msgspec.json.decode(items[0].value if items else b"{}", type=Observations)
+    seen = seen or stored
     shards = {
         name: seen.shards.get(name) or ShardState(url=shard.url.partition("?")[0])
         for name, shard in current.shards.items()
     }
-    return Status(
+    return ShardingStatus(
         engine=current.engine,
         version=current.version,
         shards=shards,
@@ -136,6 +137,11 @@ async def read_status(store: Store, seen: Observations | None = None) -> Status:
             *(f"shard {name}: {each.error}" for name, each in shards.items() if each.error),
             *(f"job {job.id} failed: {job.detail}" for job in jobs if job.state == "failed"),
             *(f"schema drift: {each}" for each in seen.drift),
+        ],
+        notes=[
+            f"the agents, which resolve transactions, last failed to reach {name}: {each.error}"
+            for name, each in stored.shards.items()
+            if each.error and name in shards and not shards[name].error
         ],
     )
 

@@ -29,6 +29,7 @@ from primacy.coordination.api import Store
 from primacy.engines.api import Capabilities
 from primacy.errors import PrimacyError
 from primacy.model import NodeId
+from primacy.sharding.status import read_status
 from primacy.telemetry import Event, Sink
 from primacy.web import metrics
 from primacy.web.access import Access
@@ -115,6 +116,7 @@ class Api:
             "/decisions": self.decisions,
             "/durability": self.policy,
             "/diverged": self.diverged,
+            "/shards": self.shards,
             **self.operations.reads(),
             "/metrics": self.metrics,
             "/openapi.json": self.openapi,
@@ -187,6 +189,9 @@ class Api:
         desk = self._desk
         snapshot = await read_snapshot(desk.roster, desk.store, self._singles, clock=desk.clock)
         return as_response(answer_of(snapshot))
+
+    async def shards(self, _request: Request) -> Response:
+        return as_response(await read_status(self._desk.store))
 
     async def history(self, request: Request) -> Response:
         limit = count_of(request, "limit", default=HISTORY_DEFAULT, most=HISTORY_MAX)

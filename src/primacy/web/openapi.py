@@ -19,6 +19,7 @@ from primacy.cluster.control.answers import (
     RestartAnswer,
 )
 from primacy.cluster.control.display import Json
+from primacy.sharding.status import ShardingStatus
 from primacy.web.bodies import (
     IDENT_MAX,
     NAME_MAX,
@@ -61,6 +62,7 @@ _TYPES: tuple[type[msgspec.Struct], ...] = (
     RestartAnswer,
     RestartBody,
     ResumeBody,
+    ShardingStatus,
     SwitchoverBody,
 )
 
@@ -125,6 +127,7 @@ def document() -> Tree:
         ),
         "/durability": _read("policy", "Get the durability policy.", PolicyAnswer),
         "/diverged": _read("diverged", "List saved unreplicated transactions.", DivergedListAnswer),
+        "/shards": _read("shards", "Get the shards' status, or 404 without a map.", ShardingStatus),
         "/metrics": {"get": _metrics()},
         "/openapi.json": {"get": _own()},
     }

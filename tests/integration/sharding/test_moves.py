@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 from tests.integration.sharding.moving import Database
+from tests.integration.sharding.polling import until
 from tests.servers import program
 
 import primacy
@@ -19,6 +20,7 @@ from primacy.driver.exceptions import Conflict
 from primacy.errors import LeaseLost, Rejected, Unavailable
 from primacy.local.options import ClusterOptions
 from primacy.local.shards import local_shards
+from primacy.sharding.admin import monitor
 from primacy.sharding.control import Control, operate
 from primacy.sharding.map.storage import read_map, reopen, update_map
 from primacy.sharding.moves.engines import rows_of
@@ -66,6 +68,8 @@ VALUES = {
 def db(request):
     """One cluster with data, to which a second shard has been added."""
     settings = {"cluster": {"lease_ttl_s": 30}}
+    if request.param == "sqlite":
+        settings["sqlite"] = {"transaction_idle_s": 20}
     if request.param == "mysql":
         settings["mysql"] = {"server": program("mysql", "mysqld")}
     with local_shards(1, engine=request.param, nodes=1, settings=settings) as group:
@@ -87,6 +91,44 @@ def test_a_new_shard_has_the_schema_and_the_reference_rows(db):
     panel = db.with_store(lambda store: panels.shards(SimpleNamespace(store=store)))
     tables = next(each for each in panel if each.title == "Tables")
     assert ["colors", "", "reference"] in tables.rows
+
+
+def test_status_shows_the_shards_through_the_http_api(db):
+    api = db.group.first.dashboard_url.removesuffix("/dashboard/")
+    assert db.run(f"status --api {api}")["sharding"]["tables"]["colors"]["scheme"] == "reference"
+
+
+def test_abort_rows_are_deleted_only_after_open_transactions_have_ended(db, monkeypatch):
+    def aborts_after_cleaning():
+        db.with_store(lambda store: operate(store, db.url, monitor.forget_aborts))
+        return session.aborts(10)
+
+    monkeypatch.setattr(monitor, "ABORTS_KEPT", 0)
+    with open_session(db.group.first.url) as session, contextlib.closing(db.connect()) as paused:
+        session.decide("0" * 32)
+        paused.execute("BEGIN")
+        paused.execute("UPDATE colors SET name = name")
+        assert aborts_after_cleaning() == ["0" * 32]
+        paused.rollback()
+        until(lambda: not aborts_after_cleaning())
+
+
+def test_a_move_fires_no_trigger(db):
+    db.create("fired")
+    db.run("shard table audit --key fired_id --by range")
+    db.sql("CREATE TABLE audit (fired_id int)")
+    body = "INSERT INTO audit VALUES (OLD.fired_id);"
+    action = f"BEGIN {body} END"
+    if db.engine == "postgresql":
+        function = f"RETURNS trigger LANGUAGE plpgsql AS 'BEGIN {body} RETURN NULL; END'"
+        db.sql(f"CREATE FUNCTION note() {function}")
+        action = "EXECUTE FUNCTION note()"
+    elif db.engine != "sqlite":
+        action = f"IF @primacy_move IS NULL THEN {body} END IF"
+    db.sql(f"CREATE TRIGGER note AFTER DELETE ON fired FOR EACH ROW {action}")
+    db.run("shard split --table fired --at 10")
+    db.sql("DELETE FROM fired WHERE fired_id IN (1, 11)")
+    assert (db.stored("fired"), db.stored("audit")) == ([9, 9], [1, 1])
 
 
 def test_a_cluster_is_a_shard_only_once(db):
@@ -217,6 +259,17 @@ def test_an_idle_transaction_does_not_block_a_move_forever(db):
         with pytest.raises(primacy.OperationalError):
             other.commit()
     assert db.sql("SELECT count(*), max(v) FROM idle") == [(20, 0)]
+
+
+@pytest.mark.soak
+def test_a_mover_that_freezes_in_a_transaction_loses_its_locks(db):
+    db.create("frozen")
+    with open_session(db.group.first.url) as session:
+        assert rows_of(session).count(db.with_store(read_map).tables["frozen"]) == 20
+        session.begin()
+        session.execute("UPDATE frozen SET v = 10")
+        db.sql("UPDATE frozen SET v = v + 1")
+    assert db.sql("SELECT max(v) FROM frozen") == [(1,)]
 
 
 def test_a_mover_that_paused_with_the_source_closed_cannot_swap(db):

@@ -35,9 +35,8 @@ ENGINES = [
 
 @pytest.fixture(scope="module", params=ENGINES)
 def url(request):
-    settings = {"sqlite": {"transaction_idle_s": 30}} if request.param == "sqlite" else {}
-    with open_bank(request.param, nodes=1, **settings) as group:
-        yield group.url
+    with open_bank(request.param, nodes=1) as group:
+        yield group.url + ("&time_limit_s=30" if request.param == "sqlite" else "")
 
 
 @pytest.fixture
@@ -139,6 +138,8 @@ def test_paused_coordinator_cannot_commit_after_an_abort(db, pair, resolver, mon
         until(lambda: not resolver.report().transactions)  # The elected resolver acts.
         commit(session, decision)
 
+    if db.engine == "sqlite":  # The abort row has to wait until the idle transaction is ended.
+        db.execute("PRAGMA time_limit_s = 0")
     monkeypatch.setattr(ShardSession, "commit", commit_late)
     add(db, pair)
     with pytest.raises(primacy.Conflict):

@@ -171,3 +171,20 @@ def test_a_damaged_url_is_parsed_or_rejected():
             refused.append(str(error))
     assert refused
     assert "hunter" not in "".join(refused)
+
+
+def test_the_map_holds_certificate_paths_that_work_in_any_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "ca.crt").touch()
+    url, address = ShardedUrl("postgresql", ""), "postgresql://127.0.0.1/app?sslrootcert="
+    assert url.new_shard("a", f"{address}ca.crt").url == f"{address}{tmp_path}/ca.crt"
+    assert url.new_shard("a", f"{address}system").url == f"{address}system"
+
+
+def test_a_placed_key_is_moved_without_naming_its_table():
+    current = map_of("region", "a", pending=(("7", "b"),))
+    current.tables["u"] = replace(current.tables["t"], name="u", keyspace="other")
+    current.keyspaces["other"] = even_keyspace("a")
+    assert owners(after(current, "move", None, "c", "7", None))[7] == "c"
+    with pytest.raises(Rejected, match="--table"):
+        after(current, "move", None, "c", "8", None)

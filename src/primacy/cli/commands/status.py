@@ -9,7 +9,7 @@ from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
-from primacy.cli.access import way_of
+from primacy.cli.access import ClusterAccess, way_of
 from primacy.cli.format import console, printable, say_json, table
 from primacy.cli.options import (
     ApiOption,
@@ -21,7 +21,7 @@ from primacy.cli.options import (
 from primacy.cli.shard_status import drawn_shards, stored_shard_status
 from primacy.clock import SystemClock
 from primacy.cluster.control.answers import ClusterAnswer, HopAnswer, NodeAnswer, as_json
-from primacy.cluster.control.display import seconds, when
+from primacy.cluster.control.display import Json, seconds, when
 from primacy.cluster.control.durability import policy_line
 from primacy.cluster.control.objectives import describe
 from primacy.model import Role
@@ -60,14 +60,12 @@ async def _once(
     config: Path | None, api: str | None, token_file: Path | None, *, is_json: bool
 ) -> bool:
     async with way_of(config, api, token_file) as way:
-        answer = await way.status()
-        shards = await stored_shard_status(way) if answer.store.has_majority else None
+        fields, text = await _read(way)
     if is_json:
-        extra = {"sharding": msgspec.to_builtins(shards)} if shards else {}
-        say_json(as_json(answer) | extra)
+        say_json(fields)
     else:
-        console().print(drawn(answer), *(["", drawn_shards(shards)] if shards else []))
-    return not answer.problems
+        console().print(text)
+    return not fields["problems"]
 
 
 async def _watch(
@@ -78,12 +76,22 @@ async def _watch(
         while True:  # Until Ctrl-C.
             async with way_of(config, api, token_file) as way:
                 for _ in range(READINGS_PER_CONNECTION):
-                    answer = await way.status()
+                    fields, text = await _read(way)
                     if is_json:
-                        say_json(as_json(answer), is_compact=True)
+                        say_json(fields, is_compact=True)
                     else:
-                        live.update(drawn(answer), refresh=True)
+                        live.update(text, refresh=True)
                     await clock.sleep(WATCH_EVERY_S)
+
+
+async def _read(access: ClusterAccess) -> tuple[dict[str, Json], Group]:
+    """The status of the cluster and of its shards, as JSON and as text."""
+    answer = await access.status()
+    fields, text = as_json(answer), drawn(answer)
+    if answer.store.has_majority and (shards := await stored_shard_status(access)):
+        fields["sharding"] = msgspec.to_builtins(shards)
+        text = Group(text, Text(), drawn_shards(shards))
+    return fields, text
 
 
 def drawn(answer: ClusterAnswer) -> Group:

@@ -1,4 +1,4 @@
-"""Observes the shards, and reopens one that a dead mover left closed."""
+"""Observes the shards, reopens one that a dead mover left closed, and deletes abort rows."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -17,6 +17,7 @@ from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.moves.engines import rows_of
 from primacy.sharding.query.catalog import Catalog
 from primacy.sharding.query.drift import find_drift
+from primacy.sharding.sessions.base import FORGET_ROWS_MAX
 from primacy.sharding.status import OBSERVATIONS_KEY, InDoubt, Observations, ShardState
 
 OBSERVE_EVERY_S = 5.0
@@ -24,6 +25,10 @@ ANSWER_WITHIN_S = 5.0
 LOCK_TTL_S = 15.0
 THREADS_MAX = 16
 IN_DOUBT_SHOWN_MAX = 500
+FORGET_EVERY_S = 600.0
+ABORTS_KEPT = 10_000
+"""Deleting abort rows pauses a shard for a moment, which is not worth it for fewer."""
+ABORTS_AT_ONCE_MAX = 200_000
 
 
 def observe(control: Control, *, count_rows: bool = False, drift: bool = False) -> Observations:
@@ -60,6 +65,22 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
     return Observations(states, oldest, find_drift(dict(sorted(catalogs.items()))))
 
 
+def forget_aborts(control: Control) -> None:
+    """Delete the abort rows of shards that have many. A busy shard is left for the next time.
+
+    An abort row stops a transaction that was open on its shard before the row was written.
+    Raising the fence waits for all of those to end, after which none of them can commit.
+    """
+    for name in control.map.shards:
+        with suppress(PrimacyError):
+            session = control.connect(control.map.shard(name), ANSWER_WITHIN_S)
+            aborts = session.aborts(ABORTS_AT_ONCE_MAX)
+            if len(aborts) > ABORTS_KEPT:
+                control.switch([name], lambda old: old)
+                for start in range(0, len(aborts), FORGET_ROWS_MAX):
+                    session.forget(aborts[start : start + FORGET_ROWS_MAX])
+
+
 async def monitor(store: DeclaredStore, url: ShardedUrl, clock: Clock) -> None:
     """Keep the stored observations current until cancelled. One process at a time does so."""
     while True:
@@ -75,8 +96,11 @@ async def monitor(store: DeclaredStore, url: ShardedUrl, clock: Clock) -> None:
 
 
 async def _publish(store: DeclaredStore, url: ShardedUrl, clock: Clock, claim: Claim) -> None:
-    published = None
+    published, forgot_s = None, clock.now_s()
     while True:
+        if clock.now_s() - forgot_s > FORGET_EVERY_S:
+            await operate(store, url, forget_aborts)
+            forgot_s = clock.now_s()
         if (seen := await operate(store, url, observe)) != published:
             put = Put(OBSERVATIONS_KEY, msgspec.json.encode(seen), claim.keeper.lease)
             await store.txn(Txn(then=(put,)))

@@ -54,6 +54,8 @@ class ShardedConnection:
         self._control = Control(self._executor)
         self._calling = threading.RLock()
         self.autocommit = autocommit is True or checked_level(isolation_level) is None
+        if options.time_limit_s:
+            self.execute(f"PRAGMA time_limit_s = {options.time_limit_s}")
 
     def _check_url(self) -> None:
         """Report a wrong engine, key or option now, although shards are connected on demand."""

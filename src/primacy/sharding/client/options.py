@@ -18,6 +18,8 @@ class Options:
     connect_timeout_s: float
     deadlock_timeout_s: float
     query_memory_bytes: int
+    time_limit_s: int
+    """For SQLite's pragma of that name, or 0."""
 
 
 def options_of(text: str, given: dict[str, object]) -> Options:
@@ -43,7 +45,9 @@ def options_of(text: str, given: dict[str, object]) -> Options:
             hint="It always uses the primaries. Remove the option.",
         )
     user, secret = rest.pop("user", url.user), rest.pop("password", url.secret)
+    has_time_limit = url.engine == "sqlite" and "time_limit_s" in rest
     return Options(
+        time_limit_s=int(number("time_limit_s", 1)) if has_time_limit else 0,
         timeout_s=number("timeout_s", 30),
         connect_timeout_s=number("connect_timeout_s", 10),
         deadlock_timeout_s=number("deadlock_timeout_s", 0.2 if url.engine == "sqlite" else 1),

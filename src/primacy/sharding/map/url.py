@@ -6,10 +6,12 @@ the passwords with which the shards were registered. Further options are passed 
 
 import hashlib
 import hmac
+import os
 import re
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
@@ -29,6 +31,7 @@ SHARD_SCHEMES = {
 }
 _NONCE_BYTES = 12
 _QUESTION_MARK_IN_PASSWORD = re.compile(r"[^/]*//[^/?@:]*:[^/?@]*\?.*@")
+_FILE_OPTION = re.compile("(tls_|ssl_?)(ca|cert|key|rootcert|crl)")
 _URL = re.compile(r"([\w+]+)://(?:([^:/?]*)(?::([^/?]*))?@)?([^?@\s]*)(?:\?(\S*))?")
 
 
@@ -78,6 +81,9 @@ class ShardedUrl:
                 hint=f"All shards run the same engine. Give a {allowed[0]}:// URL.",
             )
         password = options.pop("password", given) or password
+        for key, path in options.items():  # Agents and applications run in other directories.
+            if _FILE_OPTION.fullmatch(key) and Path(path).is_file():
+                options[key] = os.path.abspath(path)  # noqa: PTH100 - links stay unresolved.
         public, sealed = _join(allowed[0], user, "", place, options), b""
         if password:
             nonce = secrets.token_bytes(_NONCE_BYTES)

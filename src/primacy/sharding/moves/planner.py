@@ -80,7 +80,7 @@ class Planner:
         self._map.shard(target)
         chosen = [(name, span) for name in self._tables for span in spans(self._keyspaces[name])]
         if key is not None:
-            table = self._only_table()
+            table = self._table_that_places(key) or self._only_table()
             span = self._span_at(table, key, shard)
             if table.scheme in ("region", "tenant"):
                 span = single_key(table.position(key), span.shard, key)
@@ -143,6 +143,15 @@ class Planner:
             names = ", ".join(each.name for each in tables)
             raise Rejected(f"{names} are sharded in different ways", hint="Choose with --table.")
         return tables[0]
+
+    def _table_that_places(self, key: str) -> Table | None:
+        """The table with a range of its own for this region or tenant, if there is just one."""
+        found = [
+            table
+            for name, table in self._tables.items()
+            if any(s.is_single_key and s.label == key for s in spans(self._keyspaces[name]))
+        ]
+        return found[0] if len(found) == 1 else None
 
     def _span_at(self, table: Table, key: str, shard: str | None) -> Span:
         position = table.position(key)

@@ -340,6 +340,11 @@ class ShardSession(ABC):
         sql = f"SELECT id FROM {self._decisions} WHERE {where} ORDER BY id LIMIT {FORGET_ROWS_MAX}"
         return {row[0] for row in self.query(sql)}
 
+    def aborts(self, limit: int) -> list[str]:
+        """The ids of some abort rows."""
+        sql = f"SELECT id FROM {self._decisions} WHERE committed = 0 ORDER BY id LIMIT {limit:d}"
+        return [row[0] for row in self.query(sql)]
+
     def forget(self, transactions: Collection[str]) -> None:
         marks = ", ".join([self.placeholder] * len(transactions))
         with self.transaction():

@@ -18,11 +18,34 @@ from primacy.local.setup import is_local
 from primacy.sharding.admin.shards import add_shard, remove_shard
 from primacy.sharding.admin.tables import TableRequest, declare_table
 from primacy.sharding.control import operate
-from primacy.sharding.map.model import Scheme
+from primacy.sharding.map.model import Scheme, ShardMap, Table
 from primacy.sharding.map.storage import read_map
 from primacy.textfile import read_first_line
 
 ShardName = Annotated[str, typer.Argument(help="The shard's name.")]
+SchemeOption = Annotated[
+    Literal["hash", "range", "time", "region", "tenant"] | None,
+    typer.Option(help="How keys are assigned to shards.", show_default="hash"),
+]
+ReferenceOption = Annotated[
+    bool, typer.Option("--reference", help="Keep a full copy on every shard.")
+]
+UnshardedOption = Annotated[
+    bool, typer.Option("--unsharded", help="Withdraw the declaration of an empty table.")
+]
+BoundsOption = Annotated[
+    str, typer.Option(metavar="KEY,...", help="Where ranges start, for range and time.")
+]
+PlaceOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="KEY=SHARD",
+        help="Put this key, or the range that starts at it, on a shard. May be repeated.",
+    ),
+]
+ColocateOption = Annotated[
+    str | None, typer.Option(metavar="TABLE", help="Use the ranges of this table.")
+]
 
 
 def add(
@@ -100,29 +123,12 @@ def table(
     name: Annotated[str, typer.Argument(help="The table, which need not exist yet.")],
     *,
     key: Annotated[str, typer.Option(metavar="COLUMN", help="The shard key.")] = "",
-    by: Annotated[
-        Literal["hash", "range", "time", "region", "tenant"] | None,
-        typer.Option(help="How keys are assigned to shards.", show_default="hash"),
-    ] = None,
-    reference: Annotated[
-        bool, typer.Option("--reference", help="Keep a full copy on every shard.")
-    ] = False,
-    unsharded: Annotated[
-        bool, typer.Option("--unsharded", help="Withdraw the declaration of an empty table.")
-    ] = False,
-    bounds: Annotated[
-        str, typer.Option(metavar="KEY,...", help="Where ranges start, for range and time.")
-    ] = "",
-    place: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="KEY=SHARD",
-            help="Put this key, or the range that starts at it, on a shard. May be repeated.",
-        ),
-    ] = None,
-    colocate_with: Annotated[
-        str | None, typer.Option(metavar="TABLE", help="Use the ranges of this table.")
-    ] = None,
+    by: SchemeOption = None,
+    reference: ReferenceOption = False,
+    unsharded: UnshardedOption = False,
+    bounds: BoundsOption = "",
+    place: PlaceOption = None,
+    colocate_with: ColocateOption = None,
     url: UrlOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
@@ -141,13 +147,16 @@ def table(
     request = TableRequest(name, scheme, key, starts, places, colocate_with)
     database, report = database_url(url, config), reporter(as_json=as_json)
     done = with_store(database, lambda store: declare_table(store, database, request, report))
-    current = with_store(database, read_map)
+    _show_declaration(done, with_store(database, read_map), as_json=as_json)
+
+
+def _show_declaration(done: Table, current: ShardMap, *, as_json: bool) -> None:
     shards = current.shards_of(done)
     if as_json:
         say_json(
             {
                 "table": done.name,
-                "scheme": scheme,
+                "scheme": done.scheme,
                 "key": done.key,
                 "exists": bool(done.columns),
                 "shards": list(shards),
@@ -155,12 +164,13 @@ def table(
             }
         )
         return
-    how = f"sharded by {scheme} of {done.key}" if key else "copied" if reference else "unsharded"
+    keyless = {"reference": "a reference table", "unsharded": "unsharded"}
+    how = keyless.get(done.scheme, f"sharded by {done.scheme} on the key {done.key}")
     if not done.columns:
         say(printable(f"{done.name} does not exist yet. Once created, it will be {how}."))
         return
-    say(printable(f"{done.name} is {how}, on {', '.join(shards)}."))
-    if key and len(shards) < len(current.shards):
+    say(printable(f"{done.name} is {how}. Its rows are on {', '.join(shards)}."))
+    if done.key and len(shards) < len(current.shards):
         say("To use the other shards, run `primacy shard split` or `primacy shard rebalance`.")
 
 

@@ -143,9 +143,9 @@ def isolate(
     )
 
 
-def _title(verb: str, subject: str | None, **details: object) -> str:
+def _title(verb: str, subject: str | None, *, table: str | None, **details: object) -> str:
     words = [f"{name} {value}" for name, value in details.items() if value is not None]
-    return output.printable(" ".join(filter(None, [verb, subject, *words])))
+    return output.printable(" ".join(filter(None, [verb, subject, *words, table and f"({table})"])))
 
 
 @dataclass

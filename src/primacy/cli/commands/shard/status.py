@@ -13,7 +13,7 @@ from primacy.cli.shard_status import drawn_shards
 from primacy.coordination.api import Store
 from primacy.sharding.admin.monitor import observe
 from primacy.sharding.control import operate
-from primacy.sharding.status import Status, read_status
+from primacy.sharding.status import ShardingStatus, read_status
 
 
 def status(
@@ -29,7 +29,7 @@ def status(
     """
     database, work = database_url(url, config), partial(observe, count_rows=counts, drift=True)
 
-    async def read(store: Store) -> Status:
+    async def read(store: Store) -> ShardingStatus:
         return await read_status(store, await operate(store, database, work))
 
     found = with_store(database, read)

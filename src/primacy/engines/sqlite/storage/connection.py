@@ -104,6 +104,8 @@ def set_flag(connection: apsw.Connection, name: str, value: int) -> None:
     """
     if name == "foreign_keys":
         connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, value)
+    elif name == "skip_triggers":
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 1 - value)
     elif name == "writable_schema":
         connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1 - value)
         if not value:  # Virtual tables cache what their shadow tables held.

@@ -21,6 +21,7 @@ FLAGS = (
     "legacy_alter_table",
     "recursive_triggers",
     "query_only",
+    "skip_triggers",
     "writable_schema",
 )
 """These change what statements do, and take effect for the client that sets them."""

@@ -339,6 +339,8 @@ class Runner:
             why = "it uses the time zone of the host"
         if not why and self._has_unreplayable_violations():
             why = "a deferred foreign key is violated at the moment"
+        if not why and "skip_triggers" in self.client.overrides:
+            why = "PRAGMA skip_triggers is on"
         if why:
             self._refuse_opaque(why)
         if flags := self._replayed_flags():

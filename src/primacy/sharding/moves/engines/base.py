@@ -77,17 +77,17 @@ class ShardRows(ABC):
         """Count the rows, except those whose keys are listed in `hidden`."""
         where = f" WHERE NOT {self._is_listed(table, hidden)}" if hidden else ""
         sql = f"SELECT count(*) FROM {self.name(table)} AS t{where}"
-        return int(self.session.query(sql, ())[0][0])
+        return int(self._long_query(sql)[0][0])
 
     def has_rows(self, table: Table, *, with_null: Sequence[str] = ()) -> bool:
         where = " OR ".join(f"{self.quote(each)} IS NULL" for each in with_null) or "1 = 1"
         sql = f"SELECT 1 FROM {self.name(table)} WHERE {where} LIMIT 1"
-        return bool(self.session.query(sql, ()))
+        return bool(self._long_query(sql))
 
     def sample_keys(self, table: Table, share: float) -> list[Any]:
         key = self.outputs([column(table, table.key)])
         sql = f"SELECT {key} FROM {self.name(table)} AS t WHERE {self._random} < {share!r}"
-        return [value for (value,) in self.session.query(sql, ())]
+        return [value for (value,) in self._long_query(sql)]
 
     def scan(self, table: Table, listed_in: str | None = None) -> Iterator[list[Row]]:
         """Yield pages of identities, optionally only those whose keys another table lists."""
@@ -98,7 +98,7 @@ class ShardRows(ABC):
             where, values = self._after(columns, last) if last else ("1 = 1", ())
             if listed_in:
                 where += f" AND {self._is_listed(table, listed_in)}"
-            page = self.session.query(
+            page = self._long_query(
                 f"SELECT {self.outputs(columns)} FROM {self.name(table)} AS t WHERE {where}"
                 f" {group} ORDER BY {order} LIMIT {BATCH_ROWS}",
                 values,
@@ -146,6 +146,10 @@ class ShardRows(ABC):
     def outputs(self, columns: Iterable[Column]) -> str:
         """The select list for columns of the table `t`."""
         return ", ".join(self._output(f"t.{self.quote(c.name)}", c.type) for c in columns)
+
+    def _long_query(self, sql: str, values: Row = ()) -> list[Row]:
+        """Run a query that may read a whole table."""
+        return self.session.query(sql, values)
 
     def _output(self, name: str, _type: str) -> str:
         return name

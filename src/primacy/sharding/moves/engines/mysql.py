@@ -26,7 +26,8 @@ SELECT 'TRIGGER', trigger_name, action_order FROM information_schema.triggers
 WHERE trigger_schema = database() ORDER BY 1, 3"""
 _FIRED_TRIGGERS = """
 SELECT event_object_table, trigger_name FROM information_schema.triggers
-WHERE trigger_schema = database() AND event_manipulation <> 'UPDATE'"""
+WHERE trigger_schema = database() AND event_manipulation <> 'UPDATE'
+AND LOCATE('@primacy_move', action_statement) = 0"""
 _CASCADES = """
 SELECT table_name, referenced_table_name FROM information_schema.referential_constraints
 WHERE constraint_schema = database() AND concat(update_rule, delete_rule) REGEXP 'CASCADE|SET'"""
@@ -37,7 +38,7 @@ class MySqlRows(TriggerRows):
         (
             "SET time_zone = '+00:00', foreign_key_checks = 0, innodb_lock_wait_timeout = 2,"
             f" sql_mode = 'NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES',"
-            f" wait_timeout = {IDLE_LIMIT_S}"
+            f" wait_timeout = {IDLE_LIMIT_S}, @primacy_move = 1"
         ),
         "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
     )
@@ -71,7 +72,8 @@ class MySqlRows(TriggerRows):
         for table, name in self.session.query(_FIRED_TRIGGERS):
             if not is_internal(name) and any(each.name == table for each in tables):
                 why = f"that would fire the trigger {name}"
-                raise unmovable(table, why, "Drop the trigger for the time of the move.")
+                hint = "Enclose its body in IF @primacy_move IS NULL THEN ... END IF."
+                raise unmovable(table, why, hint)
 
     def create_key_list(self, name: str, table: Table) -> None:
         key = column(table, table.key)

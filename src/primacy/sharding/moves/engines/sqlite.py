@@ -4,15 +4,24 @@ import re
 from collections.abc import Sequence
 
 from primacy.sharding.map.model import Table
-from primacy.sharding.moves.engines.base import MOVE_PREFIX, ShardRows, column, unmovable
+from primacy.sharding.moves.engines.base import (
+    IDLE_LIMIT_S,
+    MOVE_PREFIX,
+    Row,
+    ShardRows,
+    column,
+    unmovable,
+)
 from primacy.sharding.query.catalog import Catalog
-from primacy.sharding.query.sql.lexer import find, top_level
 
 _VIRTUAL_COLUMN = 2
+_SHORT_LIMIT = f"PRAGMA time_limit_s = {IDLE_LIMIT_S}"
+_LONG_LIMIT = "PRAGMA time_limit_s = 600"
+"""Not for transactions, because a frozen mover would hold the shard's write lock that long."""
 
 
 class SqliteRows(ShardRows):
-    _settings = ("PRAGMA foreign_keys = OFF", "PRAGMA time_limit_s = 600")
+    _settings = ("PRAGMA foreign_keys = OFF", _SHORT_LIMIT)
     _random = "(random() & 0xffffffff) / 4294967296.0"
     _size = (
         "SELECT (page_count - freelist_count) * page_size"
@@ -24,6 +33,13 @@ class SqliteRows(ShardRows):
     def quote(self, name: str) -> str:
         return self.session.quote(name)
 
+    def _long_query(self, sql: str, values: Row = ()) -> list[Row]:
+        try:
+            self.session.query(_LONG_LIMIT)
+            return self.session.query(sql, values)
+        finally:
+            self.session.is_configured = False  # The next statement restores the settings.
+
     def bypass_checks(self, catalog: Catalog, tables: Sequence[Table]) -> None:
         for table in tables:
             columns = self.session.query(f"PRAGMA table_xinfo({self.name(table)})")
@@ -31,11 +47,8 @@ class SqliteRows(ShardRows):
             if is_virtual or any(row[-1] == _VIRTUAL_COLUMN for row in columns):
                 why = "the change feed omits virtual tables and tables with virtual columns"
                 raise unmovable(table.name, why, "Use an ordinary table with STORED columns.")
-            for name in catalog.relations[table.name].triggers:
-                words = top_level(catalog.definitions[f"trigger {name}"], "sqlite")
-                if find(words, "INSERT", "DELETE", "UPDATE") != find(words, "UPDATE"):
-                    why = f"that would fire the trigger {name}"
-                    raise unmovable(table.name, why, "Drop the trigger for the time of the move.")
+            if catalog.relations[table.name].triggers:
+                self._configure("PRAGMA skip_triggers = ON")
 
     def create_key_list(self, name: str, table: Table) -> None:
         key = column(table, table.key)
