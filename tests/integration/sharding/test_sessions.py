@@ -141,6 +141,10 @@ def test_stream_survives_another_statement_and_can_be_dropped(client):
     assert (empty.description[0][0], result.description[0][0], list(empty.rows)) == ("x", "x", [])
 
 
+def test_streaming_cursor_counts_changed_rows(client):
+    assert client.execute(ADD, version=client.fence(), stream=True).rowcount == 1
+
+
 def test_first_decision_wins(client, other):
     committed, aborted = secrets.token_hex(16), secrets.token_hex(16)
     assert client.is_synchronous()

@@ -171,6 +171,12 @@ class Executor:
         return self.transaction.atomic()
 
     def ddl_sessions(self) -> dict[str, ShardSession]:
+        user = self.sessions.url.user
+        if user and not self.sessions[self.sessions.map.first_shard].may_raise_fence():
+            raise exceptions.StatementRefused(
+                f"{user} may not change the schema of a sharded database",
+                hint="Connect as the user that `primacy shard add` was given.",
+            )
         self.transaction.commit()
         return {name: self.sessions[name] for name in self.sessions.map.shards}
 

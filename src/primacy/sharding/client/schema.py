@@ -25,6 +25,7 @@ def inspect_schema(
                     changer.publish()
         pending = shards.with_store(read_pending)
         catalogs = {
-            name: load_catalog(engine, each.query) for name, each in shards.ddl_sessions().items()
+            name: load_catalog(engine, shards.sessions[name].query)
+            for name in shards.sessions.map.shards
         }
     return pending.sql if pending else None, find_drift(catalogs)

@@ -63,7 +63,7 @@ class ShardSession(ABC):
     placeholder: ClassVar[str] = "%s"
     _quote_mark: ClassVar[str] = '"'
     _fence_table: ClassVar[str] = shards.FENCE_TABLE
-    _decisions: ClassVar[str] = shards.DECISIONS_TABLE
+    decisions_table: ClassVar[str] = shards.DECISIONS_TABLE
     _now: ClassVar[str]
     """SQL for the Unix time in seconds."""
 
@@ -252,7 +252,7 @@ class ShardSession(ABC):
 
         Raises `IntegrityError` if that id already has an abort row.
         """
-        insert = f"INSERT INTO {self._decisions} VALUES ('{decision}', 1, {self._now})"
+        insert = f"INSERT INTO {self.decisions_table} VALUES ('{decision}', 1, {self._now})"
         self._end(partial(self._commit, insert if decision else ""))
 
     def prepare(self) -> None:
@@ -329,27 +329,35 @@ class ShardSession(ABC):
         finally:
             self.lock_timeout_s = 0.0
 
+    def may_raise_fence(self) -> bool:
+        """Whether the user has the privileges for `raise_fence`, as far as the engine tells."""
+        return True
+
     def decision(self, transaction: str) -> bool | None:
         """Whether the transaction committed, or None if that is undecided. For display only."""
-        sql = f"SELECT committed FROM {self._decisions} WHERE id = {self.placeholder}"
+        sql = f"SELECT committed FROM {self.decisions_table} WHERE id = {self.placeholder}"
         return next((bool(row[0]) for row in self.query(sql, (transaction,))), None)
 
     def old_commits(self, age_s: float) -> set[str]:
         """The ids of some commit rows that are at least `age_s` old."""
         where = f"committed = 1 AND decided_s <= {self._now} - {age_s:f}"
-        sql = f"SELECT id FROM {self._decisions} WHERE {where} ORDER BY id LIMIT {FORGET_ROWS_MAX}"
+        sql = f"SELECT id FROM {self.decisions_table} WHERE {where} ORDER BY id LIMIT {FORGET_ROWS_MAX}"
         return {row[0] for row in self.query(sql)}
 
     def aborts(self, limit: int) -> list[str]:
         """The ids of some abort rows."""
-        sql = f"SELECT id FROM {self._decisions} WHERE committed = 0 ORDER BY id LIMIT {limit:d}"
+        sql = (
+            f"SELECT id FROM {self.decisions_table} WHERE committed = 0 ORDER BY id LIMIT {limit:d}"
+        )
         return [row[0] for row in self.query(sql)]
 
     def forget(self, transactions: Collection[str]) -> None:
         marks = ", ".join([self.placeholder] * len(transactions))
         with self.transaction():
             self.lock_timeout_s = 1.0
-            self.execute(f"DELETE FROM {self._decisions} WHERE id IN ({marks})", list(transactions))
+            self.execute(
+                f"DELETE FROM {self.decisions_table} WHERE id IN ({marks})", list(transactions)
+            )
 
     @abstractmethod
     def install(self) -> None:

@@ -77,10 +77,13 @@ class MySqlSession(ShardSession):
                 **self._options,
             )
         except (pymysql.Error, OSError) as error:
-            if isinstance(error, FileNotFoundError) or _code(error) in _LOGIN_REFUSED:
-                raise InterfaceError(str(error), hint="Check the URL and its login.") from error
+            message = str(error.args[-1] if _code(error) else error)
+            if isinstance(error, FileNotFoundError) or "CERTIFICATE_VERIFY_FAILED" in message:
+                raise InterfaceError(message, hint="Check the URL's certificate files.") from error
+            if _code(error) in _LOGIN_REFUSED:
+                raise InterfaceError(message, hint="Check the URL and its login.") from error
             self._hosts.append(self._hosts.pop(0))
-            raise Disconnected(str(error), may_have_run=False) from error
+            raise Disconnected(message, may_have_run=False) from error
         connection._read_timeout = None  # noqa: SLF001 - it was meant for the login only.
         for name, value in (("TCP_KEEPIDLE", 5), ("TCP_KEEPINTVL", 2), ("TCP_USER_TIMEOUT", 15000)):
             if hasattr(socket, name):
@@ -133,7 +136,9 @@ class MySqlSession(ShardSession):
             elif version and not self.in_transaction and self._connection.open:
                 self._run("DO 0", self._check(version))  # An outdated map may be the cause.
             raise
-        return Result(iter(rows), lambda: description, -1 if stream else count, rowid)
+        return Result(
+            iter(rows), lambda: description, -1 if stream and description else count, rowid
+        )
 
     def _fetch(self) -> Sequence[Row]:
         try:
@@ -280,7 +285,7 @@ class MySqlSession(ShardSession):
         )
         self.query(f"INSERT IGNORE INTO {self._fence_table} VALUES (1, 0)")
         self.query(
-            f"CREATE TABLE IF NOT EXISTS {self._decisions} (id char(32) CHARSET ascii PRIMARY KEY,"
+            f"CREATE TABLE IF NOT EXISTS {self.decisions_table} (id char(32) CHARSET ascii PRIMARY KEY,"
             " committed tinyint NOT NULL, decided_s bigint NOT NULL) ENGINE=InnoDB"
         )
         self.prepared()  # On MySQL this needs XA_RECOVER_ADMIN.
@@ -299,7 +304,7 @@ class MySqlSession(ShardSession):
     def decide(self, transaction: str) -> bool:
         # It writes in either case, so its commit waits until a replica has the decision.
         self.query(
-            f"INSERT INTO {self._decisions} VALUES (%s, 0, {self._now})"
+            f"INSERT INTO {self.decisions_table} VALUES (%s, 0, {self._now})"
             f" ON DUPLICATE KEY UPDATE decided_s = GREATEST(decided_s + 1, {self._now})",
             (transaction,),
         )

@@ -86,7 +86,7 @@ AND wait_event IS DISTINCT FROM 'SyncRep'
 class PostgresSession(ShardSession):
     engine = "postgresql"
     _fence_table = f"{SCHEMA}.fence"
-    _decisions = f"{SCHEMA}.decisions"
+    decisions_table = f"{SCHEMA}.decisions"
     _now = "floor(extract(epoch FROM clock_timestamp()))"
 
     def __init__(self, url: str, timeout_s: float) -> None:
@@ -239,6 +239,10 @@ class PostgresSession(ShardSession):
     def _rollback(self) -> None:
         self._connection.rollback()
 
+    def may_raise_fence(self) -> bool:
+        sql = "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = %s::regclass"
+        return bool(self.query(sql, (self._fence_table,))[0][0])
+
     def _raise_fence(self, version: int) -> None:
         self.query(_RAISE.format(version, int(self.lock_timeout_s * 1000)))
 
@@ -259,7 +263,7 @@ class PostgresSession(ShardSession):
     def decide(self, transaction: str) -> bool:
         # It writes in either case, so its commit waits until replicas have the decision.
         sql = (
-            f"INSERT INTO {self._decisions} AS d VALUES (%s, 0, {self._now})"
+            f"INSERT INTO {self.decisions_table} AS d VALUES (%s, 0, {self._now})"
             " ON CONFLICT (id) DO UPDATE SET committed = d.committed"
             " RETURNING committed, set_config('synchronous_commit', 'on', true)"
         )

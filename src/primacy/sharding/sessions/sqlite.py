@@ -171,7 +171,7 @@ class SqliteSession(ShardSession):
             )
             self.execute(f"INSERT OR IGNORE INTO {self._fence_table} VALUES (1, 0)")
             self.execute(
-                f"CREATE TABLE IF NOT EXISTS {self._decisions} (id TEXT PRIMARY KEY,"
+                f"CREATE TABLE IF NOT EXISTS {self.decisions_table} (id TEXT PRIMARY KEY,"
                 " committed INTEGER NOT NULL, decided_s INTEGER NOT NULL) WITHOUT ROWID"
             )
 

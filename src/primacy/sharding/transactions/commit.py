@@ -14,6 +14,7 @@ from primacy.driver.exceptions import (
     Error,
     NotSupportedError,
     OutcomeUnknown,
+    StatementRefused,
     Unavailable,
 )
 from primacy.errors import Rejected
@@ -100,7 +101,10 @@ class Committer:
                     raise TransactionConflict(
                         "the resolver rolled the transaction back, because its commit took too long"
                     ) from error
-                raise
+                raise StatementRefused(
+                    f"shard {branch.decider} could not record the commit: {error.what}",
+                    hint=f"The user needs SELECT, INSERT and UPDATE on {decider.decisions_table}.",
+                ) from error
             # Whatever else the error says, only a decision allows the others to roll back.
             if self.look_up(branch, sent_s):
                 return

@@ -87,6 +87,8 @@ def add(
         say_json({"shard": name, "version": current.version, "url": database.render()})
     elif len(current.shards) == 1:
         say(f"{name} is the first shard. Connect applications to:\n  {database.render()}")
+    elif any(name in each.shards for each in current.keyspaces.values()):
+        say(f"Recorded the URL of {name}.")
     else:
         say(f"{name} is a shard. `primacy shard rebalance` gives it a share of the rows.")
 
