@@ -41,7 +41,7 @@ class Control:
         """What must hold in the store for the map to be written, such as a job's lock."""
         self.stopped = threading.Event()
         self._loop = asyncio.get_running_loop()
-        self._sessions: dict[str, ShardSession] = {}
+        self.sessions: dict[str, ShardSession] = {}
         self._blocked_since_s: dict[str, float] = {}
         self._failing_since_s: float | None = None
 
@@ -50,11 +50,13 @@ class Control:
 
     def connect(self, shard: Shard, timeout_s: float = 30.0) -> ShardSession:
         """Open the session of a shard, which need not be in the map yet."""
-        self._sessions[shard.name] = open_session(self.url.shard_url(shard), timeout_s=timeout_s)
-        return self._sessions[shard.name]
+        if shard.name in self.sessions:
+            self.sessions[shard.name].close()
+        self.sessions[shard.name] = open_session(self.url.shard_url(shard), timeout_s=timeout_s)
+        return self.sessions[shard.name]
 
     def session(self, shard: str) -> ShardSession:
-        return self._sessions.get(shard) or self.connect(self.map.shard(shard))
+        return self.sessions.get(shard) or self.connect(self.map.shard(shard))
 
     def catalog(self, shard: str) -> Catalog:
         return load_catalog(self.map.engine, self.session(shard).query)
@@ -138,9 +140,10 @@ class Control:
         if self.stopped.is_set():
             raise Conflict("the operation was interrupted", hint="Run it again.")
 
-    def close(self) -> None:
-        for session in self._sessions.values():
-            session.close()
+
+def close_sessions(sessions: dict[str, ShardSession]) -> None:
+    while sessions:
+        sessions.popitem()[1].close()
 
 
 async def operate(
@@ -153,7 +156,7 @@ async def operate(
         try:
             return work(control)
         finally:
-            control.close()
+            close_sessions(control.sessions)
 
     try:
         return await asyncio.to_thread(run)

@@ -16,7 +16,7 @@ ADD = "UPDATE accounts SET balance = balance + ? WHERE id = ?"
 
 
 @contextmanager
-def open_bank(engine, *, nodes, shards=2, **settings):
+def open_bank(engine, *, nodes, shards=2, options=None, **settings):
     from tests.servers import program
 
     from primacy.local.shards import local_shards
@@ -31,7 +31,9 @@ def open_bank(engine, *, nodes, shards=2, **settings):
     settings.setdefault("cluster", {"lease_ttl_s": 30})
     if engine == "mysql":
         settings["mysql"] = {"server": program("mysql", "mysqld")}
-    with local_shards(shards, engine=engine, nodes=nodes, settings=settings) as group:
+    with local_shards(
+        shards, engine=engine, nodes=nodes, settings=settings, **options or {}
+    ) as group:
         asyncio.run(declare(ShardedUrl.parse(group.url)))
         with closing(primacy.connect(group.url, autocommit=True, timeout_s=90)) as db:
             db.executescript(

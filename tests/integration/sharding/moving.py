@@ -24,6 +24,16 @@ class Database:
     def __init__(self, group, engine):
         self.group, self.engine, self.url = group, engine, ShardedUrl.parse(group.url)
         self.connection = self.connect()
+        self._sessions = {}
+
+    def close(self):
+        for each in (self.connection, *self._sessions.values()):
+            each.close()
+
+    def _session(self, shard, purpose):
+        if (shard, purpose) not in self._sessions:
+            self._sessions[shard, purpose] = open_session(self.group.members[shard].url)
+        return self._sessions[shard, purpose]
 
     def connect(self):
         return primacy.connect(self.url.render(), isolation_level=None)
@@ -33,8 +43,7 @@ class Database:
         return cursor.fetchall() if cursor.description else None
 
     def on(self, shard, text):
-        with open_session(self.group.members[shard].url) as session:
-            return list(session.execute(text).rows)
+        return list(self._session(shard, "application").execute(text).rows)
 
     def run(self, line, code=0):
         arguments = [*line.split(), "--json", "--config", str(self.group.first.config_path)]
@@ -85,7 +94,6 @@ class Database:
 
     def stored(self, table):
         """The row count on each shard, which must hold nothing else of a move."""
-        for member in self.group.members.values():
-            with open_session(member.url) as session:
-                assert rows_of(session).leftovers() == []
+        for shard in self.group.members:
+            assert rows_of(self._session(shard, "mover")).leftovers() == []
         return [self.on(each, f"SELECT count(*) FROM {table}")[0][0] for each in self.group.members]

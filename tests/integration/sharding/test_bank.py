@@ -9,6 +9,7 @@ from collections import Counter
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
+from tests import coordination_services
 from tests.integration.sharding import bank
 from tests.integration.sharding.polling import until
 
@@ -19,6 +20,7 @@ from primacy.sharding.transactions.resolver import Resolver
 pytestmark = pytest.mark.integration
 SERVERS, SOAK = pytest.mark.servers, pytest.mark.soak
 TIMEOUT_S = 240
+services = coordination_services.services
 
 
 class Run:
@@ -157,3 +159,18 @@ def test_clients_mover_and_primaries_fail_during_moves(engine, fault, tmp_path):
             cluster.start()
         run.wait_for_transfers()
         run.group.members["s2"].switchover()
+
+
+@SOAK
+@SERVERS
+@coordination_services.LEAKY_CLIENTS
+@pytest.mark.parametrize("engine", ["sqlite", "mysql"])
+def test_agents_finish_the_work_of_killed_processes_with_etcd_and_tls(engine, services, tmp_path):
+    options = {"store": services("etcd").url, "tls": True}
+    with running(engine, tmp_path, nodes=1, options=options) as run:
+        before = run.latest_map()
+        run.start_mover("split", "s1", "--to", "s2").kill()
+        run.freeze_clients_during_commit()
+        run.signal_clients(signal.SIGKILL)
+        run.clients.append(run.start_client())
+        run.wait_for_move(before)

@@ -18,6 +18,7 @@ from primacy.coordination.jobs import Jobs, Step
 from primacy.coordination.lock import Lock
 from primacy.driver.exceptions import Conflict
 from primacy.errors import LeaseLost, Rejected, Unavailable
+from primacy.local.engines.postgresql import superuser
 from primacy.local.options import ClusterOptions
 from primacy.local.shards import local_shards
 from primacy.sharding.admin import monitor
@@ -74,7 +75,7 @@ def db(request):
         settings["mysql"] = {"server": program("mysql", "mysqld")}
     with local_shards(1, engine=request.param, nodes=1, settings=settings) as group:
         database = Database(group, request.param)
-        with contextlib.closing(database.connection):
+        with contextlib.closing(database):
             database.on("s1", "CREATE TABLE colors (id int PRIMARY KEY, name text)")
             database.on("s1", "CREATE VIEW reds AS SELECT id FROM colors WHERE name LIKE 'r%'")
             database.on("s1", "INSERT INTO colors VALUES (1, 'red'), (2, 'blue')")
@@ -124,11 +125,28 @@ def test_a_move_fires_no_trigger(db):
         db.sql(f"CREATE FUNCTION note() {function}")
         action = "EXECUTE FUNCTION note()"
     elif db.engine != "sqlite":
-        action = f"IF @primacy_move IS NULL THEN {body} END IF"
+        action = f"BEGIN IF @primacy_move IS NULL THEN {body} END IF; END"
     db.sql(f"CREATE TRIGGER note AFTER DELETE ON fired FOR EACH ROW {action}")
     db.run("shard split --table fired --at 10")
     db.sql("DELETE FROM fired WHERE fired_id IN (1, 11)")
     assert (db.stored("fired"), db.stored("audit")) == ([9, 9], [1, 1])
+
+
+def test_an_ordinary_user_needs_a_grant_and_cannot_change_the_schema(db):
+    if db.engine != "postgresql":
+        pytest.skip("the other engines grant access to a whole database")
+    for member in db.group.members.values():
+        with superuser(member.config, "a", "app") as admin:
+            admin.execute("CREATE ROLE clerk LOGIN PASSWORD 'secret' ROLE app")
+            admin.execute("GRANT ALL ON colors TO clerk; GRANT ALL ON SCHEMA public TO clerk")
+    url = db.run("shard url --user clerk")["url"].replace("PASSWORD", "secret")
+    with contextlib.closing(primacy.connect(url, autocommit=True)) as clerk:
+        with pytest.raises(Rejected, match="may not change the schema"):
+            clerk.execute("CREATE TABLE own (id int)")
+        with pytest.raises(Rejected, match=r"UPDATE on primacy_shard\.decisions"):
+            clerk.execute("UPDATE colors SET name = name")
+        db.on("s1", "GRANT SELECT, INSERT, UPDATE ON primacy_shard.decisions TO clerk")
+        assert clerk.execute("UPDATE colors SET name = name").rowcount == 2
 
 
 def test_a_cluster_is_a_shard_only_once(db):
@@ -373,6 +391,8 @@ def test_a_snapshot_does_not_see_moved_rows_twice(db):
 
 
 def test_wide_rows_are_copied_a_few_at_a_time(db, monkeypatch):
+    if db.engine != "sqlite":
+        pytest.skip("batches are sized by the same code on all engines")
     db.run("shard table wide --key wide_id --by range")
     db.sql("CREATE TABLE wide (wide_id int PRIMARY KEY, v text)")
     db.sql("INSERT INTO wide VALUES " + ",".join(f"({n}, '{'x' * 900}')" for n in range(100)))

@@ -45,7 +45,6 @@ def observe(control: Control, *, count_rows: bool = False, drift: bool = False) 
             if drift:
                 catalogs[name] = control.catalog(name)
             if count_rows:
-                session.close()
                 rows = rows_of(control.connect(shard))
                 with suppress(PrimacyError):  # A move has just ended, or the schema has drifted.
                     state.rows = {

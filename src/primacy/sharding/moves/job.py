@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from weakref import finalize
 
 import msgspec
 
@@ -10,11 +11,12 @@ from primacy.clock import SystemClock
 from primacy.coordination.guarantees import DeclaredStore
 from primacy.coordination.jobs import Job, JobRun, Jobs, Report, Step
 from primacy.errors import PrimacyError, Rejected
-from primacy.sharding.control import Control, operate
+from primacy.sharding.control import Control, close_sessions, operate
 from primacy.sharding.map.storage import read_map
 from primacy.sharding.map.url import ShardedUrl
 from primacy.sharding.moves.move import Move
 from primacy.sharding.moves.mover import Mover
+from primacy.sharding.sessions import ShardSession
 
 KIND = "shard-move"
 GROUP = "shards"
@@ -37,6 +39,9 @@ class MoveJobs:
     def __init__(self, store: DeclaredStore, url: ShardedUrl) -> None:
         self._store, self._url = store, url
         self._jobs = Jobs(store, SystemClock())
+        self._idle_sessions: dict[str, ShardSession] = {}
+        """Left by a successful step for the next, because new connections are slow at first."""
+        finalize(self, close_sessions, self._idle_sessions)
 
     async def create(
         self, title: str, moves: Sequence[Move], max_pause_s: float = MAX_PAUSE_S
@@ -88,8 +93,13 @@ class MoveJobs:
 
     async def _perform(self, action: Callable[[Mover], None], index: int, run: JobRun) -> None:
         def work(control: Control) -> None:
+            control.sessions.update(self._idle_sessions)
+            self._idle_sessions.clear()
             mover = Mover(control, run, _moves(run.job)[index], index)
             control.retry(partial(action, mover), mover.space.report)
+            if action is not Mover.finish_job and not control.stopped.is_set():
+                self._idle_sessions.update(control.sessions)
+                control.sessions.clear()
 
         await operate(self._store, self._url, work)
 

@@ -341,14 +341,14 @@ class ShardSession(ABC):
     def old_commits(self, age_s: float) -> set[str]:
         """The ids of some commit rows that are at least `age_s` old."""
         where = f"committed = 1 AND decided_s <= {self._now} - {age_s:f}"
-        sql = f"SELECT id FROM {self.decisions_table} WHERE {where} ORDER BY id LIMIT {FORGET_ROWS_MAX}"
-        return {row[0] for row in self.query(sql)}
+        return set(self._decision_ids(where, FORGET_ROWS_MAX))
 
     def aborts(self, limit: int) -> list[str]:
         """The ids of some abort rows."""
-        sql = (
-            f"SELECT id FROM {self.decisions_table} WHERE committed = 0 ORDER BY id LIMIT {limit:d}"
-        )
+        return self._decision_ids("committed = 0", limit)
+
+    def _decision_ids(self, where: str, limit: int) -> list[str]:
+        sql = f"SELECT id FROM {self.decisions_table} WHERE {where} ORDER BY id LIMIT {limit:d}"
         return [row[0] for row in self.query(sql)]
 
     def forget(self, transactions: Collection[str]) -> None:

@@ -285,7 +285,8 @@ class MySqlSession(ShardSession):
         )
         self.query(f"INSERT IGNORE INTO {self._fence_table} VALUES (1, 0)")
         self.query(
-            f"CREATE TABLE IF NOT EXISTS {self.decisions_table} (id char(32) CHARSET ascii PRIMARY KEY,"
+            f"CREATE TABLE IF NOT EXISTS {self.decisions_table}"
+            " (id char(32) CHARSET ascii PRIMARY KEY,"
             " committed tinyint NOT NULL, decided_s bigint NOT NULL) ENGINE=InnoDB"
         )
         self.prepared()  # On MySQL this needs XA_RECOVER_ADMIN.

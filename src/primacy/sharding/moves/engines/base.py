@@ -62,7 +62,7 @@ class ShardRows(ABC):
     def _configure(self, *statements: str) -> None:
         if new := [(sql, None) for sql in statements if (sql, None) not in self.session.settings]:
             self.session.settings += new
-            self.session.close()
+            self.session.is_configured = False
 
     def quote(self, name: str) -> str:
         return self.session.quote(name).replace("%", "%%")

@@ -72,7 +72,7 @@ class MySqlRows(TriggerRows):
         for table, name in self.session.query(_FIRED_TRIGGERS):
             if not is_internal(name) and any(each.name == table for each in tables):
                 why = f"that would fire the trigger {name}"
-                hint = "Enclose its body in IF @primacy_move IS NULL THEN ... END IF."
+                hint = "Enclose its body in BEGIN IF @primacy_move IS NULL THEN ... END IF; END."
                 raise unmovable(table, why, hint)
 
     def create_key_list(self, name: str, table: Table) -> None:
