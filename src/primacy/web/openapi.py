@@ -239,7 +239,7 @@ def _read(name: str, summary: str, kind: type[msgspec.Struct], *parameters: Tree
     }
     if parameters:
         answers["400"] = {"$ref": "#/components/responses/unclear"}
-    if name == "decisions":
+    if name in ("decisions", "shards"):
         answers["404"] = {"$ref": "#/components/responses/refused404"}
     return {
         "get": {

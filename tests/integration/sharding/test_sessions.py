@@ -145,6 +145,15 @@ def test_streaming_cursor_counts_changed_rows(client):
     assert client.execute(ADD, version=client.fence(), stream=True).rowcount == 1
 
 
+def test_sqlite_refuses_to_skip_triggers_that_replicas_would_fire(client):
+    if client.engine != "sqlite":
+        pytest.skip("only SQLite has this pragma")
+    client.execute("CREATE TABLE computed (a, b AS (a + 1) VIRTUAL)")
+    client.execute("PRAGMA skip_triggers = ON")
+    with pytest.raises(Error, match="skip_triggers is on"):
+        client.execute("INSERT INTO computed VALUES (1)")
+
+
 def test_first_decision_wins(client, other):
     committed, aborted = secrets.token_hex(16), secrets.token_hex(16)
     assert client.is_synchronous()
