@@ -29,6 +29,10 @@ SHARD_SCHEMES = {
     "mariadb": ("mysql", "mariadb"),
     "mysql": ("mysql",),
 }
+_CONNECTION_OPTIONS = frozenset(
+    {"timeout_s", "connect_timeout_s", "deadlock_timeout_s", "query_memory_mb", "time_limit_s"}
+)
+"""These configure a sharded connection, and are not passed on."""
 _NONCE_BYTES = 12
 _QUESTION_MARK_IN_PASSWORD = re.compile(r"[^/]*//[^/?@:]*:[^/?@]*\?.*@")
 _FILE_OPTION = re.compile("(tls_|ssl_?)(ca|cert|key|rootcert|crl)")
@@ -70,7 +74,8 @@ class ShardedUrl:
             options = {k: v for k, v in options.items() if k not in ("tls_cert", "tls_key")}
         elif shard.sealed_password:
             password = self._unseal(shard)
-        return _join(scheme, user, password, place, options | dict(self.options))
+        options |= {k: v for k, v in self.options.items() if k not in _CONNECTION_OPTIONS}
+        return _join(scheme, user, password, place, options)
 
     def new_shard(self, name: str, url: str, password: str | None = None) -> Shard:
         """Describe the cluster at `url` for the map, with its password encrypted."""
