@@ -30,6 +30,12 @@ class Maintenance:
         self._checkpointed_epoch = 0
 
     async def run_once(self) -> None:
+        try:
+            await self._reconcile()
+        finally:  # The log grows fastest while the server has trouble.
+            await asyncio.to_thread(self._server.rotate_log)
+
+    async def _reconcile(self) -> None:
         server, settings = self._server, self._server.settings
         peers = dict(settings.peers)
         self.nodes_seen.update(peers)
@@ -47,7 +53,6 @@ class Maintenance:
             # A former primary's own failover slots would block the synchronised copies.
             await catalog.drop_slots(server.sql, "failover AND NOT synced AND pg_is_in_recovery()")
         await self._tidy_slots()
-        await asyncio.to_thread(server.rotate_log)
 
     async def checkpoint_new_timeline(self) -> None:
         """Finish the checkpoint after a promotion early, because pg_rewind depends on it."""

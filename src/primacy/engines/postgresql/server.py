@@ -255,6 +255,7 @@ class Server:
         if log.stat().st_size > LOG_BYTES_MAX:
             shutil.copy(log, log.with_suffix(".out.1"))
             os.truncate(log, 0)
+            self._log_start = 0
 
     def _log_tail(self) -> str:
         with self.layout.log.open("rb") as file:
