@@ -54,7 +54,7 @@ async def save_diverged(
     epoch = max(each.epoch for each in branches) if branch is None else branch.epoch
     ident = f"{settings.node}-{epoch}-{sequence_of(logged)}"
     folder = settings.layout.diverged / ident
-    await _save(settings, files, set_of(lost), folder)
+    await _save(settings, files, set_of(lost), folder, is_whole=tail.is_whole)
     return Diverged(
         ident=ident,
         epoch=epoch,
@@ -71,10 +71,13 @@ async def save_diverged(
     )
 
 
-async def _save(settings: MariaDbSettings, files: list[Path], lost: GtidSet, folder: Path) -> None:
+async def _save(
+    settings: MariaDbSettings, files: list[Path], lost: GtidSet, folder: Path, *, is_whole: bool
+) -> None:
+    """A damaged log is saved as far as it can be read. Any other failure must stop the clone."""
     await to_its_end(make_private, folder)
     for name, rows in ((SQL_NAME, "auto"), (READABLE_NAME, "decode-rows")):
         options = ("--verbose", f"--include-gtids={lost}", f"--base64-output={rows}")
         with (folder / name).open("wb") as copy:
-            await read_log(settings, files, *options, copy=copy)
+            await read_log(settings, files, *options, copy=copy, check=is_whole)
     await to_its_end(keep_files, folder, files, "")

@@ -83,9 +83,16 @@ def set_of(transactions: list[Transaction]) -> GtidSet:
 
 
 async def read_log(
-    settings: MariaDbSettings, files: list[Path], *options: str, copy: BinaryIO | None = None
+    settings: MariaDbSettings,
+    files: list[Path],
+    *options: str,
+    copy: BinaryIO | None = None,
+    check: bool = False,
 ) -> LogText:
-    """Parse log files, and write the program's output to `copy`."""
+    """Parse log files, and write the program's output to `copy`.
+
+    With `check`, a failure of the program raises `Unavailable` instead of clearing `is_whole`.
+    """
     text = LogText()
     argv = [settings.programs.binlog, "--no-defaults", "--base64-output=decode-rows", *options]
     async with running([*argv, *map(str, files)], has_output=True) as program:
@@ -93,6 +100,8 @@ async def read_log(
             text.feed(line)
             if copy is not None and not _OFFSET.fullmatch(line):  # Printed for skipped events too.
                 copy.write(line + b"\n")
+        if check:
+            await program.succeeded()
         text.is_whole = await program.ended() == 0
     return text
 
