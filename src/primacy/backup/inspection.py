@@ -27,7 +27,7 @@ def verify(
             "; ".join(problems[:PROBLEMS_SHOWN]) + more,
             hint="Take a new base backup with `primacy backup create`.",
         )
-    keys_at(archive, catalog, None)
+    keys_at(archive, archive.catalog(), None)  # Those in `catalog` may have been pruned by now.
     with scratch_directory(parent) as scratch:
         reached = replay(archive, plan, engine, scratch / "data", report)
         return reached, engine.check(scratch / "data", report)

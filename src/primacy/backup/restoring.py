@@ -162,9 +162,13 @@ def restore(
     output.parent.mkdir(parents=True, exist_ok=True)
     with scratch_directory(output.parent) as scratch:
         data = scratch / "data"
-        reached = replay(archive, plan, engine, data, report)
-        time_s = None if plan.target == Target() else plan.target.time_s or reached.time_s
-        keys = keys_at(archive, plan.catalog, time_s)
+        # A running cluster thins out the listed copies of the keys during a long replay.
+        if plan.target.sequence is None:
+            keys = keys_at(archive, plan.catalog, plan.target.time_s)
+            reached = replay(archive, plan, engine, data, report)
+        else:
+            reached = replay(archive, plan, engine, data, report)
+            keys = keys_at(archive, archive.catalog(), reached.time_s)
         replace_file(companion(data), [msgspec.json.encode(keys)])
         check_output(output)
         companion(data).rename(companion(output))

@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from primacy.backup import retention
@@ -13,8 +14,9 @@ from primacy.backup.archive import Archive, check_owner, create_label, read_labe
 from primacy.backup.catalog import SPARE
 from primacy.backup.claims import Claims
 from primacy.backup.envelope import FRAME_BYTES, Envelope
+from primacy.backup.keys import StoreCopy
 from primacy.backup.location import parse_location
-from primacy.backup.restoring import check_position, plan_restore, read_chunks
+from primacy.backup.restoring import check_position, plan_restore, read_chunks, restore
 from primacy.backup.storage import Storage
 from primacy.backup.writing import LogArchiver, upload_base
 from primacy.engines.archiving import BaseInfo, LogPoint, Target
@@ -144,6 +146,25 @@ def test_old_disk_snapshot_cannot_discard_the_archived_log(archive, primary):
     assert restored(archive) == primary.log
     Primary(archive, 2, snapshot, {2: "recovered:x"}, archived_s=taken_s)
     assert restored(archive) == snapshot
+
+
+@pytest.mark.parametrize(("target", "value"), [(Target(), b"2"), (Target(5), b"-1")])
+def test_long_restore_survives_the_thinning_of_keys(archive, primary, tmp_path, target, value):
+    def copy_keys(second):
+        keys = StoreCopy(engine="sqlite", epoch=1, revision=1, keys=[("k", b"%d" % second)])
+        archive.write(f"keys/{1:012}_{START_S + second}000000", [msgspec.json.encode(keys)])
+
+    def replay_for_hours(_info, _base, _chunks, _target, output, _report):
+        copy_keys(60)
+        assert retention.prune(archive, archive.catalog(), 0, START_S + 7200)
+        output.touch()
+        return LogPoint(primary.end, START_S + 5)
+
+    copy_keys(-1)
+    copy_keys(2)
+    plan = plan_restore(archive.catalog(), target)
+    engine = SimpleNamespace(restore=replay_for_hours)
+    assert restore(archive, plan, engine, tmp_path / "out", ignore)[1].keys == [("k", value)]
 
 
 def test_loss_of_the_newest_keys_or_of_a_whole_epoch_is_noticed(archive, primary):
