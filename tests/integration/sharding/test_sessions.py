@@ -9,7 +9,11 @@ from tests.integration.sharding.polling import until
 
 import primacy
 from primacy.driver.exceptions import Error, IntegrityError, Unavailable
+from primacy.errors import Rejected
 from primacy.local.engines.postgresql import superuser
+from primacy.sharding.map.model import Table
+from primacy.sharding.moves.engines import rows_of
+from primacy.sharding.query.catalog import load_catalog
 from primacy.sharding.sessions import Branch, LockTimeout, StaleMap, open_session
 
 pytestmark = pytest.mark.integration
@@ -152,6 +156,31 @@ def test_sqlite_refuses_to_skip_triggers_that_replicas_would_fire(client):
     client.execute("PRAGMA skip_triggers = ON")
     with pytest.raises(Error, match="skip_triggers is on"):
         client.execute("INSERT INTO computed VALUES (1)")
+
+
+def test_postgresql_stops_waiting_for_a_decision_whose_commit_hangs(client, other):
+    if client.engine != "postgresql":
+        pytest.skip("only PostgreSQL waits for a lock without limit")
+    transaction = secrets.token_hex(16)
+    other.execute("SET statement_timeout = '20s'")
+    other.timeout_s = 0.05
+    client.begin()
+    client.decide(transaction)
+    with pytest.raises(LockTimeout):
+        other.decide(transaction)
+
+
+def test_table_whose_rows_a_copy_would_change_is_not_moved(client):
+    if client.engine == "postgresql":
+        client.execute("CREATE TABLE odd (id int); CREATE TABLE child () INHERITS (odd)")
+    elif client.engine == "mysql" and "MariaDB" in client.query("SELECT version()")[0][0]:
+        client.execute("CREATE TABLE odd (id int) WITH SYSTEM VERSIONING")
+    else:
+        pytest.skip("the engine has neither inheritance nor system versioning")
+    rows, catalog = rows_of(client), load_catalog(client.engine, client.query)
+    rows.bypass_checks(catalog, [Table(name="t")])
+    with pytest.raises(Rejected, match="odd cannot be moved"):
+        rows.bypass_checks(catalog, [Table(name="odd")])
 
 
 def test_first_decision_wins(client, other):

@@ -262,8 +262,10 @@ class PostgresSession(ShardSession):
 
     def decide(self, transaction: str) -> bool:
         # It writes in either case, so its commit waits until replicas have the decision.
+        # The lock timeout keeps connections from piling up behind a commit that lacks replicas.
         sql = (
-            f"INSERT INTO {self.decisions_table} AS d VALUES (%s, 0, {self._now})"
+            f"INSERT INTO {self.decisions_table} AS d SELECT %s, 0, {self._now}"
+            f" FROM set_config('lock_timeout', '{self.timeout_s:f}s', true)"
             " ON CONFLICT (id) DO UPDATE SET committed = d.committed"
             " RETURNING committed, set_config('synchronous_commit', 'on', true)"
         )

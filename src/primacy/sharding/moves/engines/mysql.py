@@ -28,6 +28,9 @@ _FIRED_TRIGGERS = """
 SELECT event_object_table, trigger_name FROM information_schema.triggers
 WHERE trigger_schema = database() AND event_manipulation <> 'UPDATE'
 AND LOCATE('@primacy_move', action_statement) = 0"""
+_VERSIONED = """
+SELECT table_name FROM information_schema.tables
+WHERE table_schema = database() AND table_type = 'SYSTEM VERSIONED'"""
 _CASCADES = """
 SELECT table_name, referenced_table_name FROM information_schema.referential_constraints
 WHERE constraint_schema = database() AND concat(update_rule, delete_rule) REGEXP 'CASCADE|SET'"""
@@ -69,6 +72,10 @@ class MySqlRows(TriggerRows):
         return f"({name} > %s OR {name} = %s AND {rest})", (last[0], last[0], *values)
 
     def bypass_checks(self, catalog: Catalog, tables: Sequence[Table]) -> None:  # noqa: ARG002 - it lacks the triggers' events.
+        for (table,) in self.session.query(_VERSIONED):
+            if any(each.name == table for each in tables):
+                hint = "Leave the table where it is, or drop its system versioning."
+                raise unmovable(table, "their history would stay behind", hint)
         for table, name in self.session.query(_FIRED_TRIGGERS):
             if not is_internal(name) and any(each.name == table for each in tables):
                 why = f"that would fire the trigger {name}"

@@ -21,6 +21,10 @@ from primacy.sharding.moves.engines.base import (
 from primacy.sharding.query.catalog import Catalog
 
 _AS_REPLICA = "SET session_replication_role = replica"
+_INHERITANCE = """
+SELECT nspname || '.' || c.relname FROM pg_inherits
+  JOIN pg_class parent ON parent.oid = inhparent AND parent.relkind = 'r'
+  JOIN pg_class c ON c.oid IN (inhparent, inhrelid) JOIN pg_namespace n ON n.oid = c.relnamespace"""
 _DUMP_OPTIONS = (
     "--schema-only --no-owner --no-password --no-tablespaces --no-publications --no-subscriptions"
     " --encoding=UTF8 --lock-wait-timeout=60s -N primacy -N primacy_shard -T *._primacy_*"
@@ -67,6 +71,10 @@ class PostgresRows(TriggerRows):
 
     def bypass_checks(self, catalog: Catalog, tables: Sequence[Table]) -> None:
         names = {each.name for each in tables}
+        for (qualified,) in self.session.query(_INHERITANCE):
+            if (name := qualified.removeprefix("public.")) in names:
+                hint = "Use declarative partitioning, or ALTER TABLE ... NO INHERIT."
+                raise unmovable(name, "it takes part in table inheritance", hint)
         affected = [
             each.name
             for each in catalog.relations.values()
