@@ -23,6 +23,7 @@ from primacy.sharding.moves.engines.base import (
 )
 from primacy.sharding.moves.move import Move
 from primacy.sharding.moves.workspace import Workspace
+from primacy.sharding.sessions.results import size_bytes
 
 BATCH_BYTES = 4 << 20
 FIRST_BATCH_ROWS = 32
@@ -244,7 +245,7 @@ def _checksums(table: Table, rows: Iterable[Row]) -> Counter[Row]:
 
 
 def _size(row: Row) -> int:
-    return 100 + sum(len(value) if isinstance(value, str | bytes) else 8 for value in row)
+    return 100 + sum(map(size_bytes, row))
 
 
 def _chunks(rows: Iterable[Row]) -> Iterator[list[Row]]:

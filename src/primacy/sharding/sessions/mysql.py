@@ -41,7 +41,7 @@ _TIMED_OUT = {1969, 3024}
 _ROUTER_LOCK = "primacy_router_"
 """The prefix of the user locks by which eviction and the resolver find a client's connection."""
 _TOKEN = re.compile(
-    r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+"|`[^`]*`|(/\*[^!M].*?\*/|(?:#|--(?=\s))[^\n]*|;)|\w+|\S""",
+    r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+"|`[^`]*`|(/\*(?!M?!).*?\*/|(?:#|--(?=\s))[^\n]*|;)|\w+|\S""",
     re.DOTALL,
 )
 

@@ -17,6 +17,13 @@ BATCH_ROWS = 1000
 SPOOL_MEMORY_BYTES = 1 << 20
 
 
+def size_bytes(value: object) -> int:
+    """Roughly how much of a request a value takes."""
+    if isinstance(value, str) and not value.isascii():
+        return len(value.encode(errors="replace"))
+    return len(value) if isinstance(value, str | bytes | bytearray | memoryview) else 8
+
+
 class Result(msgspec.Struct):
     rows: Iterator[Row]
     describe: Callable[[], Description | None] = lambda: None

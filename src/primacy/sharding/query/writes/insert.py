@@ -26,6 +26,7 @@ from primacy.sharding.query.writes.determinism import (
 )
 from primacy.sharding.query.writes.dispatch import total, write_all
 from primacy.sharding.query.writes.insert_syntax import Insert, conflict_assignments
+from primacy.sharding.sessions.results import size_bytes
 
 Cell = str | Value
 """An expression, or the value that the router has computed for it."""
@@ -354,5 +355,5 @@ def _batches(rows: Iterable[list[Cell]], values: Values) -> Iterator[list[list[C
                 if isinstance(cell, str)
                 else [cell.value]
             )
-            size += sum(len(each) for each in parts if isinstance(each, str | bytes))
+            size += sum(map(size_bytes, parts))
     yield batch
