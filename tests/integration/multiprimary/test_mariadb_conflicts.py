@@ -163,10 +163,19 @@ def contents(site):
 @pytest.mark.parametrize("case", UNIQUE_VALUES)
 def test_unique_value_goes_to_the_chosen_site(sites, case, at, keep):
     written = conflict(sites, *UNIQUE_VALUES[case])
-    wait_for(lambda: is_stopped(sites[at - 1]), expected=True)
     command(sites[at - 1], "link", "resolve", "--keep", f"site{keep}")
     wait_until_settled(sites)
     assert contents(sites[2]) == written[keep - 1]
+
+
+def test_outdated_write_of_the_chosen_site_does_not_come_back(sites):
+    verify(sites[0])
+    run(sites[2], "UPDATE t SET v = 'outdated' WHERE id < 3")
+    at_both = "UPDATE t SET v = 'same' WHERE id = 1; DELETE FROM t WHERE id = 2"
+    expected, _ = conflict(sites, at_both, at_both)
+    command(sites[1], "link", "resolve", "--keep", "site3")
+    wait_until_settled(sites)
+    assert contents(sites[2]) == expected
 
 
 class Killed(BaseException):

@@ -23,6 +23,11 @@ class RowConflict(NamedTuple):
     change: Change
     """From the version that this site had to the one that it received."""
 
+    @property
+    def had_no_effect(self) -> bool:
+        """Both sites made the same change. The server did not log it, so `place` may be early."""
+        return self.change.before == self.change.after
+
 
 def position_from(text: str | bytes) -> dict[int, int]:
     return msgspec.json.decode(text, type=dict[int, int])

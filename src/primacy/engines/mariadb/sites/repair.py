@@ -13,7 +13,7 @@ from functools import partial
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.sites import catalog, channels, conflicts
 from primacy.engines.mariadb.sites.conflicts import RowConflict
-from primacy.engines.mariadb.sites.log_stream import Server
+from primacy.engines.mariadb.sites.log_stream import Place, Server, Transaction
 from primacy.engines.mariadb.sites.row_events import DELETE, WRITE, Image, Table
 from primacy.engines.mariadb.sites.versions import Change, Versions, row_versions
 from primacy.errors import Conflict
@@ -26,6 +26,8 @@ class _Row:
     """The competing versions of one row."""
 
     first: RowConflict
+    since: Place
+    """The earliest place of its conflicts."""
     is_rival: bool = False
     """The row had no conflict itself, but took a unique value of one that had."""
     latest: dict[int, tuple[int, Image | None]] = field(default_factory=dict)
@@ -44,6 +46,13 @@ class _Row:
         if not change.is_displaced and sequence >= self.latest.get(domain, (0, None))[0]:
             self.latest.pop(domain, None)
             self.latest[domain] = sequence, change.after
+
+    def note_logged(self, logged: Transaction, change: Change) -> None:
+        is_same = change.after == self.first.change.before and not change.is_displaced
+        if is_same and self.first.had_no_effect:
+            self.latest.clear()  # The sites agreed on this version, so earlier ones do not compete.
+        if logged.place >= self.first.place or logged.gtid.domain in self.latest:
+            self.note(logged.gtid.domain, logged.gtid.sequence, change)
 
     def choose(self, kept: Collection[int]) -> None:
         """If the kept domains have not written since, their version is the one first replaced."""
@@ -101,10 +110,9 @@ class _Repair:
     def _choose_winners(self) -> str:
         """Return the position up to which all writes to the rows have been considered."""
         position = json.dumps(catalog.positions(self._own.sql))
-        for transaction in self._own.log_from(min(it.first.place for it in self._rows.values())):
-            for row_id, step in self._versions.steps(transaction):
-                if (row := self._rows.get(row_id)) and transaction.place >= row.first.place:
-                    row.note(transaction.gtid.domain, transaction.gtid.sequence, step)
+        for logged in self._own.log_from(min(row.since for row in self._rows.values())):
+            for row_id, change in self._versions.changes(logged, only=self._rows).items():
+                self._rows[row_id].note_logged(logged, change)
         for row in self._rows.values():
             row.choose(self._kept)
         return position
@@ -119,7 +127,8 @@ class _Repair:
                     for row_id, step in self._versions.steps(logged):
                         found.pop(row_id, None)
                         if step.table == table and collides(step.after):
-                            found[row_id] = _Row(RowConflict(row_id, *source, step), is_rival=True)
+                            first = RowConflict(row_id, *source, step)
+                            found[row_id] = _Row(first, logged.place, is_rival=True)
                 # The log does not show the rows that a cascade or TRUNCATE has removed.
                 delete = partial(self._writer.try_write, table, DELETE)
                 if rivals := {row_id: row for row_id, row in found.items() if delete(row.sample)}:
@@ -166,5 +175,8 @@ def _disputed_rows(sql: Connection, versions: Versions) -> dict[str, _Row]:
         if (shape := versions.shape(table)) and shape.width != table.width:
             what = f"the columns of {table.label} have changed since its conflict"
             raise Conflict(what, hint=_MANUAL_HINT)
-        found.setdefault(each.row_id, _Row(each)).note(each.domain, each.sequence, each.change)
+        row = found.setdefault(each.row_id, _Row(each, each.place))
+        if row.first.had_no_effect and not each.had_no_effect:
+            row.first = each
+        row.note(each.domain, each.sequence, each.change)
     return found
