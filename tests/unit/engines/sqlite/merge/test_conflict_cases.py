@@ -45,6 +45,15 @@ def test_delete_wins_and_leaves_no_metadata(make_sites, write):
     assert a.losses() == b.losses() == [("delete_update", {"v": 5, "w": 6})]
 
 
+def test_lost_update_is_recorded_if_the_deleting_site_updated_the_row_later(make_sites):
+    a, b = make_sites(*TABLE)
+    b.run("UPDATE t SET v = 5")
+    a.run("UPDATE t SET w = 6")
+    a.run("DELETE FROM t")
+    exchange(a, b)
+    assert b.losses() == [("delete_update", {"v": 5, "w": 6})]
+
+
 def test_reinserted_row_survives_changes_to_its_predecessor(make_sites):
     a, b = make_sites(*TABLE)
     a.run("DELETE FROM t")

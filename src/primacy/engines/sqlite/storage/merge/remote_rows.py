@@ -20,7 +20,7 @@ from primacy.engines.sqlite.storage.merge.messages import (
 )
 from primacy.engines.sqlite.storage.merge.metadata import Metadata
 from primacy.engines.sqlite.storage.merge.rows import RowState, Version, new_instance
-from primacy.engines.sqlite.storage.merge.stamps import has_seen, seconds_of
+from primacy.engines.sqlite.storage.merge.stamps import seconds_of
 
 QUESTION_BYTES_MAX = 2 << 20
 """Once a reply has this much, further questions wait for the next attempt."""
@@ -81,8 +81,7 @@ class RemoteRows:
         self._write(table, key, values)
 
     def _delete(self, table: LinkedTable, key: Key, message: Message, state: RowState) -> None:
-        updated = max((each.updated for each in state.observed(message.seen)), default=0)
-        if not has_seen(message.seen, updated):
+        if updated := state.unseen_update(message.seen):
             self.keep("delete_update", table, key, (updated, state.values), (message.stamp, None))
         state.delete(message.seen)
         if state.instances:

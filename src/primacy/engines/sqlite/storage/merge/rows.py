@@ -122,6 +122,15 @@ class RowState:
     def observed(self, seen: Positions) -> list[Instance]:
         return [each for each in self.instances if has_seen(seen, each.inserted)]
 
+    def unseen_update(self, seen: Positions) -> int:
+        """The stamp of the latest update that a delete discards without having seen it, or 0."""
+        stamps = []
+        for instance in self.observed(seen):
+            stamps.append(instance.updated)
+            for each in instance.columns.values():
+                stamps += [each] if isinstance(each, int) else [it.stamp for it in each.versions]
+        return max((stamp for stamp in stamps if not has_seen(seen, stamp)), default=0)
+
     def delete(self, seen: Positions) -> None:
         self.instances = [each for each in self.instances if not has_seen(seen, each.inserted)]
 
