@@ -18,7 +18,7 @@ from primacy.engines.sqlite.storage.merge.stamps import Positions, has_seen
 from primacy.engines.sqlite.storage.schema import OWN
 from primacy.errors import Rejected, Unavailable
 from primacy.replication.log.reader import LogReader, Purged
-from primacy.replication.log.record import PART_PREFIX, Header, Kind
+from primacy.replication.log.record import DATA, PART_PREFIX, Header, Kind
 from primacy.replication.log.transactions import record_at, records, transactions
 from primacy.sqlwire.feed import (
     BLOCKED_FILE,
@@ -170,8 +170,9 @@ def _batch(log: LogReader, known: Positions, after: int, until: int) -> Batch:
         for step in _raw_steps(payload) if payload else ():
             if memoryview(step)[1] == _PUBLISHED_TAG:
                 found = _published(step)
-                pairs = zip(found.stamps, found.messages, strict=True)
-                messages += [pair for pair in pairs if not has_seen(known, pair[0])]
+                for at, stamp in enumerate(found.stamps):
+                    if not has_seen(known, stamp):
+                        messages.append((stamp, found.messages[at]))
         after, time_us, is_whole = header.index, header.commit_time_us, header.index == last.index
         size_bytes += header.length
         if size_bytes > BATCH_BYTES or header is not last:  # Each part is a batch of its own.
@@ -181,6 +182,11 @@ def _batch(log: LogReader, known: Positions, after: int, until: int) -> Batch:
 
 def _records(log: LogReader, after: int, until: int) -> Iterator[tuple[Header, Header, bytes]]:
     """Each record, the last record of its transaction, and its changes if it has any."""
+    for header, payload in records(log, after, until):  # Most transactions are a single record.
+        if header.kind is Kind.PART:
+            break
+        yield header, header, payload if header.kind in DATA else b""
+        after = header.index
     for transaction in transactions(log, after=after, until=until):
         last = transaction.header
         if last.kind is Kind.PART and transaction.has_changes:

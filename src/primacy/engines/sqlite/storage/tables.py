@@ -44,21 +44,21 @@ class TableSql:
     def of(self, row: Row) -> tuple[str, Binding]:
         """The SQL and parameters that apply a row change."""
         match row:
+            case Update():
+                return self._update(row)
             case Insert():
                 return self.insert, self.inserted(row)
             case Delete():
                 if row.old is None:
                     return self.delete, (row.rowid,)
                 return self.delete_old, (*self.key(row.rowid, row.old), *row.old)
-            case Update():
-                return self._update(row)
             case _:
                 assert_never(row)
 
     def key(self, rowid: int, old: Binding | None) -> Binding:
         if not self.table.is_keyed:
             return (rowid,)
-        return tuple((old or ())[at] for at in self.table.map.key)
+        return tuple(map((old or ()).__getitem__, self.table.map.key))
 
     def _make_inserted(self) -> Callable[[Insert], Binding]:
         written = self._written
@@ -78,9 +78,9 @@ class TableSql:
             if len(self._updates) >= UPDATES_MAX:
                 self._updates.clear()
             sql = self._updates[shape] = self._update_sql(*shape)
-        stored = self.table.map.stored
-        pairs = zip(row.columns, row.values, strict=True)
-        values = row.values if not stored else tuple(v for at, v in pairs if at not in stored)
+        values = row.values
+        if stored := self.table.map.stored:
+            values = tuple(v for at, v in zip(row.columns, values, strict=True) if at not in stored)
         rowid_new = (row.rowid_new,) if is_moved else ()
         return sql, (*values, *rowid_new, *self.key(row.rowid, row.old), *(row.old or ()))
 

@@ -1,7 +1,7 @@
 """Describes the application's tables for merging, and refuses schemas that cannot converge."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
@@ -67,8 +67,7 @@ class LinkedTable:
         )
 
     def update(self, columns: Iterable[str]) -> str:
-        assignments = " = ?, ".join(map(quoted, columns))
-        return f"UPDATE OR ABORT {quoted(self.table.name)} SET {assignments} = ? WHERE {self.where}"
+        return _update_sql(self.table.name, tuple(columns), self.where)
 
     def split(self, image: Sequence[Cell]) -> tuple[Key, Values]:
         """The key and the values of a captured row."""
@@ -90,6 +89,14 @@ class LinkedTable:
                     hint="Give an integer, a text or a BLOB.",
                 )
         return tuple([image[at] for at in self.key_at]), values
+
+    def assigned(self, columns: Sequence[int], values: Sequence[Cell]) -> Values:
+        """The values of a captured update, without keys and generated columns."""
+        return {
+            self.columns[at]: float(value) if type(value) is int and at in self._real_at else value
+            for at, value in zip(columns, values, strict=True)
+            if at in self.columns
+        }
 
     def with_defaults(self, values: Values) -> Values:
         """Complete a row whose writer did not have all columns yet."""
@@ -116,6 +123,12 @@ class LinkedTable:
         if rule == rules.SET or (rule == rules.MULTI_VALUE and self._is_strict):
             return "TEXT" if affinity in ("INTEGER", "REAL", "BLOB") else ""
         return ""
+
+
+@lru_cache(maxsize=256)
+def _update_sql(table: str, columns: tuple[str, ...], where: str) -> str:
+    assignments = " = ?, ".join(map(quoted, columns))
+    return f"UPDATE OR ABORT {quoted(table)} SET {assignments} = ? WHERE {where}"
 
 
 def _affinity(declared: str) -> str:

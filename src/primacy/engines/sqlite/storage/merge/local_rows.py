@@ -51,13 +51,15 @@ def changes_of(events: Iterable[Cell], metadata: Metadata) -> Iterator[RowChange
 
 
 def _updates_of(table: LinkedTable, key: Key, old: Values, event: Cell) -> list[RowChange]:
-    image, changed = list(event[4]), event[5]
-    for at, value in zip(changed, event[6], strict=True):
-        image[at] = value
-    new_key, new = table.split(image)
-    if new_key != key:
-        return [(table, key, old, None), (table, new_key, None, new)]
-    written = {name: new[name] for at, name in table.columns.items() if at in changed}
+    changed, values = event[5:]
+    written = table.assigned(changed, values)
+    if len(written) < len(changed):  # The key may have changed.
+        image = list(event[4])
+        for at, value in zip(changed, values, strict=True):
+            image[at] = value
+        new_key, new = table.split(image)
+        if new_key != key:
+            return [(table, key, old, None), (table, new_key, None, new)]
     return [(table, key, old, written)] if written else []
 
 

@@ -135,7 +135,10 @@ class RowState:
         self.instances = [each for each in self.instances if not has_seen(seen, each.inserted)]
 
     def update(self, update: UpdateRow, stamp: int, seen: Positions) -> list[str]:
-        """Apply an update. Returns the columns whose value has to be computed with `value_of`."""
+        """Apply an update. Returns the columns whose value has to be computed with `value_of`.
+
+        The others take the value in `update.values`, where a counter's is replaced by its new sum.
+        """
         targets, computed = self.observed(seen), []
         for instance in targets:
             instance.updated = max(instance.updated, stamp)
@@ -146,12 +149,28 @@ class RowState:
                 if type(current) is int and has_seen(seen, current):
                     targets[0].columns[column] = stamp
                     continue
+            elif type(edit) is Increment and (total := self._add(column, edit)) is not None:
+                update.values[column] = total
+                continue
             for instance in self.instances:
                 register = _expand(instance, column, self.values[column])
                 if instance in targets:
                     register.apply(edit, value, instance.inserted, stamp, seen)
             computed.append(column)
         return computed
+
+    def _add(self, column: str, edit: Increment) -> int | None:
+        """Increment a counter that has one integer version, and return its sum. Otherwise None."""
+        instance = self.instances[0]
+        register = instance.columns.get(column)
+        is_only_instance = len(self.instances) == 1 and instance.inserted == edit.instance
+        if not is_only_instance or type(register) is not Register or len(register.versions) > 1:
+            return None
+        base = register.versions[0]
+        if type(base.content) is not int:
+            return None
+        register.total = rules.wrapped((register.total or 0) + edit.amount)
+        return rules.wrapped(base.content + register.total - (base.offset or 0))
 
     def edit_for(self, column: str, rule: str, new: Cell) -> Edit | None:
         """Describe a local write under a rule. None stands for a plain assignment."""
