@@ -178,6 +178,18 @@ def test_outdated_write_of_the_chosen_site_does_not_come_back(sites):
     assert contents(sites[2]) == expected
 
 
+@pytest.mark.parametrize(("keep", "expected"), [(1, ["A", "E", "x"]), (2, ["a ", "é", "x"])])
+def test_spellings_of_one_key_are_one_row(sites, keep, expected):
+    columns = "k VARCHAR(300), b BLOB, u UUID DEFAULT (REPEAT(1, 32)), PRIMARY KEY (k, b(1), u)"
+    run(sites[0], f"CREATE OR REPLACE TABLE named({columns})")
+    insert = "INSERT INTO named(k, b) VALUES"
+    at_one = f"{insert} ('A', 11), ('e', 11), ('x', 11); UPDATE named SET k = 'E' WHERE k = 'e'"
+    conflict(sites, at_one, f"{insert} ('a ', 12), ('é', 12)")
+    command(sites[1], "link", "resolve", "--keep", f"site{keep}")
+    wait_until_settled(sites)
+    assert run(sites[2], "SELECT k FROM named ORDER BY k") == expected
+
+
 class Killed(BaseException):
     pass
 

@@ -145,6 +145,11 @@ class RowWriter:
         return event + zlib.crc32(event).to_bytes(4, "little") * self._has_checksums
 
 
+def length_prefixes(table: Table) -> list[int]:
+    """How many bytes at the start of each column's values state their length."""
+    return [size.prefix for size in _sizes(table)]
+
+
 class _Size(NamedTuple):
     """A value has either a fixed size, or a prefix that states its length."""
 

@@ -8,15 +8,20 @@ from typing import NamedTuple
 import msgspec
 import pymysql
 
-from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.connection import Connection, Row, rows, value
 from primacy.engines.mariadb.sites.catalog import DATABASE, quoted
 from primacy.engines.mariadb.sites.log_stream import Server, Transaction
-from primacy.engines.mariadb.sites.row_events import WRITE, Image, RowWriter, Table
+from primacy.engines.mariadb.sites.row_events import WRITE, Image, RowWriter, Table, length_prefixes
 
 _COLUMNS = (
-    "SELECT COLUMN_KEY = 'PRI' AS is_key, EXTRA LIKE 'VIRTUAL%%' AS is_virtual"
+    "SELECT COLUMN_KEY = 'PRI' AS is_key, EXTRA LIKE 'VIRTUAL%%' AS is_virtual,"
+    " COLUMN_NAME AS name, CHARACTER_SET_NAME AS charset, COLLATION_NAME AS collation"
     " FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s"
     " ORDER BY ORDINAL_POSITION"
+)
+_KEY_PREFIXES = (
+    "SELECT COLUMN_NAME AS name, SUB_PART AS length FROM information_schema.STATISTICS"
+    " WHERE TABLE_SCHEMA = %s AND TABLE_NAME = %s AND INDEX_NAME = 'PRIMARY'"
 )
 _HAS_PLAIN_ROWS = (
     "SELECT 1 FROM information_schema.TABLES"
@@ -46,6 +51,8 @@ class Shape(NamedTuple):
     width: int
     key: list[int]
     stored: list[int]
+    weights: dict[int, str]
+    """For each string in the key, a query with the same result for all values that are one key."""
 
 
 class Versions:
@@ -81,9 +88,16 @@ class Versions:
                 for before, after in event.changes():
                     if before:
                         removal = Change(table, before, None, before, event.is_displacing)
-                        yield _row_id(table, shape, before), removal
+                        yield self._row_id(table, shape, before), removal
                     if after:
-                        yield _row_id(table, shape, after), Change(table, None, after, after)
+                        yield self._row_id(table, shape, after), Change(table, None, after, after)
+
+    def _row_id(self, table: Table, shape: Shape, image: Image) -> str:
+        key: dict[int, object] = {at: image[at] for at in shape.key}
+        for at, query in shape.weights.items():
+            key[at] = value(self._own.sql, query, (image[at] or b"").hex())
+        identity = table.database, table.name, list(key.values())
+        return blake2b(msgspec.msgpack.encode(identity), digest_size=16).hexdigest()
 
     def are_equal(self, table: Table, one: Image | None, other: Image | None) -> bool:
         shape = self.shape(table)
@@ -144,17 +158,30 @@ def _shape(sql: Connection, table: Table) -> Shape | None:
     columns = rows(sql, _COLUMNS, *names)
     stored = [at for at, each in enumerate(columns[: table.width]) if not each["is_virtual"]]
     key = [at for at in stored if columns[at]["is_key"]]
-    return (
-        Shape(len(columns) + len(rows(sql, _HIDDEN_COLUMNS, *names)), key, stored) if key else None
-    )
+    if not key:
+        return None
+    indexed = {each["name"]: each["length"] for each in rows(sql, _KEY_PREFIXES, *names)}
+    weights = {
+        at: _weight_query(columns[at], prefix_bytes, indexed.get(columns[at]["name"]))
+        for at, prefix_bytes in enumerate(length_prefixes(table))
+        if prefix_bytes and at in key
+    }
+    return Shape(len(columns) + len(rows(sql, _HIDDEN_COLUMNS, *names)), key, stored, weights)
 
 
-def _row_id(table: Table, shape: Shape, image: Image) -> str:
-    identity = table.database, table.name, [image[at] for at in shape.key]
-    return blake2b(msgspec.msgpack.encode(identity), digest_size=16).hexdigest()
+def _weight_query(column: Row, prefix_bytes: int, indexed_length: object) -> str:
+    """A key may ignore case, accents, trailing spaces, and all but its first characters."""
+    text = f"SUBSTRING(UNHEX(%s), {prefix_bytes + 1})"
+    if collation := column["collation"]:
+        text = f"CONVERT({text} USING {column['charset']}) COLLATE {collation}"
+    if indexed_length:
+        text = f"LEFT({text}, {indexed_length})"
+    if collation and "nopad" not in str(collation):
+        text = f"RTRIM({text})"
+    return f"SELECT WEIGHT_STRING({text})"
 
 
-def _plain(value: object) -> object:
-    if isinstance(value, bytes):
-        return {"hex": value.hex()}
-    return value if isinstance(value, int | float | None) else str(value)
+def _plain(cell: object) -> object:
+    if isinstance(cell, bytes):
+        return {"hex": cell.hex()}
+    return cell if isinstance(cell, int | float | None) else str(cell)
