@@ -217,7 +217,8 @@ def resolve_until(site, last, count):
         ("IDEMPOTENT", 1),
         ("gtid_strict_mode = OFF", 1),
         ("INTO primacy_site.resolved", 1),
-        *(("COMMIT", count) for count in (1, 2, 3)),
+        *(("COMMIT", count) for count in (1, 2, 4)),
+        ("INTO primacy_site.repairs", 1),
     ],
 )
 def test_interrupted_resolve_can_be_repeated(sites, last, count):

@@ -121,8 +121,11 @@ def _list_mariadb(config: Config, only: str | None, limit: int, *, as_json: bool
             versions = [("losing", version) for version in each["losing"]]
             versions.append((f"winning (site {site})", each["winning"]))
         for label, version in versions:
-            say(printable(f"    {label}: {_shown(version)}"))
-    say(f"{len(found)} of {total} shown. --json has whole values." if found else "No conflicts.")
+            say(printable(f"    {label}: {_shown(version) if version else 'no row'}"))
+    say(
+        f"{len(found)} of {total} shown. --json has whole values." if found else "No rows recorded."
+    )
+    say("`primacy link status` shows a conflicting transaction that has not been applied yet.")
 
 
 @contextmanager

@@ -129,7 +129,7 @@ def resolve(
     """Settle the conflicts that have stopped a MariaDB site. The other sites follow."""
 
     async def settle(control: SiteControl) -> None:
-        complain(await control.resolve(name, keep))
+        complain(await control.resolve(name, keep, progress_printer()))
 
     _change(config, settle, as_json=as_json)
 

@@ -175,12 +175,15 @@ class SiteControl:
         except LinkStopped as error:
             raise Rejected(error.what, hint=error.hint) from None
 
-    async def resolve(self, name: str | None, keep: str) -> str:
+    async def resolve(self, name: str | None, keep: str, progress: Callable[[str], None]) -> str:
         """Settle the conflicts, and restart the links so that the next report is current."""
         site = self.record
         names = set([_check_link(site, name)] if name else sources(site, site.links)) - site.blocked
         urls = {it: await stored_url(self._records, it, self._scratch) for it in sorted(names)}
-        done = await asyncio.to_thread(self.engine.resolve, urls, keep)
+        work = asyncio.get_running_loop().run_in_executor(None, self.engine.resolve, urls, keep)
+        while not (await asyncio.wait([work], timeout=1))[0]:
+            progress("applying the waiting changes and repairing the conflicting rows")
+        done = await work
 
         def change(site: SiteRecord) -> SiteRecord:
             links = {each: replace(it, id=secrets.token_hex(4)) for each, it in site.links.items()}

@@ -1,7 +1,7 @@
 """The records of open and resolved conflicts. `catalog.py` describes their tables."""
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -33,7 +33,18 @@ def position_from(text: str | bytes) -> dict[int, int]:
     return msgspec.json.decode(text, type=dict[int, int])
 
 
-def record(sql: Connection, versions: Versions, conflict: RowConflict) -> None:
+def record(sql: Connection, versions: Versions, found: Iterable[RowConflict]) -> None:
+    """Store open conflicts with one commit. Those found before an error are kept."""
+    sql.begin()
+    try:
+        for conflict in found:
+            _record(sql, versions, conflict)
+    finally:
+        if sql.open:
+            sql.commit()
+
+
+def _record(sql: Connection, versions: Versions, conflict: RowConflict) -> None:
     table, had, received, *_ = conflict.change
     shown = {"local": versions.readable(table, had), "received": versions.readable(table, received)}
     rows(

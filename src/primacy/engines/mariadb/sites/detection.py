@@ -46,8 +46,8 @@ def check(own: Server, peer: Server, link: str) -> bool:
             checked[domain] = until = min(common, after + TRANSACTIONS_PER_CHECK)
             is_complete &= until == common
             with suppress(LogPurged):  # Other links brought these while this one was down.
-                for each in _compare(own, peer, versions, domain, range(after + 1, until + 1)):
-                    conflicts.record(own.sql, versions, each)
+                found = _compare(own, peer, versions, domain, range(after + 1, until + 1))
+                conflicts.record(own.sql, versions, found)
             conflicts.close_resolved(own.sql)
             if until == applied.sequence:
                 channels.fill_log(own.sql, applied)

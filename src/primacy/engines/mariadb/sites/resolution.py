@@ -150,6 +150,8 @@ def _record_all_rows(own: Server, source: Server, gtid: Gtid) -> None:
     """The logs do not show which row broke a foreign key, so all of them win or lose together."""
     with _transaction(source, gtid) as logged, row_versions(own) as versions:
         place = logged.place if source is own else own.log_end()
-        for row_id, change in versions.changes(logged).items():
-            conflict = RowConflict(row_id, gtid.domain, gtid.sequence, place, change)
-            conflicts.record(own.sql, versions, conflict)
+        found = (
+            RowConflict(row_id, gtid.domain, gtid.sequence, place, change)
+            for row_id, change in versions.changes(logged).items()
+        )
+        conflicts.record(own.sql, versions, found)
