@@ -159,11 +159,13 @@ def contents(site):
 
 
 @pytest.mark.parametrize("keep", [1, 2])
-@pytest.mark.parametrize("at", [1, 2])
+@pytest.mark.parametrize("at", ["site2", "elsewhere"])
 @pytest.mark.parametrize("case", UNIQUE_VALUES)
 def test_unique_value_goes_to_the_chosen_site(sites, case, at, keep):
     written = conflict(sites, *UNIQUE_VALUES[case])
-    command(sites[at - 1], "link", "resolve", "--keep", f"site{keep}")
+    candidates = [sites[1]] if at == "site2" else [sites[0], sites[2]]
+    wait_for(lambda: any(map(is_stopped, candidates)), expected=True)
+    command(next(filter(is_stopped, candidates)), "link", "resolve", "--keep", f"site{keep}")
     wait_until_settled(sites)
     assert contents(sites[2]) == written[keep - 1]
 

@@ -51,7 +51,7 @@ def resolve(own: Server, peers: Sequence[Peer], keep: str) -> str:
         if not channels.is_applied(own.sql, gtid):
             hint = "See `primacy link status`, and try again."
             raise Unavailable(f"transaction {gtid} has not been applied", hint=hint)
-    return "this site has no conflict to resolve"
+    return "this site has no conflict to resolve; if another site has stopped, run this there"
 
 
 def _skip(sql: Connection, gtid: Gtid, keep: str) -> str:
