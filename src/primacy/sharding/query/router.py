@@ -129,10 +129,11 @@ class Router:
         statement = self.plan(sql, parameters, shard_map, shards)
         run = Run(statement.context, shards, statement.template.values(parameters))
         text = statement.template.text
-        shard = statement.context.plan(text).single_shard(run.values)
-        if shard and not statement.writes and first_word(text) in ("SELECT", "WITH"):
+        steps = run.explain(text)
+        if not statement.writes and first_word(text) in ("SELECT", "WITH"):
+            shard = next(name for each in steps for name in each.shards)
             shards.read([run.request(shard, f"EXPLAIN {text}")])  # Reports a mistake in it.
-        return [replace(each, sql=displayed(each.sql).strip()) for each in run.explain(text)]
+        return [replace(each, sql=displayed(each.sql).strip()) for each in steps]
 
     def next_id(self, shards: Shards) -> int:
         """An integer that no other call returns, on any connection to this database."""

@@ -16,6 +16,7 @@ TABLES = [
     Table(name="regions", scheme="reference"),
     Table(name="tickets", scheme="hash", key="id", keyspace="hash"),
     Table(name="tokens", scheme="reference"),
+    Table(name="readings", scheme="hash", key="value", keyspace="hash"),
     Table(name="samples", scheme="hash", key="id", keyspace="hash"),
 ]
 KEYSPACES = {
@@ -81,7 +82,8 @@ def schema(engine):
         f"CREATE TABLE orders (id int, customer int, {rest}, PRIMARY KEY (customer, id))",
         f"CREATE TABLE tickets (id {serial}, title text, details json)",
         f"CREATE TABLE tokens (id {serial}, n int, "
-        f"secret varchar(40) DEFAULT ({random}), seen varchar(40))",
+        f"secret varchar(40) DEFAULT ({random}), seen varchar(40), day date)",
+        *["CREATE TABLE readings (value real)"] * (engine == "sqlite"),
         f"CREATE TABLE samples (id int PRIMARY KEY, {samples})",
         "CREATE TABLE _primacy_shard_hidden (k int PRIMARY KEY)",
         "CREATE VIEW spending AS SELECT c.id, c.name, sum(o.amount) AS total "

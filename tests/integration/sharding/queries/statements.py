@@ -119,7 +119,7 @@ pay: SELECT count(*) FROM regions r LEFT JOIN regions q JOIN orders o ON o.n = q
   ON r.id = q.id;
 SELECT semi.id FROM orders semi JOIN events anti ON anti.id = semi.id;
 WITH total(t) AS (SELECT sum(total) FROM spending) SELECT * FROM total;
-SELECT DISTINCT (SELECT n FROM events WHERE id = o.n) k FROM orders o
+spa: SELECT DISTINCT (SELECT n FROM events WHERE id = o.n) k FROM orders o
   ORDER BY (SELECT n FROM events WHERE id = o.n);
 WITH RECURSIVE t AS (SELECT id, name FROM customers WHERE id = 1 UNION ALL
   SELECT c.id, c.name FROM customers c JOIN t ON c.id = t.id + 1) SELECT * FROM t;

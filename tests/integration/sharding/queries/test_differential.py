@@ -251,6 +251,27 @@ def test_copies_of_a_reference_table_get_the_same_random_values_and_times(pair):
     assert pair.query("SELECT count(DISTINCT secret) FROM tokens") == [(16,)]
     with pytest.raises(NotSupportedError, match="random values"):
         pair.execute(f"UPDATE tokens SET secret = {random}")
+    if pair.engine == "sqlite":
+        pair.execute("UPDATE tokens SET seen = datetime(?)", ("now",))
+        assert "now" not in pair.requests[-1].parameters
+    if pair.engine == "postgresql":
+        for sql in ("UPDATE tokens SET day = 'now'", "INSERT INTO tokens (day) VALUES ('now')"):
+            with pytest.raises(NotSupportedError, match="between the copies"):
+                pair.execute(sql)
+
+
+@pytest.mark.parametrize("pair", ["sqlite"], indirect=True)
+def test_real_key_is_routed_as_it_is_stored(pair):
+    for value in range(2**53 + 1, 2**53 + 33, 4):
+        pair.execute("INSERT INTO readings VALUES (?)", (value,))
+        assert pair.query("SELECT 1 FROM readings WHERE value = ?", (float(value),)) == [(1,)]
+
+
+@pytest.mark.parametrize("pair", ["sqlite"], indirect=True)
+def test_write_that_needs_too_many_parameters_is_refused(pair, monkeypatch):
+    monkeypatch.setattr("primacy.sharding.query.intermediate.sqlite.INLINED_VALUES_MAX", 3)
+    with pytest.raises(NotSupportedError, match="more than 3 values"):
+        pair.execute("DELETE FROM orders WHERE tag IN (SELECT tag FROM events)")
 
 
 @pytest.mark.parametrize(

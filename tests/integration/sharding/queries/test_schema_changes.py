@@ -162,9 +162,8 @@ def test_insert_select_reads_more_than_one_batch_of_its_own_table(db):
     db.rollback()
 
 
-def test_lastrowid_on_sqlite_is_that_of_the_last_inserted_row(db):
-    if db.engine != "sqlite":
-        pytest.skip("the other engines report it for each statement")
+@pytest.mark.parametrize("group", ["sqlite"], indirect=True)
+def test_lastrowid_is_that_of_the_last_inserted_row(db):
     db.begin()
     for last in range(900_001, 900_005):
         db.executemany("INSERT INTO users (id) VALUES (?)", [(last + 10,), (last,)])
@@ -183,6 +182,8 @@ def test_lastrowid_on_sqlite_is_that_of_the_last_inserted_row(db):
 def test_explain(group):
     with pytest.raises(Error, match="missing"):
         command(group, "explain", "SELECT * FROM missing")
+    with pytest.raises(Error, match="missing"):
+        command(group, "explain", "SELECT missing FROM users")
     point = command(group, "explain", "SELECT * FROM users WHERE id = ?", "3")
     assert (len(point["shards"]), point["steps"][0]["action"]) == (1, "pass through")
     assert command(group, "explain", "SELECT avg(n) FROM users")["shards"] == ["s1", "s2"]

@@ -14,10 +14,13 @@ from primacy.sharding.query.api import Result, Row
 from primacy.sharding.query.catalog.sqlite import open_embedded
 from primacy.sharding.query.context import Run
 from primacy.sharding.query.intermediate.base import ColumnType, Gathered, Transport, column_names
+from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.parameters import Sql, render
 
 STEPS_MAX = 2_000_000_000
 """The instructions after which the embedded engine gives up, which takes about a minute."""
+INLINED_VALUES_MAX = 32_000
+"""SQLite allows 32,766 parameters in a statement."""
 _FIRST_ROWS = 1000
 _SAMPLES = "VALUES ('a'), ('A'), ('b'), ('b '), ('b  ')"
 _COLLATIONS: dict[int, tuple[str, Callable[[str], Any]]] = {  # By the number of distinct samples.
@@ -57,6 +60,12 @@ class SqliteTransport(Transport):
 
     def inline(self, run: Run, gathered: Gathered) -> str:
         rows, items = list(gathered.rows), []
+        bound = sum(type(each) is not int for row in rows for each in row)
+        if len(run.values) + bound > INLINED_VALUES_MAX:
+            raise refused(
+                f"the statement would send more than {INLINED_VALUES_MAX} values between shards",
+                "Change the rows in smaller parts, or join on the shard key.",
+            )
         for index, (name, kind) in enumerate(zip(gathered.names, gathered.types, strict=True)):
             column = f"column{index + 1}"
             stored = {type(row[index]) for row in rows if row[index] is not None}

@@ -52,7 +52,7 @@ class Template:
         except (LookupError, TypeError):
             raise ProgrammingError(
                 f"the parameters do not match the statement's {len(self.slots)} placeholders",
-                hint="Pass a tuple or list for positional placeholders and a dict for named ones.",
+                hint="Give one value for each: in order, or in a dict if they have names.",
             ) from None
         return found
 

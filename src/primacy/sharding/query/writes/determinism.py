@@ -2,15 +2,17 @@
 
 import re
 
+from primacy.sharding.map.model import Column
 from primacy.sharding.query.catalog.model import Relation
 from primacy.sharding.query.context import Context, Run
 from primacy.sharding.query.reads.inputs import new_marker
 from primacy.sharding.query.reads.values import evaluate
 from primacy.sharding.query.refusal import refused
 from primacy.sharding.query.sql.lexer import Token, tokens
-from primacy.sharding.query.sql.parameters import Sql, marker
+from primacy.sharding.query.sql.parameters import MARKER, Sql, marker
 from primacy.sharding.query.sql.syntax import Editor, Span
 
+_SQLITE_NOW = "datetime('now', 'subsec')"
 _KEYWORD = re.compile("CURRENT_(DATE|TIME|TIMESTAMP)|LOCALTIME(STAMP)?|UTC_(DATE|TIME|TIMESTAMP)")
 _CLOCK = re.compile("NOW|CURDATE|CURTIME|(TRANSACTION|STATEMENT)_TIMESTAMP")
 _DEFAULTS_TO_NOW = re.compile("UNIX_TIMESTAMP|UNIXEPOCH|JULIANDAY|DATE|TIME|DATETIME|STRFTIME")
@@ -39,7 +41,11 @@ def clock_reads(text: str, engine: str) -> dict[Span, str]:
             if rest and first in ("", "'subsec'", "'subsecond'"):
                 found[where] = text[slice(*where)]
             elif first == "'now'" and engine == "sqlite":
-                found[given[0].start, given[0].end] = "datetime('now', 'subsec')"
+                found[given[0].start, given[0].end] = _SQLITE_NOW
+            elif MARKER.fullmatch(first) and engine == "sqlite":
+                found[given[0].start, given[0].end] = (
+                    f"iif({first} LIKE 'now', {_SQLITE_NOW}, {first})"
+                )
         elif _KEYWORD.fullmatch(word.keyword) or (rest and _CLOCK.fullmatch(word.keyword)):
             found[where] = text[slice(*where)]
     return found
@@ -55,6 +61,13 @@ def volatile_calls(context: Context, text: str) -> dict[Span, str]:
 
 def is_nondeterministic(context: Context, text: str) -> bool:
     return bool(clock_reads(text, context.engine) or volatile_calls(context, text))
+
+
+def check_time_literal(context: Context, column: Column, value: str) -> None:
+    """Each PostgreSQL server would read `'now'` as its own time in its copy of a table."""
+    is_time = context.engine == "postgresql" and column.type.startswith(("time", "date"))
+    if is_time and "'now'" in value.lower():
+        raise refused("'now' would differ between the copies of a reference table", "Use now().")
 
 
 class Hoisted:
@@ -78,7 +91,9 @@ class Hoisted:
 def implicit_assignments(context: Context, relation: Relation, assigned: dict[str, str]) -> str:
     """Write out ON UPDATE expressions. `assigned` has the values by lower-case column name."""
     for column in relation.columns:
-        is_reset = assigned.get(column.name.lower(), "").upper() == "DEFAULT"
+        value = assigned.get(column.name.lower(), "")
+        check_time_literal(context, column, value)
+        is_reset = value.upper() == "DEFAULT"
         if is_reset and (column.is_auto or is_nondeterministic(context, column.default or "")):
             raise refused(
                 f"the default of {column.name} would differ between the shards",

@@ -19,6 +19,7 @@ from primacy.sharding.query.sql.parameters import MARKER, Values
 from primacy.sharding.query.writes.checks import check_reads_only_target, check_writable
 from primacy.sharding.query.writes.determinism import (
     Hoisted,
+    check_time_literal,
     clock_reads,
     implicit_assignments,
     is_nondeterministic,
@@ -34,6 +35,7 @@ Cell = str | Value
 BATCH_VALUES = 10_000
 BATCH_BYTES = 2 << 20
 _DEFAULT = "DEFAULT"
+_INTEGER = re.compile(r"-?[0-9]{1,19}")
 _CASTABLE_KEYS = {"sqlite": (), "postgresql": ("number", "date", "time", "instant")}
 
 
@@ -51,6 +53,9 @@ class InsertPlan(Plan):
             c for c in relation.columns if c not in given and self._supplies(c)
         ]
         self._key = next((n for n, each in enumerate(self._columns) if each.name == table.key), -1)
+        self._has_real_key = self._key >= 0 and self._columns[self._key].type.lower().startswith(
+            ("real", "floa", "doub")
+        )
         self._autos = [
             n for n, each in enumerate(self._columns) if each.is_auto and self._supplies(each)
         ]
@@ -68,7 +73,7 @@ class InsertPlan(Plan):
         self._can_pass = bool(self._rows) and not self._computed and not self._is_reference
         if (
             self._can_pass
-            and not self._autos
+            and not (self._autos or self._has_real_key)
             and len(self._keys) == 1
             and self._keys[0]
             and self._keys[0].marker
@@ -125,6 +130,8 @@ class InsertPlan(Plan):
     def _is_computed(self, index: int, cell: str, *, is_alone: bool) -> bool:
         """Whether the expression has to be evaluated before the row is sent."""
         context = self._context
+        if self._is_reference:
+            check_time_literal(context, self._columns[index], cell)
         if cell == _DEFAULT or self._constant(cell):
             return False
         if index == self._key or index in self._autos:
@@ -183,6 +190,8 @@ class InsertPlan(Plan):
 
     def _shard_of(self, key: Constant | None, values: Values) -> str:
         value = key and key.value(values)
+        if self._has_real_key and isinstance(value, int | str) and _INTEGER.fullmatch(str(value)):
+            value = float(value)  # The column rounds a large integer.
         try:
             return self._context.map.shard_for(self._table, value)
         except InvalidKey as error:
