@@ -136,7 +136,7 @@ def test_http_and_store_give_same_errors(served: Served) -> None:
 
 def test_wrong_token_is_an_input_error(tmp_path: Path) -> None:
     with serving(tmp_path, token=TOKEN) as served:
-        with pytest.raises(Rejected, match="need the token"):
+        with pytest.raises(Rejected, match="needs the API token"):
             asyncio.run(by_http(served).pause(reason=""))
         with pytest.raises(Rejected, match="the token is wrong"):
             asyncio.run(by_http(served, "x" * 20).pause(reason=""))
