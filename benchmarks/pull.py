@@ -168,7 +168,7 @@ async def pulled(
         async with Receiver(
             log,
             clock=CLOCK,
-            rng=random.Random(1),
+            chance=random.Random(1),
             growth=None,
             on_durable=on_durable,
             on_reign=lambda _reign: None,

@@ -1,6 +1,9 @@
 """Replicated SQL databases with automatic failover, and distributed locks and elections."""
 
+import sys
 from typing import TYPE_CHECKING, Any, cast
+
+from primacy.moved import MovedModules
 
 if TYPE_CHECKING:  # These load lazily, because the guard imports this package and must stay small.
     from contextlib import AbstractContextManager
@@ -30,6 +33,8 @@ __all__ = [
     "lock",
     "open_store",
 ]
+
+sys.meta_path.append(MovedModules())
 
 _SHARDED = "primacy+shards:"
 

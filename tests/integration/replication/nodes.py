@@ -94,7 +94,7 @@ class Node:
                 Receiver(
                     self.log,
                     clock=self.clock,
-                    rng=random.Random(7),
+                    chance=random.Random(7),
                     growth=self.pull_server,
                     on_durable=self.durable.append,
                     on_reign=lambda reign: self.pull_server.serve(reign),

@@ -99,7 +99,7 @@ class Receiver:
         log: ReceivedLog,
         *,
         clock: Clock,
-        rng: random.Random,
+        chance: random.Random,
         growth: Growth | None,
         on_durable: Callable[[Point], None],
         on_reign: Callable[[SourceEpoch], None],
@@ -115,7 +115,7 @@ class Receiver:
         self._log = log
         self._network = network
         self._clock = clock
-        self._rng = rng
+        self._rng = chance
         self._growth = growth
         self._on_durable = on_durable
         self._on_reign = on_reign

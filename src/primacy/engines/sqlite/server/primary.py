@@ -88,7 +88,7 @@ class PrimaryRole:
         if pull_server is not None:
             pull_server.admit_all()
             pull_server.serve(SourceEpoch(epoch, (Hop(self._node),)))
-            self.leading = LogSender(epoch, durable=log.durable.index, pull_server=pull_server)
+            self.leading = LogSender(epoch, durable=log.durable.index, door=pull_server)
         committer = Committer(
             writer,
             log,

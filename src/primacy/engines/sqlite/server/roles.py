@@ -453,7 +453,7 @@ class Roles:
             self.log,
             network=self._spec.network,
             clock=self._clock,
-            rng=random.Random(secrets.randbits(64)),
+            chance=random.Random(secrets.randbits(64)),
             growth=listener,
             on_durable=on_durable,
             on_reign=on_reign,

@@ -1,0 +1,57 @@
+"""Keeps the old import paths of the classes and functions that the manual of release 0.1.0 names.
+
+Python consults the finder only after it has found no file for a module. The guard imports this
+module too, so it must stay small.
+"""
+
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+_MODULES = {
+    "cluster.plan": "cluster.planner.plan",
+    "cluster.plan_giving_up": "cluster.planner.plan_step_down",
+    "cluster.plan_opening": "cluster.planner.plan_opening",
+    "cluster.plan_primary": "cluster.planner.plan_primary",
+    "cluster.plan_rejoin": "cluster.planner.plan_rejoin",
+    "cluster.plan_replica": "cluster.planner.plan_replica",
+    "cluster.plan_sync_set": "cluster.planner.plan_sync_set",
+    "cluster.plan_vacant": "cluster.planner.plan_vacant",
+    "cluster.showing": "cluster.snapshot",
+    "coordination.embedded.pieces": "coordination.embedded.snapshot_chunks",
+    "engines.sqlite.protocol": "sqlwire.protocol",
+    "engines.sqlite.server.leading": "engines.sqlite.server.log_sender",
+    "engines.sqlite.storage.sums": "engines.sqlite.storage.checksums",
+    "replication.pull.comparing": "replication.pull.divergence",
+    "replication.pull.door": "replication.pull.server",
+    "replication.pull.kept": "replication.pull.retention",
+    "replication.pull.pulling": "replication.pull.upstream",
+    "replication.pull.receiving": "replication.pull.follower",
+    "runtime.tcp": "net.tcp",
+}
+MOVED = {f"primacy.{old}": f"primacy.{new}" for old, new in _MODULES.items()}
+
+RENAMED = {
+    "Leading": "LogSender",
+    "Pull": "UpstreamConnection",
+    "PullDoor": "PullServer",
+    "Shown": "AgentSnapshot",
+    "Window": "SnapshotSlot",
+}
+
+
+class MovedModules:
+    """An import finder and loader that fills an old module with the contents of its successor."""
+
+    def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+        if name not in MOVED:
+            return None
+        return ModuleSpec(name, self)  # type: ignore[arg-type]  # Importing `Loader` is slow.
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        """Let Python create an empty module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        current = vars(import_module(MOVED[module.__name__]))
+        vars(module).update({name: current[name] for name in current if not name.startswith("__")})
+        vars(module).update({old: current[new] for old, new in RENAMED.items() if new in current})

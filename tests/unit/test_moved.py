@@ -1,0 +1,35 @@
+"""Names from the manual of release 0.1.0 can be imported from their old modules."""
+
+from importlib import import_module
+
+import pytest
+
+from primacy.moved import MOVED
+from primacy.replication.pull.server import PullServer
+
+DOCUMENTED = {
+    "cluster.plan": "plan",
+    "cluster.plan_vacant": "plan_vacant",
+    "cluster.showing": "Window",
+    "coordination.embedded.pieces": "Head",
+    "engines.sqlite.server.leading": "Leading",
+    "replication.pull.pulling": "Pull",
+    "replication.pull.source": "Reign",
+    "runtime.tcp": "Hello",
+}
+
+
+@pytest.mark.parametrize(("module", "name"), DOCUMENTED.items())
+def test_documented_name_is_in_its_old_module(module, name):
+    assert callable(getattr(import_module(f"primacy.{module}"), name))
+
+
+def test_old_modules_share_the_objects_of_their_successors():
+    assert import_module("primacy.replication.pull.door").PullDoor is PullServer
+    for old, new in MOVED.items():
+        assert set(dir(import_module(old))) >= {n for n in dir(import_module(new)) if n[0] != "_"}
+
+
+def test_unknown_module_is_still_missing():
+    with pytest.raises(ModuleNotFoundError):
+        import_module("primacy.cluster.missing")
