@@ -73,7 +73,7 @@ SERVICES: dict[str, Service] = {
     "links": Service(
         module="primacy.daemon.links.service",
         is_enabled=lambda config, node: node in config.data_nodes,
-        sections=("conflicts",),
+        sections=("conflicts", "durability", "mariadb", "nodes"),
         key=SITE_KEY,
     ),
     "shards": Service(module="primacy.daemon.sharding", is_enabled=lambda *_: True, key=MAP_KEY),

@@ -1,8 +1,11 @@
 """Sites join, fall behind, lose data and leave."""
 
+import os
 import shutil
+import signal
 from contextlib import ExitStack
 from itertools import permutations
+from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
@@ -40,6 +43,11 @@ def start():
 
     with ExitStack() as stack:
         yield started
+
+
+def agents(site, node):
+    pids = [each.pid for each in site.processes.all_of(node)]
+    return [pid for pid in pids if b"\0run\0" in Path(f"/proc/{pid}/cmdline").read_bytes()]
 
 
 def reader_url(site, ca_copy):
@@ -232,11 +240,14 @@ def test_site_cannot_return_to_asynchronous_replication(start, tmp_path, capsys)
 def test_links_stop_while_an_edited_file_makes_replication_asynchronous(start):
     east, west = start("east", nodes=3), start("west")
     command(east, "link", "add", "west", west.config_path)
-    east.close()
     document = tomlkit.parse(east.config_path.read_text())
     document.setdefault("durability", {})["acks"] = 0
     east.config_path.write_text(tomlkit.dumps(document))
-    east.start()
+    for node in east.nodes:  # The link processes outlive their agents.
+        (agent,) = agents(east, node)
+        os.kill(agent, signal.SIGKILL)
+        os.waitid(os.P_PID, agent, os.WEXITED | os.WNOWAIT)
+        east.start(node)
 
     wait_for(lambda: links(east, "reason"), {"west": "settings"})
     assert "needs acks >= 1" in links(east, "error")["west"]
