@@ -5,7 +5,6 @@ import shutil
 import signal
 from contextlib import ExitStack
 from itertools import permutations
-from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
@@ -43,11 +42,6 @@ def start():
 
     with ExitStack() as stack:
         yield started
-
-
-def agents(site, node):
-    pids = [each.pid for each in site.processes.all_of(node)]
-    return [pid for pid in pids if b"\0run\0" in Path(f"/proc/{pid}/cmdline").read_bytes()]
 
 
 def reader_url(site, ca_copy):
@@ -244,9 +238,8 @@ def test_links_stop_while_an_edited_file_makes_replication_asynchronous(start):
     document.setdefault("durability", {})["acks"] = 0
     east.config_path.write_text(tomlkit.dumps(document))
     for node in east.nodes:  # The link processes outlive their agents.
-        (agent,) = agents(east, node)
-        os.kill(agent, signal.SIGKILL)
-        os.waitid(os.P_PID, agent, os.WEXITED | os.WNOWAIT)
+        os.kill(east.processes.pids(node)["agent"], signal.SIGKILL)
+        east.processes.reap(node)
         east.start(node)
 
     wait_for(lambda: links(east, "reason"), {"west": "settings"})
