@@ -13,7 +13,13 @@ from primacy.sharding.client.executor import Executor, as_database_error
 from primacy.sharding.client.maps import Subscription, subscribe
 from primacy.sharding.client.options import options_of
 from primacy.sharding.map.model import ShardMap
-from primacy.sharding.sessions.results import Description, Parameters, Result, Row
+from primacy.sharding.sessions.results import (
+    Description,
+    Parameters,
+    Result,
+    Row,
+    complete_or_failing,
+)
 from primacy.sqlwire.keywords import first_word
 
 T = TypeVar("T")
@@ -264,12 +270,12 @@ class ShardedCursor:
     def __init__(self, connection: ShardedConnection, result: Result = _EMPTY) -> None:
         self.connection = connection
         self.row_factory = connection.row_factory
-        self._result, self._rows = result, result.rows
+        self._result, self._rows = result, complete_or_failing(result.rows)
 
     def execute(self, sql: str, parameters: Parameters = None) -> Self:
         self._reset()
         self._result = self.connection.run_statement(sql, parameters, stream=self.stream)
-        self._rows = self._result.rows
+        self._rows = complete_or_failing(self._result.rows)
         return self
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> Self:

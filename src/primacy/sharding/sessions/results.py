@@ -3,6 +3,8 @@
 import pickle
 import tempfile
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from itertools import chain
+from types import GeneratorType
 from typing import IO, Any
 
 import msgspec
@@ -103,6 +105,25 @@ class Stream:
             pickle.dump(self._receive(), spool)
         spool.seek(0)
         self._error = None
+
+
+def complete_or_failing(rows: Iterator[Row]) -> Iterator[Row]:
+    """Keep raising after an error. A bare generator would end, as if the result were complete."""
+    if not isinstance(rows, GeneratorType):
+        return rows
+    is_complete = False
+
+    def read() -> Iterator[Row]:
+        nonlocal is_complete
+        yield from rows
+        is_complete = True
+
+    def after_last() -> Row | None:
+        if not is_complete:
+            raise _rows_lost()
+        return None
+
+    return chain(read(), iter(after_last, None))
 
 
 def _rows_lost() -> Unavailable:
