@@ -115,6 +115,8 @@ class NativeLink:
             return
         channels.stop_receiving(self._own, run.peer)
         # The text goes to the store, so a failed statement, which may hold a password, is cut off.
+        # The report goes to the store, whose readers need not be SQL users.
+        error = re.sub(r"(?s)Duplicate entry '.*' for key", "Duplicate entry for key", error)
         cause = re.split(r"; handler error|\. Default database", error)[0]
         origin = catalog.origin_name(self._own, gtid.domain)
         what = f"transaction {gtid} of site {origin} conflicts: {cause[:600]}"

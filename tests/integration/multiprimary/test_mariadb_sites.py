@@ -108,7 +108,7 @@ def test_sites_survive_a_conflict_and_a_crash(topology):
 
         command(two, "link", "resume")
         wait_for(lambda: links(two, "reason")["site1"], "conflict")
-        assert "Duplicate entry '1000'" in links(two, "error")["site1"]
+        assert "Duplicate entry for key" in links(two, "error")["site1"]
         expected = ["generated"] * 3 + ["winner"]
         command(two, "link", "resolve", "--keep", "site2")
         wait_for(lambda: list(map(values, sites)), [expected] * 3)

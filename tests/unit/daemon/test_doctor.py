@@ -19,6 +19,7 @@ from primacy.daemon.drill.run import check_policy, judge
 from primacy.daemon.store_access import configured_durability, roster
 from primacy.errors import Rejected
 from primacy.local.options import merged
+from primacy.multiprimary.records import LinkStatus
 from primacy.replication.records import DivergedRecord, HistoryRecord
 
 NOW_S = 1000 * DAY_S
@@ -41,6 +42,7 @@ def reports(**of_b):
 
 
 def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=NOW_S, **snapshot):
+    link = LinkStatus(name="east", state=snapshot.pop("link", "running"))
     tree = {
         "cluster": {"name": "shop", "engine": "sqlite"},
         "tls": {"mode": "require"},
@@ -68,12 +70,16 @@ def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=N
         status=replace(healthy, **snapshot),
         vitals=[good, changed(good, node=B, **dict(vitals))],
         drills=[drill],
+        links=[link],
         backup=BackupState(current_at_s=archived_s, last_verified_s=verified_s),
     )
 
 
 CASES = [
     ("", {}),
+    ("", {"link": "standby"}),
+    ("links", {"link": "stopped"}),
+    ("links", {"link": "paused"}),
     ("availability", {"nodes": reports(error="duplicate key")}),
     ("availability lag", {"nodes": reports(lag_s=30)}),
     ("durability objectives", {"durability": ASYNCHRONOUS}),

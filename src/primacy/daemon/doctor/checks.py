@@ -153,6 +153,16 @@ def _lag(evidence: Evidence) -> Result:
     return _verdict(problems, "warning", f"no replica is {status.LAGGING_AFTER_S:g} s late")
 
 
+def _links(evidence: Evidence) -> Result:
+    links = evidence.links
+    idle = [each for each in links if each.state not in ("running", "standby")]
+    return _verdict(
+        [f"the link from {each.name} is {each.state}" for each in idle],
+        "critical" if any(each.state == "stopped" for each in idle) else "warning",
+        f"{len(links)} link(s) to other sites are working" if links else "the cluster has no links",
+    )
+
+
 def _errant(evidence: Evidence) -> Result:
     problems = [
         f"{each.count} transaction(s) of {each.node} "
@@ -269,6 +279,7 @@ CHECKS = (
         "vitals",
     ),
     Check("lag", _lag, "Check the replica's agent, disk, network and long queries."),
+    Check("links", _links, "`primacy link status` shows the cause and what to do."),
     Check(
         "errant-transactions",
         _errant,

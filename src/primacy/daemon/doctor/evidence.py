@@ -11,6 +11,8 @@ from primacy.cluster.diagnostics import VITALS_PREFIX, Drill, Vitals, read_drill
 from primacy.config import Config
 from primacy.coordination.api import Store
 from primacy.daemon.store_access import roster, singles_of
+from primacy.multiprimary.records import LinkStatus
+from primacy.multiprimary.status import site_status
 from primacy.replication.records import decoded
 
 
@@ -22,6 +24,7 @@ class Evidence:
     """Of the nodes that are running."""
     drills: Sequence[Drill] = ()
     backup: BackupState | None = None
+    links: Sequence[LinkStatus] = ()
 
 
 async def read_evidence(config: Config, store: Store, clock: Clock) -> Evidence:
@@ -38,4 +41,5 @@ async def read_evidence(config: Config, store: Store, clock: Clock) -> Evidence:
         vitals=[each for each in vitals if each.node in status.stores],
         drills=await read_drills(store),
         backup=await read_state(store),
+        links=(await site_status(store, clock.wall_s())).links,
     )
