@@ -16,7 +16,7 @@ def cursor_over(rows):
 def test_every_fetch_after_an_error_raises():
     def rows():
         yield (1,)
-        raise Unavailable("the shard is down")
+        raise Unavailable("the shard is down", hint="Start it.")
 
     cursor = cursor_over(rows())
     assert cursor.fetchone() == (1,)
