@@ -42,7 +42,7 @@ def test_small_disk_is_private_to_its_mount_namespace(
 import asyncio, pathlib
 from primacy.local.disks import SmallDisk, why_no_disk
 from primacy.clock import SystemClock
-assert why_no_disk(bears_room=False) == ""
+assert why_no_disk(supports_user_namespace=False) == ""
 place = pathlib.Path({str(tmp_path)!r})
 disk = SmallDisk(place, SystemClock())
 (place / "data").write_bytes(bytes(1 << 20))
