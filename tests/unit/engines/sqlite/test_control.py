@@ -153,9 +153,9 @@ def test_every_request_is_documented_and_uniquely_named() -> None:
     kinds = get_args(Request)
     tags = [each.__struct_config__.tag for each in (*kinds, *get_args(Reply))]
     assert len(set(tags)) == len(tags)
-    for kind in kinds:
-        assert kind.__doc__ is not None
-        assert kind.__doc__.startswith("-> `"), kind
+    assert all(kind.__doc__ for kind in kinds)
+    for reply in {*get_args(Reply)} - {control.Done, control.Failed}:
+        assert any(f"`{reply.__name__}`" in kind.__doc__ for kind in kinds), reply
 
 
 def test_minimal_status_is_that_of_idle_server() -> None:
