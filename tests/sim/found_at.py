@@ -72,7 +72,7 @@ FOUND_AT: dict[str, int] = {
     "ack-for-a-former-life": 76,
     "excluded-not-detached": 76,
     "fsync-failure-ignored": 82,
-    "unfit-and-forgotten": 89,
+    "unfit-and-forgotten": 133,
     "offer-left-standing": 108,
     "lowered-before-recorded": 126,
     "marker-not-awaited": 526,
