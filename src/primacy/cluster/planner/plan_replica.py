@@ -187,11 +187,11 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
 
 def _at_rest(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     """Plan for a healthy replica that is following the primary."""
-    strangers = _unknown_clients(view, policy, record)
-    if strangers:
+    unknown_accounts = _unknown_clients(view, policy, record)
+    if unknown_accounts:
         return act(
             CutStrangers(
-                accounts=strangers,
+                accounts=unknown_accounts,
                 reason=f"these clients acknowledged writes to {record.node} from outside the "
                 "sync set: blocking them here too, in case this node becomes primary",
             )

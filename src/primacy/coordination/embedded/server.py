@@ -184,7 +184,7 @@ class StoreServer:
                 membership_of=membership_of,
                 sink=self._events,
             )
-            door = StoreListener(
+            listener = StoreListener(
                 member,
                 settings.door,
                 self._clock,
@@ -193,10 +193,10 @@ class StoreServer:
                 secret=settings.secret,
                 events=self._events,
             )
-            self._member, self._host, self._listener = member, host, door
-            async with door, transport, asyncio.TaskGroup() as tasks:
+            self._member, self._host, self._listener = member, host, listener
+            async with listener, transport, asyncio.TaskGroup() as tasks:
                 tasks.create_task(host.run(), name="store-host")
-                tasks.create_task(door.run(), name="store-door")
+                tasks.create_task(listener.run(), name="store-door")
                 tasks.create_task(self._install_received(), name="store-install")
                 self.is_open.set()
                 await self._lend_transport(transport)

@@ -416,8 +416,8 @@ class PullServer:
         return fetched
 
     def _beat(self, client: Client) -> None:
-        reign = self._source_epoch
-        if reign is None:
+        served = self._source_epoch
+        if served is None:
             return
         self._hold(client)
         lag, report = client.lag(self._growth, self._clock.now_s()), client.session.last_report
@@ -425,17 +425,17 @@ class PullServer:
             end=self._log.end,
             size_bytes=lag.size_bytes,
             delay_s=lag.delay_s,
-            path=reign.path,
-            age_s=reign.age_s(self._clock.now_s()),
+            path=served.path,
+            age_s=served.age_s(self._clock.now_s()),
             asked_at_s=None if report is None else report.at_s,
             awaits_applied=self.awaits_applied,
         )
         client.link.send(message_frame(beat))
 
     def _count(self, client: Client, report: Report) -> None:
-        member, reign = client.session.member, self._source_epoch
-        if member is not None and reign is not None:
-            self._on_report(member, reign.epoch, report)
+        member, served = client.session.member, self._source_epoch
+        if member is not None and served is not None:
+            self._on_report(member, served.epoch, report)
 
     # Ending sessions
 

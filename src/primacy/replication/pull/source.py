@@ -316,22 +316,22 @@ class SourceSession:
         return [Look((hello.point.index,))]
 
     def _refusal(self, hello: Hello) -> tuple[Refusal, str] | None:
-        own, reign = self._identity, self._source_epoch
+        own, served = self._identity, self._source_epoch
         if hello.log_version < own.log_version:
             reason = f"{hello.node} reads records up to version {hello.log_version}, this log has "
             return Refusal.VERSION, f"{reason}version {own.log_version}: upgrade {hello.node}"
         if hello.node in self._excluded:
             return Refusal.EXCLUDED, f"{hello.node} is excluded at {own.node} until it is admitted"
-        if reign is None:
+        if served is None:
             return Refusal.NOT_SERVING, f"{own.node} serves no epoch at the moment"
-        if reign.epoch < hello.epoch:
-            reason = f"{own.node} is of epoch {reign.epoch}, {hello.node} follows {hello.epoch}"
+        if served.epoch < hello.epoch:
+            reason = f"{own.node} is of epoch {served.epoch}, {hello.node} follows {hello.epoch}"
             return Refusal.OLD_EPOCH, reason
-        if reign.epoch > hello.epoch:
-            reason = f"{own.node} is of epoch {reign.epoch}, {hello.node} follows {hello.epoch}"
+        if served.epoch > hello.epoch:
+            reason = f"{own.node} is of epoch {served.epoch}, {hello.node} follows {hello.epoch}"
             return Refusal.NEW_EPOCH, reason
-        if hello.node in [each.node for each in reign.path] or len(reign.path) > PATH_MAX:
-            way = " > ".join(each.node for each in reign.path)
+        if hello.node in [each.node for each in served.path] or len(served.path) > PATH_MAX:
+            way = " > ".join(each.node for each in served.path)
             return Refusal.CYCLE, f"{own.node} gets its log by way of {way}"
         return None
 
@@ -340,8 +340,8 @@ class SourceSession:
     def _on_looked(self, now_s: float, looked: Looked) -> Sequence[SourceEffect]:
         if self.state is SourceState.COMPARING:
             return [Say(Points(points=looked.points))]
-        hello, reign = self.hello, self._source_epoch
-        if self.state is not SourceState.LOOKING or hello is None or reign is None:
+        hello, served = self.hello, self._source_epoch
+        if self.state is not SourceState.LOOKING or hello is None or served is None:
             return [self._close("the log was looked at out of turn")]
         self._end = max(self._end, looked.end.index)
         if hello.point.index < looked.first.index:
@@ -353,11 +353,11 @@ class SourceSession:
         self.sent = hello.point.index
         self._beat_at_s = now_s + self._limits.heartbeat_s
         welcome = Welcome(
-            epoch=reign.epoch,
+            epoch=served.epoch,
             point=hello.point,
             end=looked.end,
-            path=reign.path,
-            age_s=reign.age_s(now_s),
+            path=served.path,
+            age_s=served.age_s(now_s),
         )
         return [Say(welcome), *self._fetch()]
 

@@ -66,7 +66,7 @@ class PrimaryRole:
         events: Sink,
     ) -> None:
         self.epoch = epoch
-        self.doors = WriteAccess.CLOSED
+        self.write_access = WriteAccess.CLOSED
         self.why = ""
         """Why the epoch ended, or "" while it is active."""
         self.requirement: Requirement | None = None
@@ -124,7 +124,7 @@ class PrimaryRole:
             return
         self.why = why or "it was ended"
         was_open, self._state.pipeline = self._state.pipeline is not None, None
-        self.doors = WriteAccess.CLOSED
+        self.write_access = WriteAccess.CLOSED
         self.pipeline.close(why)
         if self.leading is not None:
             self.leading.close(why)
@@ -163,9 +163,9 @@ class PrimaryRole:
             raise Conflict(
                 f"writes cannot be enabled in epoch {self.epoch}: {missing}", hint=_FIRST
             )
-        if self.doors is WriteAccess.CLOSING:
+        if self.write_access is WriteAccess.CLOSING:
             raise Conflict("writes are being disabled", hint="Wait for that to finish.")
-        if self.doors is WriteAccess.OPEN:
+        if self.write_access is WriteAccess.OPEN:
             return
         if self.leading is not None:
             self.leading.open()
@@ -197,7 +197,7 @@ class PrimaryRole:
             self._closing = None
 
     async def _disable_writes(self, within_s: float) -> int:
-        was_open, self.doors = self.doors is WriteAccess.OPEN, WriteAccess.CLOSING
+        was_open, self.write_access = self.write_access is WriteAccess.OPEN, WriteAccess.CLOSING
         self._state.pipeline = None
         self.pipeline.pause(WRITES_DISABLED, grace_s=min(GRACE_S, within_s / 4))
         own, done = self._put_own(None)
@@ -210,11 +210,11 @@ class PrimaryRole:
                 if isinstance(error, TimeoutError):
                     raise self._still_busy(within_s) from error
                 raise
-            self.doors = WriteAccess.CLOSED  # The pipeline had just started the request.
+            self.write_access = WriteAccess.CLOSED  # The pipeline had just started the request.
             if isinstance(error, asyncio.CancelledError):
                 raise
             end = await done
-        self.doors = WriteAccess.CLOSED
+        self.write_access = WriteAccess.CLOSED
         if was_open:
             self._events(Event("sql-doors-paused", {"epoch": self.epoch, "end": end}))
         return end
@@ -223,11 +223,11 @@ class PrimaryRole:
         if was_open and not self.why:
             self._resume()
         else:
-            self.doors = WriteAccess.CLOSED
+            self.write_access = WriteAccess.CLOSED
 
     def _resume(self) -> None:
         self._state.epoch = self.epoch  # Until writes are first enabled, it reads like a replica.
-        self.doors = WriteAccess.OPEN
+        self.write_access = WriteAccess.OPEN
         self.pipeline.resume()
         self._state.pipeline = self.pipeline
 
@@ -279,7 +279,7 @@ class PrimaryRole:
     async def beat(self) -> int:
         """Write a heartbeat, or join the pending one, and return its number once acknowledged."""
         self._check_living()
-        if self.doors is not WriteAccess.OPEN:
+        if self.write_access is not WriteAccess.OPEN:
             raise Conflict("writes are disabled", hint="Enable writes first.")
         if self._beat is None or self._beat.done():
             _, self._beat = self._put_own(Kind.HEARTBEAT)

@@ -192,8 +192,8 @@ class Roles:
         waiting = primary_role.leading.waiting_count if primary_role.leading is not None else 0
         end = self.log.end.index
         problem = ""
-        if primary_role.doors is not WriteAccess.CLOSED:
-            problem = f"write access is {primary_role.doors.value}"
+        if primary_role.write_access is not WriteAccess.CLOSED:
+            problem = f"write access is {primary_role.write_access.value}"
         elif primary_role.writes is not Writes.TAKING:
             problem = f"its writes are {primary_role.writes.value}: {primary_role.why}"
         elif end != index or waiting:
@@ -439,12 +439,12 @@ class Roles:
             raise
 
     async def _new_replica(self) -> Replica:
-        listener = self.pull_server
+        pull_server = self.pull_server
 
-        def on_reign(reign: SourceEpoch) -> None:
-            replica.confirm(reign.epoch)
-            if listener is not None:
-                listener.serve(reign)
+        def on_reign(served: SourceEpoch) -> None:
+            replica.confirm(served.epoch)
+            if pull_server is not None:
+                pull_server.serve(served)
 
         def on_durable(point: Point) -> None:
             replica.more(point)
@@ -454,7 +454,7 @@ class Roles:
             network=self._spec.network,
             clock=self._clock,
             chance=random.Random(secrets.randbits(64)),
-            growth=listener,
+            growth=pull_server,
             on_durable=on_durable,
             on_reign=on_reign,
             events=self._events,

@@ -49,7 +49,7 @@ class StatusReporter:
             durable=durable,
             applied=state.applied,
             position_text=str(log.gtids_until(durable.index)),
-            doors=WriteAccess.CLOSED if primary_role is None else primary_role.doors,
+            doors=WriteAccess.CLOSED if primary_role is None else primary_role.write_access,
             writes=Writes.NONE if primary_role is None else primary_role.writes,
             writes_reason=_why(primary_role),
             acks=asked.acks if asked is not None else 0,
