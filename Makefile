@@ -4,6 +4,7 @@
 
 PYTHON ?=
 ENGINE ?= sqlite
+ENGINES ?= postgresql mysql mariadb
 ARGS ?=
 PART ?=
 SEED ?= 1
@@ -24,7 +25,7 @@ INSTALL_SERVERS := $(BIN)/python scripts/install_servers.py
 WITH_ENGINE := $(if $(wildcard scripts/servers/$(ENGINE).toml),\
 	server=$$($(INSTALL_SERVERS) $(ENGINE)) && PATH="$$server/bin:$$PATH")
 SOAK_FOLDERS := tests/unit tests/sim tests/spec $(wildcard tests/conformance/*/ tests/integration/*/)
-SOAK_TARGETS := seeds faults crashes growth
+SOAK_TARGETS := seeds faults crashes growth administrator
 SOAK_FOLDER := $(filter %/$(PART),$(SOAK_FOLDERS:/=))
 SOAK_PARTS := $(sort $(filter-out __pycache__,$(notdir $(SOAK_FOLDERS:/=))) $(SOAK_TARGETS))
 # The tests start many Python processes, which should share compiled modules.
@@ -110,6 +111,11 @@ soak-crashes: install
 soak-growth: install
 	$(BIN)/python benchmarks/sqlite_growth.py
 	$(BIN)/python -m tests.unit.engines.sqlite.storage.random_sql --statements 100000 --seed $(SEED)
+
+soak-administrator: servers
+	failed=0; for engine in $(ENGINES); do \
+		$(BIN)/python -m tests.integration.administrator.soak $$engine --seed $(SEED) $(ARGS) || failed=1; \
+	done; exit $$failed
 
 soak-sqlite: soak-crashes soak-growth
 

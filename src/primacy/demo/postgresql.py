@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import tomlkit
 
 from primacy.config import load
-from primacy.demo.postgresql_client import TABLE
+from primacy.demo.postgresql_client import DATABASE, TABLE
 from primacy.demo.writers import WritersSpec, at_endpoints
 from primacy.errors import Unavailable
 from primacy.local.engines.postgresql import SETTINGS, superuser
@@ -32,6 +32,9 @@ class PostgresDemo:
         self.password = secrets.token_hex(16)
 
     def prepare(self, primary: NodeId) -> None:
+        with superuser(load(self._cluster.config_path), primary) as admin:
+            if not admin.execute("SELECT FROM pg_database WHERE datname = %s", [DATABASE]).rowcount:
+                admin.execute(f"CREATE DATABASE {DATABASE}")
         if not self._query(primary, f"SELECT 1 FROM pg_roles WHERE rolname = '{USER}'"):
             self._query(
                 primary,
@@ -88,6 +91,6 @@ class PostgresDemo:
         return self._cluster.nodes[node].state_dir / "data"
 
     def _query(self, node: NodeId, statement: str) -> list[Any]:
-        with superuser(load(self._cluster.config_path), node) as connection:
+        with superuser(load(self._cluster.config_path), node, DATABASE) as connection:
             cursor = connection.execute(statement)
             return cursor.fetchall() if cursor.description else []

@@ -8,6 +8,7 @@ import psycopg
 from primacy.demo.writers import CONNECT_TIMEOUT_S, READ_TIMEOUT_S, WriterSpec, WritersSpec
 from primacy.errors import Unavailable
 
+DATABASE = "primacy_demo"
 TABLE = "public.demo_writes"
 
 
@@ -29,7 +30,7 @@ class PostgresClient:
                 port=self._spec.port,
                 user=self._whole.user,
                 password=self._whole.password,
-                dbname="postgres",
+                dbname=DATABASE,
                 gssencmode="disable",
                 connect_timeout=int(CONNECT_TIMEOUT_S),
             )
