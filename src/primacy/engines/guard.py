@@ -3,9 +3,9 @@
 Run as `python -S -P -m primacy.engines.guard SPEC.json`; see docs/protocols/guard.md and
 docs/formats/page.md. It uses one thread, poll() and only the standard library.
 
-When the deadline passes, the guard closes the deadline page and sends SIGKILL, without waiting for
-any disk. It reads pending messages before it checks the deadline, and never restarts the database.
-If the guard dies, the kernel kills the database.
+When the deadline passes, the guard closes the deadline page and kills all of the database's
+processes together, without waiting for any disk. It reads pending messages before it checks the
+deadline, and never restarts the database. If the guard dies, its watchdog kills the database.
 
 The guard must share its time and PID namespaces with the readers of the page. When it runs the
 database as another user it needs CAP_KILL, or the parent-death signal is not delivered.
@@ -23,10 +23,18 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
-from primacy.engines.guardchild import Forked, GuardSpec, StartRefused, fork_database, read_spec
+from primacy.engines.guardchild import (
+    Forked,
+    GuardSpec,
+    StartRefused,
+    become_subreaper,
+    fork_database,
+    read_spec,
+)
 from primacy.errors import Conflict, PrimacyError
 from primacy.runtime.page import PageWriter, boottime_ns
-from primacy.runtime.processes import boot_id, children, own_name
+from primacy.runtime.process_tree import reap_children
+from primacy.runtime.processes import boot_id, own_name
 
 MESSAGE_BYTES_MAX = 4096
 CONNECTIONS_MAX = 8
@@ -41,7 +49,6 @@ The guard has no pidfd for them.
 Answer = dict[str, Any]  # A flat JSON object.
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
-_PR_SET_CHILD_SUBREAPER = 36
 _MCL_CURRENT_AND_FUTURE = 3
 _TFD_FLAGS = os.O_CLOEXEC | os.O_NONBLOCK
 _TFD_TIMER_ABSTIME = 1
@@ -127,8 +134,9 @@ class Guard:
         self._page = PageWriter(spec.page_path, guard=self._name)
         self._listener = _listen(spec.socket_path)
         self._timer = BoottimeTimer()
-        _LIBC.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-        self._database: Forked = fork_database(spec)
+        become_subreaper()
+        self._database: Forked = fork_database(spec, after_fork=self._page.release)
+        self._death_pipe: list[int] | None = None if spec.has_death_pipe else []
         self._harden()
         self._write_status("running", exit_code=None)
 
@@ -194,8 +202,9 @@ class Guard:
         """Close the deadline page, then kill the database."""
         self._page.close_for_good()
         self._timer.set(0)
-        self._why_killed = self._why_killed or why
-        self._database.kill()
+        if not self._why_killed:
+            self._why_killed = why
+            self._database.kill()
 
     def _has_exited(self) -> bool:
         poll = select.poll()
@@ -205,13 +214,13 @@ class Guard:
     def _bury(self) -> int:
         """Reap the exited database, kill its orphans, then record and return its exit code."""
         self._page.close_for_good()
-        _, status = os.waitpid(self._database.name.pid, 0)
-        code = os.waitstatus_to_exitcode(status)
-        pause = select.poll()
-        while _reap_orphans(self._name.pid):
+        pid, pause = self._database.name.pid, select.poll()
+        exit_codes: dict[int, int] = {}
+        while reap_children(exit_codes, of=pid):
+            self._database.kill()
             pause.poll(REAP_EVERY_MS)
-        self._write_status("exited", exit_code=code)
-        return code
+        self._write_status("exited", exit_code=exit_codes[pid])
+        return exit_codes[pid]
 
     # -- messages
 
@@ -250,6 +259,7 @@ class Guard:
         match operation:
             case "arm":
                 self._page.arm(epoch, int(message["deadline_ns"]), now_ns=boottime_ns())
+                self._hold_death_pipe()
             case "extend":
                 self._page.extend(epoch, int(message["deadline_ns"]))
             case "open":
@@ -292,6 +302,15 @@ class Guard:
         except OSError as error:
             self._notes.append(f"oom_score_adj is not lowered: {error.strerror}")
 
+    def _hold_death_pipe(self) -> None:
+        """Called when an epoch is armed, by which time the database has created the pipe."""
+        if self._death_pipe is None:
+            try:
+                self._death_pipe = self._database.hold_death_pipe()
+            except OSError as error:
+                self._death_pipe = []
+                self._notes.append(f"the database's children can notice its death: {error}")
+
     def _write_status(self, state: str, *, exit_code: int | None) -> None:
         """Write the status file for operators and later agents. A write error is not fatal."""
         status = self.standing() | {
@@ -307,18 +326,6 @@ class Guard:
             beside.replace(self._spec.status_path)
         except OSError as error:
             sys.stderr.write(f"guard: {self._spec.status_path} was not written: {error}\n")
-
-
-def _reap_orphans(guard_pid: int) -> bool:
-    """Kill and reap the orphans that the guard inherited. Return whether any remain."""
-    for orphan in children(guard_pid):
-        os.kill(orphan.pid, signal.SIGKILL)  # The PID of an unreaped child cannot be reused.
-    try:
-        while os.waitpid(-1, os.WNOHANG) != (0, 0):
-            continue
-    except ChildProcessError:
-        return False
-    return True
 
 
 def _listen(path: Path) -> socket.socket:

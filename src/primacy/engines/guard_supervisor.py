@@ -12,6 +12,7 @@ import asyncio
 import functools
 import os
 import sys
+from contextlib import closing
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -26,13 +27,14 @@ from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Epoch
 from primacy.runtime.files import replace_file
 from primacy.runtime.page import PageReader, close_page
+from primacy.runtime.process_tree import kill_together
 from primacy.runtime.processes import ProcessName, Watched, boot_id, family, reap, watch
 from primacy.runtime.spawn import Launch, launch
 from primacy.runtime.threads import to_its_end
 
 START_WITHIN_S = 10.0
 KILL_ANSWER_WITHIN_S = 0.25
-"""If the guard does not answer `kill` in time, it is killed and the kernel kills the database."""
+"""If the guard does not answer `kill` in time, it is killed. Its watchdog does the rest."""
 GUARD_LEAVES_WITHIN_S = 1.0
 """How long a guard may outlive its database before it is killed, which is harmless by then."""
 PAGE_LOOK_S = 0.01
@@ -48,6 +50,7 @@ class _Status(msgspec.Struct, frozen=True):
     """The fields that are read from the guard's status file."""
 
     boot: str
+    guard: ProcessName
     database: ProcessName
 
 
@@ -150,7 +153,7 @@ class GuardSupervisor:
             async with asyncio.timeout(KILL_ANSWER_WITHIN_S):
                 await self._request("kill")
         except (TimeoutError, OutcomeUnknown, Conflict):
-            # The guard is frozen, dead or controlled by another agent. Its child dies with it.
+            # The guard is frozen, dead or controlled by another agent. Its watchdog takes over.
             self.guard.kill()
         await self.gone()
 
@@ -169,9 +172,8 @@ class GuardSupervisor:
                 await self.guard.exited()
             reap(self.guard.name.pid)
             self.close_page_of_dead_guard()
-            self.database.kill()
+            await see_off(self.guard.name, self.database.name)
             await self.database.exited()
-            await see_off(self.database.name)
             self._is_gone = True
 
     def close_page_of_dead_guard(self) -> None:
@@ -206,18 +208,17 @@ async def start_guard(spec: GuardSpec, *, launcher: Path | None = None) -> Guard
     spec_path = state_dir / SPEC_NAME
     await to_its_end(replace_file, spec_path, [spec.encode()])
     guard, reader = await _spawned(spec_path, state_dir / LOG_NAME, launcher)
-    database_name: ProcessName | None = None
+    leaders = [guard.name]
     try:
         standing = await _first_answer(reader)
-        database_name = standing.database
+        leaders.append(standing.database)
         return await _say_hello(guard, spec)
     except BaseException:
         guard.kill()
         await asyncio.shield(guard.exited())
         reap(guard.name.pid)
         guard.close()
-        if database_name is not None:
-            await see_off(database_name)
+        await see_off(*leaders)
         raise
 
 
@@ -274,18 +275,17 @@ async def _say_hello(guard: Watched, spec: GuardSpec) -> GuardSupervisor:
     return GuardSupervisor(guard=guard, database=database, client=client, page_path=spec.page_path)
 
 
-async def see_off(leader: ProcessName) -> None:
-    """Kill the remaining processes of a database and wait for each through its pidfd."""
-    while names := await asyncio.to_thread(family, leader):
+async def see_off(*leaders: ProcessName) -> None:
+    """Kill the remaining processes of a guard and its database together, and wait for them."""
+
+    def remaining() -> list[ProcessName]:
+        return [name for leader in leaders for name in family(leader)]
+
+    while names := await asyncio.to_thread(kill_together, remaining):
         for name in names:
-            process = watch(name.pid, started=name.started)
-            if process is None:
-                continue
-            try:
-                process.kill()
-                await process.exited()
-            finally:
-                process.close()
+            if (process := watch(name.pid, started=name.started)) is not None:
+                with closing(process):
+                    await process.exited()
 
 
 async def _first_answer(reader_fd: int) -> Standing:
@@ -407,7 +407,7 @@ async def _clear(spec: GuardSpec) -> None:
     except (FileNotFoundError, msgspec.DecodeError):
         return  # No guard recorded a database. If one was forked, it died with its guard.
     if status.boot == boot_id().hex():
-        await see_off(status.database)
+        await see_off(status.guard, status.database)
 
 
 async def _close_page(path: Path) -> None:

@@ -1,8 +1,8 @@
 """Forks the database process so that it cannot outlive its guard.
 
-The child changes its user before it requests the parent-death signal, because the kernel clears
-that request when credentials change. It then checks that the guard is still its parent. This module
-is part of the guard and uses only the standard library.
+A watchdog process stands between the two. If the guard dies, the watchdog kills all of the
+database's processes together. If the watchdog dies, the kernel kills the database and the guard
+kills the rest. This module is part of the guard and uses only the standard library.
 """
 
 import ctypes
@@ -12,15 +12,19 @@ import pwd
 import resource
 import signal
 import stat
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NoReturn
 
 from primacy.runtime.pidfd import pidfd_open, pidfd_send_signal
+from primacy.runtime.process_tree import descendants, kill_together
 from primacy.runtime.processes import ProcessName, process_start_time
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
 
 
 class StartRefused(Exception):
@@ -46,6 +50,8 @@ class GuardSpec:
     rlimits: dict[str, tuple[int, int]] = field(default_factory=dict)
     """`{"NOFILE": (soft, hard)}`; -1 is unlimited."""
     umask: int = 0o077
+    has_death_pipe: bool = False
+    """Whether the database's children learn of its death from a pipe, as PostgreSQL's do."""
 
     def encode(self) -> bytes:
         paths = ("page_path", "socket_path", "status_path", "log_path", "directory")
@@ -68,6 +74,7 @@ def read_spec(path: Path) -> GuardSpec:
             environment={str(k): str(v) for k, v in raw.get("environment", {}).items()},
             rlimits={str(k): (int(v[0]), int(v[1])) for k, v in raw.get("rlimits", {}).items()},
             umask=int(raw.get("umask", 0o077)),
+            has_death_pipe=bool(raw.get("has_death_pipe")),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise StartRefused(f"{path} is not a guard specification: {error!r}") from error
@@ -81,40 +88,109 @@ class Forked:
     pidfd: int
 
     def kill(self) -> None:
-        """Send SIGKILL to the process and its process group."""
-        try:
-            pidfd_send_signal(self.pidfd, signal.SIGKILL)
-            os.killpg(self.name.pid, signal.SIGKILL)
-        except ProcessLookupError:
-            return  # It has already exited.
+        """Kill all descendants of the guard together: the watchdog, the database and its own."""
+        with suppress(ProcessLookupError):  # Searching takes milliseconds, so stop this one first.
+            pidfd_send_signal(self.pidfd, signal.SIGSTOP)
+        kill_together(descendants)
+
+    def hold_death_pipe(self) -> list[int]:
+        """Open the pipes that the database polls, for writing, and return the descriptors.
+
+        While they are open, its children cannot tell that something else has killed it.
+        """
+        process, held = Path(f"/proc/{self.name.pid}"), []
+        with _as_owner_of(process):
+            for link in (process / "fd").iterdir():
+                with suppress(FileNotFoundError):  # The descriptor was closed meanwhile.
+                    flags = int((process / "fdinfo" / link.name).read_bytes().split()[3], 8)
+                    is_polled = flags & (os.O_ACCMODE | os.O_NONBLOCK) == os.O_NONBLOCK
+                    if is_polled and link.readlink().name.startswith("pipe:"):
+                        held.append(os.open(link, os.O_WRONLY | os.O_NONBLOCK))
+        return held
 
 
-def fork_database(spec: GuardSpec) -> Forked:
-    """Fork the database process and wait until its exec succeeds.
+@contextmanager
+def _as_owner_of(process: Path) -> Iterator[None]:
+    """Take a process's user. In a container, even root cannot open another user's descriptors."""
+    uid, gid, owner = os.geteuid(), os.getegid(), process.stat()
+    try:
+        os.setegid(owner.st_gid)
+        os.seteuid(owner.st_uid)
+        yield
+    finally:
+        os.seteuid(uid)
+        os.setegid(gid)
 
-    Must be called from the guard's main thread. Raises `StartRefused` on failure.
+
+def become_subreaper() -> None:
+    """Inherit orphaned descendants, so that none of them can leave this process's tree."""
+    _LIBC.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def bind_to_parent(parent_pid: int, number: int) -> None:
+    """Ask for a signal when the parent dies, and exit if it already has."""
+    if _LIBC.prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0) != 0:
+        raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
+    if os.getppid() != parent_pid:
+        os._exit(1)
+
+
+def fork_database(spec: GuardSpec, after_fork: Callable[[], None] = lambda: None) -> Forked:
+    """Fork the watchdog and the database process, and wait until the database's exec succeeds.
+
+    The watchdog calls `after_fork` first. Must be called from the main thread of a subreaper.
+    Raises `StartRefused` on failure.
     """
     account = _account(spec)
     _check_bond(spec.argv[0], os.geteuid() if account is None else account.pw_uid)
     limits = _limits(spec)
     log_fd = _open_log(spec.log_path, account)
-    error_reader, error_writer = os.pipe2(os.O_CLOEXEC)
+    reader, writer = os.pipe2(os.O_CLOEXEC)
     guard_pid = os.getpid()
-    pid = os.fork()
-    if pid == 0:
-        _become_database(
-            spec, account, limits=limits, log_fd=log_fd, error_fd=error_writer, guard_pid=guard_pid
-        )
-    os.close(error_writer)
+    if os.fork() == 0:
+        try:
+            after_fork()
+            _watch_over(
+                guard_pid,
+                lambda parent: _become_database(
+                    spec, account, limits=limits, log_fd=log_fd, error_fd=writer, parent_pid=parent
+                ),
+            )
+        finally:
+            os._exit(0)
+    os.close(writer)
     os.close(log_fd)
-    pidfd = pidfd_open(pid)
-    name = ProcessName(pid, process_start_time(pid) or 0)
-    with os.fdopen(error_reader, "rb") as errors:
-        reason = errors.read()  # Ends at exec, which closes the other end.
-    if reason:
-        os.waitpid(pid, 0)
-        raise StartRefused(reason.decode(errors="replace"))
-    return Forked(name, pidfd)
+    with os.fdopen(reader, "rb") as report:
+        pid, reason = report.readline(), report.read()  # Ends at exec, which closes the other end.
+    if reason or not pid:
+        with suppress(ChildProcessError):
+            while True:
+                os.wait()
+        raise StartRefused(reason.decode(errors="replace") or f"cannot fork for {spec.argv[0]}")
+    return Forked(ProcessName(int(pid), process_start_time(int(pid)) or 0), pidfd_open(int(pid)))
+
+
+def _watch_over(guard_pid: int, become_database: Callable[[int], NoReturn]) -> None:
+    """Be the watchdog: reap orphans until the guard or the database exits, then kill the rest.
+
+    The database is not reaped, so that the guard inherits it and reads its exit code.
+    """
+    signals, own_pid = {signal.SIGTERM, signal.SIGCHLD}, os.getpid()
+    signal.set_wakeup_fd(-1)
+    signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+    become_subreaper()
+    bind_to_parent(guard_pid, signal.SIGTERM)
+    if (database_pid := os.fork()) == 0:
+        become_database(own_pid)
+    os.closerange(0, os.sysconf("SC_OPEN_MAX"))
+    try:
+        while signal.sigwait(signals) == signal.SIGCHLD:
+            while exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                if exited.si_pid == database_pid:
+                    return
+                os.waitpid(exited.si_pid, 0)
+    finally:
+        kill_together(descendants)
 
 
 def _become_database(
@@ -124,14 +200,15 @@ def _become_database(
     limits: list[tuple[int, tuple[int, int]]],
     log_fd: int,
     error_fd: int,
-    guard_pid: int,
+    parent_pid: int,
 ) -> NoReturn:
     """Set up the forked child and execute the database program."""
     step = "prepare"
     try:
-        signal.set_wakeup_fd(-1)
+        os.write(error_fd, b"%d\n" % os.getpid())
         for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGPIPE):
             signal.signal(number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, [])
         os.setsid()
         null_fd = os.open(os.devnull, os.O_RDONLY)
         os.dup2(null_fd, 0)
@@ -146,10 +223,7 @@ def _become_database(
             os.setresgid(account.pw_gid, account.pw_gid, account.pw_gid)
             os.setresuid(account.pw_uid, account.pw_uid, account.pw_uid)
         step = "bind to the guard"  # Must follow the user change, which clears the signal.
-        if _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
-            raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
-        if os.getppid() != guard_pid:
-            os._exit(1)  # The guard died before the parent-death signal was set.
+        bind_to_parent(parent_pid, signal.SIGKILL)
         step = "enter the directory of"
         os.chdir(spec.directory)
         os.umask(spec.umask)

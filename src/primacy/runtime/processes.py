@@ -56,7 +56,7 @@ def own_name() -> ProcessName:
     return ProcessName(os.getpid(), process_start_time(os.getpid()) or 0)
 
 
-def family(leader: ProcessName) -> list[ProcessName]:
+def family(leader: ProcessName, *, with_session: bool = True) -> list[ProcessName]:
     """Return the running processes among `leader`, its session and their descendants.
 
     Orphans are found by session id, which is not reused while they run. Reading all of /proc takes
@@ -71,7 +71,7 @@ def family(leader: ProcessName) -> list[ProcessName]:
     members.update(
         entry.name.pid
         for entry in entries
-        if entry.session == leader.pid and entry.name.started >= leader.started
+        if with_session and entry.session == leader.pid and entry.name.started >= leader.started
     )
     found = 0
     while found != len(members):  # Repeat until a round adds no descendant.
@@ -204,7 +204,7 @@ def _entry(pid: int) -> _Entry | None:
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:  # noqa: PTH123 -- as above
             text = file.read()
-    except (FileNotFoundError, ProcessLookupError):
+    except (FileNotFoundError, ProcessLookupError, PermissionError):  # The last with `hidepid`.
         return None
     rest = text[text.rindex(b")") + 2 :].split()
     return _Entry(
