@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import NewType
+from typing import Literal, NewType
 
 import msgspec
 
@@ -69,3 +69,18 @@ class Member:
 
     def __str__(self) -> str:
         return f"{self.node}#{self.incarnation[:6]}"
+
+
+Severity = Literal["ok", "unknown", "warning", "critical"]
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """Something that a check has found. `status`, `doctor`, the dashboard and alerts show it."""
+
+    name: str
+    """The check to which it belongs."""
+    status: Severity
+    message: str
+    remedy: str = ""
+    is_problem: bool = False
+    """Whether it is a present fault, which makes `primacy status` fail, rather than a risk."""

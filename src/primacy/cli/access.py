@@ -35,10 +35,10 @@ from primacy.cluster.control.history import (
 )
 from primacy.cluster.control.requests import ControlContext, Tell
 from primacy.cluster.control.rolling_restart import ALL_WELL, Progress
-from primacy.cluster.control.status import answer_of
-from primacy.cluster.control.status_reader import read_snapshot
+from primacy.cluster.control.status_reader import read_answer
 from primacy.config import ENGINES
 from primacy.coordination.api import Store
+from primacy.daemon.doctor.checks import examiner
 from primacy.daemon.store_access import roster, singles_of, store_of
 from primacy.engines.api import Capabilities
 from primacy.errors import Rejected
@@ -118,10 +118,7 @@ class StoreAccess:
     capabilities: Capabilities
 
     async def status(self) -> ClusterAnswer:
-        desk = self.desk
-        return answer_of(
-            await read_snapshot(desk.roster, desk.store, self.singles, clock=desk.clock)
-        )
+        return await read_answer(self.desk, self.singles)
 
     async def shards(self) -> ShardingStatus:
         return await read_status(self.desk.store)
@@ -311,7 +308,7 @@ async def way_of(
     found = loaded(config)
     await update_nodes(found)
     async with store_of(found) as store, singles_of(found) as singles:
-        desk = ControlContext(store, roster(found), SystemClock(), singles)
+        desk = ControlContext(store, roster(found), SystemClock(), singles, examiner(found, store))
         yield StoreAccess(desk, singles, ENGINES[found.cluster.engine])
 
 

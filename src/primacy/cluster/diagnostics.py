@@ -5,7 +5,7 @@ from typing import ClassVar, Literal
 import msgspec
 
 from primacy.coordination.api import Store
-from primacy.model import NodeId
+from primacy.model import Finding, NodeId
 from primacy.replication.records import decoded
 
 VITALS_PREFIX = "cluster/vitals/"
@@ -13,7 +13,6 @@ REPORT_KEY = "cluster/doctor"
 DRILL_REQUEST_KEY = "cluster/drill-request"
 DRILLS_KEY = "cluster/drills"
 
-Severity = Literal["ok", "unknown", "warning", "critical"]
 DrillFault = Literal["host", "crash", "switchover"]
 
 
@@ -31,15 +30,6 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True):
     """How far this clock is ahead of the primary's, give or take one round trip."""
     store_elections: int = 0
     """In the last hour."""
-
-
-class Finding(msgspec.Struct, frozen=True):
-    """The result of one named check."""
-
-    name: str
-    status: Severity
-    message: str
-    remedy: str = ""
 
 
 class Report(msgspec.Struct, frozen=True):

@@ -199,6 +199,7 @@ def status_of(view: View, acting: Acting) -> NodeStatus:
         if waiting and durability
         else (),
         warnings=engine.warnings,
+        findings=engine.findings,
         unexpected_clients=view.unexpected_clients,
         wall_s=view.wall_s,
     )

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from primacy.cluster.diagnostics import Finding
 from primacy.cluster.view import View
+from primacy.model import Finding
 from primacy.replication.records import HistoryRecord
 
 

@@ -14,6 +14,7 @@ from primacy.coordination.embedded.server import StoreServer
 from primacy.daemon.adapter import adapter_for
 from primacy.daemon.agent_wiring import policy
 from primacy.daemon.components import Components, router_socket
+from primacy.daemon.doctor.checks import examiner
 from primacy.daemon.http_reload import following_nodes
 from primacy.daemon.store_access import roster, singles_of, store_of
 from primacy.model import Address
@@ -56,7 +57,9 @@ def api_server(
                 clock=parts.clock,
             )
             api = Api(
-                desk=ControlContext(store, roster(config), parts.clock, singles),
+                desk=ControlContext(
+                    store, roster(config), parts.clock, singles, examiner(config, store)
+                ),
                 singles=singles,
                 look=look,
                 capabilities=ENGINES[config.cluster.engine],

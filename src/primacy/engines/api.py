@@ -21,7 +21,7 @@ from typing import Literal, Protocol
 
 import msgspec
 
-from primacy.model import ORIGIN, Epoch, Incarnation, NodeId, Position
+from primacy.model import ORIGIN, Epoch, Finding, Incarnation, NodeId, Position
 from primacy.replication.pull.acks import AckOn
 from primacy.replication.topology import Hop
 
@@ -140,7 +140,11 @@ class Observation:
     starts: int = 0
     """The number of times that this node has started its server."""
     warnings: tuple[str, ...] = ()
-    """Sentences for `status`: what the engine repaired, or what needs an operator's attention."""
+    """Notes for `status` that need no action."""
+    findings: tuple[Finding, ...] = ()
+    """What the engine has repaired or cannot repair (the check `database`), and the writers that
+    the durability guarantee does not cover (`writers`). A server that is not running may have some.
+    """
     settings_error: str = ""
     """Why the server runs with its previous settings instead of the configured ones."""
     detail: str = ""

@@ -27,7 +27,7 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from primacy.model import ORIGIN, Epoch, Incarnation, Member, NodeId, Position
+from primacy.model import ORIGIN, Epoch, Finding, Incarnation, Member, NodeId, Position
 from primacy.replication.pull.acks import AckOn
 from primacy.replication.topology import Hop
 
@@ -176,6 +176,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """
     warnings: tuple[str, ...] = ()
     """The engine's warnings, shown by `status`."""
+    findings: tuple[Finding, ...] = ()
     unexpected_clients: tuple[str, ...] = ()
     """Nodes and accounts that were disconnected for acknowledging without being recorded."""
     wall_s: float = 0.0

@@ -23,8 +23,7 @@ from primacy.cluster.control.history import (
     read_history,
 )
 from primacy.cluster.control.requests import ControlContext
-from primacy.cluster.control.status import answer_of
-from primacy.cluster.control.status_reader import read_snapshot
+from primacy.cluster.control.status_reader import read_answer
 from primacy.coordination.api import Store
 from primacy.engines.api import Capabilities
 from primacy.errors import PrimacyError
@@ -186,9 +185,7 @@ class Api:
     # ---- Cluster state
 
     async def status(self, _request: Request) -> Response:
-        desk = self._desk
-        snapshot = await read_snapshot(desk.roster, desk.store, self._singles, clock=desk.clock)
-        return as_response(answer_of(snapshot))
+        return as_response(await read_answer(self._desk, self._singles))
 
     async def shards(self, _request: Request) -> Response:
         return as_response(await read_status(self._desk.store))

@@ -10,11 +10,10 @@ from dataclasses import dataclass, field
 from primacy.backup.state import BackupState
 from primacy.cluster.control.objectives import Objectives
 from primacy.cluster.control.roster import Placement
-from primacy.cluster.diagnostics import Finding
 from primacy.cluster.snapshot import AgentSnapshot
 from primacy.coordination.api import StoreStatus
 from primacy.engines.api import BYTES_PER_TRANSACTION, PositionUnit, ServerState
-from primacy.model import NodeId, Role
+from primacy.model import Finding, NodeId, Role
 from primacy.multiprimary.status import SiteStatus
 from primacy.replication.records import NodeStatus
 from primacy.routing.router import RouterStatus

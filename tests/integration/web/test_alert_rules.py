@@ -14,10 +14,9 @@ from tests.unit.web.given import A, B, C
 from primacy.backup.state import BackupState
 from primacy.cluster.control.objectives import Objectives
 from primacy.cluster.control.roster import Placement
-from primacy.cluster.diagnostics import Finding
 from primacy.cluster.view import StoreView
 from primacy.engines.api import Replication, ServerState
-from primacy.model import Member
+from primacy.model import Finding, Member
 from primacy.multiprimary.records import LinkStatus
 from primacy.multiprimary.status import SiteStatus
 from primacy.replication.records import Pause

@@ -9,18 +9,23 @@ from tests.unit.cluster.situations import A, B, C, durability, record, status, s
 from tests.unit.web.given import member
 
 from primacy.backup.state import BackupState
+from primacy.cli.commands.status import finding_lines
 from primacy.cluster.control.objectives import Objectives, measure
+from primacy.cluster.control.status import answer_of
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.diagnostics import Drill, Vitals
 from primacy.config import parse
-from primacy.daemon.doctor.checks import CHECKS, DAY_S, GIB, examine
+from primacy.daemon.doctor.checks import CHECKS, GIB, examine, findings, results
 from primacy.daemon.doctor.evidence import Evidence
+from primacy.daemon.doctor.results import DAY_S
 from primacy.daemon.drill.run import check_policy, judge
 from primacy.daemon.store_access import configured_durability, roster
 from primacy.errors import Rejected
 from primacy.local.options import merged
+from primacy.model import Finding
 from primacy.multiprimary.records import LinkStatus
-from primacy.replication.records import DivergedRecord, HistoryRecord
+from primacy.replication.records import DivergedRecord, HistoryRecord, Pause
+from primacy.web.dashboard.verdicts import is_data_safe
 
 NOW_S = 1000 * DAY_S
 DRILL = Drill(at_s=NOW_S, fault="host", old_primary=B, new_primary=A, outage_s=4, lost=0)
@@ -75,7 +80,10 @@ def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=N
     )
 
 
+SUBSCRIPTION = Finding("writers", "critical", "s does not wait", "Alter s.", is_problem=True)
 CASES = [
+    ("writers", {"nodes": reports(findings=(SUBSCRIPTION,))}),
+    ("database", {"nodes": reports(findings=(Finding("database", "warning", "m", "r"),))}),
     ("", {}),
     ("", {"link": "standby"}),
     ("links", {"link": "stopped"}),
@@ -110,6 +118,33 @@ def test_a_weakness_triggers_exactly_its_checks(names, weakness):
     found = [each for each in examine(evidence(**weakness)) if each.status != "ok"]
     assert [each.name for each in found] == names.split()
     assert all(each.remedy for each in found)
+
+
+@pytest.mark.parametrize(("names", "weakness"), CASES)
+def test_status_and_doctor_have_the_same_findings(names, weakness):
+    given = evidence(**weakness)
+    answer = answer_of(given.status, findings(results(given)))
+    assert {each.name for each in answer.findings} == set(names.split())
+    text = "\n".join(map(str, finding_lines(answer)))
+    assert all(each.remedy in text or each.name in text for each in answer.findings)
+
+
+@pytest.mark.parametrize(
+    "weakness", [{"archived_s": NOW_S - 600}, {"nodes": reports(findings=(SUBSCRIPTION,))}]
+)
+def test_a_risk_to_the_data_fails_the_status_and_the_overview(weakness):
+    given = evidence(**weakness)
+    answer = answer_of(given.status, findings(results(given)))
+    verdict = is_data_safe(answer)
+    assert len(answer.problems) == 1
+    assert (verdict.tone, verdict.advice) == ("bad", answer.findings[0].remedy)
+
+
+def test_each_finding_of_a_check_has_its_own_remedy():
+    given = evidence(pause=Pause(reason="", wall_s=NOW_S), nodes=reports(error="duplicate key"))
+    paused, broken = findings(results(given))
+    assert "primacy resume" in paused.remedy
+    assert "primacy reinit b" in broken.remedy
 
 
 def test_every_check_has_a_case():

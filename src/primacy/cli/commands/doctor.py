@@ -9,12 +9,12 @@ from primacy.cli.current_nodes import current_config
 from primacy.cli.format import console, say, say_json, table
 from primacy.cli.options import ConfigOption, JsonOption, run_to_end
 from primacy.clock import SystemClock
-from primacy.cluster.diagnostics import Finding
 from primacy.config import Config
-from primacy.daemon.doctor.checks import CHECKS, examine
+from primacy.daemon.doctor.checks import CHECKS, findings, results, summarise
 from primacy.daemon.doctor.evidence import read_evidence
 from primacy.daemon.store_access import store_of
 from primacy.errors import Rejected
+from primacy.model import Finding
 
 MEASURED_WITHIN_S = 5.0
 """Nodes that have just started need a moment for their first measurements."""
@@ -38,24 +38,24 @@ def doctor(
     names, skipped = [check.name for check in CHECKS], set(skip or ())
     if unknown := skipped.difference(names):
         raise Rejected(f"there is no check {min(unknown)!r}", hint=f"Checks: {', '.join(names)}.")
-    findings = [
-        each for each in run_to_end(_findings(current_config(config))) if each.name not in skipped
-    ]
-    statuses = [each.status for each in findings]
+    found = [e for e in run_to_end(_results(current_config(config))) if e.name not in skipped]
+    checks, to_fix = summarise(found), findings(found)
+    statuses = [each.status for each in checks]
     is_ok = set(statuses) <= {"ok"} if strict else "critical" not in statuses
     if is_json:
-        say_json({"ok": is_ok, "checks": msgspec.to_builtins(findings)})
+        say_json(msgspec.to_builtins({"ok": is_ok, "checks": checks, "findings": to_fix}))
     else:
         rows = [
             [each.name, each.status, each.message + (each.remedy and f"\nRemedy: {each.remedy}")]
-            for each in findings
+            for check in checks
+            for each in [one for one in to_fix if one.name == check.name] or [check]
         ]
         console().print(table(("check", "status", "finding"), rows))
         say("\n" + ", ".join(f"{each}: {statuses.count(each)}" for each in sorted(set(statuses))))
     raise typer.Exit(0 if is_ok else 1)
 
 
-async def _findings(config: Config) -> list[Finding]:
+async def _results(config: Config) -> list[Finding]:
     clock = SystemClock()
     deadline_s = clock.now_s() + MEASURED_WITHIN_S
     async with store_of(config) as store:
@@ -65,5 +65,5 @@ async def _findings(config: Config) -> list[Finding]:
                 v for v in evidence.vitals if v.clock_offset_s is not None or config.store.only
             ]
             if len(measured) == len(evidence.status.stores) or clock.now_s() > deadline_s:
-                return examine(evidence)
+                return results(evidence)
             await clock.sleep(0.5)

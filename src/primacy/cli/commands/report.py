@@ -35,6 +35,7 @@ from primacy.cluster.control.status import answer_of
 from primacy.cluster.control.status_reader import READ_WITHIN_S, read_snapshot
 from primacy.config import Config, path_of
 from primacy.daemon.adapter import adapter_for
+from primacy.daemon.doctor.checks import examiner
 from primacy.daemon.programs import said_by
 from primacy.daemon.store_access import roster, singles_of, store_of
 from primacy.errors import PrimacyError, Rejected, Unavailable
@@ -136,7 +137,9 @@ async def of_cluster(config: Config) -> list[Piece]:
     who = roster(config)
     async with store_of(config) as store, singles_of(config) as singles:
         snapshot = await read_snapshot(who, store, singles, clock=SystemClock())
-        pieces = [_shown("status.json", answer_of(snapshot))]
+        pieces = [
+            _shown("status.json", answer_of(snapshot, await examiner(config, store)(snapshot)))
+        ]
         if not snapshot.has_majority:
             return [*pieces, Piece("history.txt", "the store has no majority: nothing to read")]
         try:

@@ -1,5 +1,6 @@
 """`primacy status`: print the state of the cluster as a table or as JSON."""
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
@@ -24,6 +25,7 @@ from primacy.cluster.control.answers import ClusterAnswer, HopAnswer, NodeAnswer
 from primacy.cluster.control.display import Json, seconds, when
 from primacy.cluster.control.durability import policy_line
 from primacy.cluster.control.objectives import describe
+from primacy.cluster.control.status import is_note
 from primacy.model import Role
 
 WATCH_EVERY_S = 1.0
@@ -97,9 +99,24 @@ async def _read(access: ClusterAccess) -> tuple[dict[str, Json], Group]:
 def drawn(answer: ClusterAnswer) -> Group:
     """Render the status for a terminal."""
     parts: list[Text] = [Text(line) for line in headline(answer)]
-    notes = [Text(f"! {printable(each)}", style="bold yellow") for each in answer.problems]
-    notes += [Text(f"note: {printable(each)}") for each in [*answer.notes, *cascades(answer)]]
+    notes = list(finding_lines(answer))
     return Group(*parts, Text(), table(COLUMNS, rows(answer)), *([Text()] if notes else []), *notes)
+
+
+def finding_lines(answer: ClusterAnswer) -> Iterator[Text]:
+    """Render the problems and notes with their remedies, and name the doctor's other findings."""
+    remedies = {each.message: each.remedy for each in answer.findings}
+    for label, style, messages in (
+        ("!", "bold yellow", answer.problems),
+        ("note:", "", [*answer.notes, *cascades(answer)]),
+    ):
+        for message in messages:
+            yield Text(f"{label} {printable(message)}", style=style)
+            if remedy := remedies.get(message):
+                yield Text(f"  Remedy: {printable(remedy)}")
+    others = [each.name for each in answer.findings if not (each.is_problem or is_note(each))]
+    if others:
+        yield Text(f"`primacy doctor` has advice on: {', '.join(dict.fromkeys(others))}")
 
 
 def headline(answer: ClusterAnswer) -> list[str]:

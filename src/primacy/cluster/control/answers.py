@@ -8,6 +8,7 @@ from typing import Annotated
 import msgspec
 
 from primacy.cluster.control.display import Json
+from primacy.model import Finding
 from primacy.replication.records import Decision, HistoryRecord, RequestOutcome
 
 
@@ -227,6 +228,8 @@ class ClusterAnswer(Answer, frozen=True, kw_only=True):
     """Consequences of the chosen configuration that an operator might not expect."""
     nodes: list[NodeAnswer]
     objectives: list[ObjectiveAnswer] = []
+    findings: list[Finding] = []
+    """The problems and the risks that `primacy doctor` reports, each with its remedy."""
 
 
 class ChangeAnswer(Answer, frozen=True, kw_only=True):

@@ -10,11 +10,12 @@ Requests raise `Rejected` if invalid, `Conflict` if another is in progress or th
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from primacy.clock import Clock
 from primacy.cluster.control.roster import Roster
+from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.coordination.api import (
     LEASE_TTL_MAX_S,
     Change,
@@ -34,7 +35,7 @@ from primacy.errors import (
     Unavailable,
     Withdrawn,
 )
-from primacy.model import NodeId, Revision
+from primacy.model import Finding, NodeId, Revision
 from primacy.replication.records import (
     DURABILITY_KEY,
     FAILOVER_KEY,
@@ -82,6 +83,8 @@ class ControlContext:
     clock: Clock
     singles: Mapping[NodeId, Store] = field(default_factory=dict)
     """A connection to each individual store member, for rolling restarts."""
+    examine: Callable[[ClusterStatus], Awaitable[Sequence[Finding]]] | None = None
+    """Runs the doctor's checks. Without it, a status has only the findings of its own records."""
 
 
 def ignore_progress(_line: str) -> None:

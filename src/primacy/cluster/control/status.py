@@ -1,10 +1,10 @@
-"""Derive node health, problems and the status response from the store's records, without I/O.
+"""Derive the status response from the store's records, without I/O.
 
 Tables and JSON use the same response. Without a majority, it shows one member's local copy and
 marks it as possibly stale.
 """
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 import msgspec
 
@@ -14,40 +14,22 @@ from primacy.cluster.control.answers import (
     HopAnswer,
     MemberAnswer,
     NodeAnswer,
-    ObjectiveAnswer,
     PolicyAnswer,
     StoreAnswer,
     epoch_answer,
 )
-from primacy.cluster.control.display import when
-from primacy.cluster.control.diverged import diverged_answer, diverged_line
+from primacy.cluster.control.diverged import diverged_answer
 from primacy.cluster.control.durability import EffectivePolicy, policy_answer
-from primacy.cluster.control.objectives import describe, measure
+from primacy.cluster.control.findings import cluster_findings, objectives
+from primacy.cluster.control.node_health import STALE_AFTER_S, health, is_reporting, role
 from primacy.cluster.control.roster import Placement
 from primacy.cluster.control.status_snapshot import ClusterStatus
-from primacy.cluster.failure_detector import CERTAIN_PHI
 from primacy.cluster.policy import layout_note
-from primacy.cluster.view import StoreView
-from primacy.model import Epoch, NodeId, Role
+from primacy.model import Finding, NodeId, Role
 from primacy.replication.records import (
     DurabilityRecord,
-    NodeStatus,
 )
 from primacy.replication.topology import Hop
-
-NO_HEARTBEAT_AFTER_S = 5.0
-"""A writable primary writes a heartbeat every second."""
-LAGGING_AFTER_S = 10.0
-"""A replica that is this far behind is reported as unhealthy."""
-STALE_AFTER_S = 15.0
-"""The wall-clock age at which a status is stale. Agents publish every few seconds."""
-
-
-def role(snapshot: ClusterStatus, node: NodeId) -> Role:
-    if node in snapshot.witnesses:
-        return Role.WITNESS
-    is_primary = snapshot.primary is not None and snapshot.primary.node == node
-    return Role.PRIMARY if is_primary else Role.REPLICA
 
 
 def is_in_sync_set(snapshot: ClusterStatus, node: NodeId) -> bool:
@@ -78,116 +60,15 @@ def suspicion(snapshot: ClusterStatus, node: NodeId) -> dict[str, float]:
     }
 
 
-def health(snapshot: ClusterStatus, node: NodeId) -> str:
-    """Return `ok` or a description of the node's problem."""
-    kind, status, store = role(snapshot, node), snapshot.nodes.get(node), snapshot.stores.get(node)
-    if store is None:
-        return _why_silent(snapshot, node)
-    if store.excluded_reason is not None:
-        return f"may not vote: {store.excluded_reason}"
-    if kind is Role.WITNESS:
-        return "ok"
-    if status is None:
-        return "its agent has not reported yet"
-    age_s = snapshot.read_at_s - status.wall_s
-    if age_s > STALE_AFTER_S and not _is_heard(snapshot, node):
-        return f"has not reported for {age_s:.0f} s (last state: {status.state})"
-    if status.state != "running":
-        return status.state
-    if kind is Role.PRIMARY:
-        return _primary_health(snapshot, status)
-    return _replica_health(status, snapshot.placements.get(node, Placement()).delay_s)
-
-
-def _why_silent(snapshot: ClusterStatus, node: NodeId) -> str:
-    if node in snapshot.untrusted:
-        return "its certificate is not trusted"
-    return "its disk is full" if is_reporting(snapshot, node) else "its agent does not answer"
-
-
-def is_reporting(snapshot: ClusterStatus, node: NodeId) -> bool:
-    """Whether the node's last published status can be presented as its current state."""
-    status = snapshot.nodes.get(node)
-    if status is None:
-        return False
-    if node not in snapshot.stores:  # A full disk stops the store member, but not the agent.
-        return status.is_disk_full and _is_heard(snapshot, node)
-    return snapshot.read_at_s - status.wall_s <= STALE_AFTER_S or _is_heard(snapshot, node)
-
-
-def _is_heard(snapshot: ClusterStatus, node: NodeId) -> bool:
-    """Whether a reachable peer considers `node` alive, so an old timestamp is just clock skew."""
-    return snapshot.has_majority and any(
-        each.suspicion.get(node, CERTAIN_PHI) < CERTAIN_PHI
-        for each in snapshot.nodes.values()
-        if each.node != node and each.node in snapshot.stores
-    )
-
-
-def objectives(snapshot: ClusterStatus) -> list[ObjectiveAnswer]:
-    """Measure the configured recovery objectives."""
-    silent_for_s = {
-        node: snapshot.read_at_s - status.wall_s
-        for node, status in snapshot.nodes.items()
-        if not _is_heard(snapshot, node)
-    }
-    store = StoreView(
-        primary=snapshot.primary,
-        durability=snapshot.durability,
-        nodes=snapshot.nodes,
-        silent_for_s=silent_for_s,
-    )
-    return measure(snapshot.objectives, store, snapshot.history)
-
-
 def problems(snapshot: ClusterStatus) -> list[str]:
-    """List the cluster's problems, most urgent first."""
-    said: list[str] = []
-    if not snapshot.has_majority:
-        said.append(_no_majority(snapshot))
-    elif snapshot.primary is None and set(snapshot.members) - snapshot.witnesses:
-        said.append(_no_primary(snapshot))
-    if snapshot.pause is not None:
-        why = f" ({snapshot.pause.reason})" if snapshot.pause.reason else ""
-        said.append(f"paused since {when(snapshot.pause.wall_s)}{why}: no failover until `resume`")
-    if snapshot.durability is not None and snapshot.durability.is_degraded:
-        said.append("degraded: no replica acknowledges, so new writes exist only on the primary")
-    said += [f"{node}: {health(snapshot, node)}" for node in _unwell(snapshot)]
-    if (
-        snapshot.last is not None
-        and snapshot.last.may_have_lost
-        and not _is_settled(snapshot, snapshot.last.epoch)
-    ):
-        said.append(
-            f"epoch {snapshot.last.epoch} may lack acknowledged writes, as the policy allows:"
-            f" {snapshot.last.may_have_lost}"
-        )
-    # A missed RTO is either in the past or an outage that is already listed.
-    said += [describe(o) for o in objectives(snapshot) if o.name == "rpo" and not o.is_met]
-    said += snapshot.router_problems
-    said += [diverged_line(diverged_answer(each)) for each in snapshot.diverged]
-    said += [
-        f"{each.node}: {_names(each.unexpected_clients)} acknowledged without being in the sync"
-        " set and was disconnected. Binary log readers must not set rpl_semi_sync_slave_enabled;"
-        " see docs/guides/unexpected-acknowledgers.md"
-        for each in snapshot.nodes.values()
-        if each.unexpected_clients
-    ]
-    if snapshot.switchover is not None:
-        target = snapshot.switchover.target or "the best replica"
-        said.append(f"a switchover to {target} is under way")
-    if snapshot.failover is not None:
-        said.append(f"a failover that accepts the loss of {_names(snapshot.failover.accept_loss)}")
-    return said
+    """List the problems of the cluster's nodes and roles, most urgent first."""
+    return [each.message for each in cluster_findings(snapshot) if each.is_problem]
 
 
-def _is_settled(snapshot: ClusterStatus, epoch: Epoch) -> bool:
-    """Whether the former primary has rejoined.
-
-    By then its diverged transactions have been saved, and are reported separately.
-    """
-    former = None if snapshot.former is None else snapshot.nodes.get(snapshot.former)
-    return former is not None and former.following_epoch >= epoch
+def is_note(finding: Finding) -> bool:
+    """Whether a status spells out a risk, rather than leaving it to `primacy doctor`."""
+    is_urgent = finding.status == "critical" or finding.name in ("database", "writers")
+    return is_urgent and not finding.is_problem
 
 
 def notes(snapshot: ClusterStatus) -> list[str]:
@@ -199,40 +80,6 @@ def notes(snapshot: ClusterStatus) -> list[str]:
     data_nodes = len(snapshot.members) - len(snapshot.witnesses) - reserved
     note = layout_note(data_nodes, acks=policy.acks, on_timeout=policy.on_timeout)
     return [note] if note and data_nodes else []
-
-
-def _no_majority(snapshot: ClusterStatus) -> str:
-    if snapshot.external_store:
-        return f"{snapshot.external_store} does not answer. Writes stop when the lease expires"
-    if snapshot.untrusted and not snapshot.stores:
-        return f"the state of the cluster is unknown: {min(snapshot.untrusted.values())}"
-    missing = _names(node for node in snapshot.members if node not in snapshot.stores)
-    count = f"{len(snapshot.stores)} of {len(snapshot.members)} members answer"
-    if missing and snapshot.stores and not any(each.term for each in snapshot.stores.values()):
-        return f"a first start needs all nodes; waiting for {missing}"
-    if len(snapshot.stores) > len(snapshot.members) // 2:
-        cause = f"the store has no working leader, although {count}. Check the network between them"
-    else:
-        cause = f"the store has no majority: {count}. Start or reconnect {missing}"
-    source = f". The status is from {snapshot.source} and may be stale" if snapshot.source else ""
-    return cause + source
-
-
-def _no_primary(snapshot: ClusterStatus) -> str:
-    record = snapshot.durability
-    why = "`primacy why` shows what each node is waiting for"
-    waiting = {
-        each.doing: each.node
-        for each in snapshot.nodes.values()
-        if each.doing and is_reporting(snapshot, each.node)
-    }
-    why = "".join(f"{node}: {doing}. " for doing, node in waiting.items()) + why
-    if record is None or not record.is_degraded:
-        return f"there is no primary now. {why}"
-    return (
-        f"there is no primary now. {record.primary.node} was running without synchronous replicas,"
-        f" so only it is known to have every write. {why}"
-    )
 
 
 def _policy_answer(snapshot: ClusterStatus) -> PolicyAnswer | None:
@@ -249,8 +96,9 @@ def _policy_answer(snapshot: ClusterStatus) -> PolicyAnswer | None:
     return policy_answer(standing, snapshot.configured)
 
 
-def answer_of(snapshot: ClusterStatus) -> ClusterAnswer:
-    """Build the status response from a snapshot."""
+def answer_of(snapshot: ClusterStatus, findings: Sequence[Finding] | None = None) -> ClusterAnswer:
+    """Build the status response. Without `findings`, it has those that the snapshot alone shows."""
+    findings = cluster_findings(snapshot) if findings is None else findings
     record, primary, last = snapshot.durability, snapshot.primary, snapshot.last
     return ClusterAnswer(
         cluster=snapshot.cluster,
@@ -271,11 +119,13 @@ def answer_of(snapshot: ClusterStatus) -> ClusterAnswer:
         switchover=None if snapshot.switchover is None else snapshot.switchover.request_id,
         failover=None if snapshot.failover is None else snapshot.failover.request_id,
         last_change=None if last is None else epoch_answer(last, snapshot.cause),
-        problems=problems(snapshot),
+        problems=[each.message for each in findings if each.is_problem],
+        findings=list(findings),
         objectives=objectives(snapshot),
         notes=[
             *notes(snapshot),
             *(f"{each.node}: {text}" for each in snapshot.nodes.values() for text in each.warnings),
+            *(each.message for each in findings if is_note(each)),
         ],
         nodes=[_node_answer(snapshot, node) for node in snapshot.members],
     )
@@ -371,57 +221,3 @@ def _member_answer(snapshot: ClusterStatus, node: NodeId) -> MemberAnswer:
         revision=store.revision,
         excluded_reason=store.excluded_reason,
     )
-
-
-def _primary_health(snapshot: ClusterStatus, status: NodeStatus) -> str:
-    if status.waiting_commits:
-        waiting = _names(status.blocked_on) or "an acknowledgement"
-        return f"blocked: {status.waiting_commits} writes wait for {waiting}"
-    if status.is_disk_full:
-        return "its disk is full"
-    blocker = f": {status.doing}" if status.doing else ""
-    if status.is_read_only or snapshot.durability is None:
-        return f"writes are disabled{blocker}"
-    if snapshot.durability.epoch != snapshot.epoch:
-        return f"writes are not enabled yet{blocker}"
-    silent_s = _heartbeat_age_s(snapshot, status)
-    if silent_s >= NO_HEARTBEAT_AFTER_S:
-        return f"has written no heartbeat for {silent_s:.0f} s: does a session lock its tables?"
-    return "ok"
-
-
-def _heartbeat_age_s(snapshot: ClusterStatus, primary: NodeStatus) -> float:
-    """Return the heartbeat's age as seen by fully caught-up replicas, or 0 if there are none."""
-    ages = [
-        each.heartbeat_age_s
-        for each in snapshot.nodes.values()
-        if each.node != primary.node
-        and each.is_healthy_replica
-        and each.applied == primary.received
-    ]
-    return min(ages, default=0.0)
-
-
-def _replica_health(status: NodeStatus, delay_s: int) -> str:
-    if status.is_diverged:
-        return f"diverged: {status.error or 'it has transactions that the primary lacks'}"
-    if status.is_disk_full:
-        return "its disk is full"
-    if status.error is not None:
-        return status.error
-    if not status.is_receiving:
-        return "not receiving the log"
-    if not status.is_applying:
-        return "not applying the log"
-    if status.lag_s is not None and status.lag_s >= delay_s + LAGGING_AFTER_S:
-        trend = "falling behind" if status.is_lag_growing else "catching up"
-        return f"{trend}: {status.lag_s:.0f} s behind the primary"
-    return "ok"
-
-
-def _unwell(snapshot: ClusterStatus) -> list[NodeId]:
-    return [node for node in snapshot.members if health(snapshot, node) != "ok"]
-
-
-def _names(nodes: Iterable[str]) -> str:
-    return ", ".join(nodes)

@@ -6,7 +6,10 @@ from dataclasses import replace
 
 from primacy.clock import Clock
 from primacy.cluster.causes import CAUSES_PREFIX
+from primacy.cluster.control.answers import ClusterAnswer
+from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.control.roster import Roster
+from primacy.cluster.control.status import answer_of
 from primacy.cluster.control.status_snapshot import ClusterStatus, snapshot_of
 from primacy.coordination.api import KeyValue, RangeResult, Store, StoreStatus
 from primacy.coordination.pagination import read_all
@@ -54,6 +57,12 @@ async def read_items(store: Store, *, is_serializable: bool = False) -> list[Key
             raise found
         items += found.items
     return items
+
+
+async def read_answer(context: ControlContext, singles: Mapping[NodeId, Store]) -> ClusterAnswer:
+    """Read the cluster's status together with all findings."""
+    snapshot = await read_snapshot(context.roster, context.store, singles, clock=context.clock)
+    return answer_of(snapshot, await context.examine(snapshot) if context.examine else None)
 
 
 async def read_snapshot(

@@ -1,18 +1,29 @@
-"""The doctor's named checks. Each is a pure function of the evidence."""
+"""The named checks from which all findings come. Each is a pure function of the evidence.
+
+A check yields its findings, and may end with an `ok` result that is shown if there are none. The
+findings of `primacy.cluster.control.findings` count for the check that they name.
+"""
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from primacy.cluster.control import status
-from primacy.cluster.control.display import when
-from primacy.cluster.control.objectives import describe
-from primacy.cluster.diagnostics import Finding, Severity
-from primacy.config import is_loopback
-from primacy.daemon.doctor.evidence import Evidence
+import msgspec
 
-HOUR_S, DAY_S, GIB = 3600, 86_400, 1 << 30
+from primacy.cluster.control.display import when
+from primacy.cluster.control.findings import cluster_findings, objectives
+from primacy.cluster.control.node_health import LAGGING_AFTER_S, is_reporting
+from primacy.cluster.control.objectives import describe
+from primacy.cluster.control.status_snapshot import ClusterStatus
+from primacy.config import Config, is_loopback
+from primacy.coordination.api import Store
+from primacy.daemon.doctor.backups import check_backups
+from primacy.daemon.doctor.evidence import Evidence, evidence_for
+from primacy.daemon.doctor.results import DAY_S, HOUR_S, NO_STORE, critical, ok, unknown, warning
+from primacy.model import Finding
+
+GIB = 1 << 30
 
 ROUND_TRIPS_PER_LEASE = 15
 STALLS_PER_LEASE = 3
@@ -22,158 +33,193 @@ CLOCK_SKEW_MAX_S = 1.0
 FAILOVERS_PER_HOUR_MAX = 2
 STORE_ELECTIONS_PER_HOUR_MAX = 10
 DRILL_AGE_MAX_S = 90 * DAY_S
-VERIFIED_AGE_MAX_S = 8 * DAY_S
-ARCHIVE_LAG_MAX_S = 300
 FREE_SHARE_MIN = 0.1
-
-NO_STORE = "the store cannot be read"
-
-Result = tuple[Severity, str]
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
     name: str
-    run: Callable[[Evidence], Result]
-    remedy: str
+    run: Callable[[Evidence], Iterable[Finding]]
     needs: Literal["configuration", "store", "vitals"] = "store"
     is_about_data: bool = True
 
 
-def examine(evidence: Evidence) -> list[Finding]:
+def results(evidence: Evidence) -> list[Finding]:
     """Run every check that applies. One that lacks its evidence is `unknown`, never `ok`."""
-    findings = []
+    found = cluster_findings(evidence.status)
     for check in CHECKS:
         if check.is_about_data and evidence.config.store.only:
             continue
-        if check.needs != "configuration" and not evidence.status.has_majority:
-            findings.append(Finding(check.name, "unknown", NO_STORE))
+        if check.needs != "configuration" and not evidence.has_store:
+            own: Iterable[Finding] = [NO_STORE]
         elif check.needs == "vitals" and not evidence.vitals:
-            findings.append(Finding(check.name, "unknown", "no node has sent measurements yet"))
+            own = [unknown("no node has sent measurements yet")]
         else:
-            severity, message = check.run(evidence)
-            remedy = check.remedy if severity in ("warning", "critical") else ""
-            findings.append(Finding(check.name, severity, message, remedy))
-    return findings
+            own = check.run(evidence)
+        found += [msgspec.structs.replace(each, name=check.name) for each in own]
+    return found
 
 
-def _verdict(problems: list[str], severity: Severity, otherwise: str) -> Result:
-    return (severity, "; ".join(problems)) if problems else ("ok", otherwise)
+def findings(found: Iterable[Finding]) -> list[Finding]:
+    """Keep the results that call for action."""
+    return [each for each in found if each.status in ("warning", "critical")]
 
 
-def _availability(evidence: Evidence) -> Result:
-    snapshot = evidence.status
-    primary = snapshot.primary
-    is_writable = primary is not None and status.health(snapshot, primary.node) == "ok"
-    if not snapshot.has_majority or not (is_writable or evidence.config.store.only):
-        return "critical", status.problems(snapshot)[0]
-    health = {node: status.health(snapshot, node) for node in snapshot.members}
-    problems = [f"{node}: {text}" for node, text in health.items() if text != "ok"]
-    problems += ["failovers are paused"] if snapshot.pause else []
-    return _verdict(problems, "warning", "all nodes are healthy")
+def summarise(found: Sequence[Finding]) -> list[Finding]:
+    """Combine the results into one for each check."""
+    summaries = []
+    for name in dict.fromkeys([*(check.name for check in CHECKS), *(f.name for f in found)]):
+        own = [each for each in found if each.name == name]
+        if bad := findings(own):
+            summaries.append(
+                Finding(
+                    name,
+                    "critical" if any(each.status == "critical" for each in bad) else "warning",
+                    "; ".join(each.message for each in bad),
+                    " ".join(dict.fromkeys(each.remedy for each in bad)),
+                    any(each.is_problem for each in bad),
+                )
+            )
+        else:
+            summaries += own[:1]
+    return summaries
 
 
-def _durability(evidence: Evidence) -> Result:
+def examine(evidence: Evidence) -> list[Finding]:
+    """Return one result for each check that applies."""
+    return summarise(results(evidence))
+
+
+def examiner(config: Config, store: Store) -> Callable[[ClusterStatus], Awaitable[list[Finding]]]:
+    """Return the function that gives a status its findings."""
+
+    async def find(status: ClusterStatus) -> list[Finding]:
+        return findings(results(await evidence_for(config, store, status)))
+
+    return find
+
+
+def _durability(evidence: Evidence) -> Iterator[Finding]:
     record, override = evidence.status.durability, evidence.status.policy
     rpo_s = evidence.config.durability.rpo_s
     acks = evidence.config.acks if record is None else record.acks
+    is_degraded = record is not None and record.is_degraded
+    remedy = "Make commits wait with `primacy durability set --acks 1`"
+    if is_degraded:
+        remedy = "Start or repair a replica"
+    elif override is not None:
+        remedy = "Undo the override with `primacy durability reset`"
+    remedy += ", or set durability.rpo_s to the loss that you accept."
     if rpo_s == 0 and acks == 0:
-        return "critical", "replication is asynchronous, but rpo_s is 0"
-    if rpo_s == 0 and override is not None and override.on_timeout == "degrade":
-        return "critical", "replication may become asynchronous after a timeout, but rpo_s is 0"
-    if record is not None and record.is_degraded:
-        return "warning", "replication has become asynchronous because no replica acknowledges"
-    if acks == 0 and rpo_s is None:
-        return "warning", "replication is asynchronous, and no rpo_s says how much may be lost"
-    return "ok", f"a commit waits for {acks} replica(s)" if acks else "replication is asynchronous"
+        yield critical("replication is asynchronous, but rpo_s is 0", remedy)
+    elif rpo_s == 0 and override is not None and override.on_timeout == "degrade":
+        message = "replication may become asynchronous after a timeout, but rpo_s is 0"
+        yield critical(message, remedy)
+    elif acks == 0 and rpo_s is None and not is_degraded:
+        yield warning("replication is asynchronous, and no rpo_s says how much may be lost", remedy)
+    yield ok(f"a commit waits for {acks} replica(s)" if acks else "replication is asynchronous")
 
 
-def _objectives(evidence: Evidence) -> Result:
-    measured = status.objectives(evidence.status)
-    missed = [describe(each) for each in measured if not each.is_met]
-    return _verdict(missed, "critical", "; ".join(map(describe, measured)) or "none are set")
+def _objectives(evidence: Evidence) -> Iterator[Finding]:
+    measured = objectives(evidence.status)
+    for each in measured:
+        if each.name == "rto" and not each.is_met:
+            remedy = "Find the slow step in `primacy history`, then run `primacy drill`."
+            yield critical(describe(each), remedy)
+    yield ok("; ".join(map(describe, measured)) or "none are set")
 
 
-def _timeouts(evidence: Evidence) -> Result:
+def _timeouts(evidence: Evidence) -> Iterator[Finding]:
     lease_s = evidence.config.lease_ttl_s
     policy = evidence.status.policy or evidence.config.durability
     trip_s, far = max((each.round_trip_s, each.node) for each in evidence.vitals)
     stall_s, slow = max((each.stall_s, each.node) for each in evidence.vitals)
     seen = f"round trips of {trip_s * 1000:.0f} ms ({far}) and stalls of {stall_s:.2f} s ({slow})"
-    needed_s = ROUND_TRIPS_PER_LEASE * trip_s + STALLS_PER_LEASE * stall_s
-    if lease_s < needed_s:
-        return "warning", f"{seen} need a lease of {needed_s:.1f} s, but it is {lease_s:g} s"
+    if lease_s < (needed_s := ROUND_TRIPS_PER_LEASE * trip_s + STALLS_PER_LEASE * stall_s):
+        yield warning(
+            f"{seen} need a lease of {needed_s:.1f} s, but it is {lease_s:g} s",
+            'Raise cluster.lease_ttl_s, set cluster.profile = "wan", or take load off the host.',
+        )
     needed_s = ROUND_TRIPS_PER_DEGRADE * trip_s + stall_s
     if policy.on_timeout == "degrade" and policy.timeout_s < needed_s:
-        return "warning", f"{seen} need a durability.timeout_s of {needed_s:.1f} s"
-    return "ok", f"the lease of {lease_s:g} s covers {seen}"
+        yield warning(
+            f"{seen} need a durability.timeout_s of {needed_s:.1f} s",
+            "Raise durability.timeout_s, or take load off the host.",
+        )
+    yield ok(f"the lease of {lease_s:g} s covers {seen}")
 
 
-def _fault_domains(evidence: Evidence) -> Result:
+def _fault_domains(evidence: Evidence) -> Iterator[Finding]:
     config = evidence.config
     voters = [config.nodes[name] for name in config.voters]
     counts = Counter(f"in site {node.site}" for node in voters if node.site)
     counts.update(f"on host {'localhost' if is_loopback(n.host) else n.host}" for n in voters)
     # With an external store, nodes do not vote, and any survivor can take over.
     fatal, kind = (len(voters), "nodes") if config.store.url else (len(voters) / 2, "voters")
-    problems = [
-        f"{count} of {len(voters)} {kind} are {place}"
-        for place, count in counts.items()
-        if count >= fatal
-    ]
+    remedy = "Spread the nodes over three hosts and sites. The third needs only a witness."
+    for place, count in counts.items():
+        if count >= fatal:
+            yield warning(f"{count} of {len(voters)} {kind} are {place}", remedy)
     domains = (
         "host or site" if all(node.site for node in voters) else "host (set `site` to check sites)"
     )
-    return _verdict(problems, "warning", f"the {kind} survive the loss of any one {domains}")
+    yield ok(f"the {kind} survive the loss of any one {domains}")
 
 
-def _clock_skew(evidence: Evidence) -> Result:
+def _clock_skew(evidence: Evidence) -> Iterator[Finding]:
     offsets = [(v, v.clock_offset_s) for v in evidence.vitals if v.clock_offset_s is not None]
     if len(offsets) < min(2, len(evidence.config.members)):
-        return "unknown", "the clocks have not been compared yet"
-    problems = [
-        f"the clock of {each.node} differs from the primary's by {offset_s:+.1f} s"
-        for each, offset_s in offsets
-        if abs(offset_s) > CLOCK_SKEW_MAX_S + each.round_trip_s
-    ]
-    return _verdict(problems, "warning", f"{len(offsets)} clock(s) agree within about a second")
+        yield unknown("the clocks have not been compared yet")
+        return
+    for each, offset_s in offsets:
+        if abs(offset_s) > CLOCK_SKEW_MAX_S + each.round_trip_s:
+            yield warning(
+                f"the clock of {each.node} differs from the primary's by {offset_s:+.1f} s",
+                "Run NTP on every host. Restore times, delayed replicas and certificates need it.",
+            )
+    yield ok(f"{len(offsets)} clock(s) agree within about a second")
 
 
-def _lag(evidence: Evidence) -> Result:
-    snapshot, problems = evidence.status, []
+def _lag(evidence: Evidence) -> Iterator[Finding]:
+    snapshot = evidence.status
     if snapshot.primary is None:
-        return "unknown", "there is no primary"
+        yield unknown("there is no primary")
+        return
     for name in evidence.config.data_nodes:
         node = snapshot.nodes.get(name)
-        limit_s = evidence.config.nodes[name].delay_s + status.LAGGING_AFTER_S
-        if node is None or not status.is_reporting(snapshot, name):
-            problems.append(f"{name} does not report its position")
+        limit_s = evidence.config.nodes[name].delay_s + LAGGING_AFTER_S
+        if node is None or not is_reporting(snapshot, name):
+            yield warning(f"{name} does not report its position", f"Start or reconnect {name}.")
         elif node.lag_s is not None and node.lag_s >= limit_s:
-            problems.append(f"{name} is {node.lag_s:.0f} s behind")
-    return _verdict(problems, "warning", f"no replica is {status.LAGGING_AFTER_S:g} s late")
+            remedy = "Check the replica's disk, its network connection and its long queries."
+            yield warning(f"{name} is {node.lag_s:.0f} s behind", remedy)
+    yield ok(f"no replica is {LAGGING_AFTER_S:g} s late")
 
 
-def _links(evidence: Evidence) -> Result:
-    links = evidence.links
-    idle = [each for each in links if each.state not in ("running", "standby")]
-    return _verdict(
-        [f"the link from {each.name} is {each.state}" for each in idle],
-        "critical" if any(each.state == "stopped" for each in idle) else "warning",
-        f"{len(links)} link(s) to other sites are working" if links else "the cluster has no links",
+def _links(evidence: Evidence) -> Iterator[Finding]:
+    links, remedy = evidence.links, "`primacy link status` shows the cause and what to do."
+    for each in links:
+        message = f"the link from {each.name} is {each.state}"
+        if each.state == "stopped":
+            yield critical(message, remedy, is_problem=True)
+        elif each.state == "paused":
+            yield warning(message, f"Run `primacy link resume {each.name}`.")
+        elif each.state not in ("running", "standby"):
+            yield warning(message, remedy)
+    yield ok(
+        f"{len(links)} link(s) to other sites are working" if links else "the cluster has no links"
     )
 
 
-def _errant(evidence: Evidence) -> Result:
-    problems = [
-        f"{each.count} transaction(s) of {each.node} "
-        + ("were written on a replica" if each.is_errant else "were discarded by a failover")
-        for each in evidence.status.diverged
-    ]
-    problems += [f"{n.node} has diverged" for n in evidence.status.nodes.values() if n.is_diverged]
-    return _verdict(problems, "warning", "no node has transactions that the primary lacks")
+def _errant(evidence: Evidence) -> Iterator[Finding]:
+    for node in evidence.status.nodes.values():
+        if node.is_diverged:
+            remedy = "Wait until it has saved the transactions, then run `primacy diverged list`."
+            yield warning(f"{node.node} has diverged", remedy)
+    yield ok("no node has transactions that the primary lacks")
 
 
-def _elections(evidence: Evidence) -> Result:
+def _elections(evidence: Evidence) -> Iterator[Finding]:
     since_s = evidence.status.read_at_s - HOUR_S
     drilled = {each.epoch for each in evidence.drills}
     failovers = sum(
@@ -183,133 +229,74 @@ def _elections(evidence: Evidence) -> Result:
     in_store = max((each.store_elections for each in evidence.vitals), default=0)
     is_frequent = failovers > FAILOVERS_PER_HOUR_MAX or in_store > STORE_ELECTIONS_PER_HOUR_MAX
     message = f"{failovers} unplanned failover(s) and {in_store} store election(s) in the last hour"
-    return "warning" if is_frequent else "ok", message
+    remedy = "See the causes in `primacy history`. If hosts only paused, raise cluster.lease_ttl_s."
+    yield warning(message, remedy) if is_frequent else ok(message)
 
 
-def _tls(evidence: Evidence) -> Result:
+def _tls(evidence: Evidence) -> Iterator[Finding]:
     config = evidence.config
+    remedy = "Run `primacy certs init` and enable TLS as described in docs/guides/security.md."
     if config.tls.mode == "require":
-        return "ok", "every connection requires TLS"
-    if all(is_loopback(node.listen or node.host) for node in config.nodes.values()):
-        return "warning", "TLS is not required, although the nodes listen only on loopback"
-    return "critical", f'tls.mode is "{config.tls.mode}": connections may be unencrypted'
+        yield ok("every connection requires TLS")
+    elif all(is_loopback(node.listen or node.host) for node in config.nodes.values()):
+        yield warning("TLS is not required, although the nodes listen only on loopback", remedy)
+    else:
+        yield critical(f'tls.mode is "{config.tls.mode}": connections may be unencrypted', remedy)
 
 
-def _backup(evidence: Evidence) -> Result:
-    state = evidence.backup
-    if not evidence.config.backup.url:
-        return "warning", "backups are not configured"
-    if not evidence.status.has_majority:
-        return "unknown", NO_STORE
-    if state is not None and state.error:
-        return "critical", f"backups are failing: {state.error}"
-    if state is not None and (lag_s := state.lag_s(evidence.status.read_at_s)) > ARCHIVE_LAG_MAX_S:
-        return "critical", f"the archive is {lag_s:.0f} s behind"
-    if state is None or state.last_verified_s is None:
-        return "warning", "no backup has been verified"
-    is_old = evidence.status.read_at_s - state.last_verified_s > VERIFIED_AGE_MAX_S
-    return "warning" if is_old else "ok", f"last verified at {when(state.last_verified_s)} UTC"
+def _drill(evidence: Evidence) -> Iterator[Finding]:
+    remedy = "Run `primacy drill` at a quiet time, at least every 90 days."
+    last = evidence.drills[-1] if evidence.drills else None
+    if last is None:
+        yield warning("no drill has been run", remedy)
+    elif last.problems:
+        message = f"the last drill failed: {'; '.join(last.problems)}"
+        yield warning(message, "Remove the cause, then run `primacy drill` again.")
+    else:
+        message = f"the last drill passed at {when(last.at_s)} UTC"
+        is_old = evidence.status.read_at_s - last.at_s > DRILL_AGE_MAX_S
+        yield warning(message, remedy) if is_old else ok(message)
 
 
-def _drill(evidence: Evidence) -> Result:
-    if not evidence.drills:
-        return "warning", "no drill has been run"
-    last = evidence.drills[-1]
-    if last.problems:
-        return "warning", f"the last drill failed: {'; '.join(last.problems)}"
-    is_old = evidence.status.read_at_s - last.at_s > DRILL_AGE_MAX_S
-    return "warning" if is_old else "ok", f"the last drill passed at {when(last.at_s)} UTC"
-
-
-def _disk_space(evidence: Evidence) -> Result:
-    snapshot = evidence.status
+def _disk_space(evidence: Evidence) -> Iterator[Finding]:
+    remedy = "Enlarge the disk. A stopped replica or archive can make a node retain its log."
     # A full disk stops the node's store member, so its measurements are not among the vitals.
-    if full := [name for name, node in snapshot.nodes.items() if node.is_disk_full]:
-        return "critical", f"the disk of {', '.join(full)} is full"
-    low = [v for v in evidence.vitals if v.free_bytes < max(GIB, FREE_SHARE_MIN * v.total_bytes)]
-    problems = [
-        f"{each.node} has {each.free_bytes / GIB:.1f} of {each.total_bytes / GIB:.1f} GiB free"
-        for each in low
-    ]
+    for name, node in evidence.status.nodes.items():
+        if node.is_disk_full:
+            yield critical(f"the disk of {name} is full", remedy)
+    for each in evidence.vitals:
+        if each.free_bytes < max(GIB, FREE_SHARE_MIN * each.total_bytes):
+            sizes = f"{each.free_bytes / GIB:.1f} of {each.total_bytes / GIB:.1f} GiB"
+            result = critical if each.free_bytes < GIB else warning
+            yield result(f"{each.node} has {sizes} free", remedy)
     least = min(each.free_bytes for each in evidence.vitals)
-    severity: Severity = "critical" if least < GIB else "warning"
-    return _verdict(
-        problems, severity, f"each running node has at least {least / GIB:.1f} GiB free"
-    )
+    yield ok(f"each running node has at least {least / GIB:.1f} GiB free")
+
+
+def _from_engines(message: str) -> Callable[[Evidence], Iterable[Finding]]:
+    """Return a check whose findings are those that the engines publish."""
+
+    def run(evidence: Evidence) -> Iterator[Finding]:
+        yield unknown("there is no primary") if evidence.status.primary is None else ok(message)
+
+    return run
 
 
 CHECKS = (
-    Check(
-        "availability",
-        _availability,
-        "Start or repair these nodes; `primacy status` and `primacy why` have the details.",
-        "configuration",
-        is_about_data=False,
-    ),
-    Check(
-        "durability",
-        _durability,
-        "Restore the replicas, undo an override with `primacy durability reset`, or set"
-        " durability.rpo_s to the loss that you accept.",
-    ),
-    Check(
-        "objectives",
-        _objectives,
-        "For the RPO, repair the lagging replica. For the RTO, find the slow step in"
-        " `primacy history`, then run `primacy drill`.",
-    ),
-    Check(
-        "timeouts",
-        _timeouts,
-        'Set cluster.profile = "wan", raise the timeout, or take load off the stalling host.',
-        "vitals",
-        is_about_data=False,
-    ),
-    Check(
-        "fault-domains",
-        _fault_domains,
-        "Spread the nodes over three hosts and sites. The third needs only a witness.",
-        "configuration",
-        is_about_data=False,
-    ),
-    Check(
-        "clock-skew",
-        _clock_skew,
-        "Run NTP on every host. Restore times, delayed replicas and certificates depend on it.",
-        "vitals",
-    ),
-    Check("lag", _lag, "Check the replica's agent, disk, network and long queries."),
-    Check("links", _links, "`primacy link status` shows the cause and what to do."),
-    Check(
-        "errant-transactions",
-        _errant,
-        "Review them with `primacy diverged list`, reapply what you need, then dismiss them.",
-    ),
-    Check(
-        "elections",
-        _elections,
-        "See the causes in `primacy history`. If hosts only paused, raise cluster.lease_ttl_s.",
-        is_about_data=False,
-    ),
-    Check(
-        "tls",
-        _tls,
-        "Run `primacy certs init` and enable TLS as described in docs/guides/security.md.",
-        "configuration",
-        is_about_data=False,
-    ),
-    Check(
-        "backup",
-        _backup,
-        "Set backup.url to working storage, and run `primacy backup verify` at least weekly.",
-        "configuration",
-    ),
-    Check("drill", _drill, "Run `primacy drill` at a quiet time, at least every 90 days."),
-    Check(
-        "disk-space",
-        _disk_space,
-        "Enlarge the disk. A stopped replica or archive can make a node retain its log.",
-        "vitals",
-        is_about_data=False,
-    ),
+    Check("availability", lambda _: [ok("all nodes are healthy")], is_about_data=False),
+    Check("durability", _durability),
+    Check("database", _from_engines("no database reports damage or a risk")),
+    Check("writers", _from_engines("no writer is known to bypass synchronous replication")),
+    Check("objectives", _objectives),
+    Check("timeouts", _timeouts, "vitals", is_about_data=False),
+    Check("fault-domains", _fault_domains, "configuration", is_about_data=False),
+    Check("clock-skew", _clock_skew, "vitals"),
+    Check("lag", _lag),
+    Check("links", _links),
+    Check("errant-transactions", _errant),
+    Check("elections", _elections, is_about_data=False),
+    Check("tls", _tls, "configuration", is_about_data=False),
+    Check("backup", check_backups, "configuration"),
+    Check("drill", _drill),
+    Check("disk-space", _disk_space, "vitals", is_about_data=False),
 )

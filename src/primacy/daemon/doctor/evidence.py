@@ -1,16 +1,19 @@
 """Reads from the store everything that the doctor's checks examine."""
 
+import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from primacy.backup.state import BackupState, read_state
 from primacy.clock import Clock
-from primacy.cluster.control.status_reader import read_snapshot
+from primacy.cluster.control.status_reader import READ_WITHIN_S, read_snapshot
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.diagnostics import VITALS_PREFIX, Drill, Vitals, read_drills
 from primacy.config import Config
 from primacy.coordination.api import Store
 from primacy.daemon.store_access import roster, singles_of
+from primacy.errors import OutcomeUnknown, Unavailable
 from primacy.multiprimary.records import LinkStatus
 from primacy.multiprimary.status import site_status
 from primacy.replication.records import decoded
@@ -20,19 +23,36 @@ from primacy.replication.records import decoded
 class Evidence:
     config: Config
     status: ClusterStatus
+    is_complete: bool = True
+    """False if the store did not answer, so that the remaining fields are empty."""
     vitals: Sequence[Vitals] = ()
     """Of the nodes that are running."""
     drills: Sequence[Drill] = ()
     backup: BackupState | None = None
     links: Sequence[LinkStatus] = ()
 
+    @property
+    def has_store(self) -> bool:
+        return self.status.has_majority and self.is_complete
+
 
 async def read_evidence(config: Config, store: Store, clock: Clock) -> Evidence:
     """Without a majority, only the configuration and the last known status are returned."""
     async with singles_of(config) as singles:
         status = await read_snapshot(roster(config), store, singles, clock=clock)
-    if not status.has_majority:
-        return Evidence(config=config, status=status)
+    return await evidence_for(config, store, status)
+
+
+async def evidence_for(config: Config, store: Store, status: ClusterStatus) -> Evidence:
+    """Read the records that `status` lacks. If the store has failed since, leave them out."""
+    if status.has_majority:
+        with suppress(Unavailable, OutcomeUnknown, TimeoutError):
+            async with asyncio.timeout(READ_WITHIN_S):
+                return await _read(config, store, status)
+    return Evidence(config=config, status=status, is_complete=False)
+
+
+async def _read(config: Config, store: Store, status: ClusterStatus) -> Evidence:
     items = (await store.range(VITALS_PREFIX, is_prefix=True)).items
     vitals = [decoded(Vitals, item.value) for item in items]
     return Evidence(
@@ -40,6 +60,6 @@ async def read_evidence(config: Config, store: Store, clock: Clock) -> Evidence:
         status=status,
         vitals=[each for each in vitals if each.node in status.stores],
         drills=await read_drills(store),
-        backup=await read_state(store),
-        links=(await site_status(store, clock.wall_s())).links,
+        backup=await read_state(store) if config.backup.url else None,
+        links=(await site_status(store, status.read_at_s)).links,
     )

@@ -1,10 +1,12 @@
 """The dashboard's tab for the recovery objectives, the doctor's findings and past drills."""
 
-from primacy.cluster.control import status
 from primacy.cluster.control.display import seconds, when
+from primacy.cluster.control.findings import objectives
 from primacy.cluster.control.requests import ControlContext
 from primacy.cluster.control.status_reader import read_snapshot
-from primacy.cluster.diagnostics import REPORT_KEY, Drill, Report, Severity, read_drills
+from primacy.cluster.control.status_snapshot import ClusterStatus
+from primacy.cluster.diagnostics import REPORT_KEY, Drill, Report, read_drills
+from primacy.model import Severity
 from primacy.replication.records import decoded
 from primacy.web.dashboard.panels import Badge, Cell, Panel, Prose, Table, Time, Tone
 
@@ -26,15 +28,15 @@ async def tables(context: ControlContext) -> list[Table]:
         ],
         empty="No drill has been run. Start one with `primacy drill`.",
     )
-    return [await _objectives(context), await _findings(context), drills]
-
-
-async def _objectives(context: ControlContext) -> Table:
     snapshot = await read_snapshot(
         context.roster, context.store, context.singles, clock=context.clock
     )
+    return [_objectives(snapshot), await _findings(context, snapshot), drills]
+
+
+def _objectives(snapshot: ClusterStatus) -> Table:
     rows: list[list[Cell]] = []
-    for each in status.objectives(snapshot):
+    for each in objectives(snapshot):
         state = Badge("not measured") if each.measured_s is None else Badge("met", "ok")
         state = state if each.is_met else Badge("missed", "bad")
         rows.append(
@@ -54,18 +56,24 @@ async def _objectives(context: ControlContext) -> Table:
     )
 
 
-async def _findings(context: ControlContext) -> Table:
+async def _findings(context: ControlContext, snapshot: ClusterStatus) -> Table:
+    """Show the current findings, and the checks that passed when the primary last ran them."""
     items = (await context.store.range(REPORT_KEY)).items
     report = decoded(Report, items[0].value) if items else Report(0, [])
+    shown = report.checks
+    if context.examine is not None:
+        current = await context.examine(snapshot)
+        failed = {each.name for each in current}
+        shown = [*current, *(each for each in shown if not each.remedy and each.name not in failed)]
     return Table(
         title="Findings",
         columns=("Check", "Status", "Finding", "Remedy"),
         rows=[
             [each.name, Badge(each.status, TONES[each.status]), each.message, Prose(each.remedy)]
-            for each in sorted(report.checks, key=lambda each: list(TONES).index(each.status))
+            for each in sorted(shown, key=lambda each: list(TONES).index(each.status))
         ],
         empty="No primary has run the checks yet. Run `primacy doctor`.",
-        note=f"Checked by the primary at {when(report.at_s)} UTC." if items else "",
+        note=f"Checks without a finding were run at {when(report.at_s)} UTC." if items else "",
     )
 
 

@@ -15,8 +15,7 @@ from starlette.routing import Route
 from primacy.clock import Clock
 from primacy.cluster.control.answers import ClusterAnswer
 from primacy.cluster.control.history import read_history
-from primacy.cluster.control.status import answer_of
-from primacy.cluster.control.status_reader import read_snapshot
+from primacy.cluster.control.status_reader import read_answer
 from primacy.coordination.api import Store
 from primacy.errors import Rejected
 from primacy.web.dashboard import doctor
@@ -151,10 +150,7 @@ class Dashboard:
             return _json(self._state.runner.start(context, action, await self._read_status()))
 
     async def _read_status(self) -> ClusterAnswer:
-        context = self._context
-        return answer_of(
-            await read_snapshot(context.roster, context.store, context.singles, clock=context.clock)
-        )
+        return await read_answer(self._context, self._context.singles)
 
 
 def _require_same_origin(request: Request) -> None:

@@ -62,6 +62,9 @@ def is_data_safe(status: ClusterAnswer) -> Verdict:
     if record.is_degraded:
         reason = f"No replica acknowledges, so recent writes exist only on {record.primary}."
         return Verdict("bad", "At risk", reason, "Start or repair a replica.")
+    for each in status.findings:
+        if each.name in ("backup", "writers") and each.is_problem:
+            return Verdict("bad", "At risk", _sentence(each.message), each.remedy)
     if record.acks == 0:
         reason = "Writes do not wait for a replica, so losing the primary can lose recent ones."
         advice = "With a replica running, use `primacy durability set --acks 1`."
@@ -73,6 +76,8 @@ def is_data_safe(status: ClusterAnswer) -> Verdict:
     if status.diverged:
         reason = "A node had transactions that the primary lacks. They were saved."
         return Verdict("warn", "Review needed", reason, "Run `primacy diverged list`.")
+    if writer := next((each for each in status.findings if each.name == "writers"), None):
+        return Verdict("warn", "Not every write", _sentence(writer.message), writer.remedy)
     reason = f"Every acknowledged write was stored on at least {record.acks + 1} nodes."
     unhealthy = [node.node for node in status.nodes if not node.is_healthy]
     if unhealthy:
@@ -82,4 +87,4 @@ def is_data_safe(status: ClusterAnswer) -> Verdict:
 
 
 def _sentence(text: str) -> str:
-    return f"{text[:1].upper()}{text[1:]}."
+    return f"{text[:1].upper()}{text[1:].rstrip('.')}."

@@ -5,7 +5,9 @@ import { badge, h, number, prose, render } from "./dom.js";
 
 export function overviewPage(data, isStale) {
   const { status } = data;
-  const messages = [...status.problems, ...status.notes];
+  const remedies = new Map(status.findings.map((each) => [each.message, each.remedy]));
+  const messages = [...status.problems, ...status.notes]
+    .map((text) => (remedies.get(text) ? `${text}. ${remedies.get(text)}` : text));
   const pause = { "data-action": status.is_paused ? "resume" : "pause", disabled: Boolean(isStale) };
   return [
     h("div.grid", verdict("Can I write?", data.can_write), verdict("Is my data safe?", data.is_data_safe)),

@@ -1,0 +1,173 @@
+"""The findings that the store's cluster records show, without I/O.
+
+`primacy.daemon.doctor` adds those that need the configuration or other records.
+"""
+
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from primacy.cluster.control.answers import ObjectiveAnswer
+from primacy.cluster.control.display import when
+from primacy.cluster.control.diverged import diverged_answer, diverged_line
+from primacy.cluster.control.node_health import ailment, is_heard, is_reporting, role
+from primacy.cluster.control.objectives import describe, measure
+from primacy.cluster.control.status_snapshot import ClusterStatus
+from primacy.cluster.view import StoreView
+from primacy.model import Epoch, Finding, Role, Severity
+
+
+def cluster_findings(snapshot: ClusterStatus) -> list[Finding]:
+    """List the findings, most urgent first."""
+    return [
+        *_of_cluster(snapshot),
+        *_of_nodes(snapshot),
+        *_of_durability(snapshot),
+        *_of_requests(snapshot),
+    ]
+
+
+def objectives(snapshot: ClusterStatus) -> list[ObjectiveAnswer]:
+    """Measure the configured recovery objectives."""
+    silent_for_s = {
+        node: snapshot.read_at_s - status.wall_s
+        for node, status in snapshot.nodes.items()
+        if not is_heard(snapshot, node)
+    }
+    store = StoreView(
+        primary=snapshot.primary,
+        durability=snapshot.durability,
+        nodes=snapshot.nodes,
+        silent_for_s=silent_for_s,
+    )
+    return measure(snapshot.objectives, store, snapshot.history)
+
+
+def _problem(name: str, status: Severity, message: str, remedy: str) -> Finding:
+    return Finding(name, status, message, remedy, is_problem=True)
+
+
+def _of_cluster(snapshot: ClusterStatus) -> Iterator[Finding]:
+    if not snapshot.has_majority:
+        remedy = "Start or reconnect the missing nodes. If they are gone, see `primacy recover`."
+        if snapshot.external_store:
+            remedy = f"Repair {snapshot.external_store}, or the network connection to it."
+        elif snapshot.untrusted and not snapshot.stores:
+            remedy = "Use the cluster's current certificates on this host."
+        yield _problem("availability", "critical", _no_majority(snapshot), remedy)
+    elif snapshot.primary is None and set(snapshot.members) - snapshot.witnesses:
+        remedy = "An election takes a few seconds. If this lasts, repair the nodes listed here."
+        remedy = "Run `primacy resume`." if snapshot.pause else remedy
+        yield _problem("availability", "critical", _no_primary(snapshot), remedy)
+    if snapshot.pause is not None:
+        why = f" ({snapshot.pause.reason})" if snapshot.pause.reason else ""
+        message = f"paused since {when(snapshot.pause.wall_s)}{why}: no failover until `resume`"
+        yield _problem("availability", "warning", message, "Run `primacy resume`.")
+    if snapshot.durability is not None and snapshot.durability.is_degraded:
+        yield _problem(
+            "durability",
+            "warning",
+            "degraded: no replica acknowledges, so new writes exist only on the primary",
+            "Start or repair a replica. Synchronous replication then resumes by itself.",
+        )
+
+
+def _of_nodes(snapshot: ClusterStatus) -> Iterator[Finding]:
+    for node in snapshot.members:
+        if found := ailment(snapshot, node):
+            status: Severity = "critical" if role(snapshot, node) is Role.PRIMARY else "warning"
+            yield _problem("availability", status, f"{node}: {found.description}", found.remedy)
+        if is_reporting(snapshot, node):
+            for each in snapshot.nodes[node].findings:
+                yield msgspec.structs.replace(each, message=f"{node}: {each.message}")
+
+
+def _of_durability(snapshot: ClusterStatus) -> Iterator[Finding]:
+    last = snapshot.last
+    if last is not None and last.may_have_lost and not _is_settled(snapshot, last.epoch):
+        yield _problem(
+            "durability",
+            "warning",
+            f"epoch {last.epoch} may lack acknowledged writes, as the policy allows:"
+            f" {last.may_have_lost}",
+            "Start the former primary, which then saves them for `primacy diverged list`.",
+        )
+    # A missed RTO is either in the past or an outage that is already listed.
+    for each in objectives(snapshot):
+        if each.name == "rpo" and not each.is_met:
+            remedy = "Repair the lagging replica, or make replication synchronous."
+            yield _problem("objectives", "critical", describe(each), remedy)
+    for message in snapshot.router_problems:
+        remedy = "Check the network and the firewall between the two hosts."
+        yield _problem("availability", "warning", message, remedy)
+    for record in snapshot.diverged:
+        remedy = f"Reapply what you need, then run `primacy diverged dismiss {record.ident}`."
+        line = diverged_line(diverged_answer(record))
+        yield _problem("errant-transactions", "warning", line, remedy)
+    for node in snapshot.nodes.values():
+        if node.unexpected_clients:
+            yield _problem(
+                "durability",
+                "warning",
+                f"{node.node}: {_names(node.unexpected_clients)} acknowledged without being in the"
+                " sync set and was disconnected",
+                "Make that client read the log without acknowledging it; see"
+                " docs/guides/unexpected-acknowledgers.md.",
+            )
+
+
+def _of_requests(snapshot: ClusterStatus) -> Iterator[Finding]:
+    remedy = "Wait until the request has finished or timed out."
+    if snapshot.switchover is not None:
+        target = snapshot.switchover.target or "the best replica"
+        yield _problem("availability", "warning", f"a switchover to {target} is under way", remedy)
+    if snapshot.failover is not None:
+        message = f"a failover that accepts the loss of {_names(snapshot.failover.accept_loss)}"
+        yield _problem("availability", "warning", message, remedy)
+
+
+def _is_settled(snapshot: ClusterStatus, epoch: Epoch) -> bool:
+    """Whether the former primary has rejoined.
+
+    By then its diverged transactions have been saved, and are reported separately.
+    """
+    former = None if snapshot.former is None else snapshot.nodes.get(snapshot.former)
+    return former is not None and former.following_epoch >= epoch
+
+
+def _no_majority(snapshot: ClusterStatus) -> str:
+    if snapshot.external_store:
+        return f"{snapshot.external_store} does not answer. Writes stop when the lease expires"
+    if snapshot.untrusted and not snapshot.stores:
+        return f"the state of the cluster is unknown: {min(snapshot.untrusted.values())}"
+    missing = _names(node for node in snapshot.members if node not in snapshot.stores)
+    count = f"{len(snapshot.stores)} of {len(snapshot.members)} members answer"
+    if missing and snapshot.stores and not any(each.term for each in snapshot.stores.values()):
+        return f"a first start needs all nodes; waiting for {missing}"
+    if len(snapshot.stores) > len(snapshot.members) // 2:
+        cause = f"the store has no working leader, although {count}. Check the network between them"
+    else:
+        cause = f"the store has no majority: {count}. Start or reconnect {missing}"
+    source = f". The status is from {snapshot.source} and may be stale" if snapshot.source else ""
+    return cause + source
+
+
+def _no_primary(snapshot: ClusterStatus) -> str:
+    record = snapshot.durability
+    why = "`primacy why` shows what each node is waiting for"
+    waiting = {
+        each.doing: each.node
+        for each in snapshot.nodes.values()
+        if each.doing and is_reporting(snapshot, each.node)
+    }
+    why = "".join(f"{node}: {doing}. " for doing, node in waiting.items()) + why
+    if record is None or not record.is_degraded:
+        return f"there is no primary now. {why}"
+    return (
+        f"there is no primary now. {record.primary.node} was running without synchronous replicas,"
+        f" so only it is known to have every write. {why}"
+    )
+
+
+def _names(nodes: Iterable[str]) -> str:
+    return ", ".join(nodes)
