@@ -67,6 +67,9 @@ LOOK_AGAIN_MIN_S = 0.005
 
 HEARTBEAT_EVERY_S = 1.0
 
+COSTLY_COPY_S = 60.0
+"""A copy that fails sooner has more likely timed out than burdened its donor."""
+
 SEEN_WITHIN_S = 1.0
 """How long to wait for the watch to deliver this node's own write before continuing."""
 
@@ -388,6 +391,7 @@ class Agent:
         """Perform the action, cancelling an interruptible one if the epoch or primary changes."""
         if step.action is None:
             return
+        began_s = self._clock.now_s()
         try:
             if isinstance(step.action, Start) and view.is_primary:
                 await self._start_unless_hopeless(step.action, view)
@@ -402,7 +406,7 @@ class Agent:
             if isinstance(step.action, BeginHandover):
                 self._failures.pop(OfferHandover.__name__, None)  # They concern an earlier request.
         except PrimacyError as error:
-            self._failed(step.action, error)
+            self._failed(step.action, error, self._clock.now_s() - began_s)
         await self._observe_once()
 
     async def _start_unless_hopeless(self, action: Start, view: View) -> None:
@@ -442,11 +446,12 @@ class Agent:
                 raise error
         return not performing.cancelled()
 
-    def _failed(self, action: Action, error: BaseException) -> None:
+    def _failed(self, action: Action, error: BaseException, spent_s: float) -> None:
         name = type(action).__name__
         self._events(Event("action-failed", {"action": name, "reason": str(error)}))
         failing = self._failures.get(name, NOT_FAILING)
-        self._failures[name] = failing.again(str(error), self._clock.now_s())
+        wasted_s = spent_s if isinstance(action, Clone) and spent_s >= COSTLY_COPY_S else 0.0
+        self._failures[name] = failing.again(str(error), self._clock.now_s(), wasted_s=wasted_s)
         self._reason = f"{name} failed: {error}"
 
     def _held_back(self, step: Plan) -> Plan:

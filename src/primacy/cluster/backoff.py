@@ -5,6 +5,7 @@ from dataclasses import dataclass
 RETRY_AFTER_S = 0.05
 RETRY_AFTER_MAX_S = 5.0
 """The cap on the retry delay, which doubles after each failure."""
+COSTLY_RETRY_AFTER_MAX_S = 3600.0
 DOUBLINGS_MAX = 64
 """Enough to reach any cap. A float overflows after 1023 doublings."""
 WHY_CHARACTERS_MAX = 200
@@ -21,8 +22,10 @@ class ActionBackoff:
     why: str = ""
     """The last error message."""
 
-    def again(self, why: str, now_s: float) -> "ActionBackoff":
+    def again(self, why: str, now_s: float, *, wasted_s: float = 0.0) -> "ActionBackoff":
+        """Count a failure. Repeated ones that each waste `wasted_s` of heavy work wait longer."""
         wait_s = min(RETRY_AFTER_MAX_S, RETRY_AFTER_S * 2.0 ** min(self.count, DOUBLINGS_MAX))
+        wait_s = max(wait_s, min(wasted_s * (self.count - 1), COSTLY_RETRY_AFTER_MAX_S))
         return ActionBackoff(self.count + 1, now_s + wait_s, why)
 
     def told(self, action: str, reason: str) -> str:

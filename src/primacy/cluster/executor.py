@@ -156,6 +156,7 @@ class Executor:
             await self._engine.clone(action.donor, show)
         finally:
             self.progress = ""
+        self._sight.note_copy(self._clock.now_s())
         await self._losses.ended(view, "cloned")
 
     async def _salvage(self, _: do.Salvage, view: View) -> None:

@@ -138,6 +138,10 @@ class View:
     """The number of consecutive failures, by action name."""
     why_failed: Mapping[str, str] = field(default_factory=dict)
     """The last error message, by action name."""
+    futile_copies: int = 0
+    """The copies made since this node was last a healthy replica for some time."""
+    copied_for_s: float = 0.0
+    """The time since the last of them."""
     error_for_s: float = 0.0
     """How long replication has shown an error."""
     blocked_for_s: float = 0.0

@@ -51,6 +51,9 @@ V = TypeVar("V")
 ALARM_SHOWN_S = 600.0
 """How long an unexpected acknowledger stays in the status, since it may come back."""
 
+CURED_AFTER_S = 10.0
+"""How long a replica must be healthy for its last copy to count as a success."""
+
 SINGLE_KEYS: dict[str, tuple[str, type]] = {
     EPOCH_KEY: ("epoch", int),
     PRIMARY_KEY: ("primary", PrimaryRecord),
@@ -252,6 +255,13 @@ class ViewBuilder:
         self._cut_at_s: dict[str, float] = {}
         self.shut_out: set[str] = set()
         self._detours = Detours()
+        self._futile_copies = 0
+        self._copied_at_s: float | None = None
+        self._healthy_since_s: float | None = None
+
+    def note_copy(self, now_s: float) -> None:
+        self._futile_copies += 1
+        self._copied_at_s, self._healthy_since_s = now_s, None
 
     def note_cut(self, clients: Iterable[str], now_s: float) -> None:
         """Record that `clients` were disconnected for acknowledging from outside the sync set."""
@@ -268,6 +278,10 @@ class ViewBuilder:
             has_moved = seen.received != was.received
         is_blocked = seen.sending.waiting_commits > 0 and not has_moved
         self._blocked_since_s = _since(self._blocked_since_s, is_blocked, now_s)
+        is_healthy = seen.replication.is_receiving and seen.replication.error is None
+        self._healthy_since_s = _since(self._healthy_since_s, is_healthy, now_s)
+        if _age_s(self._healthy_since_s, now_s) >= CURED_AFTER_S:
+            self._futile_copies = 0
         self._detours.observe(seen.replication, now_s)
         self.engine = seen
 
@@ -302,6 +316,8 @@ class ViewBuilder:
             transition=self.transition,
             diverged=dict(self.diverged),
             state_for_s=now_s - self._state_since_s,
+            futile_copies=self._futile_copies,
+            copied_for_s=_age_s(self._copied_at_s, now_s),
             error_for_s=_age_s(self._error_since_s, now_s),
             blocked_for_s=max(blocked_s, opening_s),
             unexpected_for_s=_age_s(self._unexpected_since_s, now_s),

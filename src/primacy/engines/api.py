@@ -147,6 +147,9 @@ class Observation:
     """
     settings_error: str = ""
     """Why the server runs with its previous settings instead of the configured ones."""
+    is_copy_useless: bool = False
+    """Whether the last failure to start or to replicate had a cause outside the data, such as a
+    setting. The node is then not copied, and a finding names the cause."""
     detail: str = ""
     """A human-readable reason for `state`."""
 

@@ -13,7 +13,7 @@ class LivenessTracker:
     """The recent health history of one server."""
 
     def __init__(self, clock: Clock, *, health_s: float) -> None:
-        self._clock = clock
+        self.clock = clock
         self._health_s = health_s
         self._silent_since_s: float | None = None
         """When the current run of failed checks began. None if the last check succeeded."""
@@ -27,13 +27,13 @@ class LivenessTracker:
     def missed(self) -> None:
         """Record that a health check timed out."""
         if self._silent_since_s is None:
-            self._silent_since_s = self._clock.now_s()
+            self._silent_since_s = self.clock.now_s()
 
     def heartbeat_age_s(self, heartbeat: int) -> float:
         """Record the current heartbeat and return the time since it last changed."""
         if heartbeat != self._heartbeat:
-            self._heartbeat, self._heartbeat_at_s = heartbeat, self._clock.now_s()
-        return self._clock.now_s() - self._heartbeat_at_s
+            self._heartbeat, self._heartbeat_at_s = heartbeat, self.clock.now_s()
+        return self.clock.now_s() - self._heartbeat_at_s
 
     async def answers(self, ask: Callable[[], Awaitable[object]]) -> bool:
         """Check that the server responds, before an operation that depends on it.
@@ -42,7 +42,7 @@ class LivenessTracker:
         any checks, as when the agent was paused, is not by itself a failure.
         """
         since_s = self._silent_since_s
-        now_s = self._clock.now_s()
+        now_s = self.clock.now_s()
         if since_s is not None and now_s - since_s >= (HEALTH_CHANCES - 1) * self._health_s:
             return False
         for _ in range(HEALTH_CHANCES):

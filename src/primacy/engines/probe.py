@@ -1,6 +1,7 @@
 """Observes a server, and reports a failure as a STOPPED or HUNG state instead of raising."""
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 from primacy.engines.api import Observation, ServerState
 from primacy.engines.liveness import LivenessTracker
@@ -34,9 +35,12 @@ async def look(
     except PrimacyError as error:
         if not process.is_alive():
             return silent(ServerState.STOPPED, "the server has just ended")
-        if is_starting():
-            return silent(ServerState.STOPPED, "the server is starting")
+        if is_starting() or process.is_starting:
+            seen = silent(ServerState.STOPPED, "the server is starting")
+            progress = process.start_findings(watching.clock.now_s())
+            return replace(seen, findings=(*seen.findings, *progress))
         watching.missed()
         return silent(ServerState.HUNG, error.what)
     watching.heard()
+    process.answered()
     return seen

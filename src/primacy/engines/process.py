@@ -8,18 +8,25 @@ import asyncio
 import shutil
 import signal
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from primacy.clock import Clock
 from primacy.engines.guard_supervisor import GuardSupervisor, attach, guard_spec, start_guard
 from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
-from primacy.model import Address
+from primacy.model import Address, Finding
+from primacy.runtime.activity import ProgressWatch, activity
 from primacy.runtime.outgoing import cut_outgoing
 
 SEARCH_PATH = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin"
 """Debian installs the server in a directory that is not on every user's PATH."""
 
-READY_POLL_S = 0.01
+READY_POLL_S, READY_POLL_MAX_S = 0.01, 0.25
+START_SHOWN_AFTER_S = 10.0
+START_STUCK_AFTER_S = 60.0
+
+STARTING_NAME = "starting"
+"""A file in the guard's directory, from the launch until the server first answers."""
 
 OUTPUT_NAME = "server.out"
 """The file in the guard's directory that receives the server's standard output and error."""
@@ -44,6 +51,49 @@ class ServerProcess:
         self._launcher = launcher
         self._unix_user = unix_user
         self._guarded: GuardSupervisor | None = None
+        self._is_starting = False
+        self._progress: ProgressWatch | None = None
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the server is alive and has never answered, under this agent or an earlier one.
+
+        Such a server may be recovering, so it never counts as hung.
+        """
+        return self._is_starting and self.is_alive()
+
+    def answered(self) -> None:
+        if self._is_starting:
+            self._is_starting, self._progress = False, None
+            with suppress(OSError):
+                (self._guard_dir / STARTING_NAME).unlink()
+
+    def idle_s(self, now_s: float) -> float:
+        """Return for how long a starting server has done no noticeable work."""
+        if self._guarded is None:
+            return 0.0
+        self._progress = self._progress or ProgressWatch(self._guarded.database.name.pid, now_s)
+        return self._progress.idle_s(now_s)
+
+    def start_findings(self, now_s: float) -> tuple[Finding, ...]:
+        """Describe the progress of a long start."""
+        if not self.is_starting or self._guarded is None:
+            return ()
+        idle_s, progress = self.idle_s(now_s), self._progress
+        if progress is None or (spent_s := now_s - progress.began_s) < START_SHOWN_AFTER_S:
+            return ()
+        message = (  # Coarse figures, because each change is written to the store.
+            f"its server has been starting for {spent_s // 10 * 10:.0f} s, and has read and written"
+            f" {progress.done.io_bytes >> 20} MB"
+        )
+        remedy = "Wait: recovery is not interrupted, however long it takes."
+        if idle_s >= START_STUCK_AFTER_S:
+            message += f", but nothing for {idle_s // 60:.0f} min"
+            pid = self._guarded.database.name.pid
+            remedy = (
+                f"Check its disk and its log. To start it anew, kill process {pid} on its host."
+            )
+        return (Finding("database", "warning", message, remedy),)
 
     @property
     def guarded(self) -> GuardSupervisor | None:
@@ -55,6 +105,7 @@ class ServerProcess:
         if not self.is_alive():
             await self._bury()
             self._guarded = await attach(self._guard_dir)
+            self._is_starting = (self._guard_dir / STARTING_NAME).exists()
         return self._guarded is not None
 
     async def start(
@@ -72,6 +123,9 @@ class ServerProcess:
             user=self._unix_user,
             environment={**(environment or {}), "PATH": SEARCH_PATH, "LC_ALL": "C.UTF-8"},
         )
+        self._is_starting, self._progress = True, None
+        with suppress(OSError):  # Only a later agent needs the file.
+            (self._guard_dir / STARTING_NAME).touch()
         try:
             self._guarded = await start_guard(spec, launcher=self._launcher)
         except Conflict:
@@ -99,9 +153,10 @@ class ServerProcess:
     ) -> None:
         """Wait until the server answers.
 
-        Raises `Rejected` with its last error if it exits, and `Unavailable` on a timeout.
+        Raises `Rejected` with its last error if it exits, and `Unavailable` once it has made no
+        progress for `within_s`. The server then still counts as starting, and can be awaited again.
         """
-        deadline_s = clock.now_s() + within_s
+        began_s = clock.now_s()
         while True:
             if not self.is_alive():
                 words = last_words().rstrip(".")
@@ -111,13 +166,15 @@ class ServerProcess:
             try:
                 await ask()
             except (Unavailable, OutcomeUnknown) as error:
-                if clock.now_s() >= deadline_s:
+                now_s = clock.now_s()
+                if min(self.idle_s(now_s), now_s - began_s) >= within_s:
                     raise Unavailable(
-                        f"no answer {within_s:.0f} s after the start",
-                        hint="Crash recovery may still be running. Check the server log.",
+                        f"the starting server has made no progress for {within_s:.0f} s",
+                        hint=f"It keeps running. Check its disk and its log, {log}.",
                     ) from error
-                await clock.sleep(READY_POLL_S)
+                await clock.sleep(min(READY_POLL_S + (now_s - began_s) / 100, READY_POLL_MAX_S))
             else:
+                self.answered()
                 return
 
     def is_alive(self) -> bool:
@@ -131,14 +188,18 @@ class ServerProcess:
             await self._bury()
 
     async def stop(self, *, within_s: float) -> None:
-        """Shut down cleanly with SIGTERM, and send SIGKILL after `within_s`."""
+        """Shut down cleanly with SIGTERM, and send SIGKILL after `within_s` without progress."""
+        pid = 0
         if self._guarded is not None and self.is_alive():
             self._guarded.database.kill(signal.SIGTERM)
-        try:
-            async with asyncio.timeout(within_s):
-                await self._bury()
-        except TimeoutError:
-            await self.kill()
+            pid = self._guarded.database.name.pid
+        while True:
+            before = activity(pid)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(within_s):
+                    return await self._bury()
+            if not activity(pid).has_advanced(before):
+                return await self.kill()
 
     def cut_outgoing(self, to: Address, *, only_undelivered: bool = False) -> int:
         """Shut down the server's outgoing connections to an address and return their number.

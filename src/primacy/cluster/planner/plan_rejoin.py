@@ -19,6 +19,7 @@ from primacy.cluster.actions import (
     act,
     wait,
 )
+from primacy.cluster.backoff import DOUBLINGS_MAX
 from primacy.cluster.planner.plan_task import is_to_be_copied
 from primacy.cluster.policy import Policy
 from primacy.cluster.upstreams import follows
@@ -38,6 +39,9 @@ HOPELESS_STARTS = 10
 """Consecutive failed starts (about half a minute) after which the data is set aside and the node is
 cloned, unless it is in the durability record.
 """
+
+COPIES_WITHOUT_DELAY = 2
+COPY_DELAY_S, COPY_DELAY_MAX_S = 30.0, 6 * 3600.0
 
 TORN = "a rewind of its data was interrupted"
 
@@ -64,7 +68,8 @@ def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     if is_to_be_copied(view):
         return plan_clone(view, policy, record, "a new copy was requested")
     failed_starts = view.failures.get(Start.__name__, 0)
-    if failed_starts >= HOPELESS_STARTS and is_spare(view, record):
+    is_hopeless = failed_starts >= HOPELESS_STARTS and is_spare(view, record)
+    if is_hopeless and not view.engine.is_copy_useless and copy_delay_s(view) <= 0:
         return plan_clone(view, policy, record, f"its server could not start {failed_starts} times")
     if found.count == 0 and found.is_certain:
         return act(
@@ -164,6 +169,24 @@ def plan_errant(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
 
 
 # ---- cloning and choosing a donor
+
+
+def copy_delay_s(view: View) -> float:
+    """Return how long to wait before another copy, after several that did not help for long."""
+    if view.futile_copies < COPIES_WITHOUT_DELAY:
+        return 0.0
+    doublings = min(view.futile_copies - COPIES_WITHOUT_DELAY, DOUBLINGS_MAX)
+    return min(COPY_DELAY_MAX_S, COPY_DELAY_S * float(1 << doublings)) - view.copied_for_s
+
+
+def plan_repair_by_copy(view: View, policy: Policy, record: PrimaryRecord, why: str) -> Plan:
+    """Plan a copy for a failure that may well come back after it."""
+    if (left_s := copy_delay_s(view)) > 0:
+        return wait(
+            f"{why}. {view.futile_copies} copies have not helped, so the next waits {left_s:.0f} s",
+            look_again_s=left_s,
+        )
+    return plan_clone(view, policy, record, why)
 
 
 def plan_clone(view: View, policy: Policy, record: PrimaryRecord, why: str) -> Plan:

@@ -32,6 +32,7 @@ from primacy.cluster.planner.plan_rejoin import (
     plan_diverged,
     plan_errant,
     plan_rejoin,
+    plan_repair_by_copy,
 )
 from primacy.cluster.planner.plan_task import is_to_be_copied, plan_task
 from primacy.cluster.policy import Policy
@@ -142,8 +143,10 @@ def _run_as_replica(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
     is_elsewhere = replication.is_purged and replication.upstream != source.upstream
     is_parted = replication.is_diverged and not view.is_salvage_hopeless
     is_broken = replication.error is not None and not is_parted and not is_elsewhere
-    if is_broken and view.store.pause is None and _is_repair_due(view, policy, record):
-        return plan_clone(view, policy, record, f"replication is broken: {replication.error}")
+    needs_copy = is_broken and not view.engine.is_copy_useless and not is_to_be_copied(view)
+    if needs_copy and view.store.pause is None and _is_repair_due(view, policy, record):
+        why = f"replication is broken: {replication.error}"
+        return plan_repair_by_copy(view, policy, record, why)
     if view.engine.needs_salvage:
         return _salvage(view, policy, record)
     taking_over = _take_over(view, policy, record)

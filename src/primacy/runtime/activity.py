@@ -1,0 +1,61 @@
+"""Measures the work of a process and its children, to tell a long operation from a stuck one."""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+PROGRESS_BYTES = 1 << 20
+PROGRESS_TICKS = 50
+"""Half a second of processor time. An idle server takes a while to use as much as either limit."""
+
+
+class Activity(NamedTuple):
+    """Totals since the processes began."""
+
+    io_bytes: int = 0
+    cpu_ticks: int = 0
+
+    def has_advanced(self, before: "Activity") -> bool:
+        return (
+            abs(self.io_bytes - before.io_bytes) >= PROGRESS_BYTES
+            or abs(self.cpu_ticks - before.cpu_ticks) >= PROGRESS_TICKS
+        )
+
+
+def children(pid: int) -> list[int]:
+    """Return the children of a process's main thread."""
+    try:
+        return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split()]
+    except OSError:
+        return []
+
+
+def activity(pid: int) -> Activity:
+    """Sum up `pid` and its descendants. What cannot be read counts as zero."""
+    io_bytes = cpu_ticks = 0
+    pending = [pid]
+    while pending:
+        pending += children(each := pending.pop())
+        with suppress(OSError):
+            fields = Path(f"/proc/{each}/stat").read_bytes().rpartition(b")")[2].split()
+            cpu_ticks += int(fields[11]) + int(fields[12])
+            counters = Path(f"/proc/{each}/io").read_bytes().split()
+            io_bytes += int(counters[1]) + int(counters[3])
+    return Activity(io_bytes, cpu_ticks)
+
+
+class ProgressWatch:
+    """Remembers when a process tree last did a noticeable amount of work."""
+
+    def __init__(self, pid: int, now_s: float) -> None:
+        self._pid = pid
+        self.began_s = self._advanced_s = self._measured_s = now_s
+        self.done = Activity()
+
+    def idle_s(self, now_s: float) -> float:
+        """Return the time since the last progress. It measures at most four times a second."""
+        if now_s - self._measured_s >= 0.25:
+            self._measured_s = now_s
+            if (current := activity(self._pid)).has_advanced(self.done):
+                self.done, self._advanced_s = current, now_s
+        return now_s - self._advanced_s
