@@ -9,6 +9,7 @@ import shutil
 import signal
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from primacy.clock import Clock
@@ -109,7 +110,11 @@ class ServerProcess:
         return self._guarded is not None
 
     async def start(
-        self, argv: Sequence[str], *, environment: Mapping[str, str] | None = None
+        self,
+        argv: Sequence[str],
+        *,
+        environment: Mapping[str, str] | None = None,
+        has_death_pipe: bool = False,
     ) -> None:
         """Start the server without waiting for it. Raises `Rejected` if it cannot be executed."""
         if self.is_alive():
@@ -126,6 +131,7 @@ class ServerProcess:
         self._is_starting, self._progress = True, None
         with suppress(OSError):  # Only a later agent needs the file.
             (self._guard_dir / STARTING_NAME).touch()
+        spec = replace(spec, has_death_pipe=has_death_pipe)
         try:
             self._guarded = await start_guard(spec, launcher=self._launcher)
         except Conflict:

@@ -213,7 +213,9 @@ class LocalCluster:
     def kill_host(self, node: NodeId) -> None:
         """Kill all of a node's processes at once, as a power failure would."""
         processes = self.all_of(node)
-        self.signal_parts(self.pids(node), signal.SIGKILL)
+        pids = self.pids(node)
+        send(processes, signal.SIGSTOP)  # None of them may notice the death of another.
+        self.signal_parts(pids, signal.SIGKILL)
         send(processes, signal.SIGKILL)
         self.reap(node)
 

@@ -14,6 +14,7 @@ import msgspec
 from primacy.clock import Clock
 from primacy.daemon.lifecycle import noted
 from primacy.errors import Unavailable
+from primacy.runtime.process_tree import kill_together, signal_each
 from primacy.runtime.processes import ProcessName, arguments_of, family, find_processes, watch
 
 EXIT_WITHIN_S = 30.0
@@ -98,13 +99,7 @@ def is_running(process: ProcessName) -> bool:
 
 def send(processes: Iterable[ProcessName], number: signal.Signals) -> None:
     """Signal the processes in order, skipping those that have exited."""
-    for process in processes:
-        watched = watch(process.pid, started=process.started)
-        if watched is not None:
-            try:
-                watched.kill(number)
-            finally:
-                watched.close()
+    signal_each(processes, number)
 
 
 async def terminate(processes: list[ProcessName], clock: Clock, within_s: float) -> None:
@@ -123,7 +118,7 @@ async def kill_all(find: Callable[[], list[ProcessName]], clock: Clock) -> None:
                 f"processes {', '.join(str(each.pid) for each in processes)} are still running",
                 hint="Check whether a service manager restarts them or a disk is hanging.",
             )
-        send(processes, signal.SIGKILL)
+        kill_together(processes.copy)
         await _exited(processes, clock, deadline_s)
 
 

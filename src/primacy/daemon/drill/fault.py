@@ -1,8 +1,7 @@
 """The primary's side of a drill: its agent causes the requested failure, at most once."""
 
-import signal
 import threading
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 
 import msgspec
@@ -17,7 +16,8 @@ from primacy.engines.layout import Layout
 from primacy.errors import PrimacyError
 from primacy.model import Revision
 from primacy.replication.records import PRIMARY_KEY, decoded
-from primacy.runtime.processes import ProcessName, watch
+from primacy.runtime.process_tree import kill_together
+from primacy.runtime.processes import ProcessName, family
 from primacy.telemetry import Event
 
 RETRY_S = 1.0
@@ -70,6 +70,4 @@ def _kill_database(parts: Components) -> None:
     path = Layout(parts.config.state_dir(parts.node)).guard / "guard.json"
     with suppress(OSError, msgspec.DecodeError):  # The drill then reports that nothing happened.
         name = msgspec.json.decode(path.read_bytes(), type=_GuardStatus).database
-        if (process := watch(name.pid, started=name.started)) is not None:
-            with closing(process):
-                process.kill(signal.SIGKILL)
+        kill_together(lambda: family(name))

@@ -1,8 +1,8 @@
 """Finds and kills the child processes of a PostgreSQL server.
 
 Each backend has its own session and survives the postmaster until its statement ends. The guard
-normally inherits and kills them. If the guard itself was killed, only their process titles still
-link them to this node.
+normally inherits and kills them. If it was killed along with its watchdog, only their process
+titles still link them to this node.
 """
 
 import asyncio
@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.runtime.process_tree import kill_together
 from primacy.runtime.processes import ProcessName, process_start_time, watch
 
 
@@ -28,10 +29,9 @@ def find_backends(settings: PostgresSettings) -> list[ProcessName]:
 
 async def kill_backends(settings: PostgresSettings) -> None:
     """Kill what is left of a server whose postmaster has exited, and wait until it is gone."""
-    for name in await asyncio.to_thread(find_backends, settings):
+    for name in await asyncio.to_thread(kill_together, lambda: find_backends(settings)):
         if process := watch(name.pid, started=name.started):
             with closing(process):
-                process.kill()
                 await process.exited()
 
 

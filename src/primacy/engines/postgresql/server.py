@@ -140,7 +140,8 @@ class Server:
         await to_its_end(self._prepare_files)
         self.is_detached, self._consistent_since_s = role.upstream is None, None
         config = f"--config-file={self.layout.config_file}"
-        await self.process.start([self.programs.path("postgres"), "-D", str(pgdata), config])
+        argv = [self.programs.path("postgres"), "-D", str(pgdata), config]
+        await self.process.start(argv, has_death_pipe=True)
 
     def _prepare_files(self) -> None:
         layout = self.layout
