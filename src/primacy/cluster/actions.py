@@ -113,7 +113,7 @@ class Claim(Action, frozen=True, kw_only=True):
 
     epoch: Epoch
     kind: str
-    """bootstrap, failover, restart (rule 5a) or switchover."""
+    """bootstrap, failover, restart (rule 5a), switchover or restore."""
     compared_seals: tuple[tuple[NodeId, Revision], ...] = ()
     handover_mod: Revision = Revision(0)
     accepted_loss: tuple[NodeId, ...] = ()
@@ -267,6 +267,25 @@ class EndTask(Action, frozen=True, kw_only=True):
     is_done: bool
 
 
+# ---- restore in place
+
+
+class StopWrites(Action, frozen=True, kw_only=True):
+    """Disable writes, and record where the log ends."""
+
+    epoch: Epoch
+
+
+class Reseed(Action, frozen=True, kw_only=True):
+    """Replace this node's data with the restored data, and refuse epochs below `epoch`."""
+
+    epoch: Epoch
+
+
+class FailRestore(Action, frozen=True, kw_only=True):
+    """Report that this node cannot start from the restored data."""
+
+
 AnyAction = (
     Initialise
     | Start
@@ -304,6 +323,9 @@ AnyAction = (
     | WithdrawHandover
     | EndRequest
     | EndTask
+    | StopWrites
+    | Reseed
+    | FailRestore
 )
 
 

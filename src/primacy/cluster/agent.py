@@ -11,6 +11,7 @@ loop wakes on events; only the database is polled.
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 
 from primacy.clock import Clock
 from primacy.cluster import idleness
@@ -24,6 +25,7 @@ from primacy.cluster.actions import (
     GiveUp,
     OfferHandover,
     Plan,
+    Reseed,
     Salvage,
     Start,
     wait,
@@ -96,12 +98,13 @@ class Agent:
         instance: str = "",
         restart: Callable[[], None] | None = None,
         may_idle: bool = False,
+        restore_dir: Path = Path(),
     ) -> None:
         """Create the agent.
 
         `show` receives a snapshot after each poll of the database. Once the records are loaded,
         `on_role` receives the role with every plan, and must not block. `instance` identifies this
-        process, and `restart` restarts it.
+        process, and `restart` restarts it. A restore in place puts its data in `restore_dir`.
         """
         self._node = node
         self._store = store
@@ -126,6 +129,7 @@ class Agent:
             events=events,
             seen=self._see,
             restart=restart,
+            restore_dir=restore_dir,
         )
         self._publisher = Publisher(node=node, store=store, clock=clock, events=events)
         self._wake = asyncio.Event()
@@ -401,7 +405,7 @@ class Agent:
             else:
                 await self._executor.perform(step.action, view)
             self._failures.pop(type(step.action).__name__, None)
-            if isinstance(step.action, Clone):
+            if isinstance(step.action, Clone | Reseed):
                 self._failures.clear()  # They concerned the data that was replaced.
             if isinstance(step.action, BeginHandover):
                 self._failures.pop(OfferHandover.__name__, None)  # They concern an earlier request.

@@ -5,6 +5,7 @@ plans again.
 """
 
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any  # Of the table of handlers: each takes the action that it stands for.
 
 from primacy.clock import Clock
@@ -12,6 +13,7 @@ from primacy.cluster import actions as do
 from primacy.cluster.divergence import DivergenceHandler
 from primacy.cluster.policy import Policy
 from primacy.cluster.primary_lease import PrimaryLease
+from primacy.cluster.restore_actions import RestoreHandler
 from primacy.cluster.step_timer import StepTimer
 from primacy.cluster.transactions import (
     ask_switchover_txn,
@@ -54,6 +56,7 @@ class Executor:
         events: Sink,
         seen: Callable[[Revision], Awaitable[None]],
         restart: Callable[[], None] | None,
+        restore_dir: Path = Path(),
     ) -> None:
         """Create the executor.
 
@@ -72,6 +75,9 @@ class Executor:
         self._restart = restart
         self._losses = DivergenceHandler(
             store=store, engine=engine, clock=clock, sight=sight, records=records
+        )
+        self._restores = RestoreHandler(
+            engine=engine, sight=sight, clock=clock, directory=restore_dir, commit=self._txn
         )
         self.steps = StepTimer(clock)
         self.progress = ""
@@ -119,6 +125,9 @@ class Executor:
             do.EndTask: self._end_task,
             do.StopDatabase: self._stop_database,
             do.RestartAgent: self._restart_agent,
+            do.StopWrites: self._restores.stop_writes,
+            do.Reseed: self._restores.reseed,
+            do.FailRestore: self._restores.fail,
         }
         name = type(action).__name__
         with self.steps.measure(name):
@@ -157,6 +166,8 @@ class Executor:
         finally:
             self.progress = ""
         self._sight.note_copy(self._clock.now_s())
+        if view.store.first_epoch and view.store.primary is not None:
+            await self._restores.note_new_data(view.store.primary.epoch)
         await self._losses.ended(view, "cloned")
 
     async def _salvage(self, _: do.Salvage, view: View) -> None:

@@ -33,7 +33,7 @@ class StepTimer:
         self.kind = _kind_of(store, node, epoch)
         self.reason = "recorded after an agent restart; the step times are unknown"
         before, accepted = store.durability, store.failover
-        if before is None or before.epoch == epoch:
+        if before is None or before.epoch == epoch or before.epoch < store.first_epoch:
             return  # The previous durability record is gone, so any possible loss is unknown.
         self.accepted_loss = () if accepted is None else accepted.accept_loss
         is_safe = before.acks > 0 or before.primary.node == node or bool(self.accepted_loss)
@@ -85,5 +85,5 @@ def _kind_of(store: StoreView, node: NodeId, epoch: Epoch) -> str:
         return "switchover"
     earlier = [known for known in store.branches if known < epoch]
     if not earlier:
-        return "bootstrap"
+        return "restore" if store.first_epoch else "bootstrap"
     return "restart" if store.branches[max(earlier)].node == node else "failover"

@@ -24,6 +24,7 @@ from primacy.replication.records import (
     SealNote,
     SwitchoverRequest,
 )
+from primacy.replication.restore import RestoreRecord
 
 DISK_FULL = "the disk of this node is full"
 """The common prefix of reasons that concern a full disk."""
@@ -77,6 +78,10 @@ class StoreView:
     task_mods: Mapping[NodeId, Revision] = field(default_factory=dict)
     diverged: Mapping[str, DivergedRecord] = field(default_factory=dict)
     """The records of diverged transactions by id, including dismissed ones."""
+    restore: RestoreRecord | None = None
+    restore_mod: Revision = Revision(0)
+    first_epoch: Epoch = Epoch(0)
+    """The epoch at which the history begins since the last restore in place, or 0."""
     recent_failover_count: int = 0
     """Automatic failovers of the last five minutes."""
 
@@ -132,6 +137,10 @@ class View:
     transition: Transition | None = None
     diverged: Mapping[Epoch, Diverged] = field(default_factory=dict)
     """The results of `save_diverged`, by the epoch that the log was compared with."""
+    data_epoch: Epoch = Epoch(0)
+    """The epoch that this agent last saw in the present data, or 0."""
+    copied_epoch: Epoch = Epoch(0)
+    """After a restore in place, the epoch from which this agent cloned the present data, or 0."""
     state_for_s: float = 0.0
     """How long the engine has been in its present state."""
     failures: Mapping[str, int] = field(default_factory=dict)

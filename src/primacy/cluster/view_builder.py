@@ -44,6 +44,7 @@ from primacy.replication.records import (
     SwitchoverRequest,
     decoded,
 )
+from primacy.replication.restore import FIRST_EPOCH_KEY, RESTORE_KEY, RestoreRecord
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -63,6 +64,8 @@ SINGLE_KEYS: dict[str, tuple[str, type]] = {
     FAILOVER_KEY: ("failover", FailoverRequest),
     PAUSE_KEY: ("pause", Pause),
     POLICY_KEY: ("policy", DurabilityPolicy),
+    RESTORE_KEY: ("restore", RestoreRecord),
+    FIRST_EPOCH_KEY: ("first_epoch", int),
 }
 """The `StoreView` field and the type of each singleton key."""
 
@@ -206,7 +209,7 @@ class Records:
             silent_for_s=self._suspicions.silent_for_s(now_s),
             suspicion=self._suspicions.phis(now_s),
             unfit_for_s={node: now_s - at_s for node, at_s in self._unfit_since_s.items()},
-            branches=dict(self._branches),
+            branches=self._current_branches(),
             diverged=dict(self._diverged),
             tasks={node: task for node, (task, _) in self._tasks.items()},
             task_mods={node: mod for node, (_, mod) in self._tasks.items()},
@@ -216,13 +219,20 @@ class Records:
             recent_failover_count=self._recent_failovers(wall_s),
         )
 
+    def _current_branches(self) -> dict[Epoch, BranchRecord]:
+        """Leave out the epochs of histories that a restore in place has discarded."""
+        first = self._record(FIRST_EPOCH_KEY)
+        if not isinstance(first, int):
+            return dict(self._branches)
+        return {epoch: each for epoch, each in self._branches.items() if epoch >= first}
+
     def _alone(self) -> dict[str, object]:
         """Return the `StoreView` fields for the singleton keys: each record and its revision."""
         found: dict[str, object] = {}
         for key, (record, item) in self._single.items():
             name = SINGLE_KEYS[key][0]
             found[name] = record
-            if key != PAUSE_KEY:
+            if key not in (PAUSE_KEY, FIRST_EPOCH_KEY):
                 found[f"{name}_mod"] = item.mod
         return found
 
@@ -245,6 +255,7 @@ class ViewBuilder:
         self._node = node
         self._agent = agent
         self.engine = Observation(state=ServerState.ABSENT)
+        self.data_epoch = self.copied_epoch = Epoch(0)
         self._state_since_s = now_s
         self._error_since_s: float | None = None
         self._blocked_since_s: float | None = None
@@ -283,6 +294,9 @@ class ViewBuilder:
         if _age_s(self._healthy_since_s, now_s) >= CURED_AFTER_S:
             self._futile_copies = 0
         self._detours.observe(seen.replication, now_s)
+        if seen.incarnation != was.incarnation:
+            self.data_epoch = self.copied_epoch = Epoch(0)
+        self.data_epoch = seen.received.epoch or self.data_epoch
         self.engine = seen
 
     def view(  # noqa: PLR0913 - one argument per input.
@@ -315,6 +329,8 @@ class ViewBuilder:
             page=page,
             transition=self.transition,
             diverged=dict(self.diverged),
+            data_epoch=self.data_epoch,
+            copied_epoch=self.copied_epoch,
             state_for_s=now_s - self._state_since_s,
             futile_copies=self._futile_copies,
             copied_for_s=_age_s(self._copied_at_s, now_s),

@@ -16,6 +16,7 @@ from primacy.coordination.api import Store
 from primacy.coordination.embedded.server import StoreServer, StoreSettings
 from primacy.daemon.adapter import EngineContext, adapter_for
 from primacy.daemon.components import Components, rng
+from primacy.engines.layout import Layout
 from primacy.model import NodeId
 
 WAN_POLICY = Policy(
@@ -125,6 +126,7 @@ async def agent_of(
             on_role=hooks.tell,
             instance=instance,
             restart=restart,
+            restore_dir=Layout(config.state_dir(node)).restore,
             # Other servers must be watched for changed settings and unknown replicas.
             may_idle=config.cluster.engine == "sqlite",
         )

@@ -4,6 +4,7 @@ STATE_DIR/data/            the data directory, marked by `primacy.json`
 STATE_DIR/incoming/        a data directory that is being created
 STATE_DIR/old-data/        the data that a clone replaced
 STATE_DIR/copies/          copies for other nodes, while they fetch them
+STATE_DIR/restore/         the data that a restore in place is preparing
 STATE_DIR/run/             sockets of the server
 STATE_DIR/guard/           the guard's own files
 STATE_DIR/secrets/         credentials, with mode 0600
@@ -38,6 +39,10 @@ class Layout:
     def copies(self) -> Path:
         """Copies of the data that other nodes are fetching. Not every engine uses it."""
         return self.root / "copies"
+
+    @property
+    def restore(self) -> Path:
+        return self.root / "restore"
 
     @property
     def run(self) -> Path:

@@ -8,12 +8,14 @@ docs/protocols/failover.md.
     this node was elected      plan_opening   write the epoch row, record the sync set
     this node is the primary   plan_primary   enable writes, maintain the sync set, switch over
     another node is primary    plan_replica   clone, rejoin, follow, take over
+    a restore in place         plan_restore   stop writes, replace the data, start from it
 """
 
 from primacy.cluster.actions import GiveUp, Plan, act, wait
 from primacy.cluster.planner.plan_opening import plan_opening
 from primacy.cluster.planner.plan_primary import plan_primary
 from primacy.cluster.planner.plan_replica import plan_replica
+from primacy.cluster.planner.plan_restore import plan_after_switch, plan_first_election
 from primacy.cluster.planner.plan_vacant import plan_vacant
 from primacy.cluster.policy import Policy
 from primacy.cluster.view import View
@@ -39,6 +41,10 @@ def _next(view: View, policy: Policy) -> Plan:
         return wait(
             "the store has not responded for a full lease: it has no majority or is unreachable"
         )
+    return plan_after_switch(view, policy) or _by_role(view, policy)
+
+
+def _by_role(view: View, policy: Policy) -> Plan:
     record = view.store.primary
     if record is None:
         return _without_record(view, policy)
@@ -88,4 +94,4 @@ def _without_record(view: View, policy: Policy) -> Plan:
                 "there is no primary record",
             )
         )
-    return plan_vacant(view, policy)
+    return plan_first_election(view) or plan_vacant(view, policy)

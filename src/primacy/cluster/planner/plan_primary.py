@@ -8,6 +8,7 @@ from primacy.cluster.actions import (
     AskSwitchover,
     BeginHandover,
     EndRequest,
+    ForgetOldData,
     GiveUp,
     OfferHandover,
     Open,
@@ -18,6 +19,7 @@ from primacy.cluster.actions import (
     wait,
 )
 from primacy.cluster.planner.plan_opening import make_able, other_ack_on
+from primacy.cluster.planner.plan_restore import plan_stop
 from primacy.cluster.planner.plan_step_down import why_give_up
 from primacy.cluster.planner.plan_sync_set import carry_on, resend, steer
 from primacy.cluster.planner.plan_task import plan_task
@@ -59,9 +61,9 @@ def plan_primary(view: View, policy: Policy) -> Plan:
         )
     if view.store.handover is not None:
         return _during_handover(view, policy)
-    void = _void_request(view, record)
-    if void is not None:
-        return void
+    first = plan_stop(view, policy, record) or _void_request(view, record)
+    if first is not None:
+        return first
     if view.page.state != "open" or view.engine.is_read_only:
         return _open(view, record)
     return _go_on(view, policy, record)
@@ -92,6 +94,8 @@ def _go_on(view: View, policy: Policy, record: DurabilityRecord) -> Plan:
     step = other_ack_on(view, policy) or steer(view, policy, record)
     if step.action is not None:
         return step
+    if view.engine.has_old_data and view.store.first_epoch and view.store.restore is None:
+        return act(ForgetOldData(reason="the restore is complete: removing the discarded data"))
     return _return_to_preferred(view, policy, record, step) or step
 
 

@@ -1,0 +1,145 @@
+"""Plans a node's part in a restore in place (docs/protocols/restore.md).
+
+Before the switch, the primary disables writes. After it, a node that holds the discarded history
+only stops its server and replaces its data: one node with the restored data, and the others with a
+clone. That one node alone is elected until the new history has a durability record.
+"""
+
+from primacy.cluster.actions import (
+    Claim,
+    DropLease,
+    EndRequest,
+    FailRestore,
+    GiveUp,
+    Kill,
+    Plan,
+    Reseed,
+    Start,
+    StopWrites,
+    act,
+    wait,
+)
+from primacy.cluster.planner.plan_rejoin import HOPELESS_STARTS, plan_clone
+from primacy.cluster.planner.plan_sync_set import carry_on, steer
+from primacy.cluster.policy import Policy
+from primacy.cluster.view import DISK_FULL, View
+from primacy.engines.api import ServerState
+from primacy.model import Epoch
+from primacy.replication.records import SWITCHOVER_KEY, DurabilityRecord
+from primacy.replication.restore import RestoreRecord
+
+DISCARDED = "a restore in place has discarded this node's data"
+
+
+def plan_stop(view: View, policy: Policy, record: DurabilityRecord) -> Plan | None:
+    """Plan for an established primary while a restore forbids writes (rule 1)."""
+    restore, switchover = view.store.restore, view.store.switchover
+    if restore is None or restore.first_epoch:
+        return None
+    if switchover is not None:  # Ending it also invalidates an offer in flight.
+        return act(
+            EndRequest(
+                key=SWITCHOVER_KEY,
+                mod=view.store.switchover_mod,
+                request_id=switchover.request_id,
+                is_done=False,
+                reason="a restore in place is in progress",
+            )
+        )
+    end = restore.stopped_at
+    if not view.engine.is_read_only:
+        # Waiting commits keep writes from being disabled, and may need another sync set.
+        change = view.transition
+        step = carry_on(view, policy, record, change) if change else steer(view, policy, record)
+        if step.action is not None:
+            return step
+    elif end is not None and end.epoch == record.epoch:
+        return wait(f"writes are disabled at {end} for a restore in place: see `primacy jobs`")
+    return act(StopWrites(epoch=record.epoch, reason="a restore in place was requested"))
+
+
+def is_discarded(view: View) -> bool:
+    """Whether this node's data belongs to a history that a restore has replaced (rule 4).
+
+    A later epoch in the log proves nothing: a MySQL replica that ran without its agent appends the
+    new history's transactions to its old data.
+    """
+    first = view.store.first_epoch
+    if view.engine.state is ServerState.ABSENT:
+        return False
+    return max(view.engine.sealed_epoch, view.copied_epoch) < first or 0 < view.data_epoch < first
+
+
+def plan_after_switch(view: View, policy: Policy) -> Plan | None:
+    """Plan for a node that cannot take part in the new history yet, or else return None."""
+    first, primary = view.store.first_epoch, view.store.primary
+    if not first:
+        return None
+    if is_discarded(view) and (stopping := _stop_server(view)) is not None:
+        return stopping
+    if _own_attempt(view) is not None and (step := _as_restoring_node(view)) is not None:
+        return step
+    if primary is not None and primary.epoch < first:
+        return wait(f"a restore in place has ended epoch {primary.epoch}: its lease must end first")
+    return _replace_data(view, policy) if is_discarded(view) else None
+
+
+def plan_first_election(view: View) -> Plan | None:
+    """Plan without a primary while the new history has no durability record (rule 5)."""
+    if not _is_starting(view):
+        return None
+    if _own_attempt(view) is None:
+        return wait("a restore in place is in progress: only the restoring node can be elected")
+    if view.store.pause is not None:
+        return wait("paused: the restored data starts after `primacy resume`")
+    reason = f"{view.node} has the restored data"
+    return act(Claim(epoch=Epoch(view.store.epoch + 1), kind="restore", reason=reason))
+
+
+def _is_starting(view: View) -> bool:
+    durability = view.store.durability
+    return durability is not None and durability.epoch < view.store.first_epoch
+
+
+def _own_attempt(view: View) -> RestoreRecord | None:
+    """Return the attempt by which this node is to start the new history, if there is one."""
+    record = view.store.restore
+    if record is None or record.node != view.node or record.failure or not record.first_epoch:
+        return None
+    return record if _is_starting(view) else None
+
+
+def _stop_server(view: View) -> Plan | None:
+    led = max(
+        view.lease.epoch if view.lease else Epoch(0),
+        view.page.epoch if view.page.state != "closed" else Epoch(0),
+    )
+    if led:
+        return act(GiveUp(epoch=led, reason=DISCARDED))
+    if view.engine.state is not ServerState.STOPPED:
+        return act(Kill(reason=DISCARDED))
+    return None if view.lease is None else act(DropLease(reason=DISCARDED))
+
+
+def _as_restoring_node(view: View) -> Plan | None:
+    first = view.store.first_epoch
+    if view.engine.state is ServerState.ABSENT or is_discarded(view):
+        if view.store.epoch >= first:  # Other nodes may have cloned what it had before.
+            return act(FailRestore(reason="the restored data is gone"))
+        return act(Reseed(epoch=first, reason="replacing its data with the restored data"))
+    if view.engine.is_disk_full:
+        return act(FailRestore(reason=DISK_FULL))
+    if view.failures.get(Start.__name__, 0) >= HOPELESS_STARTS:
+        return act(FailRestore(reason=view.why_failed.get(Start.__name__, "its server failed")))
+    return None
+
+
+def _replace_data(view: View, policy: Policy) -> Plan:
+    primary = view.store.primary
+    if primary is None or primary.node == view.node:
+        return wait(f"{DISCARDED}: it cannot be elected, and waits for a primary to clone from")
+    if view.store.pause is not None:
+        return wait(f"paused: no rejoins; {DISCARDED}")
+    if view.engine.is_disk_full:
+        return wait(f"{DISK_FULL}: it is cloned once there is space")
+    return plan_clone(view, policy, primary, DISCARDED)

@@ -1,0 +1,102 @@
+"""The store transactions of a restore in place, and the reads on which they are based.
+
+begin     stops writes, or replaces an attempt   compares the record and the durability record
+stopped   reports where the log ends             compares the record and the primary record
+switch    discards the old history               compares the record and the epoch
+failure   gives up the attempt                   compares the record
+end       removes the record                     compares the record
+
+See docs/protocols/restore.md. The job in `daemon/restore/` and the simulator both use this module.
+"""
+
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from primacy.cluster.view import StoreView
+from primacy.cluster.view_builder import Records
+from primacy.coordination.api import Compare, Delete, Put, Store, Txn, unchanged
+from primacy.model import Epoch, NodeId, Position, Revision
+from primacy.replication.records import DURABILITY_KEY, EPOCH_KEY, PRIMARY_KEY, decoded, encoded
+from primacy.replication.restore import FIRST_EPOCH_KEY, RESTORE_KEY, RestoreRecord
+
+
+def seed_path(directory: Path, attempt: str) -> Path:
+    """Where a node puts the restored data, given its `Layout.restore`."""
+    return directory / attempt / "data"
+
+
+async def read_first_epoch(store: Store) -> Epoch:
+    """Return the epoch at which the current history begins, or 0 if there was no restore."""
+    items = (await store.range(FIRST_EPOCH_KEY)).items
+    return Epoch(decoded(int, items[0].value) if items else 0)
+
+
+async def read_stop(store: Store, epoch: Epoch) -> Position | None:
+    """Return the end of the log if the primary of `epoch` has disabled writes for a restore."""
+    for item in (await store.range(RESTORE_KEY)).items:
+        end = decoded(RestoreRecord, item.value).stopped_at
+        if end is not None and end.epoch == epoch:
+            return end
+    return None
+
+
+async def read_view(store: Store) -> StoreView:
+    """Read the keys on which the job decides. They need not be of the same revision."""
+    keys = (RESTORE_KEY, DURABILITY_KEY, EPOCH_KEY, FIRST_EPOCH_KEY, PRIMARY_KEY)
+    records = Records(NodeId(""), 0.0)
+    records.load([item for key in keys for item in (await store.range(key)).items], Revision(0), 0)
+    return records.view(0.0, 0.0)
+
+
+def is_complete(store: StoreView) -> bool:
+    """Whether this attempt's history has a durability record, so that it may have writes."""
+    record, durability = store.restore, store.durability
+    return bool(record and durability and 0 < record.first_epoch <= durability.epoch)
+
+
+def begin_txn(store: StoreView, attempt: str, node: NodeId) -> Txn:
+    """Begin an attempt, unless `is_complete`. The comparisons keep that from changing meanwhile."""
+    stopped_at = store.restore.stopped_at if store.restore else None
+    record = RestoreRecord(attempt=attempt, node=node, stopped_at=stopped_at)
+    compares = (_same_attempt(store), unchanged(DURABILITY_KEY, store.durability_mod))
+    return Txn(compares, (_put(record),))
+
+
+def stopped_txn(store: StoreView, record: RestoreRecord, end: Position) -> Txn:
+    compares = (_same_attempt(store), unchanged(PRIMARY_KEY, store.primary_mod))
+    return Txn(compares, (_put(replace(record, stopped_at=end)),))
+
+
+def switch_txn(store: StoreView, record: RestoreRecord) -> Txn:
+    """Begin a new history above every epoch for which a node may be sealed.
+
+    Writing the epoch also fails every claim and swap that was planned in the old history.
+    """
+    skipped = Epoch(store.epoch + 1)
+    first = Epoch(skipped + 1)
+    return Txn(
+        (_same_attempt(store), unchanged(EPOCH_KEY, store.epoch_mod)),
+        (
+            Put(EPOCH_KEY, encoded(skipped)),
+            Put(FIRST_EPOCH_KEY, encoded(first)),
+            _put(replace(record, first_epoch=first)),
+        ),
+    )
+
+
+def failure_txn(store: StoreView, record: RestoreRecord, reason: str) -> Txn:
+    return Txn((_same_attempt(store),), (_put(replace(record, failure=reason)),))
+
+
+def end_txn(store: StoreView) -> Txn:
+    """Remove the record of a complete restore, or of one that is cancelled before the switch."""
+    return Txn((_same_attempt(store),), (Delete(RESTORE_KEY),))
+
+
+def _same_attempt(store: StoreView) -> Compare:
+    return unchanged(RESTORE_KEY, store.restore_mod)
+
+
+def _put(record: RestoreRecord) -> Put:
+    return Put(RESTORE_KEY, encoded(record))

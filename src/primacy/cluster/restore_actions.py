@@ -1,0 +1,55 @@
+"""Performs a node's actions in a restore in place. Engine and store errors propagate."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from primacy.clock import Clock
+from primacy.cluster import actions as do
+from primacy.cluster.restore import failure_txn, seed_path, stopped_txn
+from primacy.cluster.view import View
+from primacy.cluster.view_builder import ViewBuilder
+from primacy.coordination.api import Txn
+from primacy.engines.api import Engine
+from primacy.errors import InvariantBroken, PrimacyError
+from primacy.model import Epoch, Position
+from primacy.replication.restore import RestoreRecord
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoreHandler:
+    engine: Engine
+    sight: ViewBuilder
+    clock: Clock
+    directory: Path
+    """The node's `Layout.restore`."""
+    commit: Callable[[Txn, str], Awaitable[None]]
+    """Commits a transaction or raises `Conflict`, in which the second argument names it."""
+
+    async def stop_writes(self, action: do.StopWrites, view: View) -> None:
+        end = Position(action.epoch, await self.engine.close_doors())
+        await self.commit(stopped_txn(view.store, _record(view), end), "stop")
+
+    async def reseed(self, action: do.Reseed, view: View) -> None:
+        """A failure may have used up the seed, so it ends the attempt."""
+        try:
+            await self.engine.reseed(seed_path(self.directory, _record(view).attempt), action.epoch)
+        except (PrimacyError, OSError) as error:
+            await self.fail(do.FailRestore(reason=str(error)), view)
+            raise
+        await self.note_new_data(action.epoch)
+
+    async def fail(self, action: do.FailRestore, view: View) -> None:
+        await self.commit(failure_txn(view.store, _record(view), action.reason), "failure")
+
+    async def note_new_data(self, epoch: Epoch) -> None:
+        """Remember the epoch that new data came from, until the node has followed or led one."""
+        seen = await self.engine.observe()
+        self.sight.observe(seen, self.clock.now_s())
+        self.sight.data_epoch, self.sight.copied_epoch = seen.received.epoch, epoch
+
+
+def _record(view: View) -> RestoreRecord:
+    if view.store.restore is None:
+        raise InvariantBroken("restore-has-a-record", "a restore was planned without its record")
+    return view.store.restore
