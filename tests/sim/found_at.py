@@ -103,4 +103,7 @@ FOUND_AT: dict[str, int] = {
     "snapshot-configuration-ignored": 23,
     "restart-with-initial-voters": 23,
     "empty-disk-takes-old-place": 95,
+    "discarded-data-kept": 8_000_001,
+    "reopened-after-the-stop": 8_000_001,
+    "switch-missed": 8_000_002,
 }

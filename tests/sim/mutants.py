@@ -23,6 +23,7 @@ from tests.sim import planted_cluster as cluster
 from tests.sim import planted_late as late
 from tests.sim import planted_membership as membership
 from tests.sim import planted_raft as raft
+from tests.sim import planted_restore as restore
 from tests.sim import planted_server as server
 from tests.sim import planted_sqlite as sqlite
 from tests.sim import planted_store as store
@@ -144,6 +145,10 @@ MUTANTS: dict[str, Assembly] = {
     "swap-after-its-lease": with_parts(client=cluster.SwapsAfterItsLease),
     "swap-whatever-stands": with_parts(client=cluster.SwapsWhateverStands),
     "offer-after-its-request": with_parts(client=cluster.OffersAfterTheRequest),
+    # Restore in place
+    "discarded-data-kept": with_parts(agent=restore.KeepsDiscardedData),
+    "switch-missed": with_parts(agent=restore.MissesTheSwitch),
+    "reopened-after-the-stop": with_parts(agent=restore.ReopensAfterTheStop),
     # Database
     "silent-while-locked-out": with_parts(engine=server.SilentWhileLockedOut),
     "ack-before-recorded": with_parts(engine=server.AcknowledgesUnrecorded),

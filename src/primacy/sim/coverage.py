@@ -14,6 +14,7 @@ COMMON = (
     "crash lost unsynced data",
     "guard killed at the deadline",
     "clone",
+    "restore completed",
     "diverged log",
     "unacknowledged tail cut",
     "store snapshot saved",

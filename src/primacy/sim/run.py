@@ -31,7 +31,7 @@ from primacy.sim.core.trace import Trace
 from primacy.sim.core.world import NodeClock, Process, World
 from primacy.sim.engines.engine_model import ModelEngine
 from primacy.sim.engines.sqlite_model import SqliteModel
-from primacy.sim.faults.context import FaultContext
+from primacy.sim.faults.context import Client, FaultContext
 from primacy.sim.faults.injector import FaultInjector
 from primacy.sim.liveness import LivenessCheck
 from primacy.sim.node import Node, Parts
@@ -160,6 +160,7 @@ class Run:
             primary=self._primary,
             ask_switchover=self._ask_switchover,
             write=self._write,
+            spawn=self._spawn,
             moments=self.invariants.moments,
             ledger=self.invariants.ledger,
         )
@@ -328,6 +329,8 @@ class Run:
         healing.check_whole()
 
     def _unserved(self, writers: list[Writer], healed_at_s: float) -> str:
+        if self.faults.restores.is_running:
+            return "a restore in place has not finished"
         ok_at_s = max((writer.ok_at_s for writer in writers), default=inf)
         return "" if ok_at_s > healed_at_s + 1.0 else "no write was acknowledged through a router"
 
@@ -349,14 +352,17 @@ class Run:
 
     def _write(self, op: Op) -> None:
         if self._operator is None:
-            self._operator = asyncio.Queue()
-            store, requests = self._new_store(NodeId(CLIENT_HOST), self.client), self._operator
-            self._loop.run_inside(
-                lambda: self._loop.create_task(
-                    write_in_order(store, SimClock(self.world, self.client), requests)
-                ).add_done_callback(self._client_ended)
-            )
+            self._operator = requests = asyncio.Queue()
+            self._spawn(lambda store, clock: write_in_order(store, clock, requests))
         self._loop.run_inside(partial(self._operator.put_nowait, op))
+
+    def _spawn(self, client: Client) -> None:
+        store = self._new_store(NodeId(CLIENT_HOST), self.client)
+        self._loop.run_inside(
+            lambda: self._loop.create_task(
+                client(store, SimClock(self.world, self.client))
+            ).add_done_callback(self._client_ended)
+        )
 
     async def _ask(self, key: str, value: bytes) -> None:
         """Write a request. Its lease, if any, may outlast it and overlap the next request."""

@@ -93,6 +93,10 @@ MEMBERSHIP_EVERY, MEMBERSHIP_PLACE = 36, 23
 """One Raft seed in 36 changes the members all the time."""
 
 
+RESTORE_EVERY, RESTORE_PLACE = 72, 39
+RESTORE_SEEDS = range(8_000_000, 9_000_000)
+"""These seeds, and one in 72 of the others, add restores in place to their faults."""
+
 REGION_SEEDS = range(9_000_000, 10_000_000)
 """These seeds have sites, acknowledgements from another site and, mostly, a reserved replica."""
 
@@ -129,7 +133,28 @@ def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft
         setup = replace(_of_the_store(setup), faults=faults, fault_every_s=every_s)
     if seed in REGION_SEEDS:
         setup = _with_sites(setup)
+    elif seed in RESTORE_SEEDS or seed % RESTORE_EVERY == RESTORE_PLACE:
+        setup = _with_restores(setup)
     return replace(setup, ack_on=setup.policy.ack_on, consensus=consensus)
+
+
+def _with_restores(setup: Setup) -> Setup:
+    """Make a third of the faults restores, and sometimes delay a node that is not needed."""
+    rng, policy = random.Random(f"{setup.seed}/restores"), setup.policy
+    is_spare = len(setup.data_nodes) > policy.acks + 1 > 1 and not policy.never_promote
+    if is_spare and rng.random() < 0.3:
+        late = frozenset([rng.choice(setup.data_nodes)])
+        preferred = policy.preferred - late
+        policy = replace(
+            policy,
+            passive=late,
+            never_promote=late,
+            delayed=late,
+            preferred=preferred,
+            upstreams={},
+        )
+    weight = sum(weight for _, weight in setup.faults) / 2
+    return replace(setup, policy=policy, faults=(*setup.faults, ("restore", weight)))
 
 
 def _with_sites(setup: Setup) -> Setup:

@@ -8,7 +8,8 @@ import asyncio
 import random
 from collections.abc import Callable, Sequence
 
-from primacy.coordination.api import Op, Put, Txn
+from primacy.clock import Clock
+from primacy.coordination.api import Op, Put, Store, Txn
 from primacy.errors import PrimacyError
 from primacy.model import Epoch, NodeId
 from primacy.sim.checks.invariants import ONCE_PREFIX, Invariants
@@ -216,7 +217,7 @@ async def write_once(store: SimStore, clock: SimClock, name: str, every_s: float
         await clock.sleep(every_s)
 
 
-async def write_in_order(store: SimStore, clock: SimClock, requests: "asyncio.Queue[Op]") -> None:
+async def write_in_order(store: Store, clock: Clock, requests: "asyncio.Queue[Op]") -> None:
     """Apply queued writes in order, retrying each until it succeeds, as an operator would.
 
     The store refuses an abandoned attempt once a later write has been applied.

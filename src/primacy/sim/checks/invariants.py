@@ -34,6 +34,7 @@ from primacy.replication.records import (
     SealNote,
     decoded,
 )
+from primacy.replication.restore import FIRST_EPOCH_KEY
 from primacy.sim.checks.history import StoreHistory
 from primacy.sim.checks.ledger import Ledger
 from primacy.sim.core.triggers import Trigger, Triggers
@@ -166,6 +167,8 @@ class Invariants:
                 self._on_primary(change)
             elif change.key == DURABILITY_KEY and change.after is not None:
                 self._on_durability(decoded(DurabilityRecord, change.after.value))
+            elif change.key == FIRST_EPOCH_KEY and change.after is not None:
+                self.ledger.switched(Epoch(decoded(int, change.after.value)))
             elif change.key.startswith(SEALS_PREFIX) and change.after is not None:
                 note = decoded(SealNote, change.after.value)
                 self.ledger.sealed(note)

@@ -11,6 +11,7 @@ from primacy.model import Epoch, Incarnation, Member, NodeId
 from primacy.replication.durability import seals_needed
 from primacy.replication.pull.acks import AckOn
 from primacy.replication.records import DurabilityRecord, SealNote
+from primacy.sim.checks.restores import Restores
 from primacy.sim.core.triggers import Trigger, Triggers
 from primacy.sim.core.world import World
 from primacy.sim.engines.engine_log import Files, Record
@@ -33,6 +34,7 @@ class Ledger:
         self.late_count = 0
         self.lost_count = 0
         """The number of acknowledged writes that were lost while the policy allowed it."""
+        self.restores = Restores(fail)
         self._world = world
         self._fail = fail
         self._moments = moments
@@ -54,6 +56,14 @@ class Ledger:
 
     def claimed(self, epoch: Epoch, node: NodeId) -> None:
         self._primaries.setdefault(epoch, node)
+        self.restores.check_current(self.engines[node].files, epoch, f"{node} was elected")
+
+    def switched(self, first_epoch: Epoch) -> None:
+        """A restore in place gives up every earlier write, which must be archived by now."""
+        kept = () if self._is_loss_in_force else self.acknowledged.values()
+        self.restores.switched(first_epoch, kept)
+        self.acknowledged.clear()
+        self._unprotected.clear()
 
     def sealed(self, note: SealNote) -> None:
         """Check that a published seal, and the position in it, are durable on the node's disk."""
@@ -132,6 +142,13 @@ class Ledger:
         if not self.durability:
             return True
         record = self.durability[max(self.durability)]
+        first = self.restores.first_epoch
+        if first and not any(
+            min(each.files.history, each.files.sealed_epoch) >= first
+            for name, each in self.engines.items()
+            if name not in (node, *self._policy.never_promote)
+        ):
+            return record.epoch < first  # Only the job can restore the data again.
 
         def is_intact(member: Member) -> bool:
             files = self.engines[member.node].files
@@ -171,7 +188,9 @@ class Ledger:
         """Check that a node whose acknowledgement a primary counts is in the recorded sync set."""
         if engine.is_read_only or not engine.epoch:
             return
-        record = self.durability.get(engine.epoch)
+        record, files = self.durability.get(engine.epoch), self.engines[node].files
+        if files.incarnation == incarnation:
+            self.restores.check_current(files, engine.epoch, f"{node} acknowledges")
         if record is None or not record.names(node, incarnation):
             self._fail(
                 "acks-come-from-the-recorded-set",
@@ -329,6 +348,8 @@ class Ledger:
         """Check a write that the primary reports as committed against the replicas' disks."""
         self.commits_count += 1
         self._committed.add(record.uid)
+        if self.restores.is_discarded_commit(record):
+            return
         durability = self.durability.get(engine.epoch)
         if durability is None:
             self._fail(

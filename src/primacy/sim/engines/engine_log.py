@@ -52,6 +52,7 @@ class Files:
         "committed",
         "excluded",
         "has_old_data",
+        "history",
         "incarnation",
         "is_cut",
         "led_epoch",
@@ -64,6 +65,8 @@ class Files:
 
     def __init__(self) -> None:
         self.incarnation: Incarnation | None = None
+        self.history = Epoch(0)
+        """The first epoch of the restored history of this data. Only checks read it."""
         self.log: list[Record] = []
         self.synced = 0
         self.applied = 0
@@ -193,7 +196,7 @@ class Files:
         """
         self.log = donor.log[: donor.backed_up()]
         self.synced = self.applied = self.committed = len(self.log)
-        self.incarnation = incarnation
+        self.incarnation, self.history = incarnation, donor.history
         self.broken_at = None
         self.led_epoch = Epoch(0)
         self.is_cut = False

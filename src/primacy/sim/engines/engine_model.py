@@ -5,9 +5,10 @@ One agent calls one method at a time. A call fails if the server exits.
 
 import asyncio
 from collections.abc import Collection, Sequence
+from pathlib import Path
 
 from primacy.engines.api import Branch, Capabilities, Diverged, Observation, ProgressSink
-from primacy.errors import Conflict, Rejected, Unavailable
+from primacy.errors import Conflict, NotFound, Rejected, Unavailable
 from primacy.model import Epoch, NodeId
 from primacy.replication.pull.acks import AckOn
 from primacy.sim.core.loop import fail, resolve
@@ -72,6 +73,20 @@ class ModelEngine(ModelServer):
         await self._pass(START_S)
         if self.files.is_absent:
             self.files.incarnation = self._new_incarnation()
+
+    async def reseed(self, seed: Path, epoch: Epoch) -> None:
+        """A crash can use up the seed without installing it, or install it without the seal."""
+        await self.kill()
+        if seed.parent.name not in self.seeds:
+            raise NotFound("the restored data is gone", hint="Restore it again.")
+        self.seeds.remove(seed.parent.name)
+        await self._pass(START_S)
+        files = self.files_type()
+        files.incarnation, files.history = self._new_incarnation(), epoch
+        files.sealed_epoch, files.has_old_data = self.files.sealed_epoch, True
+        self.witnesses.disk_replaced(self)
+        self.files, self.cannot_start = files, None
+        await self._note(epoch)
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
         """The old server runs, and acknowledges, until the backup has arrived."""

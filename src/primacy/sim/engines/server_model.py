@@ -58,6 +58,8 @@ class ModelServer:
         self.disk = disk
         self.witnesses = witnesses
         self.files = self.files_type()
+        self.seeds: set[str] = set()
+        """The attempts of a restore in place whose data is on this disk."""
         self.fleet: dict[NodeId, ModelServer] = {}
         self.is_read_only = True
         self.acks = 0
@@ -123,6 +125,7 @@ class ModelServer:
         self.crash()
         self.witnesses.disk_replaced(self)
         self.files = self.files_type()
+        self.seeds.clear()
         self.cannot_start = None
 
     def give_back(self, files: Files) -> None:

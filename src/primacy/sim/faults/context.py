@@ -5,9 +5,10 @@ use. Adding or removing a fault therefore does not change the draws of the other
 """
 
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 
-from primacy.coordination.api import Op
+from primacy.clock import Clock
+from primacy.coordination.api import Op, Store
 from primacy.model import NodeId
 from primacy.sim.checks.ledger import Ledger
 from primacy.sim.core.network import Network
@@ -16,6 +17,7 @@ from primacy.sim.core.world import Process, World
 from primacy.sim.node import Node
 
 Action = Callable[..., None]
+Client = Callable[[Store, Clock], Coroutine[None, None, None]]
 
 SETTLED_TRIES = 64
 """Enough attempts for eight lease TTLs."""
@@ -36,6 +38,7 @@ class FaultContext:
         primary: Callable[[], NodeId | None],
         ask_switchover: Callable[[NodeId | None], None],
         write: Callable[[Op], None],
+        spawn: Callable[[Client], None],
         moments: Triggers,
         ledger: Ledger,
     ) -> None:
@@ -53,6 +56,8 @@ class FaultContext:
         self.ask_switchover = ask_switchover
         self.write = write
         """Queues a store write. The writes run in order, and each is retried until it succeeds."""
+        self.spawn = spawn
+        """Runs a coroutine on the clients' host, with a store client of its own."""
         self.ledger = ledger
         self.rng: random.Random = world.stream("faults")
         self.spoiled: set[NodeId] = set()

@@ -19,6 +19,7 @@ from primacy.sim.faults.membership import MembershipFaults
 from primacy.sim.faults.operator import OperatorRequests
 from primacy.sim.faults.outages import Outages
 from primacy.sim.faults.partitions import Partitions
+from primacy.sim.faults.restores import RestoreFaults
 from primacy.sim.faults.sequences import FaultSequences
 
 FAULTS: dict[str, float] = {
@@ -119,6 +120,7 @@ class FaultInjector:
         )
         self._requests = OperatorRequests(scene)
         self._membership = MembershipFaults(scene)
+        self.restores = RestoreFaults(scene)
         flights = DelayedRequests(scene, outages)
         ambushes = FaultSequences(
             scene, outages=outages, cuts=cuts, damage=self._damage, flights=flights
@@ -133,6 +135,7 @@ class FaultInjector:
             **ambushes.kinds,
             **self._requests.kinds,
             **self._membership.kinds,
+            **self.restores.kinds,
         }
         self._check_told()
 

@@ -1,0 +1,44 @@
+"""Checks that a restore in place archives the history that it discards, and then keeps it out.
+
+Each modelled disk names the history of its data, and clones inherit the name. The nodes cannot
+read it.
+"""
+
+from collections.abc import Callable, Iterable
+
+from primacy.model import Epoch
+from primacy.sim.engines.engine_log import Files, Record
+
+
+class Restores:
+    def __init__(self, fail: Callable[[str, str], None]) -> None:
+        self.first_epoch = Epoch(0)
+        self._fail = fail
+        self._archived: set[int] = set()
+
+    def archive(self, records: Iterable[Record]) -> None:
+        self._archived.update(record.uid for record in records)
+
+    def switched(self, first_epoch: Epoch, acknowledged: Iterable[Record]) -> None:
+        self.first_epoch = first_epoch
+        for record in acknowledged:
+            self._check_archived(record)
+
+    def is_discarded_commit(self, record: Record) -> bool:
+        """A deposed primary may still report a commit, but only of a write that is archived."""
+        if record.epoch >= self.first_epoch:
+            return False
+        self._check_archived(record)
+        return True
+
+    def check_current(self, files: Files, epoch: Epoch, what: str) -> None:
+        """Check the data of a node that is elected in `epoch` or acknowledges in it."""
+        if epoch >= self.first_epoch > files.history and not files.is_absent:
+            self._fail(
+                "discarded-history-stays-out",
+                f"{what} in epoch {epoch} with data from before epoch {self.first_epoch}",
+            )
+
+    def _check_archived(self, record: Record) -> None:
+        if record.uid not in self._archived:
+            self._fail("discarded-history-is-archived", f"{record} is not in the archive")

@@ -1,0 +1,110 @@
+"""Restores in place, amid other faults and with nodes that miss the switch.
+
+The job is modelled with its real transactions. Archiving reads the primary's log, and the restored
+data is an empty log that names its history.
+"""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+
+from primacy.clock import Clock
+from primacy.cluster import restore as protocol
+from primacy.cluster.view import StoreView
+from primacy.coordination.api import Store
+from primacy.errors import PrimacyError
+from primacy.model import NodeId
+from primacy.replication.restore import RestoreRecord
+from primacy.sim.core.triggers import Trigger
+from primacy.sim.faults.context import FaultContext
+
+POLL_S = 0.1
+STAGING_MAX_S = 1.5
+SILENT_TTLS = 2.0
+CANCELLED_SHARE = 0.15
+
+
+class RestoreFaults:
+    """Runs one restore at a time. One in progress continues after the faults are repaired."""
+
+    def __init__(self, scene: FaultContext) -> None:
+        self._scene = scene
+        self._lot = scene.world.stream("restores")
+        self._attempts = 0
+        self.is_running = False
+        self._is_archived = False
+        self._is_cancelled = False
+        self._staged: set[str] = set()
+        self._seen_s = 0.0
+        """When the restoring node was last running."""
+        self.kinds: Mapping[str, Callable[[NodeId], None]] = {"restore": self._restore}
+
+    def _restore(self, name: NodeId) -> None:
+        scene, rng = self._scene, self._scene.rng
+        if self.is_running or not scene.ledger.durability:
+            return
+        self.is_running, self._is_archived = True, False
+        self._is_cancelled = rng.random() < CANCELLED_SHARE
+        scene.spawn(self._job)
+        absent, ttl_s = scene.a_replica() or name, scene.ttl_s
+        if rng.random() < 0.6:  # After the crash of an agent alone, its server keeps reconnecting.
+            rng.choice((scene.crash_host, scene.crash_agent))(absent, 10 * ttl_s, ttl_s)
+        if rng.random() < 0.6:
+            moment = rng.choice((Trigger.CLAIMED, Trigger.ROW, Trigger.CLONED, Trigger.OPENED))
+            scene.at_next(moment, scene.crash_host, within_s=ttl_s)
+        if rng.random() < 0.3:
+            scene.later(0.0, ttl_s, scene.crash_host, scene.primary() or name)
+
+    async def _job(self, store: Store, clock: Clock) -> None:
+        has_begun = False
+        while self.is_running:
+            with suppress(PrimacyError):
+                view = await protocol.read_view(store)
+                if view.restore is not None:
+                    has_begun = True
+                    await self._step(store, clock, view, view.restore)
+                elif has_begun:
+                    self.is_running = False
+                elif view.primary is not None:
+                    await self._begin(store, view, view.primary.node)
+            await clock.sleep(POLL_S)
+
+    async def _step(
+        self, store: Store, clock: Clock, view: StoreView, record: RestoreRecord
+    ) -> None:
+        scene, trace = self._scene, self._scene.world.trace
+        node = scene.nodes[record.node]
+        if node.agent_process.is_running:
+            self._seen_s = scene.world.now_s
+        if protocol.is_complete(view):
+            trace.sometimes("restore completed")
+            await store.txn(protocol.end_txn(view))
+        elif not self._is_archived:
+            self._archive(view, record)
+        elif self._is_cancelled:
+            trace.sometimes("restore cancelled")
+            await store.txn(protocol.end_txn(view))
+        elif record.failure or scene.world.now_s - self._seen_s > SILENT_TTLS * scene.ttl_s:
+            trace.sometimes("restore begun again")
+            able = [each for each in scene.data if each not in node.policy.never_promote]
+            await self._begin(store, view, self._lot.choice(able))
+        elif record.attempt not in self._staged:
+            await clock.sleep(self._lot.uniform(0.0, STAGING_MAX_S))
+            if node.is_up:
+                self._staged.add(record.attempt)
+                node.engine.seeds.add(record.attempt)
+        elif not record.first_epoch:
+            await store.txn(protocol.switch_txn(view, record))
+
+    def _archive(self, view: StoreView, record: RestoreRecord) -> None:
+        end = record.stopped_at
+        if end is None or view.primary is None:
+            return
+        engine = self._scene.nodes[view.primary.node].engine
+        if engine.process.is_running and engine.epoch == end.epoch:
+            self._scene.ledger.restores.archive(engine.files.log[: end.sequence])
+            self._is_archived = True
+
+    async def _begin(self, store: Store, view: StoreView, node: NodeId) -> None:
+        self._attempts += 1
+        self._seen_s = self._scene.world.now_s
+        await store.txn(protocol.begin_txn(view, f"r{self._attempts}", node))

@@ -1,0 +1,38 @@
+"""Restores in place under the simulator's faults."""
+
+import pytest
+from tests.sim.found_at import FOUND_AT
+from tests.sim.mutants import DURATION_S, MUTANTS
+
+from primacy.sim.run import run_seed
+from primacy.sim.settings import RESTORE_SEEDS, draw
+
+DELAYED_SEED = next(s for s in RESTORE_SEEDS if draw(s).policy.delayed and len(draw(s).nodes) == 3)
+
+
+@pytest.mark.parametrize("engine", ["mariadb", "sqlite"])
+def test_restores_with_a_delayed_node_keep_every_invariant(engine):
+    verdict = run_seed(DELAYED_SEED, 25.0, engine=engine)
+    assert verdict.broken is None, verdict
+    assert verdict.counters["restore completed"] > 0
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("engine", ["mariadb", "sqlite"])
+@pytest.mark.parametrize("seed", RESTORE_SEEDS[:30])
+def test_restores_keep_every_invariant(engine, seed):
+    verdict = run_seed(seed, 40.0, engine=engine)
+    assert verdict.broken is None, verdict
+
+
+@pytest.mark.parametrize(
+    ("mutant", "invariant"),
+    [
+        ("discarded-data-kept", "discarded-history-stays-out"),
+        ("reopened-after-the-stop", "discarded-history-is-archived"),
+    ],
+)
+def test_mutant_is_detected(mutant, invariant):
+    broken = run_seed(FOUND_AT[mutant], DURATION_S, assembly=MUTANTS[mutant]).broken
+    assert broken is not None
+    assert broken.name == invariant
