@@ -54,6 +54,10 @@ class Seals:
         self.refuse_torn()
         self.note(sealed_epoch=epoch)
 
+    def refuse_before(self, epoch: Epoch) -> None:
+        """Refuse epochs below `epoch` on data that has no log yet."""
+        self.note(sealed_epoch=max(epoch, self.notes.sealed_epoch))
+
     def publish(self, received: Position) -> None:
         """Record the published position. Raises `Unavailable` if it would move backwards."""
         published = self.still_published(received)

@@ -9,7 +9,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-from primacy.errors import Rejected
+from primacy.errors import NotFound, Rejected
 from primacy.runtime.files import sync_directory, sync_file
 
 Report = Callable[[str], None]
@@ -23,6 +23,13 @@ def require_seed(seed: Path) -> None:
             f"the cluster is to start from {seed}, which does not exist on this host",
             hint="Copy it here. To start empty, remove cluster.seed from the configuration.",
         )
+
+
+def move_seed(seed: Path, target: Path) -> None:
+    """Rename a seed to `target`, which is absent or an empty directory on the same file system."""
+    if not seed.exists():
+        raise NotFound(f"the restored data at {seed} is gone", hint="It must be restored again.")
+    seed.replace(target)
 
 
 def copy_tree(

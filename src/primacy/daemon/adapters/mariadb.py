@@ -133,6 +133,14 @@ class MariaDbAdapter:
     def unix_user(self, config: Config) -> str:
         return self.section(config).user
 
+    def is_shard(self, config: Config, node: NodeId) -> bool:
+        from primacy.engines.mariadb.in_place import is_shard
+
+        return is_shard(self.settings(config, node))
+
+    def in_place_restorer(self, config: Config) -> Restorer:
+        return self.restorer(config)
+
     def backup_source(self, config: Config, node: NodeId) -> BackupSource:
         from primacy.engines.mariadb.backup.source import MariaDbBackupSource
 

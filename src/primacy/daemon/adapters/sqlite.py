@@ -91,6 +91,16 @@ class SqliteAdapter:
         settings = _settings(config, config.data_nodes[0], secret=b"")
         return import_file(source, target, settings.storage, report)
 
+    def is_shard(self, config: Config, node: NodeId) -> bool:
+        from primacy.engines.sqlite.in_place import is_shard
+
+        return is_shard(sqlite_settings(config, node))
+
+    def in_place_restorer(self, config: Config) -> Restorer:
+        from primacy.engines.sqlite.in_place import InPlaceRestorer
+
+        return InPlaceRestorer(_settings(config, config.data_nodes[0], secret=b"").storage)
+
     def backup_source(self, config: Config, node: NodeId) -> BackupSource:
         from primacy.engines.sqlite.backup.source import SqliteSource
 

@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Collection, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from primacy.clock import Clock
 from primacy.coordination.api import Store
@@ -188,6 +189,14 @@ class BinlogEngine(ABC):
         await to_its_end(self._directory.make_empty)
         self._bind_notes()
         self._tell("database-initialised")
+
+    async def reseed(self, seed: Path, epoch: Epoch) -> None:
+        await self.kill()
+        self._server.forget_history()
+        await to_its_end(self._directory.adopt_seed, seed)
+        self._bind_notes()
+        self._needs_salvage = False
+        self._seals.refuse_before(epoch)
 
     async def start(self, *, as_primary: bool) -> None:
         was_alive = self._process.is_alive()

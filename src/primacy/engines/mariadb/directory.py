@@ -26,7 +26,7 @@ from primacy.engines.mariadb.sites.identity import renew_identity
 from primacy.engines.mariadb.tls import tls_files
 from primacy.engines.node_state import replace_durably
 from primacy.engines.process import program_path
-from primacy.engines.seed import copy_tree, discard_seed, require_seed
+from primacy.engines.seed import copy_tree, discard_seed, move_seed, require_seed
 from primacy.errors import Rejected, Unavailable
 from primacy.model import ORIGIN, Epoch, Position
 from primacy.runtime.files import PRIVATE, replace_file
@@ -110,12 +110,23 @@ class Directory(DataDirectory[ServerMark]):
         else:
             require_seed(seed)
             copy_tree(seed, incoming)
-            remove_history(incoming)
-            self.hand_over(incoming)
-            self._convert_seed(incoming)
+            self._prepare_seed(incoming)
         self.adopt_incoming()
         if seed is not None:
             discard_seed(seed)
+
+    def adopt_seed(self, seed: Path) -> None:
+        """Replace the data with the directory `seed`, which is moved."""
+        self.prepare()
+        incoming = self.clear_incoming()
+        move_seed(seed, incoming)
+        self._prepare_seed(incoming)
+        self.adopt_incoming()
+
+    def _prepare_seed(self, incoming: Path) -> None:
+        remove_history(incoming)
+        self.hand_over(incoming)
+        self._convert_seed(incoming)
 
     def adopt_incoming(self, *, pending_gtid: str = "") -> None:
         """Make `incoming` the data directory with a new incarnation, setting the old one aside."""

@@ -14,7 +14,7 @@ from pathlib import Path
 from primacy.engines.api import ServerState
 from primacy.engines.directory import DataDirectory, Mark, new_incarnation
 from primacy.engines.layout import Layout
-from primacy.engines.seed import discard_seed, require_seed
+from primacy.engines.seed import discard_seed, move_seed, require_seed
 from primacy.engines.sqlite.storage.applier import Applier
 from primacy.engines.sqlite.storage.connection import StorageSettings, open_copy
 from primacy.engines.sqlite.storage.schema import LOCAL
@@ -44,14 +44,24 @@ class Directory(DataDirectory[Mark]):
             require_seed(seed)
             shutil.copyfile(seed, path)
             sync_in_steps(path)
+        self._adopt_database(path)
+        if seed is not None:
+            discard_seed(seed)
+
+    def adopt_seed(self, seed: Path) -> None:
+        """Replace the data with an empty log and the database `seed`, which is moved."""
+        path = database_in(self.clear_incoming(), self._database)
+        move_seed(seed, path)
+        self._adopt_database(path)
+
+    def _adopt_database(self, path: Path) -> None:
+        if path.exists():
             with closing(open_copy(path)) as copy:
                 copy.execute(f"DROP TABLE IF EXISTS {LOCAL}")  # A position in another log.
         Applier(path, StorageSettings()).close()
-        Log.open(incoming / LOG_NAME, limits=LogLimits(), events=ignore).close()
+        Log.open(path.parent / LOG_NAME, limits=LogLimits(), events=ignore).close()
         sync_file(path)
         self.adopt_incoming()
-        if seed is not None:
-            discard_seed(seed)
 
     def adopt_incoming(self) -> None:
         """Install `incoming` as `data` with a new incarnation, and move the old data aside."""

@@ -9,6 +9,7 @@ Call one command at a time; `observe`, `beat`, `write_marker` and `kill` may be 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 
 from primacy.clock import Clock
 from primacy.engines.api import (
@@ -139,6 +140,13 @@ class SqliteEngine:
         await to_its_end(self._directory.make_empty, self._settings.seed)
         await self._bind_notes()
         self._tell("database-initialised")
+
+    async def reseed(self, seed: Path, epoch: Epoch) -> None:
+        await self.kill()
+        await to_its_end(self._directory.adopt_seed, seed)
+        self._found = None
+        await self._bind_notes()
+        self._promises.refuse_before(epoch)
 
     async def start(self, *, as_primary: bool) -> None:
         self._lifecycle.check_startable()

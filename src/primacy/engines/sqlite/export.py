@@ -5,6 +5,7 @@ It uses the clone protocol, so the node keeps serving and may be on another host
 
 import os
 import tempfile
+from collections.abc import Collection
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -62,18 +63,21 @@ def check_target(target: Path, *, may_replace: bool) -> None:
             )
 
 
-def make_plain(path: Path, *, keep_site: bool = False, keep_shard: bool = False) -> None:
+def make_plain(
+    path: Path, *, keep_site: bool = False, keep_shard: bool = False, keep: Collection[str] = ()
+) -> None:
     """Remove primacy's tables from a copy and take it out of WAL mode, durably.
 
     `keep_site` keeps those that the copy needs in order to join linked sites, and `keep_shard`
-    those that it needs in order to serve as a shard.
+    those that it needs in order to serve as a shard. `keep` names further tables.
     """
     own = f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{OWN}*'"
     try:
         with closing(open_copy(path)) as copy:
             copy.pragma("secure_delete", "on")
             for (name,) in list(copy.execute(own)):
-                if not name.startswith((SITE,) * keep_site + (shards.PREFIX,) * keep_shard):
+                prefixes = (SITE,) * keep_site + (shards.PREFIX,) * keep_shard
+                if name not in keep and not name.startswith(prefixes):
                     copy.execute(f"DROP TABLE {quoted(name)}")
     except apsw.Error as error:
         raise Unavailable(f"the copy cannot be written: {error}", hint="Check the disk.") from error

@@ -1,0 +1,17 @@
+"""What a restore in place needs from MariaDB and MySQL, besides `Engine.reseed`."""
+
+from primacy.engines.mariadb.accounts import MAINTENANCE, login
+from primacy.engines.mariadb.backup.source import connected
+from primacy.engines.mariadb.connection import rows
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.sqlwire.shards import FENCE_TABLE
+
+QUERY_S = 60.0
+
+
+def is_shard(settings: MariaDbSettings) -> bool:
+    """Blocks."""
+    account = login(settings.cluster_secret, MAINTENANCE)
+    query = "SELECT 1 FROM information_schema.TABLES WHERE TABLE_NAME = %s"
+    with connected(settings.layout.socket, account, QUERY_S) as sql:
+        return bool(rows(sql, query, FENCE_TABLE))
