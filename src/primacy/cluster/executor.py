@@ -33,7 +33,7 @@ from primacy.cluster.transactions import (
 from primacy.cluster.view import Transition, View
 from primacy.cluster.view_builder import Records, ViewBuilder
 from primacy.coordination.api import Store, Txn
-from primacy.engines.api import Engine, Guardian, Progress
+from primacy.engines.api import Engine, Guardian, Progress, StopsForHandover
 from primacy.errors import Conflict, Unavailable
 from primacy.model import Epoch, Incarnation, Revision
 from primacy.replication.records import BranchRecord
@@ -200,6 +200,10 @@ class Executor:
 
     async def _demote(self, action: do.Demote, view: View) -> None:
         """Demote the server, or kill it unless it is read-only with no commit in flight."""
+        if view.engine.has_handed_over:
+            await self._engine.demote()
+            await self._holding.release()
+            return
         guardian = _required(self._engine.guardian)
         try:
             await guardian.close(action.epoch, keep_deadline=True)
@@ -353,6 +357,8 @@ class Executor:
         await self._txn(ask_switchover_txn(view.store, action, self._clock.wall_s()), "request")
 
     async def _begin_handover(self, action: do.BeginHandover, view: View) -> None:
+        if isinstance(self._engine, StopsForHandover):
+            await self._engine.prepare_handover()
         await self._txn(begin_handover_txn(view.store, action), "beginning")
 
     async def _offer(self, action: do.OfferHandover, view: View) -> None:
@@ -361,12 +367,16 @@ class Executor:
         If recording the offer fails, writes stay disabled. The planner enables them only after
         ending the request, which invalidates an offer that is still in flight.
         """
-        last_sequence = await self._engine.close_doors()
+        if isinstance(self._engine, StopsForHandover):
+            last_sequence = await self._engine.stop_for_handover(action.target)
+        else:
+            last_sequence = await self._engine.close_doors()
         await self._txn(offer_txn(view.store, action, last_sequence), "hand-over")
 
     async def _withdraw(self, action: do.WithdrawHandover, view: View) -> None:
         await self._txn(withdraw_txn(view.store, action), "withdrawal")
-        await self._engine.open_doors()
+        if not view.engine.has_handed_over:  # Otherwise the epoch is over, and an election follows.
+            await self._engine.open_doors()
 
     async def _end_request(self, action: do.EndRequest, view: View) -> None:
         await self._txn(end_request_txn(action), "request")

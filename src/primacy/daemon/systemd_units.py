@@ -61,6 +61,8 @@ def guard_unit(placed: UnitPaths, masked: tuple[str, ...]) -> str:
         "primacy.runtime.launcher",
         placed.launcher,
     ]
+    # It does nothing for other engines.
+    shut_down: list[object] = ["-P", "-m", "primacy.engines.postgresql.shutdown", placed.state_dir]
     return f"""{_head(masked)}
 [Unit]
 Description=primacy: guard, database and router of {placed.node} in {placed.cluster}
@@ -71,11 +73,12 @@ StartLimitIntervalSec=0
 [Service]
 Type=exec
 ExecStart={_command(placed.python, arguments)}
+ExecStop=-{_command(placed.python, shut_down)} $MAINPID
 Environment={_quoted(f"PYTHONPATH={placed.sources}")}
 Restart=always
 RestartSec=100ms
 KillMode=process
-TimeoutStopSec=60
+TimeoutStopSec=1h
 OOMPolicy=continue
 OOMScoreAdjust=-600
 LimitNOFILE=65535

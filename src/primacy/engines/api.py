@@ -17,7 +17,8 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Literal, Protocol
+from pathlib import Path
+from typing import Literal, Protocol, runtime_checkable
 
 import msgspec
 
@@ -147,6 +148,8 @@ class Observation:
     """
     settings_error: str = ""
     """Why the server runs with its previous settings instead of the configured ones."""
+    has_handed_over: bool = False
+    """Whether the server is STOPPED because `stop_for_handover` has shut it down."""
     is_copy_useless: bool = False
     """Whether the last failure to start or to replicate had a cause outside the data, such as a
     setting. The node is then not copied, and a finding names the cause."""
@@ -270,6 +273,19 @@ class Guardian(Protocol):
         ...
 
 
+@runtime_checkable
+class StopsForHandover(Protocol):
+    """An engine whose primary must shut down cleanly before its successor takes over."""
+
+    async def prepare_handover(self) -> None:
+        """Do what shortens the shutdown, with writes enabled. `Unavailable` means not yet done."""
+        ...
+
+    async def stop_for_handover(self, target: NodeId) -> int:
+        """Like `close_doors`, but also shut down. `demote` then starts the server as a replica."""
+        ...
+
+
 class Engine(Protocol):
     """One database server on this host."""
 
@@ -297,6 +313,15 @@ class Engine(Protocol):
         """Create an empty database with a new incarnation and primacy's accounts and tables.
 
         Does nothing if data exists. Raises `Rejected` if the directory is FOREIGN.
+        """
+        ...
+
+    async def reseed(self, seed: Path, epoch: Epoch) -> None:
+        """Kill the server and replace its data with `seed`, under a new incarnation.
+
+        `seed` is the output of a restore, and is moved rather than copied. The new data has an
+        empty history, like that of `initialise`, and the old directory is kept as after `clone`.
+        Last, the node is sealed for `epoch`. Raises `NotFound` if the seed is gone.
         """
         ...
 

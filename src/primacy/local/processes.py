@@ -13,6 +13,7 @@ import msgspec
 
 from primacy.clock import Clock
 from primacy.daemon.lifecycle import noted
+from primacy.engines.postgresql.shutdown import shut_down as shut_down_postgresql
 from primacy.errors import Unavailable
 from primacy.runtime.process_tree import kill_together, signal_each
 from primacy.runtime.processes import ProcessName, arguments_of, family, find_processes, watch
@@ -131,6 +132,8 @@ async def stop_node(state_dir: Path, node: str, config: Path, clock: Clock) -> N
     """Shut a node down cleanly. The agent goes first, or it would restart the others."""
     before = node_processes(state_dir, node, config)
     for part in ("agent", "router", "database"):
+        if part == "database":
+            await shut_down_postgresql(state_dir, clock)
         if process := node_parts(state_dir, node).get(part):
             await terminate([process], clock, EXIT_WITHIN_S)
     await kill_all(

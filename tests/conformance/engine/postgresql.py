@@ -68,7 +68,7 @@ class PostgresHarness:
 
         if node in self._serving:
             self._serving[node].cancel()
-            self.engine(node).server.sql.close()
+            self.engine(node).server.close_connections()
             if guardian := self.engine(node).guardian:
                 guardian.detach()
         self._engines[node] = PostgresEngine(self.settings[node], SystemClock(), telemetry.ignore)

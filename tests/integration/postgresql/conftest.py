@@ -1,5 +1,6 @@
 """Local PostgreSQL clusters, and helpers to query them."""
 
+import json
 import os
 import signal
 import subprocess
@@ -86,3 +87,15 @@ def tool(name, *arguments):
 def command(cluster, *arguments):
     argv = [sys.executable, "-m", "primacy.cli.main", *arguments, "--config", cluster.config_path]
     return subprocess.run(argv, text=True, capture_output=True, check=False)
+
+
+def superuser_url(cluster, node, database="postgres"):
+    sockets = cluster.config.state_dir(node) / "run" / "postgresql"
+    port = cluster.config.nodes[node].database_port
+    return f"host={sockets} port={port} user=postgres dbname={database}"
+
+
+def findings(cluster):
+    """Return the messages and remedies that `status` has."""
+    found = json.loads(command(cluster, "status", "--json").stdout)["findings"]
+    return "\n".join(f"{each['message']} {each['remedy']}" for each in found)

@@ -143,6 +143,8 @@ def _why_not_to_start(view: View, policy: Policy, epoch: Epoch) -> str:
 
     No other node can be elected while this one holds the primary record.
     """
+    if view.engine.has_handed_over:
+        return "the database was shut down for a switchover that did not complete"
     if view.page.closed_epoch >= epoch or view.page.epoch == epoch:
         return "the database exited; a new election is required"
     before = view.store.durability

@@ -47,6 +47,8 @@ def plan_primary(view: View, policy: Policy) -> Plan:
     record = view.store.durability
     if record is None:
         return wait("no durability record")
+    if view.engine.has_handed_over and view.store.handover is not None:
+        return _during_handover(view, policy)
     lacking = make_able(view, policy, record.epoch)
     if lacking is not None:
         return lacking

@@ -101,7 +101,7 @@ def _end_old_epoch(view: View, record: PrimaryRecord) -> Plan | None:
         and view.engine.is_read_only
         and view.engine.sending.waiting_commits == 0
     )
-    if is_quiet:
+    if is_quiet or view.engine.has_handed_over:
         return act(
             Demote(
                 epoch=old,

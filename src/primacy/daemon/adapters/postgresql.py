@@ -14,7 +14,7 @@ from primacy.daemon.adapter import HEALTH_SHARE, EngineContext
 from primacy.daemon.programs import PROGRAM_WITHIN_S, said_by
 from primacy.engines.api import Engine, ServerState
 from primacy.engines.archiving import BackupSource, Restorer
-from primacy.engines.postgresql.config_file import render_parameters
+from primacy.engines.postgresql.config_file import is_managed, overrides, render_parameters
 from primacy.engines.postgresql.parameters import DEFAULTS
 from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.engines.postgresql.seed import copy_seed
@@ -59,7 +59,13 @@ class PostgresAdapter:
 
     def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
         copy_seed(source, target, report)
-        return ["postgresql.conf and pg_hba.conf are not taken over; see [postgresql] for both"]
+        from primacy.engines.postgresql.risks import file_warnings
+
+        warnings = ["postgresql.conf and pg_hba.conf are not taken over; see [postgresql] for both"]
+        settings = _without_credentials(config, config.data_nodes[0])
+        if kept := [name for name in overrides(target) if not is_managed(settings, name)]:
+            warnings.append(f"these settings of ALTER SYSTEM stay in effect: {', '.join(kept)}")
+        return warnings + file_warnings(target)
 
     def program_problems(self, config: Config) -> Iterator[Problem]:
         settings = _without_credentials(config, config.data_nodes[0])
@@ -101,6 +107,14 @@ class PostgresAdapter:
 
     def unix_user(self, config: Config) -> str:
         return config.postgresql.user
+
+    def is_shard(self, config: Config, node: NodeId) -> bool:
+        from primacy.engines.postgresql.in_place import is_shard
+
+        return is_shard(_without_credentials(config, node))
+
+    def in_place_restorer(self, config: Config) -> Restorer:
+        return self.restorer(config)
 
     def backup_source(self, config: Config, node: NodeId) -> BackupSource:
         from primacy.engines.postgresql.backup.source import PostgresBackupSource
@@ -154,5 +168,6 @@ def _without_credentials(config: Config, node: NodeId) -> PostgresSettings:
         parameters=section.settings,
         hba=section.hba,
         clone_mb_s=section.clone_mb_s,
+        keeps_readers=bool(config.node(node).purpose),
         health_s=HEALTH_SHARE * config.lease_ttl_s,
     )

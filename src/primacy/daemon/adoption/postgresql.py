@@ -26,7 +26,7 @@ from primacy.daemon.adapters.postgresql import postgres_settings
 from primacy.daemon.adoption.api import Finding, Replica, Source, SourceUrl, about
 from primacy.daemon.programs import said_by
 from primacy.engines.directory import Mark, new_incarnation
-from primacy.engines.postgresql import catalog
+from primacy.engines.postgresql import catalog, risks
 from primacy.engines.postgresql.config_file import (
     Role,
     conninfo,
@@ -51,6 +51,7 @@ _CHANGED_SETTINGS = (
     "SELECT name || '=' || current_setting(name) FROM pg_settings WHERE setting <> boot_val"
     " AND source IN ('configuration file', 'command line') AND name !~ '^(log_|ssl_)'"
 )
+_OVERRIDDEN_SETTINGS = "SELECT lower(name) FROM pg_settings WHERE sourcefile ~ 'auto.conf$'"
 _AT_SHUTDOWN = (  # Only a shutdown checkpoint has no active transaction id.
     "SELECT oldest_active_xid::text = '0' AND redo_lsn = checkpoint_lsn AND redo_lsn >= %s::pg_lsn"
     " AND pg_last_wal_replay_lsn() - checkpoint_lsn < 200 FROM pg_control_checkpoint()"
@@ -139,7 +140,22 @@ class PostgresSource(Source):
             yield Finding(f"the source has no superuser {section.superuser}", remedy)
         changed = {each.partition("=")[0].lower(): each for each in self._column(_CHANGED_SETTINGS)}
         names = changed.keys() - {name.lower() for name in section.settings}
-        if lost := [changed[name] for name in sorted(names) if not RESERVED.fullmatch(name)]:
+        names = {name for name in names if not RESERVED.fullmatch(name)}
+        kept = names.intersection(self._column(_OVERRIDDEN_SETTINGS))
+        if kept:
+            yield Finding(
+                "these settings of ALTER SYSTEM stay in effect on all nodes: "
+                + "; ".join(changed[name] for name in sorted(kept)),
+                "Reset those that you do not want, or override them in postgresql.settings.",
+                is_blocking=False,
+            )
+        if self._column("SHOW ssl") == ["on"] and self.config.tls.mode == "off":
+            yield Finding(
+                "the source has ssl on, but the cluster does not, so sslmode=require will fail",
+                "Run `primacy certs init` and set tls.mode.",
+                is_blocking=False,
+            )
+        if lost := [changed[name] for name in sorted(names - kept)]:
             yield Finding(
                 f"pg_hba.conf and these settings are not carried over: {'; '.join(lost)}",
                 "Put what you need in postgresql.hba and postgresql.settings.",
@@ -147,18 +163,18 @@ class PostgresSource(Source):
             )
 
     def _data_findings(self) -> Iterator[Finding]:
-        yield from about(
-            self._column("SELECT spcname FROM pg_tablespace WHERE spcname !~ '^pg_'"),
-            "tablespaces are not supported",
-            "Move their contents to pg_default and drop them.",
-        )
-        query = "SELECT oid::regclass FROM pg_class WHERE relpersistence = 'u' AND relkind ~ 'r|S'"
-        for database in self._column("SELECT datname FROM pg_database WHERE datallowconn"):
-            yield from about(
-                self._column(query, database=database),
-                f"unlogged tables and sequences in {database} would arrive empty",
-                "Run ALTER TABLE ... SET LOGGED, or drop them.",
-            )
+        unlogged = [
+            name
+            for database in self._column("SELECT datname FROM pg_database WHERE datallowconn")
+            for name in self._column(risks.UNLOGGED, database=database)
+        ]
+        # The cutover is itself a change of primary.
+        for each in risks.of_tablespaces(self._column(risks.TABLESPACES)) + risks.of_unlogged(
+            unlogged
+        ):
+            yield Finding(each.message, each.remedy)
+        for each in risks.of_weak_defaults(self._column(risks.WEAK_DEFAULTS)):
+            yield Finding(each.message, each.remedy, is_blocking=False)
         yield from about(
             self._column("SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical'"),
             "logical replication slots are not copied",
@@ -212,7 +228,11 @@ class PostgresSource(Source):
             self._postmaster()
         settings = postgres_settings(self.config, self.config.data_nodes[0])
         with self._connected() as connection:
-            for statement in (*catalog.bootstrap_statements(settings), "CHECKPOINT"):
+            for statement in catalog.creations(settings):
+                with suppress(psycopg.errors.DuplicateObject):
+                    connection.execute(statement.encode())
+            changes = (*catalog.CREATE_HEARTBEAT, catalog.SECURE_SUBSCRIPTIONS, "CHECKPOINT")
+            for statement in (*catalog.alterations(settings), *changes):
                 connection.execute(statement.encode())
 
     def _postmaster(self) -> int:
@@ -282,7 +302,7 @@ class PostgresReplica(Replica):
             lambda: self._sql.value("SELECT 1"),
             within_s=START_S,
             clock=server.clock,
-            last_words=server.last_error,
+            last_words=server.log.last_error,
             log=self._layout.log,
         )
 
@@ -312,7 +332,9 @@ class PostgresReplica(Replica):
 
     async def follow(self) -> None:
         if not await self._is_streaming():
-            raise Unavailable(f"not streaming: {self._server.last_error()}", hint="See its log.")
+            raise Unavailable(
+                f"not streaming: {self._server.log.last_error()}", hint="See its log."
+            )
 
     async def position(self) -> str:
         return str(await self._sql.value("SELECT pg_last_wal_replay_lsn()::text"))

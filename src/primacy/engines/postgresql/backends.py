@@ -7,12 +7,19 @@ titles still link them to this node.
 
 import asyncio
 import os
+import re
 from contextlib import closing, suppress
 from pathlib import Path
 
-from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.postgresql.settings import NODE_PREFIX, PostgresSettings
+from primacy.runtime.activity import children
 from primacy.runtime.process_tree import kill_together
 from primacy.runtime.processes import ProcessName, process_start_time, watch
+
+_WITHOUT_CLIENT = re.compile(
+    rb"checkpointer( performing .*)?|logger|archiver( (archiving|last was|failed on) .*)?"
+    rb"|io worker \d+|walsender %b\w+ .*" % NODE_PREFIX.encode()
+)
 
 
 def find_backends(settings: PostgresSettings) -> list[ProcessName]:
@@ -43,8 +50,39 @@ def signal_child(parent: int, pid: int, number: int) -> None:
                 process.kill(number)
 
 
+def child_titled(parent: int, kind: bytes) -> bool:
+    """Whether the postmaster `parent` has a child of this kind, such as `archiver`."""
+    return any(title.startswith(kind) for title in _titles(parent))
+
+
+def has_sessions(parent: int) -> bool:
+    """Whether the postmaster `parent` has a child that is not known to serve no client."""
+    return not all(_WITHOUT_CLIENT.fullmatch(title) for title in _titles(parent))
+
+
+def startup_process(parent: int) -> int:
+    return next((pid for pid in children(parent) if _title(pid).startswith(b"startup")), 0)
+
+
+def _titles(parent: int) -> list[bytes]:
+    return [title for pid in children(parent) if (title := _title(pid))]
+
+
+def _title(pid: int) -> bytes:
+    """Return what follows `postgres: CLUSTER_NAME: `, or nothing if the process has exited."""
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_bytes().rstrip(b"\0 ").split(b": ", 2)[-1]
+    except OSError:
+        return b""
+
+
 def is_suspended(pid: int) -> bool:
     return _status(pid)[:1] == [b"T"]
+
+
+def is_sleeping(pid: int) -> bool:
+    """Whether a process waits for something other than the disk, or runs at this instant."""
+    return _status(pid)[:1] in ([b"S"], [b"R"])
 
 
 def _status(pid: int) -> list[bytes]:

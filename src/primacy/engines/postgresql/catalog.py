@@ -1,4 +1,8 @@
-"""The roles, heartbeat table and replication slots that primacy keeps in a server."""
+"""The roles and the heartbeat table that primacy keeps in a server, and its view of sessions.
+
+No statement needs an extension, and those on the path of a failover read no table or view, because
+a user can lock any of them.
+"""
 
 import base64
 import hashlib
@@ -6,82 +10,79 @@ import hmac
 from functools import lru_cache
 
 from primacy.engines.postgresql.connection import Pool
-from primacy.engines.postgresql.settings import AGENT_ROLE, NODE_PREFIX, PostgresSettings, node_role
+from primacy.engines.postgresql.settings import (
+    AGENT_ROLE,
+    APPLICATION,
+    PostgresSettings,
+    node_role,
+)
 
 SCRAM_ITERATIONS = 4096
 MARKER = "SELECT pg_logical_emit_message(true, 'primacy', '') - '0/0'"
 """Makes the transaction flush the WAL, and labels it as primacy's own in a WAL dump."""
 
-HEARTBEAT = (
-    "UPDATE primacy.heartbeat SET number = number + 1"
-    f" RETURNING set_config('synchronous_commit', %s, true), ({MARKER})"
+CLIENTS = f"datid IS NOT NULL AND application_name <> '{APPLICATION}'"
+"""A condition for the sessions and workers in a database, other than those of agents."""
+
+CREATE_DATABASE = "CREATE DATABASE postgres TEMPLATE template0"
+CREATE_HEARTBEAT = (
+    "CREATE SCHEMA IF NOT EXISTS primacy",
+    "CREATE TABLE IF NOT EXISTS primacy.heartbeat (id int PRIMARY KEY, number bigint NOT NULL)"
+    " WITH (autovacuum_enabled = false)",
+    "INSERT INTO primacy.heartbeat VALUES (1, 0) ON CONFLICT DO NOTHING",
 )
 
+SECURE_SUBSCRIPTIONS = (
+    "WITH changed AS (UPDATE pg_subscription SET subsynccommit = 'on'"
+    " WHERE lower(subsynccommit) NOT IN ('on', 'remote_apply') RETURNING subname)"
+    " SELECT array_agg(subname::text) FROM changed"
+)
+"""A subscription confirms what it has committed, and its publisher never sends that again. The
+catalog is shared, whereas ALTER SUBSCRIPTION works only in the subscription's database."""
 
-def bootstrap_statements(settings: PostgresSettings) -> list[str]:
-    """Return idempotent one-line statements that prepare a new or restored database."""
-    superuser = f'"{settings.superuser}"'
+
+def heartbeat(level: str, *, has_table: bool) -> str:
+    """Return a commit that waits for standbys at `level`, and yields its LSN."""
+    marker = f"{MARKER}, set_config('synchronous_commit', '{level}', true)"
+    if not has_table:
+        return marker
+    return (
+        "SET LOCAL lock_timeout = '50ms'; SET LOCAL statement_timeout = '2s';"
+        " UPDATE primacy.heartbeat SET number = number + 1 WHERE id = 1;"
+        f" {marker}"
+    )
+
+
+def role_statements(name: str, verifier: str) -> list[str]:
+    """Return the statements that give an existing role of primacy its proper attributes."""
+    rights = "SUPERUSER" if name == AGENT_ROLE else "NOSUPERUSER"
     return [
-        # Existing data may lack this role. Without a password, it can use only the Unix socket.
-        f"DO $do$ BEGIN IF to_regrole('{superuser}') IS NULL"
-        f" THEN CREATE ROLE {superuser} LOGIN SUPERUSER; END IF; END $do$",
-        "CREATE SCHEMA IF NOT EXISTS primacy",
-        "CREATE TABLE IF NOT EXISTS primacy.heartbeat (id int PRIMARY KEY, number bigint NOT NULL)"
-        " WITH (autovacuum_enabled = false)",
-        "INSERT INTO primacy.heartbeat VALUES (1, 0) ON CONFLICT DO NOTHING",
-        *(_role_statement(name, verifier) for name, verifier in _verifiers(settings).items()),
+        f"ALTER ROLE {name} LOGIN REPLICATION {rights} CONNECTION LIMIT -1"
+        f" VALID UNTIL 'infinity' PASSWORD '{verifier}'",
+        f"ALTER ROLE {name} RESET ALL",
     ]
 
 
-async def sync_roles(sql: Pool, settings: PostgresSettings) -> None:
-    """On the primary, create the roles of new nodes and drop those of removed nodes."""
-    wanted = _verifiers(settings)
-    query = (
-        "SELECT json_object_agg(rolname, rolpassword) FROM pg_authid"
-        f" WHERE rolname ~ '^({AGENT_ROLE}|{NODE_PREFIX}[a-z0-9_]+)$'"
-    )
-    present = await sql.value(query) or {}
-    for name, verifier in wanted.items():
-        if present.get(name) != verifier:
-            await sql.value(_role_statement(name, verifier))
-    for name in present.keys() - wanted.keys():
-        await disconnect(sql, "usename = %s", name)
-        await sql.value(f"DROP ROLE IF EXISTS {name}")
+def creations(settings: PostgresSettings) -> list[str]:
+    """Return the statements that create missing roles. Each fails if its role exists."""
+    # Existing data may lack the superuser. Without a password, it can use only the Unix socket.
+    superuser = f'CREATE ROLE "{settings.superuser}" LOGIN SUPERUSER'
+    return [superuser, *(f"CREATE ROLE {name}" for name in verifiers(settings))]
+
+
+def alterations(settings: PostgresSettings) -> list[str]:
+    """Return the repeatable one-line statements that follow `creations`."""
+    return [each for role in verifiers(settings).items() for each in role_statements(*role)]
 
 
 async def disconnect(sql: Pool, condition: str, *values: object) -> int:
-    """Terminate the sessions in pg_stat_activity that match, and return how many there were."""
-    query = f"SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE {condition}"
-    return int(await sql.value(query, *values))
+    """Terminate the sessions that match, and return how many there were."""
+    sessions = f"FROM pg_stat_get_activity(NULL) WHERE pid <> pg_backend_pid() AND {condition}"
+    return int(await sql.value(f"SELECT count(pg_terminate_backend(pid)) {sessions}", *values))
 
 
-async def create_slots(sql: Pool, names: list[str]) -> None:
-    """Create the physical slots that are missing, and replace those that have lost their WAL."""
-    await drop_slots(sql, "slot_name = ANY(%s) AND wal_status = 'lost'", names)
-    await sql.value(
-        "SELECT count(pg_create_physical_replication_slot(name, true)) FROM unnest(%s::text[]) name"
-        " WHERE name NOT IN (SELECT slot_name FROM pg_replication_slots)",
-        names,
-    )
-
-
-async def drop_slots(sql: Pool, condition: str, *values: object) -> None:
-    await sql.value(
-        "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots"
-        f" WHERE NOT active AND {condition}",
-        *values,
-    )
-
-
-def _role_statement(name: str, verifier: str) -> str:
-    rights = "SUPERUSER" if name == AGENT_ROLE else "NOSUPERUSER"
-    return (
-        f"DO $do$ BEGIN IF to_regrole('{name}') IS NULL THEN CREATE ROLE {name}; END IF;"
-        f" ALTER ROLE {name} LOGIN REPLICATION {rights} PASSWORD '{verifier}'; END $do$"
-    )
-
-
-def _verifiers(settings: PostgresSettings) -> dict[str, str]:
+def verifiers(settings: PostgresSettings) -> dict[str, str]:
+    """Return the password verifier of each of primacy's roles."""
     names = (AGENT_ROLE, *map(node_role, settings.peers))
     return {name: _verifier(settings.password(name), name) for name in names}
 

@@ -1,4 +1,7 @@
-"""The agent's SQL connections, with deadlines that hold even if the server is frozen."""
+"""The agent's SQL connections, which survive what an administrator does to roles and databases.
+
+Their deadlines hold even if the server is frozen.
+"""
 
 import asyncio
 import os
@@ -10,11 +13,15 @@ from typing import Any
 import psycopg
 
 from primacy.engines.postgresql.config_file import conninfo
-from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.postgresql.settings import (
+    AGENT_ROLE,
+    APPLICATION,
+    DATABASES,
+    PostgresSettings,
+)
 from primacy.errors import Unavailable
 from primacy.model import NodeId
 
-APPLICATION = "primacy-agent"
 IDLE_MAX = 3
 QUERY_S = 10.0
 SESSION = {
@@ -22,26 +29,54 @@ SESSION = {
     "client_encoding": "UTF8",
     "target_session_attrs": "any",
     "options": "-c synchronous_commit=local -c statement_timeout=0 -c idle_session_timeout=0"
-    " -c search_path=pg_catalog -c default_transaction_read_only=off -c jit=off"
-    r" -c default_transaction_isolation=read\ committed",
+    " -c search_path=pg_catalog -c default_transaction_read_only=off -c jit=off -c role=none"
+    " -c session_preload_libraries= -c local_preload_libraries= -c post_auth_delay=0"
+    " -c lc_messages=C -c standard_conforming_strings=on -c exit_on_error=off"
+    r" -c idle_in_transaction_session_timeout=0 -c default_transaction_isolation=read\ committed",
 }
+"""Options at login take precedence over the defaults of roles and databases."""
+
+LOGIN_TRIGGERS_VERSION = 17
+_NEWER_OPTIONS = " -c event_triggers=off -c transaction_timeout=0"
+_AGENT_OPTIONS = (
+    " -c lock_timeout=500ms -c client_connection_check_interval=1s -c track_activities=on"
+    " -c session_replication_role=replica"
+)
+"""The agent never queues behind a user's lock, and fires no ordinary trigger."""
+_RESET_DEFAULTS = (
+    "SELECT count(set_config(name, boot_val, false)) FROM pg_show_all_settings()"
+    " WHERE source IN ('database', 'user', 'database user', 'global')"
+    " AND context IN ('user', 'superuser')"
+)
+_NO_SLOT = ("too many clients", "connection slots are reserved")
+_NO_DATABASE = ('FATAL:  database "', "invalid database")
+_NO_ROLE = ('FATAL:  role "', "permission denied", "must be superuser", "too many connections")
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
+Login = Callable[[], AbstractContextManager[Mapping[str, str]]]
+
+
+class LockedOut(Unavailable):
+    """The server answers, but accepts none of the agent's roles in any of its databases."""
 
 
 @contextmanager
 def socket_login(settings: PostgresSettings) -> Iterator[dict[str, str]]:
-    """Yield libpq parameters for the superuser on this node's Unix socket.
+    """Yield libpq parameters for a superuser on this node's Unix socket.
 
-    The directory is named by a descriptor, because its path may be too long for a socket.
+    The role and the database are those that last worked for the agent. The directory is named by a
+    descriptor, because its path may be too long for a socket.
     """
+    user, database = settings.superuser, DATABASES[0]
+    with suppress(OSError, ValueError):
+        user, database = settings.layout.login_file.read_text().split()
     fd = os.open(settings.layout.sockets, os.O_PATH | os.O_CLOEXEC)
     try:
         yield {
             "host": f"/proc/self/fd/{fd}",
             "port": str(settings.peer(settings.node).port),
-            "user": settings.superuser,
-            "dbname": "postgres",
+            "user": user,
+            "dbname": database,
         }
     finally:
         os.close(fd)
@@ -50,62 +85,174 @@ def socket_login(settings: PostgresSettings) -> Iterator[dict[str, str]]:
 class Pool:
     """Connections to one server, opened on demand. Commits do not wait for standbys."""
 
-    def __init__(self, login: Callable[[], AbstractContextManager[Mapping[str, str]]]) -> None:
+    def __init__(self, login: Login) -> None:
         self._login = login
         self._idle: list[Connection] = []
+        self._generation = 0
 
     async def value(self, statement: str, *values: object, within_s: float | None = QUERY_S) -> Any:
-        """Run a statement and return its first value, if any. Failures raise `Unavailable`."""
+        """Run statements and return the first value of the last. Failures raise `Unavailable`."""
         try:
             async with asyncio.timeout(within_s):
-                connection = self._idle.pop() if self._idle else await self._connect()
-                result = await _interruptible(connection, statement, values)
+                return await self._run(statement, values)
         except TimeoutError as error:
             raise Unavailable(
                 f"PostgreSQL did not answer within {within_s} s", hint="Check the server log."
             ) from error
         except (psycopg.Error, OSError) as error:
+            raise Unavailable(_describe(error), hint="Check the server log.") from error
+
+    async def _run(self, statement: str, values: tuple[object, ...]) -> Any:
+        generation = self._generation
+        connection = self._idle.pop() if self._idle else await self._connect()
+        result, error = await _interruptible(connection, statement, values)
+        if connection.broken:
             self.close()
-            reason = " ".join(str(error).split())
-            raise Unavailable(f"PostgreSQL: {reason}", hint="Check the server log.") from error
-        if len(self._idle) < IDLE_MAX:
+        if generation == self._generation and len(self._idle) < IDLE_MAX:
             self._idle.append(connection)
         else:
             connection.pgconn.finish()
+        if error is not None:
+            raise error
         return result
 
     def close(self) -> None:
-        """Close the idle connections. The pool remains usable."""
+        """Close each connection once it is idle. The pool remains usable."""
+        self._generation += 1
         while self._idle:
-            connection = self._idle.pop()
-            connection.pgconn.finish()
+            self._idle.pop().pgconn.finish()
 
     async def _connect(self) -> Connection:
         with self._login() as login:
-            return await psycopg.AsyncConnection.connect(
-                conninfo({**login, **SESSION}), autocommit=True, prepare_threshold=2
+            return await _connect({**login, **SESSION})
+
+
+class AgentPool(Pool):
+    """A superuser's pool for repeatable statements, which tries other roles and databases."""
+
+    def __init__(self, login: Login, users: tuple[str, ...], version: Callable[[], int]) -> None:
+        super().__init__(login)
+        self._users, self._version = users, version
+        self.databases: tuple[str, ...] = DATABASES
+        """In the order in which they are tried."""
+        self.user, self.database = users[0], DATABASES[0]
+        """Those of the newest connection."""
+
+    def prefer(self, database: str) -> None:
+        self.databases = (database, *(each for each in DATABASES if each != database))
+        self.close()
+
+    async def _run(self, statement: str, values: tuple[object, ...]) -> Any:
+        had_idle, generation = bool(self._idle), self._generation
+        try:
+            return await super()._run(statement, values)
+        except psycopg.errors.InsufficientPrivilege:
+            self.close()
+        except psycopg.Error as error:
+            is_ended = had_idle and generation != self._generation
+            is_cancelled = isinstance(
+                error, psycopg.errors.QueryCanceled | psycopg.errors.SerializationFailure
             )
+            if not (is_ended or is_cancelled) or self._may_have_committed(statement):
+                raise
+        return await super()._run(statement, values)
+
+    @staticmethod
+    def _may_have_committed(statement: str) -> bool:
+        """A statement that waits for standbys is ended on purpose, and is not repeated."""
+        return "synchronous_commit" in statement and "set_config" in statement
+
+    async def _connect(self) -> Connection:
+        options = SESSION["options"] + _AGENT_OPTIONS
+        if self._version() >= LOGIN_TRIGGERS_VERSION:
+            options += _NEWER_OPTIONS
+        refusals = []
+        with self._login() as login:
+            for database in self.databases:
+                for user in self._users:
+                    given = {"user": user, "dbname": database, "options": options}
+                    try:
+                        connection = await _connect_superuser({**login, **SESSION, **given})
+                    except psycopg.OperationalError as error:
+                        if not any(text in str(error) for text in _NO_DATABASE + _NO_ROLE):
+                            raise
+                        refusals.append(" ".join(str(error).rpartition("FATAL:")[2].split()))
+                    else:
+                        self.user, self.database = user, database
+                        return connection
+        raise LockedOut(
+            f"PostgreSQL refuses the agent: {'; '.join(dict.fromkeys(refusals))}",
+            hint="The next primary repairs this before it accepts writes.",
+        )
+
+
+def local_pool(settings: PostgresSettings, version: Callable[[], int]) -> AgentPool:
+    return AgentPool(lambda: socket_login(settings), (settings.superuser, AGENT_ROLE), version)
 
 
 @contextmanager
-def peer_pool(
-    settings: PostgresSettings, node: NodeId, database: str = "postgres"
-) -> Iterator[Pool]:
-    """Yield a temporary pool for another node's server."""
-    pool = Pool(lambda: nullcontext(settings.login(node) | {"dbname": database}))
+def peer_pool(settings: PostgresSettings, node: NodeId, database: str = "") -> Iterator[AgentPool]:
+    """Yield a temporary pool for a node's server, in `database` or else in any of the agent's."""
+
+    def version() -> int:
+        return settings.layout.version
+
+    if node == settings.node:
+        pool = local_pool(settings, version)
+    else:
+        pool = AgentPool(lambda: nullcontext(settings.login(node)), (AGENT_ROLE,), version)
+    if database:
+        pool.databases = (database,)
     try:
         yield pool
     finally:
         pool.close()
 
 
-async def _interruptible(connection: Connection, statement: str, values: tuple[object, ...]) -> Any:
-    """A cancelled psycopg call would wait for the server, so shut its socket down instead."""
+async def _connect(parameters: Mapping[str, str]) -> Connection:
+    return await psycopg.AsyncConnection.connect(
+        conninfo(parameters), autocommit=True, prepare_threshold=2
+    )
 
-    async def fetch() -> Any:
-        cursor = await connection.execute(statement.encode(), values or None)
-        row = await cursor.fetchone() if cursor.description else None
-        return row[0] if row else None
+
+async def _connect_superuser(parameters: Mapping[str, str]) -> Connection:
+    try:
+        connection = await _connect(parameters)
+    except psycopg.OperationalError as error:
+        if not any(text in str(error) for text in _NO_SLOT):
+            raise
+        # A WAL sender is not limited by max_connections, and runs SQL in the simple protocol.
+        connection = await psycopg.AsyncConnection.connect(
+            conninfo({**parameters, "replication": "database"}),
+            autocommit=True,
+            prepare_threshold=None,
+            cursor_factory=psycopg.AsyncClientCursor,
+        )
+    await _interruptible(connection, _RESET_DEFAULTS, ())
+    return connection
+
+
+def _describe(error: Exception) -> str:
+    return f"PostgreSQL: {' '.join(str(error).split())}"
+
+
+async def _interruptible(
+    connection: Connection, statement: str, values: tuple[object, ...]
+) -> tuple[Any, psycopg.Error | None]:
+    """Return the result or the error.
+
+    A cancelled psycopg call would wait for the server, so its socket is shut down instead.
+    """
+
+    async def fetch() -> tuple[Any, psycopg.Error | None]:
+        try:
+            cursor = await connection.execute(statement.encode(), values or None)
+            while cursor.nextset():
+                pass
+            row = await cursor.fetchone() if cursor.description else None
+        except psycopg.Error as error:
+            return None, error
+        return row[0] if row else None, None
 
     def discard(done: "asyncio.Task[Any]") -> None:
         if not done.cancelled():

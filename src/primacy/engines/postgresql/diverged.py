@@ -1,27 +1,27 @@
 """Saves the WAL that a node has beyond the cluster's history, and removes it with pg_rewind."""
 
+import asyncio
 import hashlib
 import re
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from primacy.engines.api import Branch, Diverged
 from primacy.engines.postgresql.config_file import Role
-from primacy.engines.postgresql.connection import peer_pool
+from primacy.engines.postgresql.connection import SESSION, peer_pool
 from primacy.engines.postgresql.server import START_S, Server
 from primacy.engines.postgresql.standby import Standby, read_upstream
 from primacy.engines.postgresql.timelines import History, format_lsn, segment_name
 from primacy.errors import Conflict, Corrupt, Unavailable
-from primacy.model import Epoch, NodeId
+from primacy.model import Epoch, Finding, NodeId
 from primacy.runtime.files import sync_directory, sync_file
 from primacy.runtime.threads import to_its_end
 
 RELATIONS_MAX = 1000
 LISTING_NAME = "records.txt"
-RECOVER_S = 600.0
 REWIND_READS_TIMELINE_VERSION = 16
 """Earlier versions of pg_rewind take a server's timeline from its last checkpoint only."""
 
@@ -147,12 +147,33 @@ async def _table_names(
     return tuple(sorted(names))
 
 
+async def _run_pg_rewind(server: Server, primary: NodeId, login: Mapping[str, str]) -> str:
+    loop, conditions = asyncio.get_running_loop(), server.notices.conditions
+
+    def report(line: str) -> None:
+        if found := re.search(r"\((\d+)%\) copied", line):
+            message = f"its data is being rewound: {found[1]}% copied"
+            shown = [Finding("database", "warning", message, "Wait until it has finished.")]
+            loop.call_soon_threadsafe(conditions.__setitem__, "rewind", shown)
+
+    try:
+        return await server.programs.run(
+            *("pg_rewind", "-D", server.layout.pgdata, "--no-ensure-shutdown", "--progress"),
+            server=("--source-server", primary),
+            login=login,
+            on_line=report,
+        )
+    finally:
+        conditions.pop("rewind", None)
+
+
 async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch) -> None:
     """Rewind a running standby to the primary's history, and leave it running and detached."""
-    pgdata, seals = server.layout.pgdata, server.seals
+    seals = server.seals
     await standby.drain()
     with peer_pool(server.settings, primary) as sql:
         await sql.value("CHECKPOINT", within_s=START_S)
+        login = {**SESSION, "dbname": sql.database}
     # With no restartpoint left to make, the shutdown records the true end of replay, which is as
     # far as pg_rewind looks for changed blocks.
     await server.sql.value("CHECKPOINT", within_s=START_S)
@@ -162,13 +183,16 @@ async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch
         raise Conflict("its last timeline has no checkpoint", hint="The node will be copied.")
     await server.stop()
     await to_its_end(seals.tear, epoch)
-    output = await server.programs.run(
-        "pg_rewind", "-D", pgdata, "--no-ensure-shutdown", server=("--source-server", primary)
-    )
+    try:
+        output = await _run_pg_rewind(server, primary, login)
+    except Unavailable as error:
+        if "pg_rewind: error: connection to server" in error.what:  # Nothing was changed yet.
+            await to_its_end(seals.mark_repaired)
+        raise
     if "no rewind required" in output:
         raise Conflict("pg_rewind did not find the diverged WAL", hint="The node will be copied.")
     try:
-        await server.start(Role(upstream=primary, is_repairing=True), within_s=RECOVER_S)
+        await server.start(Role(upstream=primary, is_repairing=True))
         end = await standby.detach()
     except BaseException:
         await server.kill()

@@ -4,11 +4,13 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 
 from primacy.clock import Clock
 from primacy.engines.api import Branch, Diverged, Guardian, Observation, ProgressSink, ServerState
 from primacy.engines.capabilities import POSTGRESQL
-from primacy.engines.postgresql import diverged
+from primacy.engines.postgresql import diverged, unlogged
+from primacy.engines.postgresql.handover import Handover
 from primacy.engines.postgresql.maintenance import Maintenance
 from primacy.engines.postgresql.observer import Observer
 from primacy.engines.postgresql.primary import Primary
@@ -24,6 +26,7 @@ from primacy.telemetry import Event, Sink
 
 REPAIR_EVERY_S = 0.5
 MAINTAIN_EVERY_S = 1.0
+MIRROR_EVERY_S = 5.0
 
 
 class PostgresEngine:
@@ -32,13 +35,14 @@ class PostgresEngine:
     capabilities = POSTGRESQL
 
     def __init__(self, settings: PostgresSettings, clock: Clock, events: Sink) -> None:
-        self.server = server = Server(settings, clock)
+        self.server = server = Server(settings, clock, events)
         self._settings, self._events, self._seals = settings, events, server.seals
         self._directory = settings.data_directory()
         self._primary, self._standby = Primary(server), Standby(server)
-        self.upkeep = Maintenance(server, self._primary)
-        self._provisioner = Provisioner(server, self._directory)
-        self._observer = Observer(server, self._standby, self._directory)
+        self.upkeep = Maintenance(server)
+        self._handover = Handover(server, self._primary)
+        self._provisioner = Provisioner(server, self._standby, self._directory)
+        self._observer = Observer(server, self._primary, self._standby, self._directory)
 
     @asynccontextmanager
     async def serve(self) -> AsyncIterator[None]:
@@ -47,6 +51,7 @@ class PostgresEngine:
             self._repeat(self._standby.repair, REPAIR_EVERY_S),
             self._repeat(self.upkeep.run_once, MAINTAIN_EVERY_S),
             self._repeat(self.upkeep.checkpoint_new_timeline, MAINTAIN_EVERY_S),
+            self._repeat(self.upkeep.mirror_upstream, MIRROR_EVERY_S),
         ]
         if files := self._settings.tls_files:
             work.append(files.keep_current(self._reload, self.server.clock, self._events))
@@ -57,14 +62,15 @@ class PostgresEngine:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-            self.server.sql.close()
+            self.server.close_connections()
 
     async def _repeat(self, step: Callable[[], Awaitable[None]], every_s: float) -> None:
         reported = ""
         while True:
             await self.server.clock.sleep(every_s)
             try:
-                if self.server.process.is_alive() and not self.server.is_starting:
+                is_changing = self.server.is_starting or self.server.has_handed_over
+                if self.server.process.is_alive() and not is_changing:
                     await step()
             except (PrimacyError, OSError) as error:
                 if str(error) != reported:
@@ -101,6 +107,10 @@ class PostgresEngine:
         """Create an empty database, or start the cluster from the data that `fill` provides."""
         await self._provisioner.initialise(fill)
 
+    async def reseed(self, seed: Path, epoch: Epoch) -> None:
+        await self._provisioner.reseed(seed, epoch)
+        await to_its_end(self._seals.refuse_before, epoch)
+
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
         await self._provisioner.clone(donor, progress)
 
@@ -109,6 +119,8 @@ class PostgresEngine:
         if state is not ServerState.STOPPED:
             raise Conflict(why, hint="Initialise or clone the node first.")
         self._seals.refuse_torn()
+        if self.server.has_handed_over:
+            await self.server.kill()
         if not self.server.process.is_alive():
             self._standby.target = None
         await self.server.start()
@@ -216,6 +228,7 @@ class PostgresEngine:
                 f"timeline {timeline} does not belong to epoch {epoch}",
                 hint="The server was stopped and will restart as a standby.",
             )
+        await to_its_end(unlogged.put_back, server.layout)
         await to_its_end(self._seals.leads_already_from, epoch, start + 1)
         return start + 1
 
@@ -230,6 +243,12 @@ class PostgresEngine:
 
     async def close_doors(self) -> int:
         return await self._primary.close()
+
+    async def prepare_handover(self) -> None:
+        await self._handover.prepare()
+
+    async def stop_for_handover(self, target: NodeId) -> int:
+        return await self._handover.stop(target)
 
     async def write_marker(self) -> int:
         return await self._primary.write_marker()
@@ -252,6 +271,10 @@ class PostgresEngine:
 
     async def demote(self) -> None:
         """Stop a closed primary, because PostgreSQL can become a standby only by a restart."""
+        if self.server.has_handed_over:
+            await self._handover.finish_archiving()
+            await self.start(as_primary=True)
+            return
         self.server.require_running()
         if self.server.role.is_open:
             raise Conflict("the server still accepts writes", hint="Close or kill it first.")

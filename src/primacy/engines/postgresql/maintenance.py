@@ -1,62 +1,149 @@
-"""Periodic upkeep of a running server: roles, slots, configuration files and the log."""
+"""Periodic upkeep of a running server. A step that fails does not hold up the others."""
 
 import asyncio
+from collections.abc import Awaitable, Callable
 
-from primacy.engines.postgresql import catalog
+from primacy.engines.postgresql import catalog, risks, slots
+from primacy.engines.postgresql.archive_queue import ArchiveQueue
 from primacy.engines.postgresql.config_file import SLOT_SYNC_VERSION, remove_overrides
+from primacy.engines.postgresql.connection import peer_pool
+from primacy.engines.postgresql.notices import listed
 from primacy.engines.postgresql.parameters import STANDBY_MINIMUMS
-from primacy.engines.postgresql.primary import Primary
+from primacy.engines.postgresql.repairs import Repairs
+from primacy.engines.postgresql.sample import Sample
 from primacy.engines.postgresql.server import Server
-from primacy.engines.postgresql.settings import NODE_PREFIX
+from primacy.engines.postgresql.settings import DATABASES, node_role
+from primacy.errors import PrimacyError
+from primacy.model import Finding
 
 UNUSED_SLOT_S = 60.0
-"""How long a slot that no direct standby needs may be inactive before it is dropped."""
+"""How long a slot that no node needs here may stand still before it is dropped."""
+FORGOTTEN_SLOT_S = 30.0
+"""How long a user's slot may be inactive on the primary before it is reported."""
+RETENTION_CHANGE_MIN = 0.25
+FAILING_AFTER_S = 30.0
 
-_SLOTS = (
-    "SELECT json_object_agg(slot_name, active) FROM pg_replication_slots"
-    f" WHERE starts_with(slot_name, '{NODE_PREFIX}')"
-)
+_IS_DATABASE_WANTED = rf"""
+SELECT CASE WHEN EXISTS (SELECT FROM pg_stat_get_activity(NULL)
+  WHERE state <> 'idle' AND query ~* '(drop|create|alter)\s+database' AND {catalog.CLIENTS}
+     OR state = 'disabled' OR backend_type = 'startup' AND wait_event_type = 'Lock')
+THEN EXISTS (SELECT FROM pg_lock_status() JOIN pg_database d ON d.oid = objid
+  WHERE classid = 'pg_database'::regclass AND datname = %s AND database = 0
+  AND mode IN ('ShareLock', 'AccessExclusiveLock'))
+ELSE false END
+"""
+
+Step = Callable[[], Awaitable[list[Finding]]]
 
 
 class Maintenance:
-    """Brings a server in line with the current node list. Every step can be repeated."""
+    """Brings a server in line with the configuration, and finds what needs an operator."""
 
-    def __init__(self, server: Server, primary: Primary) -> None:
-        self._server = server
-        self._primary = primary
+    def __init__(self, server: Server) -> None:
+        self._server, self._sql, self._settings = server, server.sql, server.settings
         self._peers = dict(server.settings.peers)
         self.nodes_seen = set(self._peers)
-        self._unused_since_s: dict[str, float] = {}
+        self._repairs = Repairs(server)
+        self._archive = ArchiveQueue(server, server.notices)
+        self._unused_since_s: dict[tuple[str, int], float] = {}
+        self._ran_s: dict[str, float] = {}
+        self._failing_since_s: dict[str, float] = {}
         self._checkpointed_epoch = 0
 
     async def run_once(self) -> None:
-        try:
-            await self._reconcile()
-        finally:  # The log grows fastest while the server has trouble.
-            await asyncio.to_thread(self._server.rotate_log)
-
-    async def _reconcile(self) -> None:
-        server, settings = self._server, self._server.settings
-        peers = dict(settings.peers)
-        self.nodes_seen.update(peers)
-        had_overrides = await asyncio.to_thread(remove_overrides, settings, server.layout.pgdata)
-        if had_overrides or peers != self._peers:
-            await server.configure()
-            self._peers = peers
+        """Run the steps that are due, and then raise the first failure."""
+        server = self._server
+        await asyncio.to_thread(server.log.rotate)  # It grows fastest while the server has trouble.
+        await self._reconcile_files()
         sample = await server.sample()
         if sample.startup.wait == "RecoveryPause" and await self._has_lower_limits():
             await server.kill()  # The next start takes the primary's values.
             return
-        if not sample.in_recovery:
-            await catalog.sync_roles(server.sql, settings)
-        elif sample.is_streaming and server.version >= SLOT_SYNC_VERSION:
-            # A former primary's own failover slots would block the synchronised copies.
-            await catalog.drop_slots(server.sql, "failover AND NOT synced AND pg_is_in_recovery()")
-        await self._tidy_slots()
+        steps = self._steps(sample)
+        for name in server.notices.conditions.keys() - steps.keys():
+            del server.notices.conditions[name]
+        failures = [await self._run(name, *step) for name, step in steps.items()]
+        if failure := next(filter(None, failures), None):
+            raise failure
+
+    def _steps(self, sample: Sample) -> dict[str, tuple[Step, float]]:
+        """Return each step by what it does, with the least time between two runs."""
+        sql, repairs = self._sql, self._repairs
+        steps: dict[str, tuple[Step, float]] = {
+            "choose a database": (self._choose_database, 0),
+            "check the slots": (lambda: self._tidy_slots(sample), 0),
+            "limit the retained WAL": (self._adjust_retention, 60),
+        }
+        if sample.in_recovery:
+            return steps
+        return {
+            "restore primacy's roles": (repairs.roles, 0),
+            "check the subscriptions": (repairs.subscriptions, 0),
+            **steps,
+            "hand over the archive queue": (lambda: self._archive.maintain(sample.flushed), 0),
+            "restore the database postgres": (repairs.database, 2),
+            "restore primacy.heartbeat": (repairs.heartbeat_table, 2),
+            "check role defaults": (lambda: risks.in_shared_catalogs(sql), 2),
+            "look for unlogged tables": (lambda: risks.in_databases(self._settings, sql), 10),
+        }
+
+    async def _run(self, name: str, step: Step, every_s: float) -> Exception | None:
+        conditions, now_s = self._server.notices.conditions, self._server.clock.now_s()
+        if name in conditions and now_s - self._ran_s[name] < every_s:
+            return None
+        self._ran_s[name] = now_s
+        try:
+            conditions[name] = await step()
+        except (PrimacyError, OSError) as error:
+            if now_s - self._failing_since_s.setdefault(name, now_s) >= FAILING_AFTER_S:
+                why = error.what if isinstance(error, PrimacyError) else error
+                remedy = "Remove the cause, such as a lock or an event trigger. It is tried again."
+                conditions[name] = [Finding("database", "warning", f"cannot {name}: {why}", remedy)]
+            return error
+        self._failing_since_s.pop(name, None)
+        return None
+
+    async def _reconcile_files(self) -> None:
+        server, settings = self._server, self._settings
+        peers = dict(settings.peers)
+        self.nodes_seen.update(peers)
+        removed = await asyncio.to_thread(remove_overrides, settings, server.layout.pgdata)
+        if removed:
+            server.notices.add(
+                f"ALTER SYSTEM was undone for {listed(removed)}",
+                "Change settings in primacy.toml, with `primacy config apply`.",
+            )
+        if removed or peers != self._peers:
+            await server.configure()
+            self._peers = peers
+
+    async def _choose_database(self) -> list[Finding]:
+        """Leave a database that a user wants to drop, rename or copy, and return afterwards."""
+        server, sql = self._server, self._sql
+        current = sql.database
+        other = next(name for name in DATABASES if name != current)
+        if current != DATABASES[0] or await sql.value(_IS_DATABASE_WANTED, current):
+            is_open = (
+                "SELECT datallowconn AND datconnlimit > -2 FROM pg_database WHERE datname = %s"
+            )
+            if await sql.value(is_open, other) and not await sql.value(_IS_DATABASE_WANTED, other):
+                server.prefer_database(other)
+        await asyncio.to_thread(server.record_login)
+        return []
+
+    async def mirror_upstream(self) -> None:
+        """On a standby, retain the WAL that the upstream retains for other nodes and archiving."""
+        server, role = self._server, self._server.role
+        if role.upstream is None or role.is_repairing or self._settings.delay_s:
+            return
+        with peer_pool(self._settings, role.upstream) as upstream:
+            await self._archive.mirror(upstream)
+            theirs = await slots.read_slots(upstream)
+        await slots.mirror(server.sql, self._settings.slots_for(""), theirs)
 
     async def checkpoint_new_timeline(self) -> None:
         """Finish the checkpoint after a promotion early, because pg_rewind depends on it."""
-        role, sql = self._server.role, self._server.sql
+        role, sql = self._server.role, self._sql
         if role.is_open and role.epoch != self._checkpointed_epoch:
             timeline = await sql.value("SELECT timeline_id FROM pg_control_checkpoint()")
             if timeline != self._server.wal.history().timeline:
@@ -72,17 +159,43 @@ class Maintenance:
                 return True
         return False
 
-    async def _tidy_slots(self) -> None:
-        server, now_s = self._server, self._server.clock.now_s()
-        slots: dict[str, bool] = await server.sql.value(_SLOTS) or {}
-        wanted = self._primary.wanted_slots if server.role.is_primary else frozenset()
-        if (present := wanted.intersection(slots)) != server.role.slots:
+    async def _adjust_retention(self) -> list[Finding]:
+        wanted_mb = await asyncio.to_thread(slots.retention_mb, self._settings)
+        if abs(wanted_mb - self._server.role.retention_mb) > RETENTION_CHANGE_MIN * wanted_mb:
+            await self._server.configure(retention_mb=wanted_mb)
+        return []
+
+    async def _tidy_slots(self, sample: Sample) -> list[Finding]:
+        server, settings, now_s = self._server, self._settings, self._server.clock.now_s()
+        if sample.is_streaming and server.version >= SLOT_SYNC_VERSION:
+            # A former primary's own failover slots would block the synchronised copies.
+            await slots.drop_slots(self._sql, "failover AND NOT synced AND pg_is_in_recovery()")
+        found = await slots.read_slots(self._sql)
+        direct = frozenset(
+            map(node_role, settings.direct_standbys if server.role.is_primary else ())
+        )
+        if (present := direct.intersection(found)) != server.role.slots:
             await server.configure(slots=present)
+        wanted = settings.slots_for(settings.node)
+        wanted |= frozenset() if settings.delay_s else settings.slots_for("")
         self._unused_since_s = {
-            name: self._unused_since_s.get(name, now_s)
-            for name, is_active in slots.items()
-            if not is_active and name not in wanted
+            (name, slot.restart): self._unused_since_s.get((name, slot.restart), now_s)
+            for name, slot in found.items()
+            if not slot.is_active and name not in wanted
         }
-        for name, since_s in self._unused_since_s.items():
-            if now_s - since_s >= UNUSED_SLOT_S:
-                await catalog.drop_slots(server.sql, "slot_name = %s", name)
+        forgotten = []
+        for (name, _), since_s in self._unused_since_s.items():
+            slot, unused_s = found[name], now_s - since_s
+            if slots.is_node_slot(name) and unused_s >= UNUSED_SLOT_S:
+                await slots.drop_slots(self._sql, "slot_name = %s", name)
+            elif slot.holds_vacuum and slot.restart and not slot.is_synced:
+                is_due = sample.in_recovery or unused_s >= FORGOTTEN_SLOT_S
+                forgotten += [name] if is_due and not slots.is_node_slot(name) else []
+        if not forgotten:
+            return []
+        message = f"unused replication slots hold back vacuum and retain WAL: {listed(forgotten)}"
+        remedy = (
+            f"Reconnect their consumers, or on {settings.node} run:"
+            f" SELECT pg_drop_replication_slot('{min(forgotten)}')"
+        )
+        return [Finding("database", "warning", message, remedy)]

@@ -1,12 +1,14 @@
 """Turns samples of a PostgreSQL server into the observations that the planner reads."""
 
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
 
 from primacy.engines.api import Observation, Replication, Sending, ServerState
 from primacy.engines.directory import DataDirectory, Mark
 from primacy.engines.liveness import LivenessTracker
 from primacy.engines.postgresql.config_file import standby_name
+from primacy.engines.postgresql.primary import Primary
 from primacy.engines.postgresql.sample import Sample
 from primacy.engines.postgresql.server import Server
 from primacy.engines.postgresql.settings import node_role
@@ -15,34 +17,61 @@ from primacy.engines.postgresql.timelines import format_lsn
 from primacy.engines.probe import look
 from primacy.engines.seals import of_a_silent_server
 from primacy.errors import Unavailable
+from primacy.model import Finding
 
-FULL_BYTES = 20 << 20
-"""With less free space, the server cannot create its next WAL segment."""
+SPARE_BYTES = 4 << 20
+"""The disk is full when less is free than this and the next WAL segment."""
+SEGMENT_BYTES_MIN = 16 << 20
+ATTACH_FAILURES_SHOWN = 4
 DISK_STALL_MIN_S = 3.0
 
 
 class Observer:
     """Observes one node, and remembers what is needed to tell progress from a stall."""
 
-    def __init__(self, server: Server, standby: Standby, directory: DataDirectory[Mark]) -> None:
+    def __init__(
+        self, server: Server, primary: Primary, standby: Standby, directory: DataDirectory[Mark]
+    ) -> None:
+        self._primary = primary
         self._server = server
         self._standby = standby
         self._directory = directory
         self.liveness = LivenessTracker(server.clock, health_s=server.settings.health_s)
         self._oldest_commit: tuple[str, ...] = ()
         self._waits_at = 0
+        self._users: dict[int, str] = {}
+        """The role with which each WAL sender was first seen. It may be renamed or dropped."""
         self._flushed, self._flushed_at_s = 0, server.clock.now_s()
 
     async def observe(self) -> Observation:
+        server = self._server
+        if server.has_handed_over:
+            seen = self.from_files(ServerState.STOPPED, "the server has handed over")
+            return replace(seen, has_handed_over=True)
         seen = await look(
             self._directory.state(),
-            self._server.process,
+            server.process,
             ask=self._from_server,
             silent=self.from_files,
             watching=self.liveness,
-            is_starting=lambda: self._server.is_starting,
+            is_starting=lambda: server.is_starting,
         )
-        return replace(seen, is_disk_full=self._directory.is_full(full_bytes=FULL_BYTES))
+        full_bytes = max(server.wal.segment_bytes, SEGMENT_BYTES_MIN) + SPARE_BYTES
+        findings = (*seen.findings, *server.notices.current())
+        if server.start_error:
+            remedy = "Remove the cause. After a change of settings, apply the previous file."
+            findings += (
+                Finding("database", "critical", server.start_error, remedy, is_problem=True),
+            )
+        elif seen.state is ServerState.HUNG:
+            remedy = "If this lasts, the server is restarted or replaced."
+            findings += (Finding("database", "warning", seen.detail, remedy),)
+        return replace(
+            seen,
+            is_disk_full=self._directory.is_full(full_bytes=full_bytes),
+            is_copy_useless=bool(server.start_error) and seen.state is ServerState.STOPPED,
+            findings=findings,
+        )
 
     def from_files(self, state: ServerState, why: str) -> Observation:
         mark, notes = self._directory.mark(), self._server.seals.notes
@@ -68,6 +97,8 @@ class Observer:
         applied = sample.replayed if sample.in_recovery else sample.flushed
         is_still = sample.in_recovery and (server.is_detached or sample.role.is_primary)
         received = max(applied, server.wal_end, 0 if is_still else sample.flushed)
+        # A standby that has replayed past the LSN of the primary's last heartbeat has the newest.
+        heartbeat = applied if sample.in_recovery else max(self._primary.heartbeat, server.wal_end)
         return replace(
             self.from_files(ServerState.RUNNING, ""),
             is_read_only=not sample.role.is_open and (sample.in_recovery or sample.role.is_primary),
@@ -81,9 +112,24 @@ class Observer:
                 f"{name} is {value}, not as configured: it cannot be below the primary's value"
                 for name, value in sample.role.minimums.items()
             ),
-            heartbeat=sample.heartbeat,
-            heartbeat_age_s=self.liveness.heartbeat_age_s(sample.heartbeat),
+            findings=tuple(self._of_standby(sample)),
+            heartbeat=heartbeat,
+            heartbeat_age_s=self.liveness.heartbeat_age_s(heartbeat),
         )
+
+    def _of_standby(self, sample: Sample) -> Iterator[Finding]:
+        target = self._standby.target
+        if sample.startup.wait == "RecoveryPause":
+            remedy = f"On {self._server.settings.node}, run: SELECT pg_wal_replay_resume()"
+            yield Finding("database", "warning", "its replay is paused", remedy)
+        if target is None or sample.is_streaming:
+            return
+        if target.obstacle and target.failures >= ATTACH_FAILURES_SHOWN:
+            message = f"cannot stream from {target.upstream}: {target.obstacle}"
+            yield Finding("database", "warning", message, "Remove the cause. It is tried again.")
+        if target.is_purged:
+            remedy = "If this recurs, raise max_slot_wal_keep_size or enlarge the disks."
+            yield Finding("database", "warning", "it needs WAL that is no longer kept", remedy)
 
     def _check_disk(self, sample: Sample) -> None:
         """A server whose disk hangs still answers queries."""
@@ -120,8 +166,11 @@ class Observer:
         role, others = sample.role, self._server.settings.others
         nodes = {node_role(node): node for node in others}
         names = {standby_name(node, role.epoch) for node in others}
-        connections = Counter(nodes[each.user] for each in sample.senders if each.user in nodes)
-        acknowledging = [each for each in sample.senders if each.name.lower() in names]
+        self._users = {each.pid: self._users.get(each.pid, each.user) for each in sample.senders}
+        connections = Counter(nodes[user] for user in self._users.values() if user in nodes)
+        acknowledging = [
+            self._users[each.pid] for each in sample.senders if each.name.lower() in names
+        ]
         if sample.waiting[:1] != self._oldest_commit:
             # The server does not report a waiting commit's LSN. The end of the WAL at the time
             # when the commit was first seen shows progress just as well.
@@ -132,7 +181,7 @@ class Observer:
             repeats_acks=True,
             receivers=frozenset(connections),
             connections=connections,
-            strangers=frozenset(each.user for each in acknowledging if each.user not in nodes),
+            strangers=frozenset(acknowledging).difference(nodes),
             acknowledging_count=len(acknowledging),
             excluded=role.excluded,
             waiting_commits=len(sample.waiting),

@@ -5,7 +5,6 @@ import re
 DEFAULTS: dict[str, str | int | float | bool] = {
     "wal_level": "logical",
     "wal_keep_size": "256MB",
-    "max_slot_wal_keep_size": "4GB",
     "max_wal_senders": 32,
     "max_replication_slots": 32,
     "max_prepared_transactions": 100,
@@ -25,7 +24,7 @@ DEFAULTS: dict[str, str | int | float | bool] = {
 RESERVED = re.compile(
     r"""allow_alter_system | cluster_name | (config|hba|ident|external_pid)_file | data_directory
     | data_sync_retry | fsync | full_page_writes | hot_standby | include(_dir|_if_exists)?
-    | lc_messages | listen_addresses | log_destination | logging_collector | port | primacy\..*
+    | lc_messages | listen_addresses | port | primacy\..*
     | primary_(conninfo|slot_name) | promote_trigger_file | recovery_min_apply_delay
     | recovery_target.* | restart_after_crash | restore_command | ssl | ssl_(ca|cert|key)_file
     | sync_replication_slots | synchronized_standby_slots | synchronous_(commit|standby_names)
@@ -34,6 +33,9 @@ RESERVED = re.compile(
 )
 """Parameters that fencing, durability or another configuration key depends on."""
 
+FIXED = {"fsync": "on", "full_page_writes": "on", "restart_after_crash": "off"}
+"""Reserved parameters that ALTER SYSTEM must not change even for a moment."""
+
 NEEDS_RESTART = (
     r"archive_mode|autovacuum_(\w*freeze_max_age|max_workers|worker_slots)|bonjour\w*|debug_io_direct"
     r"|(?!temp_)\w+_buffers|\w*shared_memory\w*|huge_page\w+|ignore_invalid_pages|io_max_\w+|io_method"
@@ -41,12 +43,16 @@ NEEDS_RESTART = (
     r"|max_(active_replication_origins|files_per_process|logical_replication_workers"
     r"|notify_queue_pages|prepared_transactions|replication_slots|wal_senders|worker_processes)"
     r"|old_snapshot_threshold|shared_preload_libraries|track_activity_query_size"
-    r"|track_commit_timestamp|wal_decode_buffer_size|wal_level|event_source|\w+\.\w+"
+    r"|track_commit_timestamp|wal_decode_buffer_size|wal_level|event_source|logging_collector|\w+\.\w+"
 )
 """A pattern for the parameters that a reload does not apply. It includes those of extensions."""
 
-RUNS_CODE = r"[\w.]*(_command|_librar(y|ies)|library_path|control_path|jit_provider)"
-"""A pattern for parameters that name code to run. They are never accepted from the store."""
+RUNS_CODE = (
+    r"([\w.]*(_command|_librar(y|ies)|library_path|control_path|jit_provider)"
+    r"|log_(directory|filename))"
+)
+"""A pattern for parameters that name code to run or a file to write. They are never accepted
+from the store."""
 
 STANDBY_MINIMUMS = {
     "max_connections": ("max_connections setting", 100),

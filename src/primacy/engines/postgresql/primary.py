@@ -9,11 +9,13 @@ import signal
 from collections.abc import Collection
 from contextlib import suppress
 
-from primacy.engines.postgresql import catalog
+from primacy.engines.postgresql import catalog, slots
 from primacy.engines.postgresql.config_file import SLOT_SYNC_VERSION, write_owned
-from primacy.engines.postgresql.connection import APPLICATION, QUERY_S
+from primacy.engines.postgresql.connection import QUERY_S
+from primacy.engines.postgresql.sample import Sample
 from primacy.engines.postgresql.server import POLL_FIRST_S, PROMOTING_NAME, Server
-from primacy.engines.postgresql.settings import AGENT_ROLE, NODE_PREFIX, node_role
+from primacy.engines.postgresql.settings import AGENT_ROLE, DATABASES, node_role
+from primacy.engines.postgresql.single_user import restore_access
 from primacy.errors import Conflict, Rejected, Unavailable
 from primacy.model import Epoch, NodeId
 from primacy.runtime.threads import to_its_end
@@ -23,10 +25,10 @@ CLOSE_S = 2.0
 """How long waiting commits may delay a switchover before it is refused."""
 
 _WRITERS = (
-    "(backend_type = 'autovacuum worker' OR backend_type = 'client backend'"
-    f" AND usename <> '{AGENT_ROLE}' AND NOT starts_with(usename, '{NODE_PREFIX}')"
-    f" AND NOT (application_name = '{APPLICATION}' AND client_port = -1))"
+    f"{catalog.CLIENTS} AND (backend_xid IS NOT NULL OR backend_type ~"
+    " '^(client backend|autovacuum worker|walsender|logical replication .*worker)$')"
 )
+"""An extension's idle worker is left alone, because it might not be started again."""
 
 
 class Primary:
@@ -38,17 +40,20 @@ class Primary:
         self._settings = server.settings
         self._is_closing = False
         self._beating = asyncio.Lock()
+        self.heartbeat = 0
+        """The LSN of the last heartbeat."""
 
     async def promote(self, epoch: Epoch) -> None:
         """Promote a detached, fully replayed standby to the epoch's timeline, closed for writes."""
         server = self._server
         await server.configure(is_primary=True, epoch=epoch)
-        if not server.lacks_snapshot:
+        if not server.lacks_sql:
             await self._disconnect(_WRITERS)
-            slots = self.wanted_slots
-            await catalog.create_slots(self._sql, sorted(slots))
-            if server.version >= SLOT_SYNC_VERSION:
-                await server.configure(slots=slots)
+            with suppress(Unavailable):  # Standbys create theirs later, or stream without one.
+                await slots.create_slots(self._sql, sorted(self._settings.slots_for("")))
+                if server.version >= SLOT_SYNC_VERSION:
+                    direct = frozenset(map(node_role, self._settings.direct_standbys))
+                    await server.configure(slots=direct)
         await to_its_end(server.wal.prepare_timeline, epoch)
         (server.layout.run / PROMOTING_NAME).touch()
         await self.until_promoted()
@@ -62,11 +67,18 @@ class Primary:
         server = self._server
         write_owned(server.layout.pgdata / "promote", "", self._settings.owner)
         server.signal(signal.SIGUSR1)
-        await server.until(lambda sample: not sample.in_recovery, "finish promotion", PROMOTE_S)
 
-    @property
-    def wanted_slots(self) -> frozenset[str]:
-        return frozenset(map(node_role, self._settings.direct_standbys))
+        def is_promoted(sample: Sample) -> bool:
+            return not sample.in_recovery or (server.is_locked_out and server.wal.is_in_production)
+
+        if (await server.until(is_promoted, "finish promotion", PROMOTE_S)).in_recovery:
+            await server.stop()
+            await restore_access(self._settings, server.layout.pgdata, is_new=False)
+            server.notices.add(
+                "the server refused the agent's logins, and was repaired in single-user mode",
+                f"Nothing is needed. Leave the role {AGENT_ROLE} and the database postgres alone.",
+            )
+            raise Conflict("the server was stopped for a repair", hint="An election follows.")
 
     async def set_acks(self, acks: int, *, may_release: bool) -> None:
         server, most = self._server, len(self._settings.others)
@@ -149,15 +161,34 @@ class Primary:
             if self._is_closing or not role.is_open:
                 raise Conflict("the server is closed for writes", hint="Wait until it opens.")
             level = "remote_apply" if role.ack_on == "applied" else "on"
-            await self._sql.value(catalog.HEARTBEAT, level, within_s=None)
+            has_table = self._server.has_heartbeat_table and self._sql.database == DATABASES[0]
+            try:
+                lsn = await self._beat(level, has_table=has_table)
+            except Unavailable:
+                if not has_table or self._is_closing:
+                    raise
+                self._server.has_heartbeat_table = False  # Until upkeep has looked at it.
+                lsn = await self._beat(level, has_table=False)
+            self.heartbeat = lsn
+
+    async def _beat(self, level: str, *, has_table: bool) -> int:
+        statement = catalog.heartbeat(level, has_table=has_table)
+        return int(await self._sql.value(statement, within_s=None))
 
     async def exclude(self, node: NodeId) -> None:
         await self._server.configure(excluded=self._server.role.excluded | {node})
-        await self._disconnect("usename = %s", node_role(node))
+        await self._disconnect(
+            "backend_type = 'walsender' AND (usesysid = to_regrole(%s)"
+            " OR split_part(application_name, ':', 1) = %s)",
+            node_role(node),
+            node,
+        )
 
     async def lock_out(self, roles: Collection[str]) -> frozenset[str]:
         await self._server.configure(locked_roles=self._server.role.locked_roles | set(roles))
-        await self._disconnect("backend_type = 'walsender' AND usename = ANY(%s)", list(roles))
+        await self._disconnect(
+            "backend_type = 'walsender' AND pg_get_userbyid(usesysid) = ANY(%s)", list(roles)
+        )
         return frozenset(roles)
 
     async def _disconnect(self, condition: str, *values: object) -> None:

@@ -6,13 +6,14 @@ import re
 import shutil
 import signal
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
 from primacy.engines.postgresql.config_file import conninfo
-from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.postgresql.settings import APPLICATION, PostgresSettings
+from primacy.engines.postgresql.settings import data_version as data_version
 from primacy.engines.process import SEARCH_PATH
 from primacy.errors import Rejected, Unavailable
 from primacy.model import NodeId
@@ -50,14 +51,6 @@ def find_bin_dir(configured: str = "", *, pgdata: Path | None = None) -> Path:
     )
 
 
-def data_version(pgdata: Path) -> int:
-    """Return the major version of a data directory, or 0 if there is none."""
-    try:
-        return int((pgdata / "PG_VERSION").read_text())
-    except (OSError, ValueError):
-        return 0
-
-
 class Programs:
     """The programs of one installation. Cancelling a call kills the program and waits for it."""
 
@@ -72,18 +65,24 @@ class Programs:
         name: str,
         *arguments: str | Path,
         server: tuple[str, NodeId] | None = None,
+        login: Mapping[str, str] | None = None,
         stdin: IO[bytes] | None = None,
         on_line: Callable[[str], None] | None = None,
         tolerated: tuple[str, ...] = (),
     ) -> str:
         """Run a program and return the end of its output.
 
-        `server` is an option and the node whose connection string it takes. `on_line` is called
-        in another thread. A failure raises `Unavailable` unless the output has a `tolerated` text.
+        `server` is an option and the node whose connection string it takes, with the changes in
+        `login`. `on_line` is called in another thread. A failure raises `Unavailable` unless the
+        output has a `tolerated` text.
         """
         environment = {"PATH": SEARCH_PATH, "LC_ALL": "C.UTF-8"}
         if server is not None:
-            login = self._settings.login(server[1])
+            login = {
+                **self._settings.login(server[1]),
+                "application_name": APPLICATION,
+                **(login or {}),
+            }
             environment["PGPASSWORD"] = login.pop("password")
             arguments = (*arguments, server[0], conninfo(login))
         process = self._spawn([self.path(name), *map(str, arguments)], environment, stdin)

@@ -3,20 +3,23 @@
 import asyncio
 import os
 import re
-import tempfile
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 
 from primacy.engines.api import Progress, ProgressSink, ServerState
 from primacy.engines.directory import DataDirectory, Mark, new_incarnation
-from primacy.engines.postgresql import catalog
+from primacy.engines.postgresql import slots
 from primacy.engines.postgresql.config_file import Role, remove_overrides, write_files
 from primacy.engines.postgresql.programs import VERSION_MIN, data_version
 from primacy.engines.postgresql.server import Server
+from primacy.engines.postgresql.settings import ARCHIVE_RECORD, FIRST_TIMELINE
+from primacy.engines.postgresql.single_user import restore_access
+from primacy.engines.postgresql.standby import Standby
 from primacy.engines.postgresql.timelines import EPOCH_COMMENT
-from primacy.engines.seed import copy_tree, discard_seed, require_seed
-from primacy.errors import Rejected
-from primacy.model import ORIGIN, NodeId
+from primacy.engines.seed import copy_tree, discard_seed, move_seed, require_seed
+from primacy.errors import Conflict, Corrupt, Rejected, Unavailable
+from primacy.model import ORIGIN, Epoch, NodeId
 from primacy.runtime.files import replace_file
 from primacy.runtime.threads import to_its_end
 
@@ -29,7 +32,8 @@ _INITDB = ("--encoding=UTF8", "--locale=C.UTF-8", "--data-checksums", "--auth=re
 class Provisioner:
     """Builds a data directory in `incoming` and then puts it in place atomically."""
 
-    def __init__(self, server: Server, directory: DataDirectory[Mark]) -> None:
+    def __init__(self, server: Server, standby: Standby, directory: DataDirectory[Mark]) -> None:
+        self._standby = standby
         self._server = server
         self._settings = server.settings
         self._directory = directory
@@ -49,25 +53,32 @@ class Provisioner:
             await programs.run("initdb", *_INITDB, *settings.initdb_options, user, "-D", pgdata)
         else:
             await fill(pgdata)
+        await self._convert(pgdata)
+        if settings.seed is not None:
+            await to_its_end(discard_seed, settings.seed)
+
+    async def reseed(self, seed: Path, epoch: Epoch) -> None:
+        """Replace the data with `seed`, which already belongs to the server's user."""
+        await self._server.kill()
+        pgdata = await to_its_end(self._make_incoming)
+        with suppress(Corrupt):  # The discarded timelines may be in the user's own archive.
+            first = b"%d" % self._server.wal.history().next_timeline(epoch)
+            await to_its_end(replace_file, pgdata.with_name(FIRST_TIMELINE), [first])
+        await to_its_end(move_seed, seed, pgdata)
+        await self._convert(pgdata)
+
+    async def _convert(self, pgdata: Path) -> None:
+        """Add primacy's roles and tables to the incoming data, and put it in place."""
+        settings = self._settings
         if (version := data_version(pgdata)) < VERSION_MIN:
             raise Rejected(
                 f"PostgreSQL {version} is not supported", hint=f"Use {VERSION_MIN} or later."
             )
         await to_its_end(remove_overrides, settings, pgdata)
         await to_its_end(write_files, settings, Role(), version)
-        with tempfile.TemporaryFile() as script:
-            script.writelines(f"{s}\n".encode() for s in catalog.bootstrap_statements(settings))
-            script.seek(0)
-            await programs.run(
-                *("postgres", "--single", "-D", pgdata),
-                f"--config-file={settings.layout.config_file}",
-                *("--exit-on-error=on", "--synchronous-commit=local", "postgres"),
-                stdin=script,
-            )
+        await restore_access(settings, pgdata, is_new=True)
         await to_its_end(self._forget_epochs, pgdata)
         await to_its_end(self._adopt)
-        if settings.seed is not None:
-            await to_its_end(discard_seed, settings.seed)
 
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
         server, settings = self._server, self._settings
@@ -86,15 +97,38 @@ class Provisioner:
         options = ["--wal-method=stream", "--checkpoint=fast", "--progress", "--no-manifest", "-w"]
         if settings.clone_mb_s:
             options.append(f"--max-rate={settings.clone_mb_s}M")
-        await server.programs.run(
-            "pg_basebackup", "-D", pgdata, *options, server=("--dbname", donor), on_line=report
-        )
+        if server.process.is_alive() and not server.role.is_primary:
+            with suppress(Unavailable, Conflict):
+                await self._standby.detach()  # The copy takes over this node's slot.
+        held = slots.CopySlots(settings, donor)
+        options.append(f"--slot={held.name}" if await held.create() else "--no-slot")
+
+        async def advance() -> None:
+            while True:
+                await server.clock.sleep(slots.ADVANCE_EVERY_S)
+                await held.advance()
+
+        advancing = loop.create_task(advance())
+        try:
+            await server.programs.run(
+                "pg_basebackup",
+                "-D",
+                pgdata,
+                *options,
+                server=("--dbname", donor),
+                login={"options": "-c wal_sender_timeout=10min"},  # A busy disk delays its replies.
+                on_line=report,
+            )
+        finally:
+            advancing.cancel()
+            await asyncio.wait([advancing])
         await server.kill()
         await to_its_end(self._adopt)
         await to_its_end(server.seals.stand_at, server.wal.position(await server.wal.end()))
 
     def _forget_epochs(self, pgdata: Path) -> None:
         """The epochs of the cluster that the data came from mean nothing in this one."""
+        (pgdata / ARCHIVE_RECORD).unlink(missing_ok=True)
         for path in pgdata.glob("pg_wal/*.history"):
             if text := EPOCH_COMMENT.sub("", path.read_text()):
                 replace_file(path, [text.encode()], owner=self._settings.owner)

@@ -1,4 +1,7 @@
-"""The query that reads a server's replication state, and its result."""
+"""The query that reads a server's replication state, and its result.
+
+It calls only functions, so that no lock on a table or view can block it.
+"""
 
 import msgspec
 
@@ -12,13 +15,15 @@ SELECT json_strip_nulls(json_build_object(
   'replayed', pg_last_wal_replay_lsn() - '0/0',
   'flushed', CASE WHEN pg_is_in_recovery() THEN pg_last_wal_receive_lsn()
              ELSE pg_current_wal_flush_lsn() END - '0/0',
-  'heartbeat', (SELECT number FROM primacy.heartbeat),
-  'startup', (SELECT json_build_object('pid', pid, 'wait', wait_event)
+  'is_privileged', pg_has_role(3375::oid, 'USAGE'),  -- pg_read_all_stats
+  'startup', (SELECT json_build_object('pid', pid, 'wait', wait_event, 'is_blocked',
+                wait_event_type IN ('Lock', 'BufferPin') OR wait_event ^@ 'RecoveryConflict')
               FROM activity WHERE backend_type = 'startup'),
   'receiver', (SELECT json_build_object('pid', pid, 'status', status, 'conninfo', conninfo,
-                 'upstream_end', latest_end_lsn - '0/0') FROM pg_stat_wal_receiver),
+                 'upstream_end', latest_end_lsn - '0/0') FROM pg_stat_get_wal_receiver()
+               WHERE pid IS NOT NULL),
   'senders', (SELECT json_agg(json_build_object(
-                'user', pg_get_userbyid(usesysid), 'name', application_name))
+                'pid', pid, 'user', pg_get_userbyid(usesysid), 'name', application_name))
               FROM activity JOIN pg_stat_get_wal_senders() s USING (pid)
               WHERE s.state IN ('catchup', 'streaming')),
   'waiting', (SELECT json_agg(concat(pid, ' ', backend_xid, ' ', query_start) ORDER BY query_start)
@@ -33,6 +38,8 @@ class Startup(msgspec.Struct, frozen=True):
 
     pid: int = 0
     wait: str = ""
+    is_blocked: bool = False
+    """Replay waits for a query to finish."""
 
 
 class Receiver(msgspec.Struct, frozen=True):
@@ -43,6 +50,7 @@ class Receiver(msgspec.Struct, frozen=True):
 
 
 class Sender(msgspec.Struct, frozen=True):
+    pid: int
     user: str = ""
     name: str = ""
 
@@ -55,7 +63,8 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
     replayed: int = 0
     flushed: int = 0
     """The end of durable WAL, which may be in the middle of a record."""
-    heartbeat: int = 0
+    is_privileged: bool = True
+    """False if the session's role has lost its rights, and with them its view of other sessions."""
     startup: Startup = Startup()
     receiver: Receiver | None = None
     senders: tuple[Sender, ...] = ()

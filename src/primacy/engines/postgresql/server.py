@@ -7,36 +7,47 @@ it writable, so a restart can never produce a second primary.
 import asyncio
 import math
 import os
-import re
-import shutil
 import signal
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import msgspec
 
 from primacy.clock import Clock
 from primacy.engines.node_state import NodeStateFile
-from primacy.engines.postgresql import backends
-from primacy.engines.postgresql.config_file import Role, read_role, write_files, write_owned
-from primacy.engines.postgresql.connection import QUERY_S, Pool, socket_login
-from primacy.engines.postgresql.parameters import DEFAULTS, STANDBY_MINIMUMS
-from primacy.engines.postgresql.programs import Programs, data_version
+from primacy.engines.postgresql import backends, slots, unlogged
+from primacy.engines.postgresql.config_file import (
+    OVERRIDES_NAME,
+    Role,
+    overrides,
+    read_role,
+    write_files,
+    write_owned,
+)
+from primacy.engines.postgresql.connection import QUERY_S, LockedOut, local_pool
+from primacy.engines.postgresql.notices import Notices, listed
+from primacy.engines.postgresql.parameters import DEFAULTS, FIXED, STANDBY_MINIMUMS
+from primacy.engines.postgresql.programs import Programs
 from primacy.engines.postgresql.sample import QUERY, Sample
-from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.postgresql.server_log import ServerLog, is_about_data
+from primacy.engines.postgresql.settings import DATABASES, PostgresSettings
 from primacy.engines.postgresql.wal import Wal
 from primacy.engines.process import ServerProcess
 from primacy.engines.seals import NO_EPOCH, Seals
-from primacy.errors import Conflict, Unavailable
-from primacy.runtime.files import make_open_folder
+from primacy.errors import Conflict, Rejected, Unavailable
+from primacy.runtime.activity import ProgressWatch
+from primacy.runtime.files import make_open_folder, replace_file
 from primacy.runtime.threads import to_its_end
+from primacy.telemetry import Sink, ignore
 
 PROMOTING_NAME = "promoting"
 START_S = 3600.0
 STOP_S = 60.0
+"""These limit the time without progress, not the whole start or stop."""
 POLL_FIRST_S, POLL_MAX_S = 0.002, 0.05
-SNAPSHOT_WAIT_S = 3.0
-LOG_BYTES_MAX = 64 << 20
-LOG_TAIL_BYTES = 64 << 10
+DROPPED_SETTINGS_SHOWN_S = 86_400.0
+NO_SQL_QUERY_S = 0.5
+NO_SQL_AFTER_S = 3.0
+"""How long recovery must stand still before a server that refuses SQL counts as started."""
 
 _RELOAD_ERRORS = """
 SELECT string_agg(problem, '; ') FROM (
@@ -52,12 +63,16 @@ SELECT string_agg(problem, '; ') FROM (
 class Server:
     """The server process of one node, with its files and the agent's connections to it."""
 
-    def __init__(self, settings: PostgresSettings, clock: Clock) -> None:
+    def __init__(self, settings: PostgresSettings, clock: Clock, events: Sink = ignore) -> None:
         self.settings, self.clock, self.layout = settings, clock, settings.layout
         self.programs = Programs(settings)
         self.wal = Wal(settings, self.programs)
         self.seals = Seals(NodeStateFile(self.layout.notes))
-        self.sql = Pool(lambda: socket_login(settings))
+        self.sql = local_pool(settings, lambda: self.version)
+        self._health = local_pool(settings, lambda: self.version)
+        """It keeps its connection while other statements wait."""
+        self.log = ServerLog(self.layout)
+        self.notices = Notices(clock, events)
         self.process = ServerProcess(
             self.layout.guard,
             page=settings.page,
@@ -72,17 +87,44 @@ class Server:
         self.is_detached = False
         """Nothing has been received or written since `wal_end` was determined."""
         self.is_starting = False
-        self.lacks_snapshot = False
-        """Recovery is consistent, but accepts no connections until it gets more WAL or is promoted.
-        This happens if a transaction with many subtransactions spans the last checkpoint."""
-        self._consistent_since_s: float | None = None
+        self.lacks_sql = False
+        """Recovery has reached the end of the WAL, but the agent cannot log in until the server
+        gets more WAL or is promoted. A transaction with many subtransactions across the last
+        checkpoint has this effect, and so do a locked catalog and changes to the agent's roles."""
+        self.is_locked_out = False
+        """The last sample failed because the server refused all of the agent's logins."""
+        self.has_handed_over = False
+        self.has_heartbeat_table = True
+        self.start_error = ""
+        """Why the last start failed, if a new copy of the data would not help."""
         self.settings_error = ""
-        self._log_start = 0
+        self._recovery: ProgressWatch | None = None
         self._writing = asyncio.Lock()
 
     @property
     def version(self) -> int:
-        return data_version(self.layout.pgdata)
+        return self.layout.version
+
+    @property
+    def pid(self) -> int:
+        """The postmaster's process ID, or 0 if it is not running."""
+        return guarded.database.name.pid if (guarded := self.process.guarded) else 0
+
+    def close_connections(self) -> None:
+        self.sql.close()
+        self._health.close()
+
+    def prefer_database(self, name: str) -> None:
+        self.sql.prefer(name)
+        self._health.prefer(name)
+
+    def record_login(self) -> None:
+        """Tell this node's other processes which role and database work."""
+        path, login = self.layout.login_file, (self.sql.user, self.sql.database)
+        if login == (self.settings.superuser, DATABASES[0]):
+            path.unlink(missing_ok=True)
+        elif not path.exists() or tuple(path.read_text().split()) != login:
+            replace_file(path, [" ".join(login).encode()], mode=0o644)
 
     def require_running(self) -> None:
         if not self.process.is_alive():
@@ -90,10 +132,11 @@ class Server:
 
     def make_directories(self) -> None:
         make_open_folder(self.layout.run)
-        for path in (self.layout.guard, self.layout.sockets):
+        self.layout.guard.mkdir(mode=0o700, exist_ok=True)
+        for path in (self.layout.sockets, self.layout.collected_logs):
             path.mkdir(mode=0o700, exist_ok=True)
-        if owner := self.settings.owner:
-            os.chown(self.layout.sockets, *owner)
+            if owner := self.settings.owner:
+                os.chown(path, *owner, follow_symlinks=False)
         if files := self.settings.tls_files:
             files.install()
 
@@ -109,38 +152,70 @@ class Server:
         await backends.kill_backends(self.settings)
         return False
 
-    async def start(self, role: Role | None = None, *, within_s: float = START_S) -> None:
+    async def start(self, role: Role | None = None) -> None:
         """Start the server unless it is running, and wait until it has replayed its WAL."""
         self.is_starting = True
         try:
-            if not self.process.is_alive():
-                await self._launch(role or Role())
-            await self.process.ready(
-                self._check_ready,
-                within_s=within_s,
-                clock=self.clock,
-                last_words=self.last_error,
-                log=self.layout.log,
-            )
+            try:
+                await self._start(role)
+            except Rejected as error:
+                if is_about_data(error.what) or not await self._start_without_overrides(role):
+                    self.start_error = "" if is_about_data(error.what) else error.what
+                    raise
+            self.start_error = ""
         finally:
             self.is_starting = False
+
+    async def _start_without_overrides(self, role: Role | None) -> bool:
+        """Return whether ALTER SYSTEM was the obstacle. Only a running server could undo it."""
+        path = self.layout.pgdata / OVERRIDES_NAME
+        if not (names := overrides(self.layout.pgdata)):
+            return False
+        reason, kept = self.log.last_error(), path.rename(path.with_suffix(".failed"))
+        try:
+            await self._start(role)
+        except Rejected:
+            kept.rename(path)
+            return False
+        self.notices.add(
+            f"its server could not start ({reason}), and runs without ALTER SYSTEM's values for"
+            f" {listed(names)}",
+            f"They are in {kept}. Put those that you need in primacy.toml.",
+            for_s=DROPPED_SETTINGS_SHOWN_S,
+        )
+        return True
+
+    async def _start(self, role: Role | None) -> None:
+        if not self.process.is_alive():
+            await self._launch(role or Role())
+        await self.process.ready(
+            self._check_ready,
+            within_s=START_S,
+            clock=self.clock,
+            last_words=self.log.last_error,
+            log=self.layout.log,
+        )
 
     async def _launch(self, role: Role) -> None:
         await self.kill()
         pgdata = self.layout.pgdata
         self.wal_end = 0 if role.is_repairing else await self.wal.end()
         control = await self.programs.control_data(pgdata)
-        wanted = {**DEFAULTS, **self.settings.parameters}
+        wanted = {**DEFAULTS, **overrides(pgdata), **self.settings.parameters}
         minimums = {
             name: int(control[label])
             for name, (label, default) in STANDBY_MINIMUMS.items()
-            if int(control[label]) > int(wanted.get(name, default))
+            if not (value := str(wanted.get(name, default))).isdecimal()
+            or int(control[label]) > int(value)
         }
-        self.role = msgspec.structs.replace(role, minimums=minimums)
+        retention_mb = await asyncio.to_thread(slots.retention_mb, self.settings)
+        self.role = msgspec.structs.replace(role, minimums=minimums, retention_mb=retention_mb)
         await to_its_end(self._prepare_files)
-        self.is_detached, self._consistent_since_s = role.upstream is None, None
-        config = f"--config-file={self.layout.config_file}"
-        argv = [self.programs.path("postgres"), "-D", str(pgdata), config]
+        self.is_detached, self._recovery = role.upstream is None, None
+        argv = [self.programs.path("postgres"), "-D", str(pgdata)]
+        argv.append(f"--config-file={self.layout.config_file}")
+        # The command line takes precedence over ALTER SYSTEM.
+        argv += [f"--{name}={value}" for name, value in (minimums | FIXED).items()]
         await self.process.start(argv, has_death_pipe=True)
 
     def _prepare_files(self) -> None:
@@ -154,25 +229,23 @@ class Server:
         self.wal.fill_histories(self.wal.history().timeline)
         write_owned(layout.pgdata / "standby.signal", "", self.settings.owner)
         write_files(self.settings, self.role, self.version)
-        self._log_start = layout.log.stat().st_size if layout.log.exists() else 0
+        if self.wal.is_shut_down:
+            unlogged.set_aside(layout)
+        else:
+            unlogged.discard(layout)
+        self.log.begin()
         self.seals.note(starts=self.seals.notes.starts + 1, following_epoch=NO_EPOCH)
 
     async def _check_ready(self) -> None:
         try:
-            is_ready = (self.layout.pgdata / "postmaster.pid").read_bytes().split()[-1] == b"ready"
-        except (OSError, IndexError):
-            is_ready = False
-        if not is_ready:
-            now_s, log = self.clock.now_s(), self._log_tail()
-            if "consistent recovery state reached" in log and "waiting for WAL" in log:
-                self._consistent_since_s = self._consistent_since_s or now_s
-            if (
-                not self.is_detached
-                or now_s < (self._consistent_since_s or now_s) + SNAPSHOT_WAIT_S
-            ):
+            if self.layout.status != "ready":
                 raise Unavailable("the server is starting", hint="Wait for recovery to finish.")
-            self.lacks_snapshot = True
-        sample = await self.sample()
+            sample = await self.sample(NO_SQL_AFTER_S)
+        except Unavailable:
+            if not self.is_detached or self._recovery_idle_s() < NO_SQL_AFTER_S:
+                raise
+            self.lacks_sql = True
+            return
         is_replaying = sample.in_recovery and sample.startup.wait not in (
             "RecoveryPause",
             "RecoveryApplyDelay",
@@ -180,9 +253,16 @@ class Server:
         if is_replaying and sample.replayed < self.wal_end:
             raise Unavailable("the server is replaying WAL", hint="Wait for recovery to finish.")
 
+    def _recovery_idle_s(self) -> float:
+        """Return for how long the startup process has been sleeping instead of replaying."""
+        now_s, pid = self.clock.now_s(), backends.startup_process(self.pid)
+        if self._recovery is None or not backends.is_sleeping(pid):
+            self._recovery = ProgressWatch(pid, now_s) if pid else None
+        return self._recovery.idle_s(now_s) if self._recovery else 0.0
+
     async def stop(self) -> None:
-        """Shut down cleanly, or kill the server if that takes too long."""
-        self.sql.close()
+        """Shut down cleanly, or kill the server if that makes no progress."""
+        self.close_connections()
         self.signal(signal.SIGINT)
         await self.process.stop(within_s=STOP_S)
         await self.kill()
@@ -190,8 +270,10 @@ class Server:
     async def kill(self) -> None:
         await self.process.kill()
         await backends.kill_backends(self.settings)
-        self.sql.close()
-        self.role, self.is_detached, self.lacks_snapshot = Role(), False, False
+        self.prefer_database(DATABASES[0])
+        self.role = Role()
+        self.is_detached = self.lacks_sql = self.is_locked_out = self.has_handed_over = False
+        self.notices.conditions.clear()
 
     def signal(self, number: int, *, child: int | None = None) -> None:
         """Signal the postmaster, or one of its children."""
@@ -216,6 +298,8 @@ class Server:
         return await self.until(lambda s: s.role.generation >= generation, "reload its settings")
 
     def _write_role(self, role: Role) -> None:
+        if role.upstream is not None:
+            unlogged.discard(self.layout)
         write_files(self.settings, role, self.version)
         self.role = role
 
@@ -225,24 +309,44 @@ class Server:
         if guarded and backends.is_suspended(guarded.database.name.pid):
             raise Unavailable("the postmaster is suspended", hint="Resume it with SIGCONT.")
         try:
-            text = await self.sql.value(QUERY, within_s=within_s)
-        except Unavailable:
-            if self.lacks_snapshot:
+            sample = await self._read_sample(within_s)
+        except Unavailable as error:
+            self.is_locked_out = isinstance(error, LockedOut)
+            if self.lacks_sql:
                 return Sample(role=self.role, replayed=self.wal_end)
             raise
-        self.lacks_snapshot = False
-        return msgspec.json.decode(text, type=Sample)
+        self.lacks_sql = self.is_locked_out = False
+        return sample
+
+    async def _read_sample(self, within_s: float) -> Sample:
+        within_s = min(within_s, NO_SQL_QUERY_S) if self.lacks_sql else within_s
+        for _ in range(2):
+            text = await self._health.value(QUERY, within_s=within_s)
+            if (sample := msgspec.json.decode(text, type=Sample)).is_privileged:
+                return sample
+            self.close_connections()
+        raise Unavailable("the agent's role has lost its rights", hint="It logs in again.")
 
     async def until(
-        self, holds: Callable[[Sample], object], what: str, within_s: float | None = QUERY_S
+        self,
+        holds: Callable[[Sample], object],
+        what: str,
+        within_s: float | None = QUERY_S,
+        *,
+        otherwise: Callable[[Sample], Awaitable[None]] | None = None,
     ) -> Sample:
-        """Poll until a sample satisfies `holds`. `what` completes "PostgreSQL did not ..."."""
+        """Poll until a sample satisfies `holds`. `what` completes "PostgreSQL did not ...".
+
+        `otherwise` is called with each sample that does not.
+        """
         deadline_s, pause_s = self.clock.now_s() + (within_s or math.inf), POLL_FIRST_S
         while not holds(sample := await self.sample()):
             if self.clock.now_s() > deadline_s:
                 raise Unavailable(
                     f"PostgreSQL did not {what} within {within_s} s", hint=f"See {self.layout.log}."
                 )
+            if otherwise is not None:
+                await otherwise(sample)
             await self.clock.sleep(pause_s)
             pause_s = min(1.2 * pause_s, POLL_MAX_S)
         return sample
@@ -250,20 +354,3 @@ class Server:
     async def check_reload(self) -> None:
         """Record why the configured settings could not be loaded. A reload only logs that."""
         self.settings_error = await self.sql.value(_RELOAD_ERRORS) or ""
-
-    def rotate_log(self) -> None:
-        log = self.layout.log
-        if log.stat().st_size > LOG_BYTES_MAX:
-            shutil.copy(log, log.with_suffix(".out.1"))
-            os.truncate(log, 0)
-            self._log_start = 0
-
-    def _log_tail(self) -> str:
-        with self.layout.log.open("rb") as file:
-            file.seek(max(self._log_start, file.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
-            return file.read().decode(errors="replace")
-
-    def last_error(self) -> str:
-        log = self._log_tail()
-        errors = re.findall(r"(?:FATAL|PANIC|DETAIL):  (?!the database system is)(.*)", log)
-        return " ".join(dict.fromkeys(errors[-3:] or log.splitlines()[-3:]))

@@ -18,12 +18,27 @@ from primacy.net.network import Network
 AGENT_ROLE = "primacy_agent"
 """The superuser with which agents copy, rewind and inspect each other's servers."""
 NODE_PREFIX = "primacy_node_"
+APPLICATION = "primacy-agent"
+DATABASES = ("postgres", "template1")
+"""Agents connect to the first of these that accepts them."""
+ARCHIVE_RECORD = "primacy_archive_command.json"
+"""It is in the data directory, so that copies and rewinds bring it along."""
+FIRST_TIMELINE = "first-timeline"
+"""A file beside restored data, with the lowest timeline ID that its cluster has not used."""
 DEFAULT_HBA = ("host all all all scram-sha-256",)
 
 
 def node_role(node: str) -> str:
     """Return the name of a node's replication role, which is also the name of its slot."""
     return NODE_PREFIX + node.replace("-", "_")
+
+
+def data_version(pgdata: Path) -> int:
+    """Return the major version of a data directory, or 0 if there is none."""
+    try:
+        return int((pgdata / "PG_VERSION").read_text())
+    except (OSError, ValueError):
+        return 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +65,31 @@ class PostgresLayout(Layout):
     def log(self) -> Path:
         return self.guard / "server.out"
 
+    @property
+    def collected_logs(self) -> Path:
+        return self.root / "log"
+
+    @property
+    def login_file(self) -> Path:
+        """It names the agent's role and database while they are not the usual ones."""
+        return self.run / "postgresql-login"
+
+    @property
+    def unlogged(self) -> Path:
+        return self.data / "unlogged"
+
+    @property
+    def version(self) -> int:
+        return data_version(self.pgdata)
+
+    @property
+    def status(self) -> str:
+        """The postmaster's state: starting, ready, stopping, or empty if it has written none."""
+        try:
+            return (self.pgdata / "postmaster.pid").read_text(errors="replace").split()[-1]
+        except (OSError, IndexError):
+            return ""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PostgresSettings:
@@ -75,6 +115,8 @@ class PostgresSettings:
     """The data from which the first primary starts; None for an empty database."""
     delays_s: Mapping[NodeId, int] = field(default_factory=dict)
     """The apply delay of each node."""
+    keeps_readers: bool = False
+    """Whether the node is reserved for a purpose, so that no failover waits for it."""
     launcher: Path | None = None
     health_s: float = 2.0
     """How long the server may take to answer before it counts as hung."""
@@ -104,6 +146,12 @@ class PostgresSettings:
             for node in self.others
             if not (self.upstreams.get(node) or self.delays_s.get(node))
         ]
+
+    def slots_for(self, upstream: str) -> frozenset[str]:
+        """Return the slots of the other nodes that stream from `upstream`. "" is the primary."""
+        return frozenset(
+            node_role(node) for node in self.others if self.upstreams.get(node, "") == upstream
+        )
 
     @property
     def delay_s(self) -> int:

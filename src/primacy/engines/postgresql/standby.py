@@ -5,13 +5,14 @@ itself, PostgreSQL would retry forever after a fork, or silently skip WAL that i
 """
 
 import asyncio
+import re
 import signal
 from contextlib import suppress
 from dataclasses import dataclass
 
 import msgspec
 
-from primacy.engines.postgresql import catalog
+from primacy.engines.postgresql import catalog, slots
 from primacy.engines.postgresql.connection import Pool, peer_pool
 from primacy.engines.postgresql.sample import Sample
 from primacy.engines.postgresql.server import POLL_FIRST_S, Server
@@ -25,6 +26,7 @@ ATTACH_S = 2.0
 BUSY_REPLAY_S = 0.2
 """How long a standby that is still replaying must be without a receiver to count as detached."""
 
+_RECEIVER_ERROR = re.compile("could not (connect to the primary|start WAL streaming)")
 _UPSTREAM = """
 WITH newest AS (
   SELECT coalesce(max(name COLLATE "C"), '00000001.history') AS name FROM pg_ls_waldir()
@@ -71,6 +73,9 @@ class Target:
     error: str | None = None
     is_diverged: bool = False
     is_purged: bool = False
+    obstacle: str = ""
+    """Why the last attempt to attach failed, if the cause is not in the data."""
+    failures: int = 0
 
 
 class Standby:
@@ -100,7 +105,7 @@ class Standby:
         if server.is_detached:
             return server.wal_end
         sample = await server.configure(upstream=None, acknowledges=False, is_repairing=False)
-        if server.lacks_snapshot:
+        if server.lacks_sql:
             await server.kill()  # Without SQL, nothing else proves that the receiver has stopped.
             raise Unavailable("the server was stopped to detach it", hint="Start it again.")
         server.signal(signal.SIGHUP, child=sample.startup.pid)
@@ -129,7 +134,24 @@ class Standby:
         if (await server.sample()).replayed < end:
             await server.sql.value("SELECT pg_wal_replay_resume()")
             server.signal(signal.SIGHUP)  # This ends the pause between attempts to read WAL.
-            await server.until(lambda sample: sample.replayed >= end, "replay its WAL", None)
+            await server.until(
+                lambda now: now.replayed >= end,
+                "replay its WAL",
+                None,
+                otherwise=self._end_conflicts,
+            )
+
+    async def _end_conflicts(self, sample: Sample) -> None:
+        """End the transactions that hold up replay, whatever the standby delay settings are."""
+        if sample.startup.is_blocked:
+            await catalog.disconnect(self._server.sql, f"{catalog.CLIENTS} AND state <> 'idle'")
+
+    async def _hurry(self, sample: Sample) -> None:
+        """A standby connects only after it has replayed the WAL that it has."""
+        if not self._server.settings.keeps_readers and sample.receiver is None:
+            await self._end_conflicts(sample)
+            if sample.startup.wait == "RecoveryPause":
+                await self._server.sql.value("SELECT pg_wal_replay_resume()")
 
     async def follow(self, target: Target) -> None:
         server = self._server
@@ -158,10 +180,18 @@ class Standby:
         target = self.target
         if target is None or target.is_diverged:
             return
-        if (await self._server.sample()).is_streaming:
-            target.error, target.is_purged = None, False
-        else:
+        if (sample := await self._server.sample()).is_streaming:
+            target.error, target.is_purged, target.obstacle, target.failures = None, False, "", 0
+            return
+        target.failures += 1
+        await self._hurry(sample)
+        try:
             await self._attach(target)
+        except Unavailable as error:
+            target.obstacle = error.what
+            raise
+        errors = [each for each in self._server.log.errors() if _RECEIVER_ERROR.match(each)]
+        target.obstacle = errors[-1] if errors else ""
 
     async def _until_streaming(self, target: Target) -> None:
         has_woken = False
@@ -173,7 +203,7 @@ class Standby:
                 self._server.signal(signal.SIGHUP, child=sample.startup.pid)
             return sample.is_streaming and sample.is_acknowledging == target.acknowledges
 
-        await self._server.until(is_streaming, "start streaming")
+        await self._server.until(is_streaming, "start streaming", otherwise=self._hurry)
 
     async def _attach(self, target: Target) -> None:
         server = self._server
@@ -190,16 +220,18 @@ class Standby:
             await self._compare(target, state)
             if target.error is not None:
                 return
-            await catalog.create_slots(sql, [node_role(server.settings.node)])
+            has_slot = await slots.claim(sql, node_role(server.settings.node))
         # Nothing is awaited between this check and the queue of `configure`, so a later `detach`
         # always takes effect after it.
-        if self.target is target and server.role.upstream is None:
+        is_due = server.role.upstream is None or server.role.has_slot != has_slot
+        if self.target is target and is_due:
             server.is_detached = False
             await server.configure(
                 upstream=target.upstream,
                 epoch=target.epoch,
                 acknowledges=target.acknowledges,
                 is_cascaded=target.is_cascaded,
+                has_slot=has_slot,
             )
 
     async def _compare(self, target: Target, state: UpstreamState) -> None:

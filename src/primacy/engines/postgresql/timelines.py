@@ -13,6 +13,7 @@ from typing import Self
 from primacy.model import ORIGIN, Epoch, Position
 
 EPOCH_COMMENT = re.compile(r"^# primacy: timeline (\d+) is epoch (\d+)\n", re.MULTILINE)
+SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
 TIMELINE_CYCLE = 256
 
 
@@ -35,6 +36,13 @@ def history_name(timeline: int) -> str:
 
 def segment_name(timeline: int, lsn: int, segment_bytes: int) -> str:
     return f"{timeline:08X}{lsn >> 32:08X}{(lsn & 0xFFFFFFFF) // segment_bytes:08X}"
+
+
+def segment_lsn(name: str, segment_bytes: int) -> int | None:
+    """Return the LSN at which a segment begins, or None if `name` is not a segment's."""
+    if not SEGMENT_NAME.fullmatch(name):
+        return None
+    return (int(name[8:16], 16) << 32) + int(name[16:], 16) * segment_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,17 +79,27 @@ class History:
         return {(start, each, self.epochs.get(each, 0)) for each, start in self.starts}
 
     def next_timeline(self, epoch: Epoch) -> int:
-        """Choose the timeline for a new epoch. It is `epoch + 1` unless the epochs have jumped.
+        """Choose the timeline for a new epoch. IDs advance by as much as epochs do.
 
         PostgreSQL would give two standbys that are promoted independently the same ID, and
         pg_rewind could not tell their histories apart.
         """
-        return self.timeline + 1 + (epoch - self.timeline) % TIMELINE_CYCLE
+        known = [(each, self.epochs[each]) for each, _ in self.starts if each in self.epochs]
+        # The first epoch has one candidate, which continues the numbering of imported data.
+        base, base_epoch = known[-1] if known else (max(self.timeline, epoch) + 1, epoch)
+        wanted = base + epoch - base_epoch
+        return self.timeline + 1 + (wanted - self.timeline - 1) % TIMELINE_CYCLE
 
     def position(self, end: int) -> Position:
-        """Return the position of a log that ends at `end`."""
-        epoch = self.epochs.get(self.timeline_at(end))
-        return Position(Epoch(epoch), end) if epoch else ORIGIN
+        """Return the position of a log that ends at `end`.
+
+        WAL on a timeline that primacy did not begin, as after `pg_promote()`, does not count.
+        """
+        for timeline, start in reversed(self.starts):
+            if start < end and timeline in self.epochs:
+                return Position(Epoch(self.epochs[timeline]), end)
+            end = min(end, start)
+        return ORIGIN
 
     def timeline_at(self, end: int) -> int:
         """Return the timeline of the last record in a log that ends at `end`."""

@@ -1,14 +1,17 @@
 """Reads a data directory's WAL from its files, whether or not the server is running."""
 
+import os
 import re
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from primacy.engines.postgresql.config_file import write_owned
 from primacy.engines.postgresql.programs import Programs
-from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.engines.postgresql.settings import FIRST_TIMELINE, PostgresSettings
 from primacy.engines.postgresql.timelines import (
+    SEGMENT_NAME,
     History,
     epoch_comment,
     format_lsn,
@@ -21,7 +24,8 @@ from primacy.model import Epoch, Position
 from primacy.runtime.files import replace_file, sync_file
 from primacy.runtime.threads import to_its_end
 
-_SEGMENT = re.compile(r"[0-9A-F]{24}")
+_STATE_FIELD = slice(16, 20)
+_SHUT_DOWN, _IN_PRODUCTION = 1, 6
 _END_OF_WAL = ("error in WAL record at", "could not find a valid record after")
 
 
@@ -40,11 +44,34 @@ class Wal:
         control = (self._pgdata / "global" / "pg_control").read_bytes()
         return str(int.from_bytes(control[:8], sys.byteorder, signed=True))
 
+    @property
+    def is_shut_down(self) -> bool:
+        """Whether the last record is the shutdown checkpoint of a primary."""
+        return self._state() == _SHUT_DOWN
+
+    @property
+    def is_in_production(self) -> bool:
+        return self._state() == _IN_PRODUCTION
+
+    def _state(self) -> int:
+        control = (self._pgdata / "global" / "pg_control").read_bytes()
+        return int.from_bytes(control[_STATE_FIELD], sys.byteorder)
+
+    @property
+    def segment_bytes(self) -> int:
+        """The size of a segment, or 0 if there is no WAL yet."""
+        with suppress(OSError), os.scandir(self.directory) as entries:
+            for entry in entries:
+                with suppress(FileNotFoundError):
+                    if SEGMENT_NAME.fullmatch(entry.name) and (size := entry.stat().st_size):
+                        return size
+        return 0
+
     def history(self) -> History:
         """Return the history of the newest timeline that has a segment here."""
         try:
-            names = (path.name for path in self.directory.iterdir())
-            timeline = max(int(name[:8], 16) for name in names if _SEGMENT.fullmatch(name))
+            names = os.listdir(self.directory)  # noqa: PTH208 - there can be very many.
+            timeline = int(max(filter(SEGMENT_NAME.fullmatch, names))[:8], 16)
             text = "" if timeline == 1 else (self.directory / history_name(timeline)).read_text()
             return History.parse(timeline, text)
         except (OSError, ValueError) as error:
@@ -57,6 +84,9 @@ class Wal:
         """Make the next promotion begin the timeline of `epoch`."""
         history = self.history()
         timeline = history.next_timeline(epoch)
+        if not history.epochs:
+            with suppress(FileNotFoundError):
+                timeline = max(timeline, int(self._pgdata.with_name(FIRST_TIMELINE).read_text()))
         self.fill_histories(timeline)
         text = history.file_text(history.timeline) + epoch_comment(timeline, epoch)
         parent = self.directory / history_name(history.timeline)

@@ -7,8 +7,8 @@ import pytest
 
 from primacy.clock import SystemClock
 from primacy.engines.postgresql.maintenance import Maintenance
-from primacy.engines.postgresql.primary import Primary
 from primacy.engines.postgresql.server import Server
+from primacy.engines.postgresql.server_log import is_about_data
 from primacy.engines.postgresql.settings import PostgresSettings
 from primacy.errors import Unavailable
 from primacy.model import Address
@@ -16,7 +16,7 @@ from primacy.model import Address
 
 @pytest.fixture
 def server(tmp_path, monkeypatch):
-    monkeypatch.setattr("primacy.engines.postgresql.server.LOG_BYTES_MAX", 100)
+    monkeypatch.setattr("primacy.engines.postgresql.server_log.LOG_BYTES_MAX", 100)
     peers = {"a": Address("127.0.0.1", 1)}
     settings = PostgresSettings(cluster="t", node="a", peers=peers, state_dir=tmp_path, secret=b"")
     made = Server(settings, SystemClock())
@@ -28,12 +28,49 @@ def server(tmp_path, monkeypatch):
 def test_log_is_rotated_while_the_server_refuses_connections(server):
     server.sample = AsyncMock(side_effect=Unavailable("too many clients", hint="Wait."))
     with pytest.raises(Unavailable):
-        asyncio.run(Maintenance(server, Primary(server)).run_once())
+        asyncio.run(Maintenance(server).run_once())
     assert server.layout.log.read_text() == ""
 
 
 def test_error_after_a_rotation_is_reported(server):
-    server._log_start = 200  # noqa: SLF001 - as after a restart.
-    server.rotate_log()
+    server.log.begin()
+    server.log.rotate()
     server.layout.log.write_text("PANIC:  disk full\n")
-    assert server.last_error() == "disk full"
+    assert server.log.last_error() == "disk full"
+
+
+@pytest.mark.parametrize(
+    ("kind", "line"),
+    [
+        ("stderr", "2026-01-01 00:00:00 UTC [7] FATAL:  invalid page"),
+        (
+            "csvlog",
+            '2026-01-01 00:00:00 UTC,,,7,,6.1,1,,2026-01-01,,0,FATAL,XX001,"invalid page",,',
+        ),
+        ("jsonlog", '{"pid":7,"error_severity":"FATAL","state_code":"X","message":"invalid page"}'),
+    ],
+)
+def test_errors_are_found_in_the_files_of_the_logging_collector(server, kind, line):
+    server.log.begin()
+    server.layout.pgdata.mkdir(parents=True)
+    (server.layout.pgdata / "current_logfiles").write_text(f"{kind} today\n")
+    (server.layout.pgdata / "today").write_text(f"{line}\n")
+    assert server.log.last_error() == "invalid page"
+
+
+@pytest.mark.parametrize(
+    ("error", "is_cured"),
+    [
+        ("could not locate a valid checkpoint record", True),
+        ("incorrect checksum in control file", True),
+        ('could not open file "global/pg_filenode.map": No such file or directory', True),
+        ("could not map anonymous shared memory: Cannot allocate memory", False),
+        ('could not access file "absent": No such file or directory', False),
+        ("could not create any TCP/IP sockets", False),
+        ("could not load /var/lib/primacy/pg_hba.conf", False),
+        ('could not write to file "pg_wal/xlogtemp.7": No space left on device', False),
+        ("recovery aborted because of insufficient parameter settings", False),
+    ],
+)
+def test_only_damaged_data_calls_for_a_copy(error, is_cured):
+    assert is_about_data(error) == is_cured

@@ -1,0 +1,220 @@
+"""Hands the queue of `archive_command` from one primary to the next.
+
+With `archive_mode = on` only a primary archives, and it takes all the WAL that it received as a
+standby for archived. So each primary records how far it has come, standbys copy that record and
+retain the WAL after it, and a new primary queues that WAL again. It also queues the history files
+of skipped timelines, without which a recovery stops looking for later ones.
+
+The record is a few seconds old, so an inherited file may already be in the archive, and many
+commands refuse to overwrite. Such a file must not block the queue: it is put aside when it fails,
+and given up if it fails again after the command has succeeded for another file.
+"""
+
+import asyncio
+import signal
+from contextlib import suppress
+
+import msgspec
+
+from primacy.engines.postgresql import slots
+from primacy.engines.postgresql.config_file import write_owned
+from primacy.engines.postgresql.connection import Pool
+from primacy.engines.postgresql.notices import Notices
+from primacy.engines.postgresql.server import Server
+from primacy.engines.postgresql.settings import ARCHIVE_RECORD
+from primacy.engines.postgresql.timelines import History, format_lsn, history_name, segment_lsn
+from primacy.model import Finding
+from primacy.runtime.files import replace_file
+
+SLOT = "primacy_archive_command"
+FAILING_AFTER_S = 60.0
+GAP_SHOWN_S = 86_400.0
+
+_ARCHIVER = """
+SELECT json_strip_nulls(json_build_object(
+  'mode', current_setting('archive_mode'), 'archived', archived_count, 'failed', failed_count,
+  'failing', CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity')
+             THEN last_failed_wal END,
+  'pid', (SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'archiver')))::text
+FROM pg_stat_get_archiver()
+"""
+
+
+class Archiver(msgspec.Struct, frozen=True):
+    mode: str
+    archived: int
+    failed: int
+    failing: str = ""
+    """The file of the last attempt, if that failed."""
+    pid: int = 0
+
+
+class Record(msgspec.Struct, frozen=True, kw_only=True):
+    lsn: int
+    """All WAL before it is archived."""
+    timeline: int
+    """So are all history files up to this one."""
+    writer: int
+    """The timeline of the primary that wrote the record."""
+    inherited: frozenset[str] = frozenset()
+    """The files that this primary has queued again and not yet archived."""
+
+
+class ArchiveQueue:
+    """The part of one node in the handover. Every step can be repeated."""
+
+    def __init__(self, server: Server, notices: Notices) -> None:
+        self._server, self._notices = server, notices
+        self._path = server.layout.pgdata / ARCHIVE_RECORD
+        self._status = server.wal.directory / "archive_status"
+        self._failed = 0
+        self._deferred: dict[str, int] = {}
+        """The files that failed, each with the number of successes at that time."""
+        self._failing_since_s: float | None = None
+
+    async def mirror(self, upstream: Pool) -> None:
+        """On a standby, copy the upstream's record and retain the WAL that it has not archived."""
+        text = await upstream.value("SELECT pg_read_file(%s, 0, 16777216, true)", ARCHIVE_RECORD)
+        record = _decode(text.encode()) if text else None
+        if record is None:
+            await slots.drop_slots(self._server.sql, "slot_name = %s", SLOT)
+        else:
+            await slots.hold(self._server.sql, SLOT, record.lsn)
+        if not self._server.role.is_primary:
+            await asyncio.to_thread(self._write, record)
+
+    async def maintain(self, flushed: int) -> list[Finding]:
+        """On a primary whose WAL was flushed up to `flushed` before this call."""
+        server = self._server
+        archiver = msgspec.json.decode(await server.sql.value(_ARCHIVER), type=Archiver)
+        if archiver.mode == "off":
+            if self._path.exists():
+                await slots.drop_slots(server.sql, "slot_name = %s", SLOT)
+                self._path.unlink()
+            return []
+        before = await asyncio.to_thread(self._read)
+        record, is_changed, gap = await asyncio.to_thread(self._advance, before, archiver, flushed)
+        if gap:
+            self._notices.add(
+                f"the WAL in {gap} may be missing from the archive of archive_command, because this"
+                " node did not have it when it became primary",
+                "Take a new base backup with your archiving tool.",
+                for_s=GAP_SHOWN_S,
+            )
+        if is_changed:
+            server.signal(signal.SIGHUP, child=archiver.pid)  # This wakes it.
+        if record != before and not record.inherited:
+            await slots.drop_slots(server.sql, "slot_name = %s", SLOT)
+        return self._findings(archiver)
+
+    def _findings(self, archiver: Archiver) -> list[Finding]:
+        now_s = self._server.clock.now_s()
+        is_failing = archiver.failing and (self._status / f"{archiver.failing}.ready").exists()
+        self._failing_since_s = (self._failing_since_s or now_s) if is_failing else None
+        if now_s - (self._failing_since_s or now_s) < FAILING_AFTER_S:
+            return []
+        message = f"archive_command keeps failing for {archiver.failing}, so WAL accumulates"
+        return [Finding("database", "critical", message, "The server's log shows the cause.")]
+
+    def _advance(
+        self, record: Record | None, archiver: Archiver, flushed: int
+    ) -> tuple[Record, bool, str]:
+        """Return the new record, whether the queue has changed, and any WAL that is missing."""
+        wal, gap = self._server.wal, ""
+        history, size = wal.history(), wal.segment_bytes
+        is_new = record is None or record.writer != history.timeline
+        if record is None or is_new:
+            record, gap = self._inherit(record, history, is_always=archiver.mode == "always")
+            self._deferred.clear()
+            self._failed = archiver.failed
+            self._write(record)
+        inherited = {name for name in record.inherited if self._is_waiting(name)}
+        is_changed = self._requeue(inherited, archiver) or is_new
+        waiting = inherited | self._ready()
+        lsns = [lsn for name in waiting if (lsn := segment_lsn(name, size)) is not None]
+        has_history = any(name.endswith(".history") for name in waiting)
+        record = Record(
+            lsn=min([flushed - flushed % size, *lsns]),
+            timeline=record.timeline if has_history else history.timeline,
+            writer=history.timeline,
+            inherited=frozenset(inherited),
+        )
+        self._write(record)
+        return record, is_changed, gap
+
+    def _inherit(
+        self, old: Record | None, history: History, *, is_always: bool
+    ) -> tuple[Record, str]:
+        """Queue what earlier primaries may not have archived."""
+        wal, gap = self._server.wal, ""
+        size, (timeline, fork) = wal.segment_bytes, history.starts[-1]
+        parent = history.starts[:-1][-1][0] if len(history.starts) > 1 else timeline
+        floor = parent if old is None else min(old.timeline, parent)
+        names = {history_name(each) for each in range(floor + 1, timeline)}
+        # Without a record, imported data knows its own queue, but a former standby knows nothing.
+        start = old.lsn if old else 0 if parent in history.epochs else fork
+        if not is_always:
+            present = {
+                lsn
+                for path in wal.directory.iterdir()
+                if (lsn := segment_lsn(path.name, size)) is not None
+                and start <= lsn <= fork - size
+                and path.name == history.segment(lsn, size)
+            }
+            names |= {history.segment(lsn, size) for lsn in present}
+            if old and start < (first := min(present, default=fork - fork % size)):
+                gap = f"{format_lsn(start)} to {format_lsn(first)}"
+        names |= {name for name in self._ready() if not name.startswith(f"{timeline:08X}")}
+        for name in names:
+            (self._status / f"{name}.done").unlink(missing_ok=True)
+            self._queue(name)
+        record = Record(lsn=start, timeline=floor, writer=timeline, inherited=frozenset(names))
+        return record, gap
+
+    def _requeue(self, inherited: set[str], archiver: Archiver) -> bool:
+        """Put an inherited file aside or give it up if it has failed, and queue others again."""
+        name, is_changed = archiver.failing, False
+        has_failed, self._failed = archiver.failed != self._failed, archiver.failed
+        if has_failed and name in inherited and (self._status / f"{name}.ready").exists():
+            is_changed = True
+            if self._deferred.get(name, archiver.archived) != archiver.archived:
+                write_owned(self._status / f"{name}.done", "", self._server.settings.owner)
+                inherited.remove(name)
+            self._deferred[name] = archiver.archived
+            (self._status / f"{name}.ready").unlink(missing_ok=True)
+        for name in inherited:
+            is_due = self._deferred.get(name) != archiver.archived
+            if is_due and not (self._status / f"{name}.ready").exists() and self._is_waiting(name):
+                self._queue(name)
+                is_changed = True
+        return is_changed
+
+    def _is_waiting(self, name: str) -> bool:
+        is_done = (self._status / f"{name}.done").exists()
+        return not is_done and (self._server.wal.directory / name).exists()
+
+    def _ready(self) -> set[str]:
+        return {path.name.removesuffix(".ready") for path in self._status.glob("*.ready")}
+
+    def _queue(self, name: str) -> None:
+        if (self._server.wal.directory / name).exists():
+            write_owned(self._status / f"{name}.ready", "", self._server.settings.owner)
+
+    def _read(self) -> Record | None:
+        with suppress(FileNotFoundError):
+            return _decode(self._path.read_bytes())
+        return None
+
+    def _write(self, record: Record | None) -> None:
+        if record is None:
+            self._path.unlink(missing_ok=True)
+        elif record != self._read():
+            owner = self._server.settings.owner
+            replace_file(self._path, [msgspec.json.encode(record)], owner=owner)
+
+
+def _decode(data: bytes) -> Record | None:
+    try:
+        return msgspec.json.decode(data, type=Record)
+    except msgspec.DecodeError:
+        return None

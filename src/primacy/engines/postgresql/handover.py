@@ -1,0 +1,101 @@
+"""Shuts a primary down cleanly for a switchover, so that it rejoins without crash recovery.
+
+The successor must receive the shutdown checkpoint, so the shutdown comes before the offer. Once the
+checkpoint is on disk the data directory is clean, although the server may still be archiving or
+serving a slow standby. Nothing waits for that.
+"""
+
+import asyncio
+import signal
+from contextlib import suppress
+
+from primacy.engines.postgresql import backends, catalog
+from primacy.engines.postgresql.primary import CLOSE_S, Primary
+from primacy.engines.postgresql.server import POLL_FIRST_S, Server
+from primacy.errors import Unavailable
+from primacy.model import NodeId
+from primacy.runtime.activity import ProgressWatch
+
+CHECKPOINT_WAIT_S = 5.0
+"""How long one call waits for the checkpoint, which goes on in the background."""
+SHUTDOWN_STALL_S = 3.0
+ARCHIVER_S = 10.0
+
+_HAS_FLUSHED = """
+SELECT EXISTS (SELECT FROM pg_stat_get_wal_senders() JOIN pg_stat_get_activity(NULL) USING (pid)
+  WHERE split_part(application_name, ':', 1) = %s AND flush_lsn - '0/0' >= %s)
+"""
+_IS_BEHIND = """
+split_part(application_name, ':', 1) <> %s AND pid IN (SELECT pid FROM pg_stat_get_wal_senders()
+  WHERE state <> 'startup' AND NOT (state = 'streaming' AND sent_lsn - '0/0' >= %s))
+"""
+
+
+class Handover:
+    def __init__(self, server: Server, primary: Primary) -> None:
+        self._server, self._primary = server, primary
+        self._checkpoint: asyncio.Task[float] | None = None
+
+    async def prepare(self) -> None:
+        """Write a checkpoint while clients still work, so that the shutdown has little to write."""
+        server = self._server
+
+        async def checkpoint() -> float:
+            with suppress(Unavailable):
+                await server.sql.value("CHECKPOINT", within_s=None)
+            return server.clock.now_s()
+
+        task = self._checkpoint
+        if task is None or (
+            task.done() and server.clock.now_s() - task.result() > CHECKPOINT_WAIT_S
+        ):
+            task = self._checkpoint = asyncio.get_running_loop().create_task(checkpoint())
+        await asyncio.wait([task], timeout=CHECKPOINT_WAIT_S)
+        if not task.done():
+            raise Unavailable("a checkpoint is still running", hint="Writes are not interrupted.")
+        self._checkpoint = None
+
+    async def stop(self, target: NodeId) -> int:
+        """Disable writes, shut down, and return the end of the WAL."""
+        server = self._server
+        was_open = server.role.is_open
+        end = await self._primary.close()
+        try:
+            await self._until_flushed(target, end)
+            # A WAL sender that cannot send would delay the checkpoint until it times out.
+            await catalog.disconnect(server.sql, _IS_BEHIND, target, end)
+        except Unavailable:
+            if was_open:
+                await self._primary.open()
+            raise
+        server.has_handed_over = True
+        server.close_connections()
+        server.signal(signal.SIGINT)
+        progress = ProgressWatch(server.pid, server.clock.now_s())
+        while server.process.is_alive() and not server.wal.is_shut_down:
+            if progress.idle_s(server.clock.now_s()) >= SHUTDOWN_STALL_S:
+                break
+            await server.clock.sleep(POLL_FIRST_S)
+        if not server.wal.is_shut_down:
+            await server.kill()
+            raise Unavailable("the server did not shut down", hint="An election follows.")
+        return await server.wal.end()
+
+    async def _until_flushed(self, target: NodeId, end: int) -> None:
+        clock = self._server.clock
+        deadline_s = clock.now_s() + CLOSE_S
+        while not await self._server.sql.value(_HAS_FLUSHED, target, end):
+            if clock.now_s() > deadline_s:
+                raise Unavailable(f"{target} has not received all WAL", hint="Check its network.")
+            await clock.sleep(POLL_FIRST_S)
+
+    async def finish_archiving(self) -> None:
+        """Let `archive_command` complete its current file. The successor queues the rest."""
+        server = self._server
+        if not (pid := server.pid) or not backends.child_titled(pid, b"archiver"):
+            return
+        for path in (server.wal.directory / "archive_status").glob("*.ready"):
+            path.unlink(missing_ok=True)
+        deadline_s = server.clock.now_s() + ARCHIVER_S
+        while backends.child_titled(pid, b"archiver") and server.clock.now_s() < deadline_s:
+            await server.clock.sleep(5 * POLL_FIRST_S)

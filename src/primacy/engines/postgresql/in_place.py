@@ -1,0 +1,28 @@
+"""What a restore in place needs from PostgreSQL, besides `Engine.reseed`. All calls block."""
+
+import psycopg
+
+from primacy.engines.postgresql.config_file import conninfo
+from primacy.engines.postgresql.connection import SESSION, socket_login
+from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.errors import Unavailable
+
+_DATABASES = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"
+_FENCE = "SELECT nspname FROM pg_namespace WHERE nspname = 'primacy_shard'"
+
+
+def is_shard(settings: PostgresSettings) -> bool:
+    return any(
+        _column(settings, name, _FENCE) for name in _column(settings, "postgres", _DATABASES)
+    )
+
+
+def _column(settings: PostgresSettings, database: str, query: str) -> list[str]:
+    try:
+        with socket_login(settings) as login:
+            options = login | SESSION | {"dbname": database, "connect_timeout": "10"}
+            with psycopg.connect(conninfo(options), autocommit=True) as connection:
+                return [value for (value,) in connection.execute(query)]
+    except psycopg.Error as error:
+        reason = " ".join(str(error).split())
+        raise Unavailable(f"PostgreSQL: {reason}", hint="Check the server log.") from error

@@ -1,0 +1,121 @@
+"""Restores the roles, the database and the table that primacy keeps in a primary.
+
+What is missing is created only once no session seems to be loading a dump, because the dump would
+then fail to create it.
+"""
+
+from primacy.engines.postgresql import catalog
+from primacy.engines.postgresql.connection import peer_pool
+from primacy.engines.postgresql.notices import listed
+from primacy.engines.postgresql.server import Server
+from primacy.engines.postgresql.settings import AGENT_ROLE, DATABASES, NODE_PREFIX, node_role
+from primacy.errors import Unavailable
+from primacy.model import Finding
+
+_ROLES = f"""
+SELECT json_object_agg(rolname, CASE
+  WHEN rolcanlogin AND rolreplication AND rolsuper = (rolname = '{AGENT_ROLE}')
+   AND rolconnlimit = -1 AND coalesce(rolvaliduntil, 'infinity') = 'infinity'
+   AND NOT EXISTS (SELECT FROM pg_db_role_setting WHERE setrole = a.oid AND setdatabase = 0)
+  THEN rolpassword END)
+FROM pg_authid a WHERE rolname ~ '^({AGENT_ROLE}|{NODE_PREFIX}[a-z0-9_]+)$'
+"""
+_IS_ORPHAN = f"""
+backend_type = 'walsender' AND application_name ~ ':ack:'
+AND NOT starts_with(pg_get_userbyid(usesysid), '{NODE_PREFIX}')
+"""
+_IS_LOADING = rf"""
+SELECT EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE {catalog.CLIENTS}
+  AND query ~* '^\s*(drop|create|alter)\s' AND (application_name = 'pg_restore'
+   OR state_change > now() - interval '3 s' OR query ~* '^\s*\w+\s+database' AND state = 'active'))
+"""
+_HEARTBEAT = """
+SELECT coalesce((SELECT CASE
+  WHEN relkind = 'r' AND 2 = (SELECT count(*) FROM pg_attribute WHERE attrelid = c.oid
+    AND (attname, atttypid) IN (('id', 'int'::regtype), ('number', 'bigint'::regtype)))
+  THEN CASE WHEN relhasindex THEN 'present' ELSE 'loading' END ELSE 'altered' END
+  FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+  WHERE (nspname, relname) = ('primacy', 'heartbeat')), 'missing')
+"""
+_ADD_ROW = (
+    "SET LOCAL lock_timeout = '50ms'; INSERT INTO primacy.heartbeat (id, number)"
+    " SELECT 1, 0 WHERE NOT EXISTS (SELECT FROM primacy.heartbeat)"
+)
+_LEAVE = "Nothing is needed. Leave primacy's own objects out of such changes."
+
+
+class Repairs:
+    """The steps run about once a second on a primary."""
+
+    def __init__(self, server: Server) -> None:
+        self._server, self._sql, self._notices = server, server.sql, server.notices
+        self._known_roles = {AGENT_ROLE, *map(node_role, server.settings.peers)}
+        self._missing_roles: set[str] = set()
+        self._left_over: set[str] = set()
+
+    async def roles(self) -> list[Finding]:
+        """Also create the roles of new nodes, and drop those of removed ones."""
+        wanted = catalog.verifiers(self._server.settings)
+        present = await self._sql.value(_ROLES) or {}
+        # A dump creates a role soon after it has dropped it, so wait for one round.
+        was_missing, self._missing_roles = self._missing_roles, wanted.keys() - present.keys()
+        deferred = (self._missing_roles - was_missing) & self._known_roles
+        damaged = [name for name in wanted.keys() - deferred if present.get(name) != wanted[name]]
+        for name in damaged:
+            create = [] if name in present else [f"CREATE ROLE {name}"]
+            await self._sql.value("; ".join(create + catalog.role_statements(name, wanted[name])))
+        if restored := self._known_roles.intersection(damaged):
+            message = f"these roles were changed or dropped, and are restored: {listed(restored)}"
+            self._notices.add(message, _LEAVE)
+        self._known_roles = set(wanted)
+        if damaged:  # A session of a dropped role would be a stranger to the next agent.
+            await catalog.disconnect(self._sql, _IS_ORPHAN)
+        was_left, self._left_over = self._left_over, present.keys() - wanted.keys()
+        for name in was_left & self._left_over:
+            await catalog.disconnect(self._sql, "usesysid = to_regrole(%s)", name)
+            await self._sql.value(f"DROP ROLE IF EXISTS {name}")
+        return []
+
+    async def database(self) -> list[Finding]:
+        name = DATABASES[0]
+        query = "SELECT datallowconn FROM pg_database WHERE datname = %s"
+        if (is_open := await self._sql.value(query, name)) or await self._sql.value(_IS_LOADING):
+            return []
+        if is_open is None:
+            await self._sql.value(catalog.CREATE_DATABASE, within_s=None)
+        else:
+            with peer_pool(self._server.settings, self._server.settings.node) as sql:
+                await sql.value(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
+        self._notices.add(
+            f"the database {name} was dropped, renamed or closed, and is available again",
+            f"To keep users out, run: REVOKE CONNECT ON DATABASE {name} FROM PUBLIC",
+        )
+        return []
+
+    async def heartbeat_table(self) -> list[Finding]:
+        if self._sql.database != DATABASES[0]:
+            return []
+        state = await self._sql.value(_HEARTBEAT)
+        self._server.has_heartbeat_table = state == "present"
+        if state == "missing" and not await self._sql.value(_IS_LOADING):
+            await self._sql.value("; ".join(catalog.CREATE_HEARTBEAT))
+            self._notices.add("primacy.heartbeat was dropped, and is created again", _LEAVE)
+        elif state == "present":
+            try:
+                await self._sql.value(_ADD_ROW)
+            except Unavailable as error:
+                if "lock timeout" not in error.what:
+                    raise
+        elif state == "altered":
+            remedy = "In the database postgres, run: DROP SCHEMA primacy CASCADE"
+            return [Finding("database", "warning", "primacy.heartbeat was altered", remedy)]
+        return []
+
+    async def subscriptions(self) -> list[Finding]:
+        if names := await self._sql.value(catalog.SECURE_SUBSCRIPTIONS):
+            self._notices.add(
+                "synchronous_commit is now on for these subscriptions, so that a failover cannot"
+                f" lose their rows: {listed(names)}",
+                "Nothing is needed. Create subscriptions WITH (synchronous_commit = on).",
+            )
+        return []

@@ -1,0 +1,97 @@
+"""Finds what a failover would lose or fail on. Imports and running servers share these checks."""
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from primacy.engines.postgresql import unlogged
+from primacy.engines.postgresql.connection import Pool, peer_pool
+from primacy.engines.postgresql.notices import listed
+from primacy.engines.postgresql.settings import PostgresSettings
+from primacy.errors import Unavailable
+from primacy.model import Finding
+
+DATABASES_EXAMINED_MAX = 20
+
+WEAK_DEFAULTS = """
+SELECT 'ALTER ' || CASE
+  WHEN setrole = 0 AND setdatabase <> 0 THEN format('DATABASE %I', datname)
+  ELSE 'ROLE ' || coalesce(quote_ident(rolname), 'ALL')
+    || coalesce(' IN DATABASE ' || quote_ident(datname), '') END
+FROM pg_db_role_setting LEFT JOIN pg_database d ON d.oid = setdatabase
+LEFT JOIN pg_authid r ON r.oid = setrole, unnest(setconfig) setting
+WHERE setting ~* '^synchronous_commit=(?!(on|true|yes|1|remote_apply)$)'
+"""
+TABLESPACES = "SELECT spcname::text FROM pg_tablespace WHERE spcname !~ '^pg_'"
+UNLOGGED = """
+SELECT format('%I.%s', current_database(), oid::regclass) FROM pg_class
+WHERE relpersistence = 'u' AND relkind IN ('r', 'S')
+"""
+
+
+def of_weak_defaults(statements: Iterable[str]) -> list[Finding]:
+    """`statements` are the rows of `WEAK_DEFAULTS`."""
+    if not (found := sorted(statements)):
+        return []
+    return [
+        Finding(
+            "writers",
+            "warning",
+            "a default for synchronous_commit lets a failover lose the commits of "
+            + listed(each.removeprefix("ALTER ").replace("ROLE", "role", 1) for each in found),
+            f"Run: {found[0]} RESET synchronous_commit",
+        )
+    ]
+
+
+def of_tablespaces(names: Iterable[str]) -> list[Finding]:
+    if not (found := listed(names)):
+        return []
+    return [
+        Finding(
+            "database",
+            "critical",
+            f"tablespaces are not supported, and break copies and backups: {found}",
+            "Move their contents to pg_default and drop them.",
+            is_problem=True,
+        )
+    ]
+
+
+def of_unlogged(names: Iterable[str]) -> list[Finding]:
+    if not (found := listed(names)):
+        return []
+    return [
+        Finding(
+            "writers",
+            "warning",
+            f"a change of primary empties these unlogged tables and sequences: {found}",
+            "Run ALTER TABLE ... SET LOGGED for those whose contents matter.",
+        )
+    ]
+
+
+def file_warnings(pgdata: Path) -> list[str]:
+    """Return what the files of a stopped server show. The rest is found once it runs."""
+    counts = unlogged.find(pgdata)
+    names = (f"{len(files)} relation(s) in base/{oid}" for oid, files in counts.items())
+    return [f"{each.message}. {each.remedy}" for each in of_unlogged(names)]
+
+
+async def in_shared_catalogs(sql: Pool) -> list[Finding]:
+    weak, tablespaces = await sql.value(
+        f"SELECT json_build_array(ARRAY({WEAK_DEFAULTS}), ARRAY({TABLESPACES}))"
+    )
+    return [*of_weak_defaults(weak), *of_tablespaces(tablespaces)]
+
+
+async def in_databases(settings: PostgresSettings, sql: Pool) -> list[Finding]:
+    """Connect only to the databases whose files show unlogged relations."""
+    names: list[str] = []
+    oids = sorted(await asyncio.to_thread(unlogged.find, settings.layout.pgdata))
+    for oid in oids[:DATABASES_EXAMINED_MAX]:
+        if database := await sql.value("SELECT datname FROM pg_database WHERE oid = %s::oid", oid):
+            with suppress(Unavailable), peer_pool(settings, settings.node, database) as inside:
+                names += await inside.value(f"SELECT ARRAY({UNLOGGED})")
+    return of_unlogged(names)

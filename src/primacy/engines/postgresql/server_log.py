@@ -1,0 +1,76 @@
+"""Reads and rotates a server's log, wherever its settings send it."""
+
+import os
+import re
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from primacy.engines.postgresql.settings import PostgresLayout
+
+LOG_BYTES_MAX = 64 << 20
+TAIL_BYTES = 64 << 10
+
+_ERRORS = re.compile(
+    r"(?:FATAL|PANIC|DETAIL):  (.*)"  # stderr
+    r'|,(?:FATAL|PANIC),\w{5},"((?:[^"]|"")*)"'  # csvlog
+    r'|"error_severity":"(?:FATAL|PANIC)".*?"message":"((?:[^"\\]|\\.)*)"'  # jsonlog
+)
+_IN_DATA = re.compile(
+    r"control file|pg_control|data directory|PG_VERSION|\b(base|global|pg_(?!hba|ident)[a-z]+)/"
+    r"|WAL|checkpoint|recovery|timeline|invalid page|block \d"
+)
+_NOT_IN_DATA = re.compile(
+    r"No space left|out of memory|Too many open files|insufficient parameter|incompatible with"
+    r'|directory "/.*" does not exist|wal_level|configuration file'
+)
+
+
+def is_about_data(error: str) -> bool:
+    """Whether a new copy of the data could cure the error with which a server failed to start."""
+    return bool(_IN_DATA.search(error)) and not _NOT_IN_DATA.search(error)
+
+
+class ServerLog:
+    """The server's standard error, and the files of its logging collector."""
+
+    def __init__(self, layout: PostgresLayout) -> None:
+        self._layout = layout
+        self._start = 0
+
+    def begin(self) -> None:
+        """Leave out what earlier servers have written to standard error."""
+        log = self._layout.log
+        self._start = log.stat().st_size if log.exists() else 0
+        (self._layout.pgdata / "current_logfiles").unlink(missing_ok=True)
+
+    def rotate(self) -> None:
+        log = self._layout.log
+        if log.stat().st_size > LOG_BYTES_MAX:
+            shutil.copy(log, log.with_suffix(".out.1"))
+            os.truncate(log, 0)
+            self._start = 0
+
+    def errors(self) -> list[str]:
+        """Return the recent fatal errors with their details, oldest first."""
+        texts = [_tail(self._layout.log, self._start), *map(_tail, self._collected())]
+        found = ["".join(groups) for text in texts for groups in _ERRORS.findall(text)]
+        return [each for each in found if not each.startswith("the database system is")]
+
+    def last_error(self) -> str:
+        lines = self.errors() or _tail(self._layout.log, self._start).splitlines()
+        return " ".join(dict.fromkeys(lines[-3:]))
+
+    def _collected(self) -> list[Path]:
+        with suppress(OSError):
+            lines = (self._layout.pgdata / "current_logfiles").read_text(errors="replace")
+            paths = [self._layout.pgdata / line.partition(" ")[2] for line in lines.splitlines()]
+            return [path for path in paths if path.is_file()][:1]
+        return []
+
+
+def _tail(path: Path, start: int = 0) -> str:
+    with suppress(OSError), path.open("rb") as file:
+        file.seek(max(start, file.seek(0, os.SEEK_END) - TAIL_BYTES))
+        return file.read().decode(errors="replace")
+    return ""

@@ -1,0 +1,59 @@
+"""Prepares or repairs a stopped primary's data in single-user mode, which needs no login."""
+
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from primacy.engines.postgresql import catalog
+from primacy.engines.postgresql.programs import Programs
+from primacy.engines.postgresql.settings import DATABASES, PostgresSettings
+from primacy.errors import Unavailable
+
+_OPEN_DATABASE = "UPDATE pg_database SET datallowconn = true WHERE datname = current_database()"
+_OPTIONS = (
+    "--synchronous-commit=local",
+    "--default-transaction-read-only=off",
+    "--session-preload-libraries=",
+    "--local-preload-libraries=",
+    "--search-path=pg_catalog",
+    "--statement-timeout=0",
+    "--log-destination=stderr",
+)
+
+
+async def restore_access(settings: PostgresSettings, pgdata: Path, *, is_new: bool) -> None:
+    """Make sure that the agent's roles and database exist and accept it.
+
+    Data that `is_new` to the cluster also gets the heartbeat table and safe subscriptions.
+    """
+    attempts, required = catalog.creations(settings), catalog.alterations(settings)
+    if is_new:
+        attempts += catalog.CREATE_HEARTBEAT
+        required.append(catalog.SECURE_SUBSCRIPTIONS)
+    required.append(_OPEN_DATABASE)
+    try:
+        await _run(settings, pgdata, DATABASES[0], attempts, required)
+    except Unavailable as error:
+        if f'database "{DATABASES[0]}" does not exist' not in error.what:
+            raise
+        # This mode ignores ALLOW_CONNECTIONS, so it can use template0.
+        await _run(settings, pgdata, "template0", (), [catalog.CREATE_DATABASE])
+        await _run(settings, pgdata, DATABASES[0], attempts, required)
+
+
+async def _run(
+    settings: PostgresSettings,
+    pgdata: Path,
+    database: str,
+    attempts: Sequence[str],
+    required: Sequence[str],
+) -> None:
+    lines = ["SET exit_on_error = off", *attempts, "SET exit_on_error = on", *required]
+    with tempfile.TemporaryFile() as script:
+        script.writelines(f"{line}\n".encode() for line in lines)
+        script.seek(0)
+        await Programs(settings).run(
+            *("postgres", "--single", "-D", pgdata),
+            *(f"--config-file={settings.layout.config_file}", *_OPTIONS, database),
+            stdin=script,
+        )

@@ -1,0 +1,52 @@
+"""Carries unlogged tables across a clean stop of the primary.
+
+Every server starts as a standby, and a standby empties them. Their files are therefore moved aside
+before the start, and moved back if the same server is promoted without having received any WAL.
+"""
+
+import os
+import re
+import shutil
+from pathlib import Path
+
+from primacy.engines.postgresql.settings import PostgresLayout
+from primacy.runtime.files import sync_directory
+
+_FORK = re.compile(r"(\d+)(_fsm|_vm)?(\.\d+)?")
+
+
+def find(pgdata: Path) -> dict[int, list[int]]:
+    """Return the file numbers of the unlogged relations in each database that has any."""
+    found: dict[int, list[int]] = {}
+    for path in pgdata.glob("base/[0-9]*/[0-9]*_init"):
+        found.setdefault(int(path.parent.name), []).append(int(path.name.partition("_")[0]))
+    return found
+
+
+def set_aside(layout: PostgresLayout) -> None:
+    """Call this for a primary that was shut down cleanly."""
+    for database, numbers in find(layout.pgdata).items():
+        wanted = set(map(str, numbers))
+        for path in list((layout.pgdata / "base" / str(database)).iterdir()):
+            if (fork := _FORK.fullmatch(path.name)) and fork[1] in wanted:
+                layout.unlogged.mkdir(mode=0o700, exist_ok=True)
+                path.rename(layout.unlogged / f"{database}-{path.name}")
+
+
+def put_back(layout: PostgresLayout) -> None:
+    """Call this after the promotion, before any client is admitted."""
+    if not layout.unlogged.exists():
+        return
+    directories = set()
+    for name in os.listdir(layout.unlogged):  # noqa: PTH208 - the directory changes meanwhile.
+        database, _, file = name.partition("-")
+        directories.add(directory := layout.pgdata / "base" / database)
+        (layout.unlogged / name).rename(directory / file)
+    for directory in directories:
+        sync_directory(directory)
+    layout.unlogged.rmdir()
+
+
+def discard(layout: PostgresLayout) -> None:
+    if layout.unlogged.exists():
+        shutil.rmtree(layout.unlogged)
