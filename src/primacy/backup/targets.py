@@ -31,6 +31,18 @@ _CLOCK = re.compile(
 _OFFSET = re.compile(r"(?:UTC|GMT)?([+-])(\d\d?)(?::?([0-5]\d))?")
 _WEEKDAY = re.compile(r"^(mon|tue|wed|thu|fri|sat|sun)[a-z]* ")
 _DATES = ("%Y-%m-%d", "%Y/%m/%d", "%d.%m.%Y", "%d %b %Y", "%d %B %Y", "%b %d %Y", "%B %d %Y")
+_LOG_FORMS = (
+    (r"^\[(.*)\]$", r"\1"),  # Django, nginx and Apache.
+    (r"^(\d\d?)/([a-z]{3})/(\d{4})(?::|\b)", r"\1 \2 \3 "),
+    (r" m=[+-][\d.]+$", ""),  # Go adds the monotonic clock, and the zone's name after the offset.
+    (r"( [+-]\d{4}) (?:[a-z]{2,5}|[+-]\d{2,4})$", r"\1"),
+    (r"(?<=\d)(?:st|nd|rd|th)\b", ""),
+    (r"\b([ap])\.m\.", r"\1m"),  # Django's templates.
+    (r"\b(?:(sep)t\.?|([a-z]{3})\.)(?= \d)", r"\1\2"),
+    (r"\bnoon\b", "12pm"),
+    (r"\bmidnight\b", "12am"),
+)
+"""Rewrites what programs print into the forms that the rest of this module reads."""
 _POSITION = re.compile(
     r"(?:(?P<epoch>[1-9]\d*)/|[\w-]+@(?P<gtid_epoch>\d+):|0-\d+-)?(?P<sequence>\d+)"
     r"|(?:lsn:)?(?P<high>[0-9a-f]{1,8})/(?P<low>[0-9a-f]{1,8})"
@@ -59,10 +71,16 @@ def _parse_time(text: str, now: datetime) -> datetime:
         return now.astimezone()
     if re.fullmatch(r"@?\d{9,10}(\.\d+)?", text):
         return datetime.fromtimestamp(float(text.lstrip("@")), UTC)
+    if found := re.fullmatch(r"@?(\d{10})((?:\d{3}){1,3})", text):  # Milliseconds to nanoseconds.
+        return datetime.fromtimestamp(int(found[1]), UTC).replace(
+            microsecond=int(found[2].ljust(6, "0")[:6])
+        )
     if lower.endswith(" ago") or lower.startswith("-"):
         return (now - _duration(lower.removesuffix(" ago").removeprefix("-"))).astimezone()
     if re.fullmatch(r"\d{8}T\d{6}Z", text):
         return datetime.fromisoformat(text)
+    for pattern, replacement in _LOG_FORMS:
+        text = re.sub(pattern, replacement, text, flags=re.IGNORECASE)
     clock, zone, day = time(), None, text
     if found := _CLOCK.search(text):
         clock, zone = _clock(found), _zone(found["zone"] or "", now)
