@@ -4,6 +4,7 @@ A base backup lists the rows of `pg_class`. Their later changes are followed in 
 """
 
 import struct
+from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -22,6 +23,12 @@ FROM pg_database WHERE datname = current_database()
 _PG_CLASS, _PG_DATABASE = 1259, 1262
 _PAGE_HEADER_BYTES, _ROW_HEADER_BYTES = 24, 23
 _SHARES_PREFIX, _SHARES_SUFFIX = 0x20, 0x40
+_DATABASE_ENCODING = struct.Struct("=72xi")
+_CODECS = """ascii euc_jp gb2312 euc_kr ascii euc_jis_2004 utf-8 ascii iso8859-1 iso8859-2 iso8859-3
+iso8859-4 iso8859-9 iso8859-10 iso8859-13 iso8859-14 iso8859-15 iso8859-16 cp1256 cp1258 cp866 cp874
+koi8-r cp1251 cp1252 iso8859-5 iso8859-6 iso8859-7 iso8859-8 cp1250 cp1253 cp1254 cp1255 cp1257
+koi8-u""".split()  # noqa: SIM905 - easier to read than a list.
+"""Python's codec for each server encoding, by number; "ascii" where it has none."""
 
 
 class Relation(NamedTuple):
@@ -34,7 +41,8 @@ class Relation(NamedTuple):
 class Names:
     """The relations of all databases at one point in the WAL."""
 
-    def __init__(self, catalog: str, version: int) -> None:
+    def __init__(self, catalog: str, version: int, encodings: str = "{}") -> None:
+        self._encodings = msgspec.json.decode(encodings, type=dict[int, int])
         self._columns = struct.Struct(f"=I64s20xI{27 if version >= 18 else 23}xc")
         self._rows: dict[tuple[int, int, int], Relation] = {}
         self._class_files: dict[int, int] = {}
@@ -64,10 +72,8 @@ class Names:
 
     def read_image(self, block: Block, item: int) -> None:
         """Learn one row from the block's page image, if it has one."""
-        if page := block.image:
-            (pointer,) = struct.unpack_from("=I", page, _PAGE_HEADER_BYTES + 4 * (item - 1))
-            start = pointer & 0x7FFF
-            self._parse(block, item, page[start + page[start + _ROW_HEADER_BYTES - 1] :])
+        if row := image_row(block, item):
+            self._parse(block, item, row)
 
     def write(self, block: Block, item: int, old: Relation | None = None, flags: int = 0) -> None:
         """Follow an insert, or an update, which omits the bytes that it shares with `old`."""
@@ -81,18 +87,41 @@ class Names:
         changed = data[5 + data[4] - _ROW_HEADER_BYTES :]
         previous = b""
         if old is not None:
-            previous = self._columns.pack(old.oid, old.name.encode(), old.file, old.kind.encode())
+            name = old.name.encode(self._codec(block.database), "replace")
+            previous = self._columns.pack(old.oid, name, old.file, old.kind.encode())
         self._parse(block, item, previous[:prefix] + changed + previous[prefix + len(changed) :])
 
     def _parse(self, block: Block, item: int, row: bytes) -> None:
         oid, name, file, kind = self._columns.unpack_from(row.ljust(self._columns.size))
-        name = name.partition(b"\0")[0].decode(errors="replace")
+        name = self._decode(block.database, name.partition(b"\0")[0])
         if self.is_pg_database(block):  # Its first two columns are like those of pg_class.
             self.databases[oid] = name
+            if len(row) >= _DATABASE_ENCODING.size:
+                (self._encodings[oid],) = _DATABASE_ENCODING.unpack_from(row)
         else:
             self._put(block.database, block.number, item, Relation(oid, name, file, kind.decode()))
+
+    def _codec(self, database: int) -> str:
+        number = self._encodings.get(database, -1)
+        return _CODECS[number] if 0 <= number < len(_CODECS) else "utf-8"
+
+    def _decode(self, database: int, name: bytes) -> str:
+        """The names of databases have no recorded encoding, and neither has SQL_ASCII."""
+        for codec in (self._codec(database), "utf-8"):
+            with suppress(UnicodeDecodeError):
+                return name.decode(codec)
+        return name.decode("latin-1")
 
     def _put(self, database: int, page: int, item: int, relation: Relation) -> None:
         self._rows[database, page, item] = relation
         if not relation.name.startswith("pg_temp_"):  # A rewrite swaps files with such a table.
             self.by_file[database, relation.file] = self.by_oid[database, relation.oid] = relation
+
+
+def image_row(block: Block, item: int) -> bytes:
+    """The columns of a row in the block's page image, or nothing if there is no image."""
+    if not (page := block.image):
+        return b""
+    (pointer,) = struct.unpack_from("=I", page, _PAGE_HEADER_BYTES + 4 * (item - 1))
+    start = pointer & 0x7FFF
+    return page[start + page[start + _ROW_HEADER_BYTES - 1] :]

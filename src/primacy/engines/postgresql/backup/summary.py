@@ -1,5 +1,6 @@
 """Describes the transactions in archived WAL, which contains no SQL text."""
 
+import math
 import struct
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -8,6 +9,7 @@ from dataclasses import dataclass, field
 from primacy.engines.archiving import BaseInfo, LoggedTransaction
 from primacy.engines.postgresql.backup import records
 from primacy.engines.postgresql.backup.chunks import WalChunk
+from primacy.engines.postgresql.backup.early_effects import PG_INDEX, PG_INHERITS, EarlyEffects
 from primacy.engines.postgresql.backup.names import FIRST_USER_OID, Names, Relation
 from primacy.engines.postgresql.backup.records import Block, Record
 
@@ -20,6 +22,8 @@ _ROW_OPERATIONS = {
     (records.HEAP2, 0x50): _INSERT,
 }
 _TRUNCATE = (records.HEAP, 0x30)
+_IN_PLACE = (records.HEAP, 0x70)
+_PREPARE = (records.TRANSACTION, 0x10)
 _EXCLUSIVE_LOCK = (records.STANDBY, 0x00)
 _DROP_DATABASE = (records.DATABASE, 0x20)
 _KINDS = {
@@ -31,6 +35,9 @@ _KINDS = {
     "S": "SEQUENCE",
 }
 _HAS_FLAGS, _HAS_DATABASE, _HAS_SUBTRANSACTIONS, _IS_PREPARED = 0x80, 0x01, 0x02, 0x10
+_HAS_INVALIDATIONS = 0x08
+_INVALIDATION = struct.Struct("=b3xII4x")
+_RELATION_CACHE = -2
 
 
 @dataclass(slots=True)
@@ -44,13 +51,17 @@ class _Changes:
     locked: set[tuple[int, int]] = field(default_factory=set)
     described: set[tuple[int, int]] = field(default_factory=set)
     """The relations in `statements`, by database and OID."""
-    drops_database: bool = False
+    first_effect: float = math.inf
+    """The LSN of the first record that has an effect even without the commit."""
+    dropped_indexes: set[tuple[int, int]] = field(default_factory=set)
 
     def add(self, verb: str, database: int, relation: Relation | None) -> None:
         if relation is None:
             self.statements.append(f"{verb} TABLE or other relation of unknown name")
         elif relation.kind in _KINDS and not relation.name.startswith(("pg_toast", "pg_temp")):
             self.described.add((database, relation.oid))
+            if (verb, relation.kind) == ("DROP", "i"):
+                self.dropped_indexes.add((database, relation.oid))
             kind = "" if verb == "TRUNCATE" else f" {_KINDS[relation.kind]}"
             self.statements.append(f"{verb}{kind} {relation.name}")
 
@@ -60,35 +71,53 @@ class Summariser:
 
     def __init__(self, info: BaseInfo) -> None:
         self._version = int(info.details["version"])
-        self._names = Names(info.details["catalog"], self._version)
+        encodings = info.details.get("encodings", "{}")
+        self._names = Names(info.details["catalog"], self._version, encodings)
+        self._early = EarlyEffects()
         self._open: defaultdict[int, _Changes] = defaultdict(_Changes)
 
     def transactions(self, chunk: WalChunk) -> Iterator[LoggedTransaction]:
         history, endings = chunk.history, (*records.COMMITS, *records.ABORTS)
         for record in chunk.records():
             if record.manager == records.TRANSACTION and record.operation in endings:
-                parts = [self._open.pop(xid) for xid in self._xids(record) if xid in self._open]
+                xids, invalidated = self._ending(record)
+                parts = [self._open.pop(xid) for xid in xids if xid in self._open]
                 time_s = record.commit_time_s
                 if time_s is not None and (statements := self._describe(parts)):
-                    # DROP DATABASE deletes the files before it commits.
-                    before = parts[0].start if parts[0].drops_database else record.start
+                    before = self._first_effect(parts, invalidated, record.start)
                     yield LoggedTransaction(history.position(before), time_s, statements)
+            elif (record.manager, record.operation) == _IN_PLACE:
+                blocks, main = record.decode()
+                if self._names.is_pg_database(blocks[0]):
+                    (item,) = struct.unpack_from("=H", main)
+                    self._early.updated_in_place(blocks[0], item, record.start)
             elif record.xid:
                 self._follow(record, self._open[record.xid])
+
+    def _first_effect(
+        self, parts: list[_Changes], invalidated: set[tuple[int, int]], commit: int
+    ) -> int:
+        early, lsn = self._early, int(min(commit, *(each.first_effect for each in parts)))
+        changed = {(verb, file) for part in parts for verb, _, file in part.rows}
+        locked = {each for part in parts for each in part.locked}
+        if changed == {(_UPDATE, PG_INDEX)}:
+            early.index_updated(invalidated, lsn)
+        elif (_UPDATE, PG_INHERITS) in changed:
+            early.detach_started(invalidated, lsn)
+        elif (_DELETE, PG_INHERITS) in changed:
+            lsn = early.detach_finished(invalidated, lsn)
+        if len(locked) == 1:  # Any other way to drop an index also locks its table.
+            for index in locked.intersection(*(each.dropped_indexes for each in parts)):
+                lsn = early.index_dropped_concurrently(index, lsn)
+        return lsn
 
     def _follow(self, record: Record, changes: _Changes) -> None:
         names, operation = self._names, (record.manager, record.operation)
         changes.start = changes.start or record.start
         if verb := _ROW_OPERATIONS.get(operation):
-            blocks, main = record.decode()
-            is_batch = record.manager == records.HEAP2
-            count = struct.unpack_from("=2xH", main)[0] if is_batch else 1
-            if not names.is_heartbeat(blocks[0].database, blocks[0].file):
-                changes.rows[verb, blocks[0].database, blocks[0].file] += count
-            if names.is_pg_database(blocks[0]) and verb == _INSERT:
-                names.write(blocks[0], struct.unpack_from("=H", main)[0])
-            if names.is_pg_class(blocks[0]) and not is_batch:
-                self._follow_pg_class(verb, blocks, main, changes)
+            self._follow_row(verb, record, changes)
+        elif operation == _PREPARE:  # A restore after this point would keep its locks.
+            changes.first_effect = record.start
         elif operation == _TRUNCATE:
             main = record.decode()[1]
             database, count = struct.unpack_from("=II", main)
@@ -99,7 +128,21 @@ class Summariser:
         elif operation == _DROP_DATABASE:
             (oid,) = struct.unpack_from("=I", record.decode()[1])
             changes.statements.append(f"DROP DATABASE {names.databases.get(oid, f'(OID {oid})')}")
-            changes.drops_database = True
+            changes.first_effect = min(changes.first_effect, changes.start)
+
+    def _follow_row(self, verb: str, record: Record, changes: _Changes) -> None:
+        names, (blocks, main) = self._names, record.decode()
+        block, is_batch = blocks[0], record.manager == records.HEAP2
+        count = struct.unpack_from("=2xH", main)[0] if is_batch else 1
+        if not names.is_heartbeat(block.database, block.file):
+            changes.rows[verb, block.database, block.file] += count
+        if names.is_pg_database(block) and verb == _INSERT:
+            names.write(block, struct.unpack_from("=H", main)[0])
+        if names.is_pg_database(block) and verb == _DELETE:
+            (item,) = struct.unpack_from("=4xH", main)
+            changes.first_effect = self._early.database_deleted(block, item, record.start)
+        if names.is_pg_class(block) and not is_batch:
+            self._follow_pg_class(verb, blocks, main, changes)
 
     def _follow_pg_class(
         self, verb: str, blocks: list[Block], main: bytes, changes: _Changes
@@ -137,9 +180,10 @@ class Summariser:
                 whole.statements.append(f"{verb} {name} ({count} row{'s' * (count != 1)})")
         return tuple(whole.statements)
 
-    def _xids(self, record: Record) -> list[int]:
-        """Return the transaction that a commit or abort record ends, and its subtransactions."""
-        main, xids = record.decode()[1], [record.xid]
+    def _ending(self, record: Record) -> tuple[list[int], set[tuple[int, int]]]:
+        """Return the transaction and subtransactions that a commit or abort record ends, and the
+        relations whose definitions they changed."""
+        main, xids, relations = record.decode()[1], [record.xid], set()
         flags = struct.unpack_from("=8xI", main)[0] if record.info & _HAS_FLAGS else 0
         at = 20 if flags & _HAS_DATABASE else 12
         # Subtransactions, dropped files, dropped statistics and cache invalidations follow.
@@ -147,14 +191,17 @@ class Summariser:
             _HAS_SUBTRANSACTIONS: 4,
             0x04: 12,
             0x100: 16 if self._version >= 18 else 12,
-            0x08: 16,
+            _HAS_INVALIDATIONS: _INVALIDATION.size,
         }
         for flag, size in sizes.items():
             if flags & flag:
                 (count,) = struct.unpack_from("=I", main, at)
                 if flag == _HAS_SUBTRANSACTIONS:
                     xids += struct.unpack_from(f"={count}I", main, at + 4)
+                if flag == _HAS_INVALIDATIONS:
+                    messages = _INVALIDATION.iter_unpack(main[at + 4 : at + 4 + count * size])
+                    relations = {(db, oid) for kind, db, oid in messages if kind == _RELATION_CACHE}
                 at += 4 + count * size
         if flags & _IS_PREPARED:
             (xids[0],) = struct.unpack_from("=I", main, at)
-        return xids
+        return xids, relations
