@@ -1,22 +1,47 @@
-"""Opens an archive, and reads and writes its objects. All calls block."""
+"""Opens an archive, and reads and writes its objects. All calls block.
+
+Only `parts_of` lists the parts of a base backup, of which a large archive has millions.
+"""
 
 import io
-import re
+import math
 import secrets
-from collections.abc import Iterable, Iterator
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import TypeVar
+from dataclasses import replace
+from functools import partial
+from typing import IO, TypeVar
 
 import msgspec
 
-from primacy.backup.catalog import BASES, HEADS, SPARE, Base, Catalog, Head, newest_writer
+from primacy.backup.catalog import (
+    BASE_FORMAT,
+    BASES,
+    DAMAGED,
+    HEADS,
+    KEYS,
+    LOGS,
+    PARTS,
+    SPARE,
+    VERIFIED,
+    Base,
+    Catalog,
+    Head,
+    base_id_of,
+    is_part,
+    rebuilt_head,
+    writer_of,
+)
 from primacy.backup.envelope import Envelope, damaged
-from primacy.backup.storage import Storage, spool
+from primacy.backup.parallel import SMALL_REQUESTS, in_order, spawn
+from primacy.backup.storage import STAGING, Storage, Stored, spool
 from primacy.errors import Corrupt, NotFound, Rejected
 from primacy.runtime.features import check_version
 
-FORMAT = 1
+FORMAT = 2
 LABEL = "archive.json"
+PART_BYTES = 8 << 20
 
 R = TypeVar("R")
 
@@ -36,14 +61,16 @@ class EmptyArchive(NotFound):
     """No primary has written to the archive yet."""
 
 
-def read_label(storage: Storage) -> Label | None:
+def read_label(storage: Storage, name: str = LABEL) -> Label | None:
     try:
-        with storage.get(LABEL) as file:
-            label = msgspec.json.decode(file.read(1 << 16), type=Label)
+        with storage.get(name) as file:
+            if not (text := file.read(1 << 16)):
+                return None  # It is being created.
+            label = msgspec.json.decode(text, type=Label)
     except NotFound:
         return None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise damaged(LABEL, str(error)) from error
+        raise damaged(name, str(error)) from error
     check_version(f"the archive {storage.url}", label.format, FORMAT)
     return label
 
@@ -56,53 +83,95 @@ def check_owner(label: Label | None, owner: str, url: str) -> None:
         )
 
 
-def create_label(storage: Storage, passphrase: str, cluster: str, engine: str, owner: str) -> None:
+def create_label(
+    storage: Storage, passphrase: str, cluster: str, engine: str, owner: str, version: int = FORMAT
+) -> None:
     """Create the archive, unless one exists."""
     storage.create_directory()
-    if storage.list(HEADS):
+    if storage.list(HEADS):  # Only the label is lost, and a new one would not fit the objects.
         return
     ident = secrets.token_hex(16)
     check = Envelope(ident, passphrase).key_check
     label = Label(
-        format=FORMAT, id=ident, cluster=cluster, engine=engine, owner=owner, key_check=check
+        format=version, id=ident, cluster=cluster, engine=engine, owner=owner, key_check=check
     )
     storage.put(LABEL, io.BytesIO(msgspec.json.encode(label)), replace=False)
+
+
+def _any_label(storage: Storage) -> tuple[Label, dict[str, str]]:
+    """Return the label, and its error by name if the spare copy had to be used."""
+    error: Rejected = NotFound(
+        f"there is no archive at {storage.url}: {LABEL} is missing", hint="Check the URL."
+    )
+    try:
+        if label := read_label(storage):
+            return label, {}
+    except Corrupt as damage:
+        error = damage
+    with suppress(Corrupt):
+        if label := read_label(storage, LABEL + SPARE):
+            return label, {LABEL: f"{LABEL} is damaged or missing; copy {LABEL}{SPARE} to it"}
+    raise error
 
 
 class Archive:
     """An existing archive. It can be shared between threads."""
 
     def __init__(self, storage: Storage, passphrase: str = "") -> None:
-        if (label := read_label(storage)) is None:
-            raise NotFound(
-                f"there is no archive at {storage.url}: {LABEL} is missing", hint="Check the URL."
-            )
+        label, self._label_problems = _any_label(storage)
         self.storage, self.label = storage, label
-        self._envelope = Envelope(label.id, passphrase)
+        self.envelope = Envelope(label.id, passphrase)
+        self._manifests: dict[tuple[str, Stored], Base] = {}
         if passphrase and not label.key_check:
             raise Rejected(
                 f"a key was given, but the archive {storage.url} is not encrypted",
                 hint="Leave the key out, or start an encrypted archive at a new URL.",
             )
-        if self._envelope.key_check != label.key_check:
+        if self.envelope.key_check != label.key_check:
             raise Rejected(
                 f"the archive {storage.url} is encrypted{' with another key' * bool(passphrase)}",
                 hint="Name its key with --key-file or backup.key_file.",
             )
 
+    # ---- Objects
+
     def write(self, name: str, pieces: Iterable[bytes]) -> None:
         with spool() as file:
-            for piece in self._envelope.encode(name, pieces):
-                file.write(piece)
-            self.storage.check_mounted(LABEL)
-            self.storage.put(name, file)
+            file.writelines(self.envelope.encode(name, pieces))
+            self.put_encoded(name, file)
 
-    def read(self, name: str) -> Iterator[bytes]:
-        with self.storage.get(name) as file:
-            yield from self._envelope.decode(name, file)
+    def put_encoded(self, name: str, file: IO[bytes]) -> None:
+        self.storage.check_mounted(LABEL)
+        self.storage.put(name, file)
+
+    def read(self, name: str, size_bytes: int = 0) -> Iterator[bytes]:
+        with self.storage.get(name, size_bytes) as file:
+            yield from self.envelope.decode(name, file)
+
+    def damage_in(self, name: str) -> Corrupt | NotFound | None:
+        """Download an object and check its checksums."""
+        try:
+            with self.storage.get(name, PART_BYTES) as file:
+                deque(self.envelope.frames(name, file), maxlen=0)
+        except (Corrupt, NotFound) as error:
+            return error
+        return None
+
+    def mark(self, names: Iterable[str]) -> None:
+        """Record damage, so that the cluster reports it until it is repaired or pruned."""
+        for name in names:
+            self.write(DAMAGED + name, [])
 
     def save(self, record: Head | Base, suffix: str = "") -> None:
         self.write(record.name + suffix, [msgspec.json.encode(record)])
+
+    def save_label(self, name: str) -> None:
+        """Write the label or its spare copy, unless that is intact."""
+        with suppress(Corrupt):
+            if read_label(self.storage, name) == self.label:
+                return
+        self.storage.put(name, io.BytesIO(msgspec.json.encode(self.label)))
+        self._label_problems = {k: v for k, v in self._label_problems.items() if k != name}
 
     def load(self, name: str, kind: type[R]) -> R:
         try:
@@ -110,44 +179,126 @@ class Archive:
         except msgspec.DecodeError as error:
             raise damaged(name, str(error)) from error
 
-    def catalog(self) -> Catalog:
-        """List the archive. A listing is not atomic, so apparent damage is checked twice."""
-        with suppress(Corrupt):
-            if not (found := self._catalog()).problems:
-                return found
-        return self._catalog()
+    # ---- Listings
 
-    def _newest_head(self) -> tuple[Head | None, dict[str, str]]:
-        """Return the head, and its error by name if the spare copy had to be used.
+    def catalog(self, before: float | None = None) -> Catalog:
+        """List the newest history, or the newest one that ends before an epoch.
+
+        A listing is not atomic, so apparent damage is checked twice.
+        """
+        with suppress(Corrupt):
+            if not (found := self._catalog(before or math.inf)).problems:
+                return found
+        return self._catalog(before or math.inf)
+
+    def discarded(self, catalog: Catalog) -> Iterator[Catalog]:
+        """The histories that restores in place have discarded, newest first."""
+        while before := catalog.head.first_epoch:
+            head, unreadable = self._newest_head(catalog.objects, before)
+            if head is None:
+                return
+            catalog = replace(catalog, head=head, unreadable=unreadable, before=before)
+            yield catalog
+
+    def tail(self) -> Catalog:
+        """The head and the log after its end, at a cost that does not depend on the archive."""
+        head, unreadable = self._newest_head(self.storage.list(HEADS), math.inf)
+        if head is None or unreadable:
+            return self.catalog()
+        after = f"{LOGS}{head.epoch:012d}_"
+        if head.end.epoch == head.epoch:
+            after += f"{head.epoch}-{head.end.sequence:016d}"
+        later_keys = spawn(partial(self.storage.list, KEYS, after=f"{KEYS}{head.epoch + 1:012d}"))
+        objects = self.storage.list(LOGS, after=after) | later_keys.result()
+        if max(map(writer_of, objects), default=0) > head.epoch:
+            return self.catalog()
+        return Catalog(head, objects, ())
+
+    def parts_of(self, base_id: str, base_format: int | None = None) -> dict[str, Stored]:
+        found = {} if base_format == 1 else self.storage.list(f"{PARTS}{base_id}/")
+        if base_format in (1, None) and not found:
+            stem = f"{BASES}{base_id}."
+            found = self.storage.list(
+                BASES, after=stem, skip=lambda name: "" if name.startswith(stem) else BASES + "~"
+            )
+        return {k: v for k, v in found.items() if is_part(k) and base_id_of(k) == base_id}
+
+    def with_parts(self, catalog: Catalog, bases: Iterable[Base]) -> Catalog:
+        """Return the catalog with the knowledge of which parts of `bases` are missing."""
+
+        def missing(base: Base) -> set[str]:
+            return set(base.part_names) - self.parts_of(base.id, base.format).keys()
+
+        return replace(catalog, lost_parts=catalog.lost_parts.union(*in_order(missing, bases)))
+
+    def _newest_head(
+        self, names: Iterable[str], before: float
+    ) -> tuple[Head | None, dict[str, str]]:
+        """Return the head if either copy is readable, and the first copy's error by name.
 
         An older head is no substitute: it would bring back log that a failover discarded.
         """
-        names = (each.removesuffix(SPARE) for each in self.storage.list(HEADS))
-        name = max((each for each in names if re.fullmatch(HEADS + r"\d+", each)), default=None)
-        if name is None:
+        epochs = (writer_of(each) for each in names if each.startswith(HEADS))
+        if not (epoch := max((each for each in epochs if each < before), default=0)):
             return None, {}
+        name = f"{HEADS}{epoch:012d}"
         try:
             return self.load(name, Head), {}
         except (Corrupt, NotFound) as error:
             with suppress(Corrupt, NotFound):
                 return self.load(name + SPARE, Head), {name: error.what}
-            raise
+            return None, {name: error.what}
 
-    def _catalog(self) -> Catalog:
-        head, unreadable = self._newest_head()
-        objects = self.storage.list()
-        newest = newest_writer(objects)
-        if newest > (head.epoch if head else 0):
-            raise damaged(f"{HEADS}{newest:012d}", "it is missing")
-        if head is None:
+    def _catalog(self, before: float) -> Catalog:
+        storage = self.storage
+        bases, folders = spawn(self._list_bases), spawn(partial(storage.folders, PARTS))
+        others = [spawn(partial(storage.list, each)) for each in (VERIFIED, DAMAGED, STAGING)]
+        objects = storage.list(HEADS)
+        head, unreadable = self._newest_head(objects, before)
+        # The rest is listed after the head was read, so that it has all that the head mentions.
+        for listing in (*in_order(storage.list, (LOGS, KEYS)), *(e.result() for e in others)):
+            objects |= listing
+        listed, manifests, errors = bases.result()
+        objects |= {name: each for name, each in listed.items() if not is_part(name)}
+        newest = max((each for each in map(writer_of, objects) if each < before), default=0)
+        if not newest:
             raise EmptyArchive(
-                f"the archive {self.storage.url} is empty", hint="Wait for the first backup."
+                f"the archive {storage.url} is empty", hint="Wait for the first backup."
             )
-        manifests = []
-        for name in objects:
-            if name.startswith(BASES) and name.endswith(".manifest"):
-                try:
-                    manifests.append(self.load(name, Base))
-                except (Corrupt, NotFound) as error:
-                    unreadable[name] = error.what
-        return Catalog(head, objects, manifests, unreadable)
+        if head is None or newest > head.epoch:
+            name = f"{HEADS}{newest:012d}"
+            unreadable = {name: f"{name} and its spare copy are damaged or missing"}
+            if (head := rebuilt_head(newest, objects, manifests)) is None:
+                raise damaged(name, "it is missing")
+        uploads = {*folders.result(), *(base_id_of(each) for each in listed if is_part(each))}
+        errors |= unreadable | self._label_problems
+        return Catalog(head, objects, manifests, errors, before, frozenset(uploads))
+
+    def _list_bases(self) -> tuple[dict[str, Stored], list[Base], dict[str, str]]:
+        """Format 1 keeps the parts beside the manifests, so the listing jumps over them."""
+        listed = self.storage.list(
+            BASES, skip=lambda name: f"{BASES}{base_id_of(name)}.:" if is_part(name) else ""
+        )
+        keys = [each for each in listed.items() if each[0].endswith(".manifest")]
+        loaded = dict(zip(keys, in_order(self._manifest, keys, SMALL_REQUESTS), strict=True))
+        self._manifests = {key: each for key, each in loaded.items() if isinstance(each, Base)}
+        errors = {key[0]: each for key, each in loaded.items() if isinstance(each, str)}
+        manifests = [each for each in loaded.values() if isinstance(each, Base)]
+        return listed, [_with_size(each, listed) for each in manifests], errors
+
+    def _manifest(self, key: tuple[str, Stored]) -> Base | str:
+        try:
+            base = self._manifests.get(key) or self.load(key[0], Base)
+        except (Corrupt, NotFound) as error:
+            return error.what
+        check_version(key[0], base.format, BASE_FORMAT)
+        return base
+
+
+def _with_size(base: Base, listed: Mapping[str, Stored]) -> Base:
+    """Estimate the size that release 0.2.0 did not record, from the parts that were listed."""
+    if base.stored_bytes:
+        return base
+    names = map(base.part_name, range(min(base.parts, len(listed))))
+    sizes = [listed[name].size_bytes for name in names if name in listed]
+    return msgspec.structs.replace(base, stored_bytes=sum(sizes) * base.parts // max(len(sizes), 1))

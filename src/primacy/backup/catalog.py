@@ -2,29 +2,37 @@
 
 Each primary writes log objects under its own epoch, and one `Head`. The newest head says how far
 the objects of earlier primaries count, so anything that a deposed primary adds is ignored.
+
+A restore in place begins a new history in the same archive, in which sequences start again. A
+catalog describes one history, and never compares its sequences with those of another.
 """
 
+import math
 import re
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 import msgspec
 
-from primacy.backup.storage import Stored
+from primacy.backup.directory import Stored
 from primacy.engines.archiving import BaseInfo
 from primacy.model import Epoch, Position
 
 HEADS, BASES, LOGS, KEYS, VERIFIED = "head/", "base/", "log/", "keys/", "verified/"
+PARTS, DAMAGED = "parts/", "damaged/"
+BASE_FORMAT = 2
 SPARE = ".spare"
 """The suffix of a head's second copy, which has the same history but an older end."""
 
 _LOG_NAME = re.compile(LOGS + r"(\d+)_(\d+)-(\d+)_(\d+)-(\d+)_(\d+)")
 _WRITER = re.compile(rf"(?:{LOGS}|{KEYS})(\d{{12}})_")
 _KEYS_NAME = re.compile(KEYS + r"\d+_(\d+)")
+_HEAD_NAME = re.compile(rf"{HEADS}(\d+)(?:{re.escape(SPARE)})?")
 
 
-class Head(msgspec.Struct, frozen=True, kw_only=True):
+class Head(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One primary's account of the history and of the archive's end."""
 
     epoch: Epoch
@@ -40,12 +48,18 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     """Sequences at which archiving began without the log before them."""
     newest_keys: str = ""
     """The name of the last copy of the store's keys, which reveals that it is missing."""
+    revision: int = 0
+    """The store's revision in that copy, so that fencing tokens grow even if every copy is lost."""
+    first_epoch: int = 0
+    """The epoch with which this history begins after a restore in place."""
 
     @property
     def name(self) -> str:
         return f"{HEADS}{self.epoch:012d}"
 
     def contains(self, position: Position) -> bool:
+        if position.epoch < self.first_epoch:
+            return False
         is_current = position.epoch == self.epoch
         return is_current or position.sequence <= self.epoch_ends.get(position.epoch, -1)
 
@@ -60,10 +74,17 @@ class Base(msgspec.Struct, frozen=True, kw_only=True):
     """No transaction in the backup committed after this time."""
     parts: int
     size_bytes: int
+    format: int = 1
+    stored_bytes: int = 0
+    """The size of the parts in the archive, or 0 if release 0.2.0 wrote them."""
 
     @property
     def sequence(self) -> int:
         return self.info.position.sequence
+
+    @property
+    def log_start(self) -> int:
+        return self.info.log_needed_after
 
     @property
     def name(self) -> str:
@@ -71,11 +92,27 @@ class Base(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def part_names(self) -> list[str]:
-        return [part_name(self.id, number) for number in range(self.parts)]
+        return list(map(self.part_name, range(self.parts)))
+
+    def part_name(self, number: int) -> str:
+        return part_name(self.id, number, self.format)
 
 
-def part_name(base_id: str, number: int) -> str:
-    return f"{BASES}{base_id}.{number:06d}"
+def part_name(base_id: str, number: int, base_format: int) -> str:
+    stem = f"{BASES}{base_id}" if base_format == 1 else f"{PARTS}{base_id}/part"
+    return f"{stem}.{number:06d}"
+
+
+def base_id_of(name: str) -> str:
+    """The id of the base backup to which an object belongs, or an empty string."""
+    found = re.fullmatch(
+        rf"(?:{BASES}|{PARTS}|{VERIFIED})(\d{{8}}T\d{{6}}Z-\w+)(?:/part)?(\.\w+)?", name
+    )
+    return found[1] if found else ""
+
+
+def is_part(name: str) -> bool:
+    return name.rpartition(".")[2].isdigit() and bool(base_id_of(name))
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +124,7 @@ class LogObject:
     after: Position
     last: Position
     time_s: float
+    size_bytes: int = 0
 
 
 def log_name(writer: Epoch, after: Position, last: Position, time_s: float) -> str:
@@ -94,17 +132,18 @@ def log_name(writer: Epoch, after: Position, last: Position, time_s: float) -> s
     return f"{LOGS}{writer:012d}_{span}_{round(time_s * 1e6)}"
 
 
-def newest_writer(names: Iterable[str]) -> int:
-    """The highest epoch in which one of these objects was written."""
-    return max((int(found[1]) for found in map(_WRITER.match, names) if found), default=0)
+def writer_of(name: str) -> int:
+    """The epoch in which a head, a log object or a copy of the keys was written; otherwise 0."""
+    found = _WRITER.match(name) or _HEAD_NAME.fullmatch(name)
+    return int(found[1]) if found else 0
 
 
-def parse_log_name(name: str) -> LogObject | None:
+def parse_log_name(name: str, size_bytes: int = 0) -> LogObject | None:
     if (found := _LOG_NAME.fullmatch(name)) is None:
         return None
     writer, after_epoch, after, last_epoch, last, time_us = map(int, found.groups())
     span = Position(Epoch(after_epoch), after), Position(Epoch(last_epoch), last)
-    return LogObject(name, Epoch(writer), *span, time_us / 1e6)
+    return LogObject(name, Epoch(writer), *span, time_us / 1e6, size_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,13 +159,44 @@ class Range:
 class Catalog:
     head: Head
     objects: Mapping[str, Stored]
-    manifests: Sequence[Base]
+    """The objects of all histories, without the parts of base backups."""
+    all_manifests: Sequence[Base]
     unreadable: Mapping[str, str] = field(default_factory=dict)
-    """The error for each damaged manifest, and for the head if its spare copy is in use."""
+    """The error for each damaged manifest, and for the label or head if a substitute is in use."""
+    before: float = math.inf
+    """The first epoch of the history that replaced this one."""
+    uploads: frozenset[str] = frozenset()
+    """The ids of all base backups that have parts, including unfinished ones."""
+    lost_parts: frozenset[str] = frozenset()
+    """The parts that are known to be missing; see `Archive.with_parts`."""
+
+    def has_epoch(self, epoch: int) -> bool:
+        return self.head.first_epoch <= epoch < self.before
+
+    @property
+    def is_head_rebuilt(self) -> bool:
+        return not self.head.claim
+
+    @cached_property
+    def manifests(self) -> list[Base]:
+        return [each for each in self.all_manifests if self.has_epoch(each.info.position.epoch)]
 
     @cached_property
     def all_logs(self) -> list[LogObject]:
-        return [each for each in map(parse_log_name, self.objects) if each]
+        found = (parse_log_name(name, each.size_bytes) for name, each in self.objects.items())
+        return [each for each in found if each and self.has_epoch(each.writer)]
+
+    @property
+    def stored_bytes(self) -> int:
+        parts = sum(each.stored_bytes or each.size_bytes for each in self.all_manifests)
+        return parts + sum(each.size_bytes for each in self.objects.values())
+
+    @cached_property
+    def marked(self) -> list[str]:
+        """The objects in use that a check has found damaged or missing; see `Archive.mark`."""
+        names = [each.removeprefix(DAMAGED) for each in self.objects if each.startswith(DAMAGED)]
+        ids = {each.id for each in self.all_manifests}
+        return sorted(each for each in names if each in self.objects or base_id_of(each) in ids)
 
     @cached_property
     def logs(self) -> list[LogObject]:
@@ -162,13 +232,26 @@ class Catalog:
 
     @cached_property
     def whole_bases(self) -> list[Base]:
-        return [each for each in self.bases if self.objects.keys() >= set(each.part_names)]
+        """The base backups that have their parts and the log that makes them consistent."""
+        broken = {base_id_of(each) for each in (*self.lost_parts, *self.marked) if is_part(each)}
+        damaged = [e for e in map(parse_log_name, self.marked) if e and self.has_epoch(e.writer)]
+        broken |= {
+            base.id
+            for base in self.bases
+            for log in damaged
+            if max(base.log_start, log.after.sequence) < min(base.sequence, log.last.sequence)
+        }
+        return [each for each in self.bases if each.id not in broken and self.has_log_of(each)]
+
+    def has_log_of(self, base: Base) -> bool:
+        logs = self.logs_after(base.log_start, base.sequence)
+        return (logs[-1].last.sequence if logs else base.log_start) >= base.sequence
 
     @property
     def key_copies(self) -> list[tuple[str, float]]:
         """The name and time of each copy of the store's keys, oldest first."""
         found = filter(None, map(_KEYS_NAME.fullmatch, sorted(self.objects)))
-        return [(each[0], int(each[1]) / 1e6) for each in found]
+        return [(e[0], int(e[1]) / 1e6) for e in found if self.has_epoch(writer_of(e[0]))]
 
     @property
     def missing_keys(self) -> list[str]:
@@ -182,19 +265,22 @@ class Catalog:
         """The reasons why a restore may be older than expected."""
         name = self.head.name
         unsure = f"without {name}, a loss of the newest log would go unnoticed; check the time"
+        if self.is_head_rebuilt:
+            unsure += ", and whether a failover at that time discarded any transactions"
         return [*self.missing_keys, unsure] if name in self.unreadable else self.missing_keys
 
     def verified_s(self, base: Base) -> float | None:
         mark = self.objects.get(VERIFIED + base.id)
         return mark.modified_s if mark else None
 
-    def logs_after(self, sequence: int) -> list[LogObject]:
-        """The objects that continue from `sequence`, up to the first gap."""
-        found = []
-        for each in self.logs:
-            if each.after.sequence <= sequence < each.last.sequence:
-                found.append(each)
-                sequence = each.last.sequence
+    def logs_after(self, sequence: int, until: float = math.inf) -> list[LogObject]:
+        """The objects that continue from `sequence`, up to the first gap or to `until`."""
+        found, logs = [], self.logs
+        for index in range(bisect_right(logs, sequence, key=lambda e: e.last.sequence), len(logs)):
+            if logs[index].after.sequence > sequence or sequence >= until:
+                break
+            found.append(logs[index])
+            sequence = logs[index].last.sequence
         return found
 
     def range_from(self, base: Base) -> Range:
@@ -212,7 +298,12 @@ class Catalog:
 
     @property
     def reaches_end(self) -> bool:
-        return bool(self.ranges) and self.ranges[-1].last.sequence == self.end.sequence
+        """Whether the newest point can be restored, as far as is known."""
+        if not self.ranges or self.ranges[-1].last.sequence != self.end.sequence:
+            return False
+        damaged = filter(None, map(parse_log_name, self.marked))
+        start = self.whole_bases[-1].log_start
+        return not any(self.has_epoch(e.writer) and e.last.sequence > start for e in damaged)
 
     def gap_after(self, last: Position) -> tuple[str, bool]:
         """Describe the gap that follows `last`, and say whether that log was once archived."""
@@ -226,22 +317,73 @@ class Catalog:
     @property
     def problems(self) -> list[str]:
         """The damage that is visible without reading any data."""
-        found = list(self.unreadable.values())
-        for base in self.bases:
-            found += [f"{name} is missing" for name in base.part_names if name not in self.objects]
+        found = [*self.unreadable.values(), *(f"{e} is missing" for e in sorted(self.lost_parts))]
+        found += [
+            f"the last verification of backup {base_id_of(name)} failed"
+            if name.startswith(VERIFIED)
+            else f"{name} was found damaged or missing"
+            for name in self.marked
+            if name not in self.lost_parts
+        ]
+        found += [
+            f"the log that base backup {each.id} needs is missing"
+            for each in self.bases
+            if not self.has_log_of(each)
+        ]
         ends = [each.last for each in self.ranges if each.last.sequence < self.end.sequence]
         return found + [text for text, is_lost in map(self.gap_after, ends) if is_lost]
 
 
 def successor(catalog: Catalog, new: Head) -> Head:
-    """Continue after the last object that is part of the new primary's history."""
+    """Continue after the last object that is part of the new primary's history.
+
+    If that history contains the end in the old head, the catalog needs only the log after it.
+    """
+    old = catalog.head
+    if new.first_epoch > old.first_epoch:
+        return new
+    new = msgspec.structs.replace(new, first_epoch=old.first_epoch)
     kept = [each for each in catalog.logs if new.contains(each.last)]
-    if kept:
-        end, end_s = kept[-1].last, kept[-1].time_s
+    if new.contains(old.end):
+        end, end_s = max([(old.end, old.end_s), *((each.last, each.time_s) for each in kept)])
+        limits = old.limits | {old.epoch: end}
     else:
-        end, end_s = catalog.logs[0].after if catalog.logs else catalog.end, 0.0
+        first = catalog.logs[0].after if catalog.logs else catalog.end
+        end, end_s = (kept[-1].last, kept[-1].time_s) if kept else (first, 0.0)
+        limits = {each.writer: each.last for each in kept}
     if not new.contains(end):
         return new
-    limits = {each.writer: each.last for each in kept}
-    restarts = tuple(each for each in catalog.head.restarts if each <= end.sequence)
-    return msgspec.structs.replace(new, limits=limits, end=end, end_s=end_s, restarts=restarts)
+    restarts = tuple(each for each in old.restarts if each <= end.sequence)
+    return msgspec.structs.replace(
+        new, limits=limits, end=end, end_s=end_s, restarts=restarts, revision=old.revision
+    )
+
+
+def rebuilt_head(epoch: int, names: Iterable[str], manifests: Iterable[Base]) -> Head | None:
+    """Derive a lost head from the names of the log: each writer began where its history allowed.
+
+    The history ends at the first writer that continues no other, as after a restore in place.
+    """
+    by_writer: dict[Epoch, list[LogObject]] = {}
+    for each in filter(None, map(parse_log_name, names)):
+        if each.writer <= epoch:
+            by_writer.setdefault(each.writer, []).append(each)
+    limits: dict[Epoch, Position] = {}
+    counted: list[LogObject] = []
+    for writer, logs in sorted(by_writer.items(), reverse=True):
+        start = min((each.after for each in counted), default=None)
+        if start is None or any(each.after < start <= each.last for each in logs):
+            limits[writer] = start or max(each.last for each in logs)
+            counted += [each for each in logs if each.after < limits[writer]]
+    points = [*limits.values(), *(each.after for each in counted)]
+    if not (points := sorted(points or (each.info.position for each in manifests))):
+        return None
+    return Head(
+        epoch=Epoch(epoch),
+        claim="",
+        epoch_ends={each.epoch: each.sequence for each in points},
+        limits=limits,
+        end=points[-1],
+        end_s=0.0,
+        first_epoch=points[0].epoch if len(limits) < len(by_writer) else 0,
+    )

@@ -28,8 +28,12 @@ class Claims:
 
     def may_take_over(self, catalog: Catalog, new: Head) -> bool:
         old = catalog.head
+        if catalog.is_head_rebuilt:
+            return old.epoch in self.by_epoch
         if _cluster_id(old) != _cluster_id(new):
             return True  # `primacy recover` changes the id, and can lose recent keys.
+        if new.first_epoch > old.first_epoch:  # A restore in place discards the log on purpose.
+            return self.by_epoch.get(old.epoch) == old.claim
         is_outdated = 0 < self.archived_s < catalog.end_s - UNRECORDED_MAX_S
         if is_outdated and not new.contains(catalog.end):
             return False

@@ -9,6 +9,7 @@ import hmac
 import itertools
 import secrets
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from typing import IO
 
 import zstandard
@@ -41,26 +42,29 @@ class _Checksum:
         return digest.digest()[:TAG_BYTES]
 
 
+@lru_cache(maxsize=4)
+def _master_key(passphrase: str, salt: bytes) -> bytes:
+    return hashlib.scrypt(passphrase.encode(), salt=salt, n=1 << 14, r=8, p=5)
+
+
 class Envelope:
     """The encoding of one archive's objects."""
 
     def __init__(self, archive_id: str, passphrase: str) -> None:
         self._id = archive_id.encode()
-        self._key = b""
-        if passphrase:
-            self._key = hashlib.scrypt(passphrase.encode(), salt=self._id, n=1 << 14, r=8, p=5)
+        self._key = _master_key(passphrase, self._id) if passphrase else b""
 
     @property
     def key_check(self) -> str:
         """Distinguishes a wrong key from damage. Empty without encryption."""
         return hmac.digest(self._key, b"check", "sha256").hex() if self._key else ""
 
-    def encode(self, name: str, pieces: Iterable[bytes]) -> Iterator[bytes]:
+    def encode(self, name: str, pieces: Iterable[bytes | bytearray]) -> Iterator[bytes]:
         head = MAGIC + secrets.token_bytes(SALT_BYTES)
         cipher, context = self._cipher(head), head + self._id + name.encode()
         compressor = zstandard.ZstdCompressor(level=1)
         frames = (
-            compressor.compress(piece[start : start + FRAME_BYTES])
+            compressor.compress(memoryview(piece)[start : start + FRAME_BYTES])
             for piece in pieces
             for start in range(0, len(piece), FRAME_BYTES)
         )
@@ -71,6 +75,15 @@ class Envelope:
             yield body
 
     def decode(self, name: str, file: IO[bytes]) -> Iterator[bytes]:
+        decompressor = zstandard.ZstdDecompressor()
+        for frame in self.frames(name, file):
+            try:
+                yield decompressor.stream_reader(frame).read(FRAME_BYTES)
+            except zstandard.ZstdError as error:
+                raise damaged(name, "a frame cannot be decompressed") from error
+
+    def frames(self, name: str, file: IO[bytes]) -> Iterator[bytes]:
+        """Yield the checked frames, which are still compressed."""
         head = file.read(len(MAGIC) + SALT_BYTES)
         cipher, context = self._cipher(head), head + self._id + name.encode()
         for number in itertools.count():
@@ -78,14 +91,13 @@ class Envelope:
             body = file.read(min(length, 2 * FRAME_BYTES))
             try:
                 frame = cipher.decrypt(number.to_bytes(12), body, context)
-                data = zstandard.ZstdDecompressor().stream_reader(frame).read(FRAME_BYTES)
-            except (InvalidTag, zstandard.ZstdError) as error:
+            except InvalidTag as error:
                 raise damaged(name, f"the frame at byte {offset} is altered or cut off") from error
             if len(body) != length or (not frame and file.read(1)):
                 raise damaged(name, "its length is wrong")
             if not frame:
                 return
-            yield data
+            yield frame
 
     def _cipher(self, head: bytes) -> AESGCM | _Checksum:
         return AESGCM(hmac.digest(self._key, head, "sha256")) if self._key else _Checksum()

@@ -1,50 +1,96 @@
 """Verifies an archive and searches its log. All calls block."""
 
+import random
 import re
-from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from primacy.backup.archive import Archive
-from primacy.backup.catalog import SPARE, Catalog
-from primacy.backup.restoring import Plan, keys_at, read_chunks, replay, scratch_directory
+from primacy.backup.catalog import BASES, DAMAGED, SPARE, VERIFIED, Catalog, base_id_of, is_part
+from primacy.backup.downloading import read_chunks
+from primacy.backup.parallel import SMALL_REQUESTS, in_order
+from primacy.backup.restoring import Plan, replay
+from primacy.backup.workspace import scratch_directory
 from primacy.engines.archiving import LoggedTransaction, LogPoint, Restorer
 from primacy.engines.seed import Report
-from primacy.errors import Corrupt, NotFound
+from primacy.errors import Corrupt, Unavailable
 
+SPOT_CHECKS = 64
 PROBLEMS_SHOWN = 20
 
 
 def verify(
     archive: Archive, plan: Plan, engine: Restorer, parent: Path | None, report: Report
 ) -> tuple[LogPoint, str]:
-    """Check every object that a restore could need, then restore `plan` and check the result."""
+    """Check every object that a restore could need, then restore `plan` and check the result.
+
+    A failure is recorded in the archive if that is writable, so that the cluster reports it.
+    """
     catalog = plan.catalog
-    if problems := [*catalog.problems, *catalog.missing_keys, *_damage(archive, catalog, report)]:
+    damage = _damage(archive, catalog, report)
+    # Marks from earlier checks are replaced by the result of this one.
+    unmarked = {k: v for k, v in catalog.objects.items() if not k.startswith(DAMAGED)}
+    listed = replace(catalog, objects=unmarked).problems
+    with suppress(Unavailable):
+        archive.mark(list(damage)[:PROBLEMS_SHOWN])
+    if problems := [*listed, *catalog.missing_keys, *damage.values()]:
         more = f"; and {len(problems) - PROBLEMS_SHOWN} more" * (len(problems) > PROBLEMS_SHOWN)
         raise Corrupt(
             "; ".join(problems[:PROBLEMS_SHOWN]) + more,
             hint="Take a new base backup with `primacy backup create`.",
         )
-    keys_at(archive, archive.catalog(), None)  # Those in `catalog` may have been pruned by now.
-    with scratch_directory(parent) as scratch:
-        reached = replay(archive, plan, engine, scratch / "data", report)
-        return reached, engine.check(scratch / "data", report)
+    try:
+        with scratch_directory(parent) as scratch:
+            reached = replay(archive, plan, engine, scratch / "data", report)
+            summary = engine.check(scratch / "data", report)
+    except Corrupt:
+        with suppress(Unavailable):
+            archive.mark([VERIFIED + plan.base.id])
+        raise
+    is_kept = {VERIFIED + each.id for each in catalog.bases if each.time_s > plan.base.time_s}
+    with suppress(Unavailable):
+        archive.storage.delete_all(DAMAGED + e for e in catalog.marked if e not in is_kept)
+    return reached, summary
 
 
-def _damage(archive: Archive, catalog: Catalog, report: Report) -> Iterator[str]:
-    names = [name for base in catalog.whole_bases for name in base.part_names]
-    names += [each.name for each in catalog.logs] + [name for name, _ in catalog.key_copies]
-    names.append(catalog.head.name + SPARE)
-    for number, name in enumerate(names):
+def _damage(archive: Archive, catalog: Catalog, report: Report) -> dict[str, str]:
+    names = [each.name for each in catalog.logs] + [name for name, _ in catalog.key_copies]
+    names += [catalog.head.name + SPARE, *(n for base in catalog.bases for n in base.part_names)]
+    found = {}
+    for number, error in enumerate(in_order(archive.damage_in, names)):
         report(f"checking object {number + 1} of {len(names)}")
-        try:
-            deque(archive.read(name), maxlen=0)
-        except NotFound:
-            continue  # Pruned since the listing.
-        except Corrupt as error:
-            yield error.what
+        if isinstance(error, Corrupt) or (error and _is_lost_part(archive, names[number])):
+            found[names[number]] = error.what
+    return found
+
+
+def _is_lost_part(archive: Archive, name: str) -> bool:
+    """Any other missing object has been pruned or merged since the listing."""
+    return is_part(name) and archive.storage.exists(f"{BASES}{base_id_of(name)}.manifest")
+
+
+def spot_check(archive: Archive, catalog: Catalog, rng: random.Random) -> bool:
+    """Look for some of the parts, read marked objects again, and return whether a mark changed.
+
+    Each backup's first part is among the candidates, since a lifecycle rule deletes it first.
+    """
+    bases = catalog.whole_bases
+    names = [each.part_name(0) for each in (*bases[:1], *bases[-1:])]
+    for base in rng.sample(bases, min(len(bases), SPOT_CHECKS)):
+        count = min(base.parts, max(1, SPOT_CHECKS // len(bases)))
+        names += map(base.part_name, rng.sample(range(base.parts), count))
+    names = list(dict.fromkeys(names))
+    present = in_order(archive.storage.exists, names, SMALL_REQUESTS)
+    absent = [name for name, is_present in zip(names, present, strict=True) if not is_present]
+    lost = [name for name in absent[:PROBLEMS_SHOWN] if _is_lost_part(archive, name)]
+    archive.mark(lost)
+    marked = [each for each in catalog.marked if not each.startswith(VERIFIED)]
+    errors = in_order(archive.damage_in, marked)
+    repaired = [DAMAGED + name for name, error in zip(marked, errors, strict=True) if not error]
+    archive.storage.delete_all(repaired)
+    return bool(lost or repaired)
 
 
 def find(

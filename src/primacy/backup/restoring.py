@@ -1,11 +1,14 @@
-"""Plans and runs a restore from an archive alone. All calls block."""
+"""Plans and runs a restore from an archive alone. All calls block.
+
+A restore copies the log, unpacks the base backup and then replays the log. Each stage keeps its
+progress in a directory beside the output, from which the same restore continues later.
+"""
 
 import os
-import tempfile
-from collections import deque
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import astuple, dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -13,16 +16,47 @@ import msgspec
 
 from primacy.backup.archive import Archive
 from primacy.backup.catalog import Base, Catalog, LogObject
+from primacy.backup.downloading import LogCopy, LostPart, parts, read_chunks
 from primacy.backup.envelope import damaged
 from primacy.backup.keys import StoreCopy, companion
-from primacy.backup.streams import file_of, pieces_of
+from primacy.backup.parallel import spawn
 from primacy.backup.targets import format_time
-from primacy.backup.writing import CHUNK_HEADER
-from primacy.engines.archiving import Chunk, LogPoint, Restorer, Target
+from primacy.backup.workspace import (
+    Progress,
+    Replay,
+    Workspace,
+    boot_id,
+    locked_directory,
+    partial_directory,
+    read_progress,
+    scratch_directory,
+)
+from primacy.engines.archiving import LogPoint, Restorer, Target
 from primacy.engines.seed import Report
-from primacy.errors import Corrupt, NotFound, Rejected
-from primacy.model import Epoch, Position
+from primacy.engines.unpacking import BaseReader, Mark
+from primacy.errors import Corrupt, NotFound, Rejected, Unavailable
+from primacy.model import Position
 from primacy.runtime.files import replace_file, sync_directory
+
+__all__ = [
+    "Plan",
+    "Restored",
+    "check_output",
+    "check_position",
+    "keys_at",
+    "partial_directory",
+    "plan_restore",
+    "read_chunks",
+    "replay",
+    "restore",
+    "restore_target",
+    "scratch_directory",
+]
+
+_NO_KEYS = (
+    "every copy of the store's keys (keys/*) is damaged or missing, so the database is complete but"
+    " the store is empty; create its keys, grants and any SQLite users again"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +65,13 @@ class Plan:
     target: Target
     base: Base
     logs: list[LogObject]
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    point: LogPoint
+    keys: StoreCopy
+    base: Base
 
 
 def plan_restore(catalog: Catalog, target: Target, base_id: str | None = None) -> Plan:
@@ -48,21 +89,22 @@ def plan_restore(catalog: Catalog, target: Target, base_id: str | None = None) -
     if not bases:
         which = f"base backup {base_id}" if base_id else "the oldest base backup"
         raise Rejected(f"the target is before {which}", hint=_ranges_hint(catalog))
-    base, reach = bases[-1], catalog.range_from(bases[-1])
+    base = next((each for each in reversed(bases) if catalog.has_log_of(each)), bases[-1])
+    if not catalog.has_log_of(base):
+        what = f"the log that base backup {base.id} needs is missing"
+        raise Corrupt(what, hint=_ranges_hint(catalog))
+    reach = catalog.range_from(base)
     if excess(reach.last.sequence, reach.last_s) < 0:
         if reach.last.sequence < catalog.end.sequence:
             raise Corrupt(catalog.gap_after(reach.last)[0], hint=_ranges_hint(catalog))
         hint = f"{_ranges_hint(catalog)} Leave the target out to restore the latest point."
         raise Rejected("the target is after the end of the archive", hint=hint)
-    for name in base.part_names:
-        if name not in catalog.objects:
-            raise damaged(name, "it is missing")
     logs = []
-    for each in catalog.logs_after(base.sequence):
+    for each in catalog.logs_after(base.log_start):
         if target.sequence is not None and each.after.sequence >= target.sequence:
             break
         logs.append(each)
-        if excess(each.last.sequence, each.time_s) > 0:
+        if each.last.sequence >= base.sequence and excess(each.last.sequence, each.time_s) > 0:
             break
     return Plan(catalog, target, base, logs)
 
@@ -93,99 +135,173 @@ def check_position(catalog: Catalog, position: Position) -> None:
         )
 
 
-def read_chunks(
-    archive: Archive, logs: Sequence[LogObject], after: int, report: Report
-) -> Iterator[Chunk]:
-    """Yield the chunks of `logs` that end after a sequence, checking that each joins the last."""
-    waiting, is_first = deque(logs), True
-    while waiting and after < logs[-1].last.sequence:
-        log = waiting.popleft()
-        report(f"reading the log at {log.after} of {logs[-1].last}")
-        try:
-            for chunk in _chunks_in(archive, log.name):
-                if after < chunk.last.sequence <= min(log.last, logs[-1].last).sequence:
-                    if chunk.after.sequence != after and not is_first:
-                        raise damaged(log.name, f"it does not continue from sequence {after}")
-                    after, is_first = chunk.last.sequence, False
-                    yield chunk
-        except NotFound:  # It may have been merged into a larger object since the listing.
-            catalog = archive.catalog()
-            waiting = deque(catalog.logs_after(after))
-            if not waiting or waiting[0] == log or not catalog.head.contains(logs[-1].last):
-                raise
-    if logs and after < logs[-1].last.sequence:
-        raise damaged(logs[-1].name, f"the log ends early, at sequence {after}")
-
-
-def _chunks_in(archive: Archive, name: str) -> Iterator[Chunk]:
-    file = file_of(archive.read(name))
-    while header := file.read(CHUNK_HEADER.size):
-        after_epoch, after, last_epoch, last, length = CHUNK_HEADER.unpack(header)
-        pieces = pieces_of(file, length)
-        span = Position(Epoch(after_epoch), after), Position(Epoch(last_epoch), last)
-        yield Chunk(*span, file_of(pieces))
-        deque(pieces, maxlen=0)
-
-
-@contextmanager
-def scratch_directory(parent: Path | None) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix=".backup-", dir=parent) as name:
-        Path(name).chmod(0o711)  # Under root, an engine's programs run as another user.
-        yield Path(name).absolute()
-
-
-def replay(archive: Archive, plan: Plan, engine: Restorer, into: Path, report: Report) -> LogPoint:
-    """Build the database at `into`, which is inside a scratch directory."""
-    base = plan.base
-
-    def parts() -> Iterator[bytes]:
-        for number, name in enumerate(base.part_names):
-            report(f"reading base backup {base.id}: {number / base.parts:.0%}")
-            yield from archive.read(name)
-
-    chunks = read_chunks(archive, plan.logs, base.sequence, report)
-    reached = engine.restore(base.info, file_of(parts()), chunks, plan.target, into, report)
-    return replace(reached, time_s=reached.time_s or base.time_s)
-
-
 def check_output(output: Path) -> None:
     for path in (output, companion(output), Path(f"{output}-wal"), Path(f"{output}-journal")):
         if os.path.lexists(path):
             raise Rejected(f"{path} exists and is never overwritten", hint="Choose a new --output.")
 
 
+def restore_target(  # noqa: PLR0913, PLR0917 - `restore` with the inputs of its plan.
+    archive: Archive,
+    catalog: Catalog,
+    target: Target,
+    engine: Restorer,
+    output: Path,
+    report: Report,
+    base_id: str | None = None,
+) -> Restored:
+    """Restore from `base_id`, or else from the best base backup that turns out to be intact."""
+    first = plan_restore(catalog, target, base_id)
+    skipped: list[LostPart] = []
+    for plan in [first] if base_id else _alternatives(first, output):
+        try:
+            point, keys = restore(archive, plan, engine, output, report)
+        except LostPart as error:
+            report(f"{error.what}; looking for an earlier base backup")
+            skipped.append(error)
+        else:
+            notes = (f"{each.what}; restored from backup {plan.base.id}" for each in skipped)
+            return Restored(replace(point, warnings=(*notes, *point.warnings)), keys, plan.base)
+    raise skipped[0]
+
+
+def _alternatives(plan: Plan, output: Path) -> Iterator[Plan]:
+    """The plan of an interrupted attempt comes first, even if there is a newer backup by now."""
+    started = read_progress(partial_directory(output))
+    ids = [each.id for each in reversed(plan.catalog.bases)]
+    for base_id in dict.fromkeys([started.base_id] * _has_progress(started) + ids):
+        with suppress(Rejected):
+            yield plan_restore(plan.catalog, plan.target, base_id)
+
+
 def restore(
     archive: Archive, plan: Plan, engine: Restorer, output: Path, report: Report
 ) -> tuple[LogPoint, StoreCopy]:
-    """Create `output` and its companion file. A failure leaves neither."""
+    """Create `output` and its companion file, or continue an attempt that was interrupted.
+
+    A failure leaves neither. Unless the archive is damaged, it leaves `partial_directory(output)`.
+    """
     check_output(output)
     output.parent.mkdir(parents=True, exist_ok=True)
-    with scratch_directory(output.parent) as scratch:
-        data = scratch / "data"
-        # A running cluster thins out the listed copies of the keys during a long replay.
-        if plan.target.sequence is None:
-            keys = keys_at(archive, plan.catalog, plan.target.time_s)
-            reached = replay(archive, plan, engine, data, report)
-        else:
-            reached = replay(archive, plan, engine, data, report)
-            keys = keys_at(archive, archive.catalog(), reached.time_s)
-        replace_file(companion(data), [msgspec.json.encode(keys)])
-        check_output(output)
-        companion(data).rename(companion(output))
-        data.rename(output)
-    sync_directory(output.parent)
+    with locked_directory(partial_directory(output)) as directory:
+        workspace = Workspace(directory)
+        try:
+            reached, keys = _build(archive, plan, engine, workspace, report)
+            replace_file(companion(workspace.data), [msgspec.json.encode(keys)])
+            check_output(output)
+        except BaseException as error:
+            has_work = _has_progress(workspace.progress) or any(workspace.log.glob("*"))
+            if isinstance(error, Corrupt | NotFound) or not has_work:
+                shutil.rmtree(directory, ignore_errors=True)
+                raise
+            note = f"Run the command again to continue, or remove {directory}."
+            if isinstance(error, Unavailable):
+                raise Unavailable(error.what, hint=f"{error.hint} {note}") from error
+            error.add_note(note)
+            raise
+        companion(workspace.data).rename(companion(output))
+        workspace.data.rename(output)
+        sync_directory(output.parent)
+        shutil.rmtree(directory, ignore_errors=True)
     return reached, keys
 
 
-def keys_at(archive: Archive, catalog: Catalog, time_s: float | None) -> StoreCopy:
-    """The store's keys as of a time, with the newest counters so that no token is issued twice."""
-    if not (copies := catalog.key_copies):
-        raise damaged("keys/*", "every copy of the store's keys is missing")
-    earlier = [name for name, at_s in copies if time_s is None or at_s <= time_s]
-    try:
-        revision = archive.load(copies[-1][0], StoreCopy).revision
-        chosen = archive.load(earlier[-1] if earlier else copies[0][0], StoreCopy)
-    except Corrupt as error:
-        hint = "Replace it from a copy, or remove it to restore earlier keys."
-        raise Corrupt(error.what, hint=hint) from error
-    return msgspec.structs.replace(chosen, epoch=catalog.head.epoch, revision=revision)
+def _has_progress(progress: Progress) -> bool:
+    return progress.mark != Mark() or progress.replay is not None
+
+
+def _build(
+    archive: Archive, plan: Plan, engine: Restorer, workspace: Workspace, report: Report
+) -> tuple[LogPoint, StoreCopy]:
+    # A running cluster thins out the listed copies of the keys during a long replay.
+    if plan.target.sequence is None:
+        early = spawn(partial(keys_at, archive, plan.catalog, plan.target.time_s))
+        reached = _replay(archive, plan, engine, workspace, report)
+        keys, warnings = early.result()
+    else:
+        reached = _replay(archive, plan, engine, workspace, report)
+        catalog = archive.catalog(plan.catalog.before)
+        is_same = catalog.head.first_epoch == plan.catalog.head.first_epoch
+        keys, warnings = keys_at(archive, catalog if is_same else plan.catalog, reached.time_s)
+    return replace(reached, warnings=(*reached.warnings, *warnings)), keys
+
+
+def replay(archive: Archive, plan: Plan, engine: Restorer, into: Path, report: Report) -> LogPoint:
+    """Build the database at `into`, whose parent is a scratch directory for this alone."""
+    workspace = Workspace(into.parent)
+    workspace.data = into
+    return _replay(archive, plan, engine, workspace, report)
+
+
+def _replay(
+    archive: Archive, plan: Plan, engine: Restorer, workspace: Workspace, report: Report
+) -> LogPoint:
+    base, log = plan.base, LogCopy(archive, workspace.log)
+    end = plan.logs[-1].last if plan.logs else base.info.position
+    if not _can_continue(archive, plan, engine, workspace, end):
+        workspace.start_over(archive.label.id, base.id)
+    listing = spawn(partial(archive.with_parts, plan.catalog, [base]))
+    log.download(plan.logs, report)
+    if workspace.progress.replay is None:
+        progress = workspace.progress
+        needed = {base.part_name(each) for each in range(progress.mark.done.number, base.parts)}
+        if lost := needed & listing.result().lost_parts:
+            error = damaged(min(lost), "it is missing")
+            raise LostPart(error.what, hint=error.hint)
+        read = partial(parts, archive, base, report=report)
+        with workspace.journaling():
+            reader = BaseReader(read, base.size_bytes, progress.mark, workspace)
+            engine.unpack(base.info, reader, workspace.data)
+    started = Replay(boot_id(), plan.target, end)
+    workspace.save(msgspec.structs.replace(workspace.progress, replay=started))
+    chunks = log.chunks(base.log_start, report)
+    reached = engine.replay(base.info, chunks, plan.target, workspace.data, report)
+    return replace(reached, time_s=reached.time_s or base.time_s)
+
+
+def _can_continue(
+    archive: Archive, plan: Plan, engine: Restorer, workspace: Workspace, end: Position
+) -> bool:
+    progress, started = workspace.progress, workspace.progress.replay
+    if (progress.archive_id, progress.base_id) != (archive.label.id, plan.base.id):
+        return False
+    if started is None or not workspace.data.exists():
+        return progress.mark != Mark() and workspace.data.exists()
+    is_later = all(
+        new is None or (old is not None and old <= new)
+        for old, new in zip(astuple(started.target), astuple(plan.target), strict=True)
+    )
+    is_same_log = started.end <= end and plan.catalog.head.contains(started.end)
+    is_same_boot = bool(started.boot_id) and started.boot_id == boot_id()
+    return is_later and is_same_log and is_same_boot and engine.can_continue(workspace.data)
+
+
+def keys_at(
+    archive: Archive, catalog: Catalog, time_s: float | None
+) -> tuple[StoreCopy, list[str]]:
+    """The store's keys as of a time, and a warning for each copy that should have been used.
+
+    The counters are the newest ones known, so that no fencing token is issued twice.
+    """
+    names = [name for name, _ in catalog.key_copies]
+    count = sum(time_s is None or at_s <= time_s for _, at_s in catalog.key_copies)
+    loaded: dict[str, StoreCopy | str] = {}
+
+    def first_readable(candidates: list[str]) -> StoreCopy | None:
+        for name in candidates:
+            try:
+                loaded[name] = loaded.get(name) or archive.load(name, StoreCopy)
+            except (Corrupt, NotFound) as error:
+                loaded[name] = error.what
+            if isinstance(copy := loaded[name], StoreCopy):
+                return copy
+        return None
+
+    chosen = first_readable(names[:count][::-1] + names[count:])
+    warnings = [f"{e}; another copy was used" for e in loaded.values() if isinstance(e, str)]
+    newest = first_readable(names[::-1])
+    if chosen is None or newest is None:
+        chosen = newest = StoreCopy(engine=archive.label.engine, epoch=0, revision=0, keys=[])
+        warnings = [_NO_KEYS]
+    revision = max(newest.revision, catalog.head.revision)
+    return msgspec.structs.replace(chosen, epoch=catalog.head.epoch, revision=revision), warnings

@@ -1,15 +1,32 @@
 """Removes what no retained restore point needs, and merges small log objects."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from itertools import chain, pairwise
 
 from primacy.backup.archive import Archive
-from primacy.backup.catalog import BASES, HEADS, SPARE, VERIFIED, Base, Catalog, LogObject, log_name
-from primacy.backup.storage import STAGING
+from primacy.backup.catalog import (
+    BASES,
+    DAMAGED,
+    HEADS,
+    VERIFIED,
+    Base,
+    Catalog,
+    LogObject,
+    base_id_of,
+    is_part,
+    log_name,
+    writer_of,
+)
+from primacy.backup.downloading import fetched
+from primacy.backup.parallel import in_order
+from primacy.backup.storage import STAGING, Stored
 from primacy.backup.streams import file_of, pieces_of
+from primacy.backup.uploading import started_s
 from primacy.engines.seed import Report
-from primacy.errors import Corrupt
+from primacy.errors import Corrupt, NotFound
 
 DAY_S = 86_400
 HOUR_S = 3600
@@ -17,9 +34,9 @@ WINDOW_S = 600
 MERGED_BYTES_MAX = 4 << 20
 SETTLED_S = 60
 """How long replaced objects are kept, so that a listing in progress sees them or the new one."""
+STAGED_S = 6 * HOUR_S
 
-_BASE_OBJECT = re.compile(rf"(?:{BASES}|{VERIFIED})(\d+T\d+Z-\w+)(?:\.\w+)?")
-_LEFTOVER = re.compile(rf"{STAGING}[0-9a-f]{{16}}|{HEADS}\d{{12}}({re.escape(SPARE)})?")
+_STAGED = re.compile(rf"{STAGING}[0-9a-f]{{16}}(-[\w-]+)?")
 
 
 def oldest_needed(catalog: Catalog, cutoff_s: float) -> Base | None:
@@ -28,49 +45,77 @@ def oldest_needed(catalog: Catalog, cutoff_s: float) -> Base | None:
     return next((b for b in reversed(bases) if b.time_s <= cutoff_s), bases[0] if bases else None)
 
 
-def expired(catalog: Catalog, cutoff_s: float, now_s: float) -> list[str]:
-    """The objects that no restore to `cutoff_s` or later needs.
-
-    Manifests come first, so that an interrupted deletion leaves no incomplete backup in the list.
-    """
-    if (oldest := oldest_needed(catalog, cutoff_s)) is None:
-        return []
+def expired(
+    catalog: Catalog, cutoff_s: float, now_s: float, discarded: Sequence[Catalog] = ()
+) -> list[str]:
+    """The objects, other than parts, that no restore to `cutoff_s` or later needs."""
+    names = [
+        name
+        for name, stored in catalog.objects.items()
+        if _STAGED.fullmatch(name) and stored.modified_s < now_s - STAGED_S
+    ]
+    if catalog.is_head_rebuilt:  # It is a guess, which must not decide what is deleted.
+        return names
+    oldest, stale_s = oldest_needed(catalog, cutoff_s), min(cutoff_s, now_s - DAY_S)
+    names += [b.name for b in catalog.manifests if b not in catalog.bases and b.time_s < stale_s]
     # If the backup for `cutoff_s` is incomplete, keep what depends on it: it may be repaired.
-    has_expired = oldest.time_s <= cutoff_s
-    older = catalog.bases[: catalog.bases.index(oldest)] if has_expired else []
-    discarded = [b for b in catalog.manifests if b not in catalog.bases]
-    stale_s = min(cutoff_s, now_s - DAY_S)
-    removed = older + [each for each in discarded if each.time_s < stale_s]
-    names = [each.name for each in removed]
-    names += _base_objects(catalog, {each.id for each in removed}, now_s)
-    if has_expired:
-        names += [
-            name
-            for name in catalog.unreadable
-            if name < oldest.name and _BASE_OBJECT.fullmatch(name)
-        ]
-        names += [each.name for each in catalog.all_logs if each.last.sequence < oldest.sequence]
+    if oldest is not None and oldest.time_s <= cutoff_s:
+        names += _older_than(catalog, oldest)
+    if not catalog.manifests and not catalog.unreadable:
+        names += _log_without_base(catalog, stale_s)
+    if oldest is not None:
+        names += _discarded_histories(catalog, discarded, cutoff_s)
     names += _merged_away(catalog, now_s)
-    names += _key_copies(catalog, min(oldest.time_s, cutoff_s), now_s)
+    first = oldest or next(iter(catalog.bases), None)
+    names += _key_copies(catalog, min(cutoff_s, first.time_s) if first else cutoff_s, now_s)
     names += [
         name
         for name, stored in catalog.objects.items()
-        if _LEFTOVER.fullmatch(name)
-        and not name.startswith(catalog.head.name)
+        if name.startswith(HEADS)
+        and max(1, catalog.head.first_epoch) <= writer_of(name) < catalog.head.epoch
         and stored.modified_s < stale_s
     ]
-    return list(dict.fromkeys(names))
+    return list(dict.fromkeys(names + _orphaned_notes(catalog, set(names))))
 
 
-def _base_objects(catalog: Catalog, removed: set[str], now_s: float) -> Iterator[str]:
-    """The parts of removed backups, and of uploads that stopped a day ago."""
-    groups: dict[str, list[str]] = {}
-    for found in filter(None, map(_BASE_OBJECT.fullmatch, catalog.objects)):
-        groups.setdefault(found[1], []).append(found[0])
-    for ident, names in groups.items():
-        is_idle = all(catalog.objects[name].modified_s < now_s - DAY_S for name in names)
-        if ident in removed or (is_idle and f"{BASES}{ident}.manifest" not in names):
-            yield from names
+def _older_than(catalog: Catalog, oldest: Base) -> list[str]:
+    index = catalog.bases.index(oldest)
+    names = [each.name for each in catalog.bases[:index]]
+    names += [name for name in catalog.unreadable if name < oldest.name and base_id_of(name)]
+    start = min(each.log_start for each in catalog.bases[index:])
+    return names + [each.name for each in catalog.all_logs if each.last.sequence < start]
+
+
+def _log_without_base(catalog: Catalog, stale_s: float) -> list[str]:
+    """Old log that nothing can be applied to, unless an upload in progress will need it."""
+    limit_s = min([stale_s, *(at - DAY_S for at in map(started_s, catalog.uploads) if at)])
+    last = catalog.logs[-1].after.sequence if catalog.logs else 0
+    return [
+        each.name
+        for each in catalog.all_logs
+        if catalog.objects[each.name].modified_s < limit_s and each.last.sequence <= last
+    ]
+
+
+def _discarded_histories(
+    catalog: Catalog, discarded: Sequence[Catalog], cutoff_s: float
+) -> list[str]:
+    """All objects of the histories that a restore in place ended before `cutoff_s`."""
+    before = next((each.before for each in discarded if each.end_s < cutoff_s), 0)
+    names = [each.name for each in catalog.all_manifests if each.info.position.epoch < before]
+    return names + [name for name in catalog.objects if 0 < writer_of(name) < before]
+
+
+def _orphaned_notes(catalog: Catalog, removed: set[str]) -> list[str]:
+    """The records of verifications and of damage whose subject is gone."""
+
+    def is_kept(name: str) -> bool:
+        subject = f"{BASES}{base_id_of(name)}.manifest" if base_id_of(name) else name
+        return subject in catalog.objects and subject not in removed
+
+    notes = (name for name in catalog.objects if name.startswith((VERIFIED, DAMAGED)))
+    subjects = {name: name.removeprefix(DAMAGED) for name in notes}
+    return [k for k, v in subjects.items() if (base_id_of(v) or writer_of(v)) and not is_kept(v)]
 
 
 def _merged_away(catalog: Catalog, now_s: float) -> Iterator[str]:
@@ -91,32 +136,73 @@ def _key_copies(catalog: Catalog, oldest_s: float, now_s: float) -> Iterator[str
             yield name
 
 
+def unneeded(
+    archive: Archive, catalog: Catalog, cutoff_s: float, now_s: float
+) -> dict[str, Stored]:
+    """The expired objects, the parts of expired backups, and uploads that stopped a day ago."""
+    names = expired(catalog, cutoff_s, now_s, list(archive.discarded(catalog)))
+    found = {name: catalog.objects[name] for name in names}
+    for ident in sorted(catalog.uploads):
+        manifest = f"{BASES}{ident}.manifest"
+        if manifest in found:
+            found |= archive.parts_of(ident)
+        elif manifest not in catalog.objects and 0 < (started_s(ident) or 0) < now_s - DAY_S:
+            parts = archive.parts_of(ident)
+            if all(each.modified_s < now_s - DAY_S for each in parts.values()):
+                found |= parts
+    return found
+
+
 def prune(
     archive: Archive,
     catalog: Catalog,
     cutoff_s: float,
     now_s: float,
     report: Report = lambda _: None,
-) -> list[str]:
-    """Delete the expired objects. Before a backup is removed, its successor is read in full."""
-    names, oldest = expired(catalog, cutoff_s, now_s), oldest_needed(catalog, cutoff_s)
-    if oldest is not None and catalog.bases[0].name in names:
-        for _ in chain.from_iterable(map(archive.read, oldest.part_names)):
+) -> dict[str, Stored]:
+    """Delete and return what is unneeded. Before a backup goes, its successor is read in full.
+
+    If the successor is damaged, everything that does not rely on it is still deleted, and then the
+    damage is raised.
+    """
+    found, oldest = unneeded(archive, catalog, cutoff_s, now_s), oldest_needed(catalog, cutoff_s)
+    superseded = [each for each in catalog.all_manifests if each not in catalog.manifests]
+    if oldest is not None and any(each.name in found for each in (*superseded, *catalog.bases)):
+        logs = catalog.logs_after(oldest.log_start, oldest.sequence)
+        names = [*(each.name for each in logs), *oldest.part_names]
+        for name, damage in zip(names, in_order(archive.damage_in, names), strict=True):
             report(f"checking base backup {oldest.id}")
-    for number, name in enumerate(names, 1):
-        report(f"deleting object {number} of {len(names)}")
-        archive.storage.delete(name)
-    return names
+            if damage is not None:
+                archive.mark([name])
+                lost = catalog.lost_parts | {oldest.part_name(0)}
+                prune(archive, replace(catalog, lost_parts=lost), cutoff_s, now_s, report)
+                raise damage
+    _delete(archive, list(found), report)
+    return found
+
+
+def _delete(archive: Archive, names: list[str], report: Report) -> None:
+    """Manifests go first and heads last, so that an interruption leaves nothing half listed."""
+    manifests = [each for each in names if each.startswith(BASES) and not is_part(each)]
+    heads = [each for each in names if each.startswith(HEADS)]
+    rest = sorted(set(names) - {*manifests, *heads})
+    archive.storage.delete_all(manifests)
+    archive.storage.delete_all(rest, lambda done: report(f"deleted {done} of {len(names)} objects"))
+    archive.storage.delete_all(heads)
 
 
 def merge_logs(archive: Archive, catalog: Catalog, now_s: float) -> None:
-    """Combine the small objects of each past window. A later `prune` deletes the originals."""
+    """Combine the small objects of each past window. A later `prune` deletes the originals.
+
+    Nothing after the head's end is merged, because archiving resumes from the objects there.
+    """
     groups: list[list[LogObject]] = []
     total = 0
     for each in catalog.logs:
-        if not 0 < _window(each) < (now_s - SETTLED_S) // WINDOW_S:
+        is_settled = 0 < _window(each) < (now_s - SETTLED_S) // WINDOW_S
+        if not is_settled or each.last > catalog.head.end or each.name in catalog.marked:
             continue
-        size = catalog.objects[each.name].size_bytes
+        size = each.size_bytes
         if not groups or total + size > MERGED_BYTES_MAX or not _adjoins(groups[-1][-1], each):
             groups.append([])
             total = 0
@@ -125,15 +211,23 @@ def merge_logs(archive: Archive, catalog: Catalog, now_s: float) -> None:
     damage = None
     for group in groups:
         if len(group) > 1:
-            time_s = max(each.time_s for each in group)
-            name = log_name(group[0].writer, group[0].after, group[-1].last, time_s)
-            data = file_of(chain.from_iterable(archive.read(each.name) for each in group))
             try:
-                archive.write(name, pieces_of(data))
+                with suppress(NotFound):  # It has been pruned, or the next listing shows a gap.
+                    _merge(archive, group)
             except Corrupt as error:  # Later windows must still be merged.
+                archive.mark(
+                    e.name for e in group if isinstance(archive.damage_in(e.name), Corrupt)
+                )
                 damage = damage or error
     if damage:
         raise damage
+
+
+def _merge(archive: Archive, group: list[LogObject]) -> None:
+    time_s = max(each.time_s for each in group)
+    name = log_name(group[0].writer, group[0].after, group[-1].last, time_s)
+    decoded = (archive.envelope.decode(e.name, file) for e, file in fetched(archive, group))
+    archive.write(name, pieces_of(file_of(chain.from_iterable(decoded))))
 
 
 def _window(log: LogObject) -> float:

@@ -6,7 +6,7 @@ This module is cheap to import, so that the agent, `doctor` and the dashboard ca
 import msgspec
 
 from primacy.coordination.api import Put, Store, Txn
-from primacy.model import Position
+from primacy.model import NodeId, Position
 from primacy.replication.records import decoded
 
 PREFIX = "cluster/backup/"
@@ -15,6 +15,7 @@ OWNER_KEY = PREFIX + "owner"
 CREATED_KEY = PREFIX + "created"
 """The URL at which this cluster has created its archive."""
 CHANGED_KEY = PREFIX + "changed"
+ACCESS_PREFIX = PREFIX + "access/"
 
 HOLD_MARKER = "backup-enabled"
 """A file in a node's state directory, for as long as the node retains log for an archive."""
@@ -42,6 +43,13 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True):
     """The configured time between base backups."""
     error: str = ""
     """Why archiving, the last base backup or pruning failed."""
+    failing: str = ""
+    """The task to which `error` belongs."""
+    failing_since_s: float | None = None
+    enabled_s: float | None = None
+    """When archiving to this URL began."""
+    newest_log: str = ""
+    """The name of a recent log object, by which a node tells the archive from a copy of it."""
 
     def has_archived(self, position: Position) -> bool:
         return self.archived is not None and self.archived >= position
@@ -49,6 +57,19 @@ class BackupState(msgspec.Struct, frozen=True, kw_only=True):
     def lag_s(self, wall_s: float) -> float:
         """An upper bound on the archive's lag. It keeps growing if no archiver is running."""
         return max(0.0, wall_s - self.current_at_s)
+
+
+class NodeAccess(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a data node's last attempt to read and write the archive with its own key."""
+
+    node: NodeId
+    url: str
+    error: str = ""
+
+
+async def read_access(store: Store) -> list[NodeAccess]:
+    items = (await store.range(ACCESS_PREFIX, is_prefix=True)).items
+    return [decoded(NodeAccess, item.value) for item in items]
 
 
 async def read_state(store: Store, *, is_serializable: bool = False) -> BackupState | None:

@@ -1,31 +1,43 @@
-"""Named objects in a directory or a bucket. All calls block, and a write is atomic and durable."""
+"""Named objects in a directory or a bucket. All calls block, and a write is atomic and durable.
 
-import re
-import secrets
+A request that fails in a way that may pass is repeated for minutes. Its timeout starts short, so
+that a request that hangs is soon replaced, and doubles until it suits the link.
+"""
+
+import io
+import itertools
 import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
-from datetime import timedelta
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, TypeVar
 
-import obstore
-from obstore.exceptions import AlreadyExistsError, BaseError
-from obstore.store import AzureStore, GCSStore, LocalStore, ObjectStore, S3Store
+from obstore.exceptions import BaseError
 
+from primacy.backup.bucket import Bucket, has_answered, has_timed_out, summary
+from primacy.backup.directory import PAGE_OBJECTS, STAGING, Directory, Stored
 from primacy.backup.location import Location
-from primacy.errors import NotFound, Rejected, Unavailable
-from primacy.runtime.files import sync_directory, sync_file
+from primacy.backup.parallel import in_order
+from primacy.clock import SystemClock
+from primacy.errors import NotFound, Unavailable
+
+__all__ = ["STAGING", "Storage", "Stored", "spool"]
 
 MEMORY_BYTES = 10 << 20
-"""Larger objects pass through a temporary file, and are uploaded in parts."""
-REQUEST_TIMEOUT = timedelta(minutes=5)
-STAGING = "staging/"
+"""Larger objects pass through a temporary file."""
+SMALL_BYTES = 1 << 20
+SMALL_TIMEOUT_S = 4.0
+LARGE_TIMEOUT_S = 16.0
+TIMEOUT_MAX_S = 4096.0
+RETRY_FOR_S = 600.0
+FIRST_CONTACT_S = 8.0
+"""How long to retry a server that has never answered, whose address is probably wrong."""
+PAUSE_MIN_S = 0.1
+PAUSE_MAX_S = 5.0
 
-
-class Stored(NamedTuple):
-    size_bytes: int
-    modified_s: float
+T = TypeVar("T")
+_CLOCK = SystemClock()
 
 
 def spool() -> IO[bytes]:
@@ -37,83 +49,154 @@ class Storage:
 
     def __init__(self, location: Location, credentials: Mapping[str, str]) -> None:
         self.url = location.url
-        self._root = Path(location.url) if location.scheme == "file" else None
-        self._bucket = None if self._root else _bucket(location, credentials)
+        self.retry_for_s = RETRY_FOR_S
+        self.on_retry: Callable[[str], None] = lambda _: None
+        """Receives the reason before each repetition, in the thread that makes the request."""
+        self._backend: Directory | Bucket
+        if location.scheme == "file":
+            self._backend = Directory(Path(location.url))
+        else:
+            self._backend = Bucket(location, credentials)
+        self._has_answered = self.is_directory
+        self._took_s = {False: 0.0, True: 0.0}
+        """The duration of the last small and the last large transfer."""
+        self._is_closed = threading.Event()
+
+    @property
+    def is_directory(self) -> bool:
+        return isinstance(self._backend, Directory)
+
+    def close(self) -> None:
+        """Make all threads give up at their next failure."""
+        self._is_closed.set()
 
     def create_directory(self) -> None:
-        if self._root is not None:
-            with self._errors(""):
-                self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
-                sync_directory(self._root.parent)
+        if isinstance(directory := self._backend, Directory):
+            self._request("", lambda _: directory.create())
 
     def check_mounted(self, name: str) -> None:
         """Raise unless a directory still has `name`. An unmounted volume leaves an empty one."""
-        if self._root is not None:
-            with self._errors(name):
-                (self._root / name).stat()
+        if self.is_directory:
+            self.stat(name)
 
-    def list(self, prefix: str = "") -> dict[str, Stored]:
-        with self._errors(""):
-            return {
-                each["path"]: Stored(each["size"], each["last_modified"].timestamp())
-                for page in obstore.list(self._store(), prefix or None, chunk_size=1000)
-                for each in page
-            }
+    def stat(self, name: str) -> Stored:
+        return self._request(name, lambda timeout_s: self._backend.stat(name, timeout_s))
+
+    def exists(self, name: str) -> bool:
+        try:
+            self.stat(name)
+        except NotFound:
+            return False
+        return True
+
+    def folders(self, prefix: str) -> list[str]:
+        """The names of the folders directly below `prefix`, whose contents are not listed."""
+        return self._request("", lambda timeout_s: self._backend.folders(prefix, timeout_s))
+
+    def list(
+        self, prefix: str = "", *, after: str = "", skip: Callable[[str], str] = lambda _: ""
+    ) -> dict[str, Stored]:
+        """The objects below `prefix` whose names sort after `after`.
+
+        `skip` receives the last name of each full page, and may return a name to continue after.
+        """
+        found: dict[str, Stored] = {}
+
+        def read_pages(timeout_s: float) -> str:
+            for page in self._backend.pages(prefix, after, timeout_s):
+                found.update(page)
+                is_full = len(page) == PAGE_OBJECTS and sorted(page) == list(page)
+                if is_full and (later := skip(max(page))) > after:
+                    return later
+            return ""
+
+        while after := self._request("", read_pages):
+            pass
+        return found
+
+    def download(self, name: str, file: IO[bytes], size_bytes: int = 0) -> None:
+        """Replace the contents of `file`, and rewind it. `size_bytes` is an estimate."""
+
+        def transfer(timeout_s: float) -> None:
+            file.seek(0)
+            file.truncate()
+            self._backend.get(name, file, timeout_s)
+
+        self._request(name, transfer, size_bytes)
+        file.seek(0)
 
     @contextmanager
-    def get(self, name: str) -> Iterator[IO[bytes]]:
+    def get(self, name: str, size_bytes: int = 0) -> Iterator[IO[bytes]]:
         """Download an object first, so that a slow reader does not time the request out."""
         with spool() as file:
-            with self._errors(name):
-                for piece in obstore.get(self._store(), name).stream(1 << 20):
-                    file.write(piece)
-            file.seek(0)
+            self.download(name, file, size_bytes)
             yield file
 
     def put(self, name: str, file: IO[bytes], *, replace: bool = True) -> None:
         """Store all of `file`. Without `replace`, an existing object is left as it is."""
-        is_large = file.seek(0, 2) > MEMORY_BYTES
-        file.seek(0)
-        data = iter(lambda: file.read(1 << 20), b"") if is_large else file.read()
-        with self._errors(""), suppress(AlreadyExistsError):
-            store = self._store()
-            options: dict[str, Any] = {"use_multipart": is_large, "max_concurrency": 2}
-            if self._root is None:
-                obstore.put(store, name, data, mode=None if replace else "create", **options)
-                return
-            staged = STAGING + secrets.token_hex(8)  # obstore does not sync local files.
-            try:
-                obstore.put(store, staged, data, **options)
-                (self._root / staged).chmod(0o600)
-                sync_file(self._root / staged)
-                obstore.rename(store, staged, name, overwrite=replace)
-            finally:
-                (self._root / staged).unlink(missing_ok=True)
-            for parent in Path(name).parents:
-                sync_directory(self._root / parent)
+
+        def transfer(timeout_s: float) -> None:
+            file.seek(0)
+            self._backend.put(name, file, timeout_s, replace=replace)
+
+        self._request("", transfer, file.seek(0, io.SEEK_END))
 
     def delete(self, name: str) -> None:
-        with self._errors(name), suppress(FileNotFoundError):
-            obstore.delete(self._store(), name)
+        self.delete_all([name])
 
-    def _store(self) -> ObjectStore:
-        if self._root is not None and not self._root.is_dir():
-            raise FileNotFoundError(self._root)
-        return self._bucket or LocalStore(self._root)
+    def delete_all(
+        self, names: Iterable[str], progress: Callable[[int], None] = lambda _: None
+    ) -> None:
+        """Delete in batches and in no particular order. `progress` receives the count so far."""
+
+        def delete_batch(batch: tuple[str, ...]) -> int:
+            size = SMALL_BYTES * len(batch)
+            self._request("", lambda timeout_s: self._backend.delete(batch, timeout_s), size)
+            return len(batch)
+
+        waiting = iter(names)
+        batches = iter(lambda: tuple(itertools.islice(waiting, PAGE_OBJECTS)), ())
+        for count in itertools.accumulate(in_order(delete_batch, batches)):
+            progress(count)
+
+    def _request(self, name: str, call: Callable[[float], T], size_bytes: int = 0) -> T:
+        is_large, began_s, pause_s = size_bytes > SMALL_BYTES, _CLOCK.now_s(), PAUSE_MIN_S
+        timeout_s = LARGE_TIMEOUT_S if is_large else SMALL_TIMEOUT_S
+        while timeout_s < min(2 * self._took_s[is_large], TIMEOUT_MAX_S):
+            timeout_s *= 2
+        while True:
+            attempt_s = _CLOCK.now_s()
+            try:
+                with self._fatal_errors(name):
+                    result = call(timeout_s)
+            except (BaseError, OSError, ValueError) as error:
+                self._has_answered |= has_answered(error)
+                limit_s = self.retry_for_s if self._has_answered else FIRST_CONTACT_S
+                is_late = _CLOCK.now_s() - began_s > min(limit_s, self.retry_for_s)
+                what = f"the archive {self.url} cannot be used: {summary(error)}"
+                if is_late or self._is_closed.is_set() or not self._backend.is_transient(error):
+                    hint = "Check the storage, its free space and the credentials."
+                    raise Unavailable(what, hint=hint) from error
+                self.on_retry(what)
+                if has_timed_out(error):
+                    timeout_s = min(2 * timeout_s, TIMEOUT_MAX_S)
+                self._is_closed.wait(pause_s)
+                pause_s = min(2 * pause_s, PAUSE_MAX_S)
+            else:
+                self._has_answered = True
+                if size_bytes:
+                    self._took_s[is_large] = _CLOCK.now_s() - attempt_s
+                return result
 
     @contextmanager
-    def _errors(self, name: str) -> Iterator[None]:
+    def _fatal_errors(self, name: str) -> Iterator[None]:
         try:
             yield
         except FileNotFoundError as error:
+            self._has_answered = True
             raise NotFound(
                 f"{name or 'the directory or bucket'} of the archive {self.url} is missing",
                 hint="Check the URL, and that nothing was deleted.",
-            ) from error
-        except (BaseError, OSError, ValueError) as error:
-            raise Unavailable(
-                f"the archive {self.url} cannot be used: {_summary(error)}",
-                hint="Check the storage, its free space and the credentials.",
             ) from error
         except BaseException as error:
             if type(error).__name__ != "PanicException":  # obstore does not export this class.
@@ -122,28 +205,3 @@ class Storage:
                 f"no valid request can be made for the archive {self.url}",
                 hint="Check the endpoint and the credentials for typing errors.",
             ) from error
-
-
-def _summary(error: Exception) -> str:
-    """Leave out query strings and response bodies, which can contain signatures and key ids."""
-    code = re.search(r"<Code>(\w+)</Code>", str(error))
-    line = re.sub(r"\?\S*| in [\d.]+.?s\b", "", re.split(r"[\n<{]", str(error))[0])
-    return f"{line[:300].rstrip()} {code[1] if code else ''}".rstrip(" .:")
-
-
-def _bucket(location: Location, credentials: Mapping[str, str]) -> ObjectStore:
-    kind: Any = {"s3": S3Store, "gs": GCSStore, "az": AzureStore}[location.scheme]
-    try:
-        store: ObjectStore = kind(
-            location.bucket,
-            prefix=location.prefix or None,
-            config={**credentials, **location.options},
-            client_options={"allow_http": True, "timeout": REQUEST_TIMEOUT},
-            retry_config={"max_retries": 4, "retry_timeout": timedelta(seconds=20)},
-        )
-    except (BaseError, ValueError, OSError) as error:
-        raise Rejected(
-            f"the settings for the archive {location.url} are invalid: {_summary(error)}",
-            hint="See docs/guides/backups.md.",
-        ) from error
-    return store

@@ -1,7 +1,7 @@
 """Adapters between files and sequences of byte strings."""
 
 import io
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import IO, Any
 
 PIECE_BYTES = 1 << 20
@@ -30,30 +30,3 @@ class _Reader(io.RawIOBase):
         count = min(len(buffer), len(rest))
         buffer[:count], self._rest = rest[:count], rest[count:]
         return count
-
-
-class PartWriter(io.RawIOBase):
-    """A writable file that passes its data on in numbered parts of about `part_bytes`."""
-
-    def __init__(self, store: Callable[[int, bytes], None], part_bytes: int) -> None:
-        self._store, self._part_bytes = store, part_bytes
-        self._buffer = io.BytesIO()
-        self.parts = self.size_bytes = 0
-
-    def writable(self) -> bool:
-        return True
-
-    def tell(self) -> int:
-        return self.size_bytes
-
-    def write(self, data: Any) -> int:
-        count = self._buffer.write(data)
-        self.size_bytes += count
-        if self._buffer.tell() >= self._part_bytes:
-            self.end_part()
-        return count
-
-    def end_part(self) -> None:
-        if data := self._buffer.getvalue():
-            self._store(self.parts, data)
-            self.parts, self._buffer = self.parts + 1, io.BytesIO()

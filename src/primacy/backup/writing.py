@@ -1,25 +1,20 @@
-"""Writes the log and base backups to an archive. All calls block."""
+"""Writes the log to an archive. All calls block."""
 
-import secrets
 import struct
-from collections.abc import Callable, Iterable, Iterator
-from datetime import UTC, datetime
-from pathlib import Path
-from typing import IO, cast
+from collections.abc import Iterable, Iterator
+from typing import IO, Any
 
 from msgspec.structs import astuple, replace
 
 from primacy.backup.archive import Archive, EmptyArchive
-from primacy.backup.catalog import SPARE, Base, Head, log_name, part_name, successor
+from primacy.backup.catalog import SPARE, Head, log_name, successor
 from primacy.backup.claims import Claims
 from primacy.backup.storage import spool
-from primacy.backup.streams import PartWriter, pieces_of
-from primacy.clock import Clock
+from primacy.backup.streams import pieces_of
 from primacy.engines.archiving import BackupSource, LogPoint
 from primacy.errors import Conflict
 from primacy.model import Position
 
-PART_BYTES = 8 << 20
 CHUNK_HEADER = struct.Struct(">5Q")
 """The epoch and sequence before a chunk and at its end, and its length."""
 
@@ -28,7 +23,12 @@ class LogArchiver:
     """Archives the acknowledged log of one epoch's primary. After an error, create a new one."""
 
     def __init__(
-        self, archive: Archive, source: BackupSource, end: Position, claims: Claims
+        self,
+        archive: Archive,
+        source: BackupSource,
+        end: Position,
+        claims: Claims,
+        first_epoch: int = 0,
     ) -> None:
         """`end` is an acknowledged position of the epoch. A new archive starts there."""
         self._archive, self._source, self._epoch = archive, source, end.epoch
@@ -40,23 +40,32 @@ class LogArchiver:
             end=end,
             end_s=0.0,
             restarts=(end.sequence,),
+            first_epoch=first_epoch,
         )
         self.head = self._resumed(claims)
-        self.newest_keys = self.head.newest_keys
-        self._save_history()
+        self.newest_keys, self.revision = self.head.newest_keys, self.head.revision
+        self.newest_log, self.is_head_lost = "", False
+        self._saved: Head | None = None
+        self.save_both_heads()
 
     def _resumed(self, claims: Claims) -> Head:
         try:
-            catalog = self._archive.catalog()
+            catalog = self._archive.tail()
         except EmptyArchive:
             return self.head
+        if catalog.head.epoch < self._epoch and not self.head.contains(catalog.head.end):
+            catalog = self._archive.catalog()  # Archived log was discarded.
+        if catalog.is_head_rebuilt and catalog.head.epoch == self._epoch:
+            known: dict[str, Any] = {"claim": self.head.claim, "epoch_ends": self.head.epoch_ends}
+            known["first_epoch"] = max(self.head.first_epoch, catalog.head.first_epoch)
+            return replace(catalog.head, end=catalog.end, end_s=catalog.end_s, **known)
         if catalog.head.epoch < self._epoch and claims.may_take_over(catalog, self.head):
             return successor(catalog, self.head)
         self.check_newest(catalog.head)
         return replace(catalog.head, end=catalog.end, end_s=catalog.end_s)
 
     def check_newest(self, newest: Head) -> None:
-        if (newest.epoch, newest.claim) != (self._epoch, self.head.claim):
+        if newest.epoch != self._epoch or newest.claim not in (self.head.claim, ""):
             raise Conflict(
                 f"another primary, of epoch {newest.epoch}, has taken over the archive",
                 hint="If this cluster runs on copied or rolled-back disks, give it a new"
@@ -84,21 +93,26 @@ class LogArchiver:
         """Leave a gap, because no node has the log before `position`."""
         restarts = (*self.head.restarts, position.sequence)
         self.head = replace(self.head, end=position, restarts=restarts)
-        self._save_history()
+        self.save_both_heads()
 
     def _append(self, point: LogPoint, pieces: Iterable[bytes]) -> None:
         last, time_s = point.position, point.time_s or self.head.end_s
         if not self.head.contains(last):
             raise Conflict(f"the server has left epoch {self._epoch}", hint="Archiving resumes.")
-        self._archive.write(log_name(self._epoch, self.head.end, last, time_s), pieces)
-        self.head = replace(self.head, end=last, end_s=time_s)
+        self._archive.write(name := log_name(self._epoch, self.head.end, last, time_s), pieces)
+        self.head, self.newest_log = replace(self.head, end=last, end_s=time_s), name
 
-    def _save_history(self) -> None:
+    def save_both_heads(self) -> None:
+        self._saved, self.is_head_lost = None, False
         self.save_head()
         self._archive.save(self.head, SPARE)
 
     def save_head(self) -> None:
-        self._archive.save(replace(self.head, newest_keys=self.newest_keys))
+        """Record the end of the log, unless nothing has changed."""
+        head = replace(self.head, newest_keys=self.newest_keys, revision=self.revision)
+        if head != self._saved:
+            self._archive.save(head)
+            self._saved = head
 
 
 def chunk_pieces(after: Position, last: Position, file: IO[bytes]) -> Iterator[bytes]:
@@ -106,29 +120,3 @@ def chunk_pieces(after: Position, last: Position, file: IO[bytes]) -> Iterator[b
     yield CHUNK_HEADER.pack(*astuple(after), *astuple(last), file.seek(0, 2))
     file.seek(0)
     yield from pieces_of(file)
-
-
-def upload_base(
-    archive: Archive,
-    source: BackupSource,
-    node: str,
-    *,
-    scratch: Path,
-    clock: Clock,
-    progress: Callable[[int], None],
-) -> Base:
-    """Upload a base backup and return its manifest, to be saved once it is acknowledged.
-
-    `progress` receives the number of bytes read so far, and may raise to stop the backup.
-    """
-    ident = f"{datetime.fromtimestamp(clock.wall_s(), UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(2)}"
-
-    def store(number: int, data: bytes) -> None:
-        progress(out.size_bytes)
-        archive.write(part_name(ident, number), [data])
-
-    out = PartWriter(store, PART_BYTES)
-    info = source.write_base(cast("IO[bytes]", out), scratch)
-    out.end_part()
-    now_s, size = round(clock.wall_s(), 3), out.size_bytes
-    return Base(id=ident, node=node, info=info, time_s=now_s, parts=out.parts, size_bytes=size)

@@ -1,5 +1,6 @@
 """The options by which `primacy backup` and `primacy restore` find an archive."""
 
+import math
 import signal
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from primacy.backup.archive import Archive
 from primacy.backup.catalog import Catalog
 from primacy.backup.location import parse_location
 from primacy.cli.options import loaded, run_to_end
+from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.config.backup import Backup
@@ -78,16 +80,22 @@ def opened(
             settings, directory, is_configured = config.backup, config.directory, True
     files = {"key_file": key, "credentials_file": credentials}
     given = {name: str(file.absolute()) for name, file in files.items() if file}
-    archive = open_archive(settings.model_copy(update=given), directory)
+    archive = open_archive(
+        settings.model_copy(update=given), directory, progress_printer("retrying: ")
+    )
     return Opened(archive, config if is_configured or path else None, is_configured)
 
 
 def recent_catalog(archive: Archive, time_s: float | None = None) -> Catalog:
     """List the archive. If it is being written, wait briefly for it to reach `time_s` or now."""
-    clock, catalog = SystemClock(), archive.catalog()
-    now_s = clock.wall_s()
-    wanted_s = min(time_s or now_s, now_s)
-    while catalog.end_s < wanted_s and clock.wall_s() < catalog.end_s + CATCH_UP_S:
-        run_to_end(clock.sleep(0.25))
-        catalog = archive.catalog()
-    return catalog
+    clock = SystemClock()
+    wanted_s = min(time_s or math.inf, clock.wall_s())
+
+    def is_behind(found: Catalog) -> bool:
+        return found.end_s < wanted_s and clock.wall_s() < found.end_s + CATCH_UP_S
+
+    if not is_behind(catalog := archive.catalog()):
+        return catalog
+    while is_behind(archive.tail()):
+        run_to_end(clock.sleep(0.1))
+    return archive.catalog()

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import IO, Protocol
 
 from primacy.engines.seed import Report
+from primacy.engines.unpacking import BaseReader
 from primacy.errors import Conflict
 from primacy.model import Epoch, Position
 
@@ -40,12 +41,18 @@ def prepared_warnings(names: Iterable[str], outcome: str) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class BaseInfo:
-    """Describes a base backup, which must be restorable without any archived log."""
+    """Describes a base backup."""
 
     position: Position
     """The backup contains exactly the transactions up to here."""
     details: dict[str, str] = field(default_factory=dict)
     """What the engine needs for a restore, such as the server's version. No credentials."""
+    log_start: int | None = None
+    """If set, the backup is consistent only with the archived log from here to `position`."""
+
+    @property
+    def log_needed_after(self) -> int:
+        return self.position.sequence if self.log_start is None else self.log_start
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +88,20 @@ class LoggedTransaction:
 class BackupSource(Protocol):
     """The server on this host. Each instance is used by one thread at a time."""
 
-    def write_base(self, out: IO[bytes], scratch: Path) -> BaseInfo:
+    can_pause: bool
+    """Whether `write_base` survives if `out` blocks for minutes."""
+
+    def write_base(self, out: IO[bytes], scratch: Path, archived: int | None = None) -> BaseInfo:
         """Write a base backup of this replica or primary. `out` has no file descriptor.
 
-        `scratch` is an empty directory beside the data directory, and is removed afterwards.
+        `scratch` is an empty directory beside the data directory, and is removed afterwards. If
+        `archived` is given, this server has reached that sequence, and the backup may rely on the
+        archive for all later log.
         """
+        ...
+
+    def remove_leftovers(self) -> None:
+        """Remove what a killed `write_base` has left outside its scratch directory."""
         ...
 
     def acknowledged(self) -> Position:
@@ -117,20 +133,22 @@ class BackupSource(Protocol):
 class Restorer(Protocol):
     """Reads what a `BackupSource` wrote. It needs the engine's programs, but no cluster."""
 
-    def restore(
-        self,
-        info: BaseInfo,
-        base: IO[bytes],
-        chunks: Iterator[Chunk],
-        target: Target,
-        output: Path,
-        report: Report,
-    ) -> LogPoint:
-        """Create `output`, durable and fit for `--from`, and return the point that it reached.
+    def unpack(self, info: BaseInfo, base: BaseReader, output: Path) -> None:
+        """Write the base backup to `output`, or continue to. Its parent is a scratch directory."""
+        ...
 
-        The chunks have no gaps; the first may start before `info.position`. The caller has checked
-        that they cover the target. The parent of `output` is a scratch directory.
+    def replay(
+        self, info: BaseInfo, chunks: Iterator[Chunk], target: Target, output: Path, report: Report
+    ) -> LogPoint:
+        """Make the unpacked `output` durable and fit for `--from`, and return the point reached.
+
+        The chunks have no gaps; the first may start before `info.log_needed_after`. The caller has
+        checked that they cover the target.
         """
+        ...
+
+    def can_continue(self, output: Path) -> bool:
+        """Whether an interrupted `replay` can be called again, with the same or a later target."""
         ...
 
     def check(self, output: Path, report: Report) -> str:

@@ -17,7 +17,6 @@ from primacy.engines.process import SEARCH_PATH, program_path
 from primacy.errors import Unavailable
 from primacy.runtime.files import sync_directory, sync_file
 
-UNTAR = ("tar", "--extract", "--ignore-zeros", "--no-same-owner", "--file=-")
 DIRECTORY = "\0directory"
 """An argument that is replaced by a short path to the working directory. The path also works for a
 user who cannot enter that directory's parents."""

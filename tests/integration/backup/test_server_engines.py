@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime
 from itertools import repeat, takewhile
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import psycopg
@@ -21,6 +22,7 @@ from tests.integration.postgresql.conftest import eventually
 import primacy
 from primacy.daemon.backup.engines import backup_adapter
 from primacy.engines.archiving import Chunk, LogPurged, Target
+from primacy.engines.unpacking import BaseReader, Mark
 from primacy.errors import Corrupt
 from primacy.local.engines.postgresql import superuser
 
@@ -263,8 +265,9 @@ def test_log_is_held_across_restarts_and_damage_stops_a_restore(engine, tmp_path
 
         with pytest.raises(LogPurged):
             eventually(release_and_read)
-    base.seek(0)
     chunk = Chunk(info.position, last, io.BytesIO(data.replace(b"original", b"modified")))
     restorer = backup_adapter(engine).restorer(None)
+    reader = BaseReader(lambda _: iter([[base.getvalue()]]), base.tell(), Mark(), Mock())
+    restorer.unpack(info, reader, tmp_path / "restored")
     with pytest.raises(Corrupt, match=r"did not reach|replay stopped"):
-        restorer.restore(info, base, iter([chunk]), Target(), tmp_path / "restored", print)
+        restorer.replay(info, iter([chunk]), Target(), tmp_path / "restored", print)

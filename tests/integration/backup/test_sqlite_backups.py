@@ -113,7 +113,7 @@ def test_restore_to_before_a_drop_after_a_failover_and_the_loss_of_all_nodes(ser
         assert "_primacy" not in str(column("before.db", "SELECT name FROM sqlite_master"))
         assert run("backup", "verify", *archive)["check"].startswith("0 tables")
 
-        storage, large = storage_of(Backup(url=url, **tuning), tmp_path), random.randbytes(11 << 20)
+        storage, large = storage_of(Backup(url=url, **tuning), tmp_path), random.randbytes(33 << 20)
         storage.put("large", io.BytesIO(large))
         storage.put("large", io.BytesIO(b"second"), replace=False)
         with storage.get("large") as file:
@@ -156,9 +156,9 @@ def test_single_node_through_an_outage_to_a_restored_cluster(run):
 
     run("backup", "prune", "archive", "--retention-days", 0)
     assert [each["id"] for each in run("backup", "list", "archive")["backups"]] == [newest["id"]]
-    Path(f"archive/base/{newest['id']}.000001").write_bytes(b"damaged")
+    Path(f"archive/parts/{newest['id']}/part.000001").write_bytes(b"damaged")
     for command in (("backup", "verify", "archive"), ("restore", "archive", "-o", "out/x.db")):
-        assert f"{newest['id']}.000001" in run(*command, code=2)
+        assert f"{newest['id']}/part.000001" in run(*command, code=2)
     assert not list(Path("out").iterdir())
 
 

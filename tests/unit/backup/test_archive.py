@@ -3,91 +3,22 @@
 import io
 import random
 import time
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
 import pytest
+from tests.unit.backup.given import START_S, Engine, Primary, ignore, restored
 
 from primacy.backup import retention
-from primacy.backup.archive import Archive, check_owner, create_label, read_label
+from primacy.backup.archive import check_owner, create_label, read_label
 from primacy.backup.catalog import SPARE
-from primacy.backup.claims import Claims
 from primacy.backup.envelope import FRAME_BYTES, Envelope
 from primacy.backup.keys import StoreCopy
-from primacy.backup.location import parse_location
-from primacy.backup.restoring import check_position, plan_restore, read_chunks, restore
-from primacy.backup.storage import Storage
-from primacy.backup.writing import LogArchiver, upload_base
-from primacy.engines.archiving import BaseInfo, LogPoint, Target
-from primacy.errors import Conflict, Corrupt, Rejected
-from primacy.model import Position
-
-START_S = 6000
-
-
-def ignore(_):
-    pass
-
-
-class Primary:
-    """`log` has the epoch of each record. Record n commits at START_S + n."""
-
-    def __init__(self, archive, epoch=1, log=(), claims=(), archived_s=0):
-        self.archive, self.epoch, self.log = archive, epoch, [*log, epoch]
-        known = dict.fromkeys(range(epoch + 1), "id:original") | dict(claims)
-        self.archiver = LogArchiver(archive, self, self.end, Claims(known, archived_s))
-
-    @property
-    def end(self):
-        return Position(self.epoch, len(self.log))
-
-    def epoch_ends(self):
-        return {epoch: n for n, epoch in enumerate(self.log, 1) if epoch != self.epoch}
-
-    def read_log(self, after, until, out):
-        out.write(bytes(self.log[after.sequence : until.sequence]))
-        return LogPoint(until, START_S + until.sequence)
-
-    def write_base(self, out, scratch):
-        out.write(bytes(self.log))
-        return BaseInfo(self.end)
-
-    def write(self, *counts):
-        for count in counts:
-            self.log += [self.epoch] * count
-            self.archiver.step(self.end)
-            self.archiver.save_head()
-
-    def backup(self):
-        clock = SimpleNamespace(wall_s=lambda: START_S + len(self.log))
-        base = upload_base(self.archive, self, "a", scratch=None, clock=clock, progress=ignore)
-        self.archive.save(base)
-        return base
-
-
-def restored(archive, sequence=None, *, catalog=None, base=None):
-    plan = plan_restore(catalog or archive.catalog(), Target(sequence), base)
-    log = list(b"".join(archive.read(plan.base.part_names[0])))
-    for chunk in read_chunks(archive, plan.logs, len(log), ignore):
-        log += chunk.data.read()[len(log) - chunk.after.sequence :]
-    return log[:sequence]
-
-
-@pytest.fixture
-def archive(tmp_path, monkeypatch):
-    monkeypatch.setattr("os.fsync", ignore)
-    storage = Storage(parse_location(str(tmp_path)), {})
-    create_label(storage, "", "shop", "sqlite", "first")
-    return Archive(storage)
-
-
-@pytest.fixture
-def primary(archive):
-    made = Primary(archive)
-    made.backup()
-    made.write(3, 3, 3)
-    return made
+from primacy.backup.restoring import check_position, plan_restore, restore
+from primacy.engines.archiving import LogPoint, Target
+from primacy.errors import Conflict, Corrupt, NotFound, Rejected
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -100,13 +31,13 @@ def test_restores_follow_the_newest_history_whatever_deposed_primaries_do(archiv
                 kept = actor.log[: max(1, len(actor.log) - rng.randrange(6))]
                 primaries.append(Primary(archive, len(primaries) + 1, kept))
             case 1:
-                actor.backup()
+                actor.backup(format=rng.choice((1, 2)))
             case 2:
                 retention.merge_logs(archive, archive.catalog(), time.time())
             case 3:
                 retention.prune(archive, archive.catalog(), 0, time.time() + 100)
             case _:
-                actor.write(rng.randint(1, 4))
+                actor.write(rng.randint(1, 4), saves_head=rng.random() < 0.5)
     primaries[-1].write(1)
     log, catalog = primaries[-1].log, archive.catalog()
     assert (len(catalog.ranges), catalog.problems) == (1, [])
@@ -154,7 +85,7 @@ def test_long_restore_survives_the_thinning_of_keys(archive, primary, tmp_path, 
         keys = StoreCopy(engine="sqlite", epoch=1, revision=1, keys=[("k", b"%d" % second)])
         archive.write(f"keys/{1:012}_{START_S + second}000000", [msgspec.json.encode(keys)])
 
-    def replay_for_hours(_info, _base, _chunks, _target, output, _report):
+    def replay_for_hours(_info, _chunks, _target, output, _report):
         copy_keys(60)
         assert retention.prune(archive, archive.catalog(), 0, START_S + 7200)
         output.touch()
@@ -163,7 +94,7 @@ def test_long_restore_survives_the_thinning_of_keys(archive, primary, tmp_path, 
     copy_keys(-1)
     copy_keys(2)
     plan = plan_restore(archive.catalog(), target)
-    engine = SimpleNamespace(restore=replay_for_hours)
+    engine = SimpleNamespace(unpack=Engine().unpack, replay=replay_for_hours)
     assert restore(archive, plan, engine, tmp_path / "out", ignore)[1].keys == [("k", value)]
 
 
@@ -176,8 +107,8 @@ def test_loss_of_the_newest_keys_or_of_a_whole_epoch_is_noticed(archive, primary
     assert not archive.catalog().missing_keys
     archive.storage.delete(second.archiver.head.name)
     archive.storage.delete(second.archiver.head.name + SPARE)
-    with pytest.raises(Corrupt, match="head/000000000002"):
-        restored(archive)
+    assert restored(archive) == primary.log
+    assert "head/000000000002" in archive.catalog().restore_warnings[0]
 
 
 @pytest.mark.parametrize("damage", [lambda path: path.write_bytes(b"x"), Path.unlink])
@@ -198,12 +129,14 @@ def test_spare_head_allows_restores_and_failovers(archive, primary, tmp_path, da
     assert (restored(archive), archive.catalog().problems) == (third.log, [])
 
 
-@pytest.mark.parametrize("suffix", ["manifest", "000000"])
+@pytest.mark.parametrize("suffix", ["base/*.manifest", "parts/*/*"])
 def test_pruning_leaves_an_incomplete_backup_repairable(archive, primary, tmp_path, suffix):
-    (path,) = tmp_path.glob(f"base/*.{suffix}")
+    (path,) = tmp_path.glob(suffix)
     primary.backup()
     moved = path.rename(tmp_path / "moved")
-    retention.prune(archive, archive.catalog(), START_S + 2, time.time())
+    with suppress(NotFound):
+        retention.prune(archive, archive.catalog(), START_S + 2, time.time())
+    path.parent.mkdir(exist_ok=True)
     moved.rename(path)
     assert restored(archive, 2) == [1, 1]
 
@@ -263,7 +196,7 @@ def test_pruning_keeps_every_point_after_the_cutoff(archive, primary, tmp_path):
     for cutoff in range(1, len(primary.log) + 1):
         retention.prune(archive, archive.catalog(), START_S + cutoff, time.time() + 1e6)
         assert restored(archive, cutoff) == primary.log[:cutoff]
-    assert [len(archive.storage.list(each)) for each in ("base/", "log/")] == [3, 3]
+    assert [len(archive.storage.list(each)) for each in ("base/", "parts/", "log/")] == [2, 1, 3]
 
 
 def test_pruning_keeps_the_older_backup_if_the_newer_is_damaged(archive, primary, tmp_path):

@@ -4,6 +4,7 @@ import asyncio
 import shlex
 from collections import deque
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -11,6 +12,7 @@ import typer
 from rich.filesize import decimal
 
 from primacy.backup import inspection, retention
+from primacy.backup.archive import Archive
 from primacy.backup.catalog import VERIFIED, Catalog
 from primacy.backup.restoring import plan_restore
 from primacy.backup.state import CREATED_KEY, announce_change
@@ -35,7 +37,7 @@ from primacy.coordination.jobs import Job, Jobs
 from primacy.daemon.backup.base_job import POLL_S, active_job, request_backup
 from primacy.daemon.store_access import store_of
 from primacy.engines.archiving import Target
-from primacy.errors import PrimacyError, Rejected, Unavailable
+from primacy.errors import Corrupt, PrimacyError, Rejected, Unavailable
 
 START_WITHIN_S = 90.0
 ANNOUNCE_WITHIN_S = 2.0
@@ -106,7 +108,9 @@ def list_backups(
 ) -> None:
     """Show the base backups and the range of times that can be restored."""
     archive = opened(url, config, key_file, credentials_file).archive
-    label, facts = archive.label, _contents(archive.catalog())
+    label, catalog = archive.label, _complete_catalog(archive)
+    discarded = [each for old in archive.discarded(catalog) for each in _ranges(old)]
+    facts = {**_contents(catalog), "discarded": discarded}
     if as_json:
         about = {"url": archive.storage.url, "cluster": label.cluster, "engine": label.engine}
         say_json({**about, "is_encrypted": bool(label.key_check), **facts})
@@ -115,6 +119,9 @@ def list_backups(
     say(printable(f"{archive.storage.url}: cluster {label.cluster}, {label.engine}, {size}"))
     for each in facts["ranges"]:
         say("Recoverable from {from} ({from_position}) to {to} ({to_position})".format(**each))
+    for each in discarded:
+        span = "from {from} ({from_position}) to {to} ({to_position})".format(**each)
+        say(f"Discarded by a restore in place, recoverable {span}")
     rows = [
         [b["id"], b["position"], b["node"], decimal(b["size_bytes"]), b["verified"] or "never"]
         for b in facts["backups"]
@@ -126,8 +133,13 @@ def list_backups(
         complain(f"warning: {problem}")
 
 
-def _contents(catalog: Catalog) -> dict[str, Any]:
-    ranges = [
+def _complete_catalog(archive: Archive) -> Catalog:
+    catalog = archive.catalog()
+    return archive.with_parts(catalog, catalog.bases)
+
+
+def _ranges(catalog: Catalog) -> list[dict[str, str]]:
+    return [
         {
             "from": format_time(each.base.time_s),
             "to": format_time(each.last_s),
@@ -136,6 +148,9 @@ def _contents(catalog: Catalog) -> dict[str, Any]:
         }
         for each in catalog.ranges
     ]
+
+
+def _contents(catalog: Catalog) -> dict[str, Any]:
     backups = [
         {
             "id": each.id,
@@ -149,8 +164,8 @@ def _contents(catalog: Catalog) -> dict[str, Any]:
     ]
     ends = [each.last for each in catalog.ranges if each.last.sequence < catalog.end.sequence]
     return {
-        "stored_bytes": sum(each.size_bytes for each in catalog.objects.values()),
-        "ranges": ranges,
+        "stored_bytes": catalog.stored_bytes,
+        "ranges": _ranges(catalog),
         "backups": backups,
         "gaps": [catalog.gap_after(each)[0] for each in ends],
         "problems": catalog.problems,
@@ -181,7 +196,13 @@ def verify(  # noqa: PLR0913 - one parameter per option.
     archive, catalog = found.archive, found.archive.catalog()
     ends = [catalog.range_from(each).last.sequence for each in catalog.bases if each.id == base]
     plan = plan_restore(catalog, Target(ends[0] if ends else None), base)
-    point, summary = inspection.verify(archive, plan, found.restorer(), scratch, progress_printer())
+    try:
+        point, summary = inspection.verify(
+            archive, plan, found.restorer(), scratch, progress_printer()
+        )
+    except Corrupt:
+        run_to_end(_announce(found))
+        raise
     try:
         archive.write(VERIFIED + plan.base.id, [summary.encode()])
         run_to_end(_announce(found))
@@ -216,7 +237,11 @@ def find(  # noqa: PLR0913 - one parameter per option.
     archive, catalog = found.archive, recent_catalog(found.archive)
     for problem in catalog.problems:
         complain(f"warning: {problem}")
-    every = inspection.find(archive, catalog, found.restorer(), text, since_s, progress_printer())
+    engine, report = found.restorer(), progress_printer()
+    histories = reversed([catalog, *archive.discarded(catalog)])
+    every = chain.from_iterable(
+        inspection.find(archive, each, engine, text, since_s, report) for each in histories
+    )
     newest = deque(enumerate(every, 1), maxlen=limit)
     total = newest[-1][0] if newest else 0
     matches: list[Any] = [
@@ -264,12 +289,12 @@ def prune(  # noqa: PLR0913 - one parameter per option.
         raise Rejected("the retention period is not known", hint="Give --retention-days 0 or more.")
     catalog, now_s = found.archive.catalog(), SystemClock().wall_s()
     cutoff_s = now_s - retention_days * retention.DAY_S
-    names = retention.expired(catalog, cutoff_s, now_s)
-    if names and not dry_run:
-        retention.prune(found.archive, catalog, cutoff_s, now_s, progress_printer())
+    if dry_run:
+        names = retention.unneeded(found.archive, catalog, cutoff_s, now_s)
+    elif names := retention.prune(found.archive, catalog, cutoff_s, now_s, progress_printer()):
         run_to_end(_announce(found))
-    backups: list[Any] = [each.id for each in catalog.manifests if each.name in names]
-    size = sum(catalog.objects[name].size_bytes for name in names)
+    backups: list[Any] = [each.id for each in catalog.all_manifests if each.name in names]
+    size = sum(each.size_bytes for each in names.values())
     if as_json:
         say_json(
             {"backups": backups, "objects": len(names), "size_bytes": size, "dry_run": dry_run}

@@ -4,49 +4,53 @@ import asyncio
 import io
 import re
 import secrets
-import threading
 from collections.abc import Callable
-from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
-from primacy.backup.archive import Archive, check_owner, create_label, read_label
+from primacy.backup.archive import FORMAT, LABEL, Archive, check_owner, create_label, read_label
 from primacy.backup.location import parse_location
+from primacy.backup.parallel import spawn
 from primacy.backup.state import CREATED_KEY, OWNER_KEY
 from primacy.backup.storage import STAGING, Storage
+from primacy.cluster.features import cluster_level
 from primacy.config import Config, ConfigRejected
 from primacy.config.backup import Backup
 from primacy.config.secret import token_in, token_problems
 from primacy.coordination.api import Put, Store, Txn, absent
-from primacy.errors import Rejected, Unavailable
+from primacy.engines.seed import Report
+from primacy.errors import PrimacyError, Rejected, Unavailable
+from primacy.runtime.features import Level
 from primacy.textfile import read_text
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_ASSIGNMENT = re.compile(r"""(?:export\s+)?([A-Za-z_]+)\s*=\s*(["']?)(.+?)\2(?:\s+#.*)?""")
+CHECK_RETRY_S = 8.0
+
+_ASSIGNMENT = re.compile(
+    r"""(?:export\s+)?([A-Za-z_][A-Za-z0-9_]*)\s*=\s*(["']?)(.*?)\2(?:\s+#.*)?"""
+)
 
 
 async def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Like `asyncio.to_thread`, but storage that hangs cannot keep the process from exiting."""
-    result: Future[T] = Future()
+    return await asyncio.wrap_future(spawn(partial(work, *args, **kwargs)))
 
-    def run() -> None:
-        if result.set_running_or_notify_cancel():
-            try:
-                result.set_result(work(*args, **kwargs))
-            except BaseException as error:  # noqa: BLE001 - raised again in the caller.
-                result.set_exception(error)
 
-    threading.Thread(target=run, daemon=True).start()
-    return await asyncio.wrap_future(result)
+def reason_of(error: Exception) -> str:
+    """One line about an error, without its hint."""
+    if isinstance(error, ConfigRejected):
+        return "; ".join(map(str, error.problems))
+    return error.what if isinstance(error, PrimacyError) else str(error)
 
 
 def read_credentials(path: Path) -> dict[str, str]:
-    credentials = {}
+    credentials: dict[str, str] = {}
     for number, line in enumerate(map(str.strip, read_text(path).splitlines()), 1):
         if found := _ASSIGNMENT.fullmatch(line):
-            credentials[found[1].lower()] = found[3]
+            credentials |= {found[1].lower(): found[3]} if found[3] else {}
         elif line and not line.startswith("#"):
             raise Rejected(
                 f"line {number} of {path} is not NAME=VALUE",
@@ -59,10 +63,16 @@ def read_credentials(path: Path) -> dict[str, str]:
     return credentials
 
 
-def storage_of(settings: Backup, directory: Path) -> Storage:
+def _ignore(_reason: str) -> None:
+    return
+
+
+def storage_of(settings: Backup, directory: Path, on_retry: Report = _ignore) -> Storage:
     name = settings.credentials_file
     credentials = read_credentials(directory / name) if name else {}
-    return Storage(parse_location(settings.url, directory), credentials)
+    storage = Storage(parse_location(settings.url, directory), credentials)
+    storage.on_retry = on_retry
+    return storage
 
 
 def passphrase_of(settings: Backup, directory: Path) -> str:
@@ -74,21 +84,22 @@ def passphrase_of(settings: Backup, directory: Path) -> str:
     return token_in(path)
 
 
-def open_archive(settings: Backup, directory: Path) -> Archive:
-    return Archive(storage_of(settings, directory), passphrase_of(settings, directory))
+def open_archive(settings: Backup, directory: Path, on_retry: Report = _ignore) -> Archive:
+    return Archive(storage_of(settings, directory, on_retry), passphrase_of(settings, directory))
 
 
 def check_unused(config: Config) -> None:
     """Check, before a cluster is created, that it will be able to start its archive."""
     passphrase_of(config.backup, config.directory)
     storage, probe = storage_of(config.backup, config.directory), STAGING + secrets.token_hex(8)
+    storage.retry_for_s = CHECK_RETRY_S
     check_owner(read_label(storage), "", storage.url)
     storage.create_directory()
-    storage.put(probe, io.BytesIO())
+    storage.put(probe, io.BytesIO(), replace=False)
     storage.delete(probe)
 
 
-async def own_archive(config: Config, store: Store) -> Archive:
+async def own_archive(config: Config, store: Store, on_retry: Report = _ignore) -> Archive:
     """Open the archive for writing, and create it the first time.
 
     The owner's id is a key in the store, so it survives `primacy recover` but not a restore.
@@ -97,23 +108,30 @@ async def own_archive(config: Config, store: Store) -> Archive:
     owner = (await store.range(OWNER_KEY)).items[0].value.decode()
     url = config.backup.url.encode()
     must_exist = [each.value for each in (await store.range(CREATED_KEY)).items] == [url]
-    archive = await in_thread(_own_archive, config, owner, must_exist=must_exist)
+    version = FORMAT if await cluster_level(store) >= Level.V4 else 1
+    archive = await in_thread(
+        _own_archive, config, owner, on_retry, None if must_exist else version
+    )
     if not must_exist:
         await store.txn(Txn(then=(Put(CREATED_KEY, url),)))
     return archive
 
 
-def _own_archive(config: Config, owner: str, *, must_exist: bool) -> Archive:
-    storage = storage_of(config.backup, config.directory)
+def _own_archive(config: Config, owner: str, on_retry: Report, new_format: int | None) -> Archive:
+    """Without `new_format`, the archive must exist."""
+    storage = storage_of(config.backup, config.directory, on_retry)
     passphrase = passphrase_of(config.backup, config.directory)
-    if read_label(storage) is None:
-        if must_exist:
-            raise Unavailable(
-                f"the archive at {storage.url} has disappeared",
-                hint="Mount it on every data node. If it is lost, run"
-                " `primacy backup create --new-archive`.",
-            )
-        create_label(storage, passphrase, config.cluster.name, config.cluster.engine, owner)
+    if (is_missing := read_label(storage) is None) and new_format is None:
+        raise Unavailable(
+            f"the archive at {storage.url} has disappeared",
+            hint="Mount it on every data node. If it is lost, or only its"
+            f" {LABEL} is, run `primacy backup create --new-archive`.",
+        )
+    if is_missing and new_format is not None:
+        cluster = config.cluster
+        create_label(storage, passphrase, cluster.name, cluster.engine, owner, new_format)
     archive = Archive(storage, passphrase)
     check_owner(archive.label, owner, storage.url)
+    if is_missing:
+        archive.save_label(LABEL)
     return archive

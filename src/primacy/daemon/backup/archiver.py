@@ -6,41 +6,41 @@ Each duty is a loop of its own, so that a slow or failing one does not hold up t
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 
-from primacy.backup import retention
-from primacy.backup.archive import Archive
-from primacy.backup.catalog import KEYS, Catalog
+from primacy.backup.archive import LABEL, Archive
+from primacy.backup.catalog import KEYS, SPARE
 from primacy.backup.claims import Claims, claim_epoch
 from primacy.backup.keys import StoreCopy, is_backed_up
-from primacy.backup.state import CHANGED_KEY, STATE_KEY, BackupState, announce_change, read_state
 from primacy.backup.writing import LogArchiver
-from primacy.coordination.api import KeyValue, Put, Txn, unchanged
+from primacy.cluster.restore import read_first_epoch, read_stop
+from primacy.coordination.api import KeyValue
 from primacy.coordination.guarantees import DeclaredStore
-from primacy.coordination.jobs import Jobs
 from primacy.coordination.pagination import read_snapshot
 from primacy.daemon.backup.access import in_thread, own_archive
-from primacy.daemon.backup.base_job import active_job, request_backup
 from primacy.daemon.backup.engines import backup_adapter
 from primacy.daemon.backup.missing_log import fetch_chunk
+from primacy.daemon.backup.publisher import Publisher
+from primacy.daemon.backup.upkeep import Upkeep
 from primacy.daemon.components import Components
 from primacy.engines.archiving import BackupSource, LogPurged
 from primacy.errors import Compacted, PrimacyError, Unavailable
 from primacy.model import Position, Revision
-from primacy.replication.records import (
-    PRIMARY_KEY,
-    PrimaryRecord,
-    decoded,
-    encoded,
-)
+from primacy.replication.records import PrimaryRecord, decoded
 from primacy.security.records import USERS_KEY, Records
 from primacy.security.users import sql_users
 from primacy.telemetry import Event
 
+ORDERS_PREFIX = "cluster/restore-orders/"
 POLL_S = 1.0
 RETRY_S = 2.0
-MAINTAIN_EVERY_S = 300.0
+STALLED_S = 5.0
+"""A request that is being retried is reported once the log has been waiting for this long."""
+HEAD_EVERY_S = 60.0
+"""Stores limit how often one object is rewritten, and may keep every version of it."""
+LAST_HEAD_WITHIN_S = 1.0
 KEYS_EVERY_MAX_S = 3600.0
 KEYS_BYTES_PER_S = 10_000
 """Each copy has all keys, so a large store is copied less often."""
@@ -50,98 +50,119 @@ class Archiver:
     """Runs for as long as `election`, the primary record, names this node."""
 
     def __init__(self, parts: Components, store: DeclaredStore, election: KeyValue) -> None:
-        self._parts, self._store, self._election = parts, store, election
+        self._parts, self._store = parts, store
         self._settings, self._clock = parts.config.backup, parts.clock
         self._epoch = decoded(PrimaryRecord, election.value).epoch
-        self._state = BackupState(url=self._settings.url, current_at_s=self._clock.wall_s())
-        self._errors: dict[str, str] = {"log": ""}
-        self._has_news = asyncio.Event()
-        self._needs_maintenance = asyncio.Event()
-        self._is_range_open = False
-        """Whether newly archived log extends the newest recoverable range."""
+        self._publisher = Publisher(parts, store, election)
+        self._loop = asyncio.get_running_loop()
+        self._progress_s = self._head_saved_s = self._clock.now_s()
 
     async def run(self) -> None:
-        state = await read_state(self._store)
-        if state is not None and state.url == self._settings.url:
-            self._state = state
-        self._has_news.set()
+        await self._publisher.load()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._publish())
+            tasks.create_task(self._publisher.run())
             await self._retrying("log", self._session)
 
-    async def _retrying(
-        self, duty: str, work: Callable[[], Coroutine[None, None, None]], pause_s: float = RETRY_S
-    ) -> None:
+    async def _retrying(self, duty: str, work: Callable[[], Coroutine[None, None, None]]) -> None:
         while True:
             try:
                 # In a task of its own, because a failed task group leaves its task cancelled.
-                await asyncio.get_running_loop().create_task(work())
+                await self._loop.create_task(work())
             except* (PrimacyError, OSError) as group:
-                self._report(duty, str(group.exceptions[0]))
-            await self._clock.sleep(pause_s)
+                self._publisher.report(duty, str(group.exceptions[0]))
+            await self._clock.sleep(RETRY_S)
 
-    def _report(self, duty: str, error: str = "") -> None:
-        if error and error != self._errors.get(duty):
-            self._parts.events(Event("backup-failed", {"task": duty, "reason": error}))
-        self._errors[duty] = error
-        self._update(error=next(filter(None, self._errors.values()), ""))
+    def _on_retry(self, reason: str) -> None:
+        """Called in any thread."""
 
-    def _update(self, **fields: object) -> None:
-        if (state := msgspec.structs.replace(self._state, **fields)) != self._state:
-            self._state = state
-            self._has_news.set()
+        def report() -> None:
+            is_stalled = (
+                self._clock.now_s() - self._progress_s > self._settings.log_every_s + STALLED_S
+            )
+            if is_stalled and not self._publisher.is_failing("log"):
+                self._publisher.report("log", reason)
 
-    async def _publish(self) -> None:
-        is_primary = unchanged(PRIMARY_KEY, self._election.mod)
-        while await self._has_news.wait():
-            self._has_news.clear()
-            try:
-                await self._store.txn(Txn((is_primary,), (Put(STATE_KEY, encoded(self._state)),)))
-            except PrimacyError:
-                self._has_news.set()
-                await self._clock.sleep(POLL_S)
+        with suppress(RuntimeError):  # The process is exiting.
+            self._loop.call_soon_threadsafe(report)
 
     async def _session(self) -> None:
-        config, self._is_range_open = self._parts.config, False
-        archive = await own_archive(config, self._store)
-        source = backup_adapter(config.cluster.engine).backup_source(config, self._parts.node)
-        by_epoch = await claim_epoch(self._store, config.cluster.id, self._epoch)
-        claims = Claims(by_epoch, self._state.archived_s)
-        end = await self._acknowledged(source)
-        log = await in_thread(LogArchiver, archive, source, end, claims)
-        self._update(archived=log.head.end)
+        config = self._parts.config
+        archive = await own_archive(config, self._store, self._on_retry)
+        try:
+            source = backup_adapter(config.cluster.engine).backup_source(config, self._parts.node)
+            by_epoch = await claim_epoch(self._store, config.cluster.id, self._epoch)
+            claims = Claims(by_epoch, self._publisher.state.archived_s)
+            end = await self._acknowledged(source)
+            first_epoch = await read_first_epoch(self._store)
+            log = await in_thread(LogArchiver, archive, source, end, claims, first_epoch)
+            self._head_saved_s = self._clock.now_s()
+            self._publisher.update(archived=log.head.end, newest_log="")
+            await self._run_duties(archive, source, log)
+        finally:
+            archive.storage.close()
+
+    async def _run_duties(self, archive: Archive, source: BackupSource, log: LogArchiver) -> None:
+        upkeep = Upkeep(self._parts, self._store, self._publisher, archive, log)
         has_keys = asyncio.Event()
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._archive_log(log, source))
-            tasks.create_task(
-                self._retrying("keys", lambda: self._copy_keys(archive, log, has_keys))
-            )
-            await has_keys.wait()  # A restore needs one copy of the keys.
-            tasks.create_task(self._retrying("schedule", lambda: self._schedule(archive, log)))
-            await self._retrying("retention", lambda: self._maintain(archive), MAINTAIN_EVERY_S)
+        copy_keys = partial(self._copy_keys, archive, log, has_keys)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._archive_log(log, source, upkeep))
+                tasks.create_task(self._retrying("keys", copy_keys))
+                await in_thread(archive.save_label, LABEL + SPARE)
+                await has_keys.wait()
+                tasks.create_task(self._retrying("schedule", upkeep.schedule))
+                await self._retrying("retention", upkeep.maintain)
+        except asyncio.CancelledError:
+            with suppress(PrimacyError, TimeoutError):  # This makes a loss of the last log visible.
+                await asyncio.wait_for(in_thread(log.save_head), LAST_HEAD_WITHIN_S)
+            raise
 
     async def _acknowledged(self, source: BackupSource) -> Position:
-        position = await in_thread(source.acknowledged)
+        try:
+            position = await in_thread(source.acknowledged)
+        except Unavailable:  # A restore in place disables writes, and then waits for the archive.
+            if (end := await read_stop(self._store, self._epoch)) is None:
+                raise
+            return end
         if position.epoch != self._epoch:
             what = f"no acknowledged position of epoch {self._epoch} is known"
             raise Unavailable(what, hint="See `primacy status`.")
         return position
 
-    async def _archive_log(self, log: LogArchiver, source: BackupSource) -> None:
+    async def _archive_log(self, log: LogArchiver, source: BackupSource, upkeep: Upkeep) -> None:
+        publisher = self._publisher
         while True:
-            before, began_s, wall_s = log.head, self._clock.now_s(), self._clock.wall_s()
+            began_s, wall_s = self._clock.now_s(), self._clock.wall_s()
             until = await self._acknowledged(source)
-            while await self._archive_chunk(log, until):
-                self._update(archived=log.head.end, archived_s=log.head.end_s)
-            if (head := log.head) != before:
-                await in_thread(log.save_head)
-            if self._is_range_open:
-                self._update(recoverable_to_s=max(head.end_s, self._state.recoverable_to_s or 0))
-            self._update(archived=head.end, archived_s=head.end_s, current_at_s=wall_s)
-            self._report("log")
-            await self._clock.sleep(began_s + self._settings.log_every_s - self._clock.now_s())
+            while await self._archive_chunk(log, until, upkeep):
+                await self._note_progress(log)
+            await self._note_progress(log)
+            if upkeep.is_range_open:
+                to_s = max(log.head.end_s, publisher.state.recoverable_to_s or 0)
+                publisher.update(recoverable_to_s=to_s)
+            publisher.update(current_at_s=wall_s)
+            await self._pause(began_s + self._settings.log_every_s)
 
-    async def _archive_chunk(self, log: LogArchiver, until: Position) -> bool:
+    async def _pause(self, until_s: float) -> None:
+        """End a long pause early if a restore in place is waiting for the log."""
+        while until_s - self._clock.now_s() > 2 * POLL_S:
+            await self._clock.sleep(POLL_S)
+            with suppress(PrimacyError):
+                orders = await self._store.range(ORDERS_PREFIX, is_prefix=True, limit=1)
+                if orders.items or await read_stop(self._store, self._epoch):
+                    return
+        await self._clock.sleep(until_s - self._clock.now_s())
+
+    async def _note_progress(self, log: LogArchiver) -> None:
+        head, self._progress_s = log.head, self._clock.now_s()
+        if log.is_head_lost or self._progress_s - self._head_saved_s >= HEAD_EVERY_S:
+            await in_thread(log.save_both_heads if log.is_head_lost else log.save_head)
+            self._head_saved_s = self._clock.now_s()
+        self._publisher.update(archived=head.end, archived_s=head.end_s, newest_log=log.newest_log)
+        self._publisher.report("log")
+
+    async def _archive_chunk(self, log: LogArchiver, until: Position, upkeep: Upkeep) -> bool:
         """Return whether more may be waiting before `until`."""
         with suppress(LogPurged):
             return await in_thread(log.step, until)
@@ -149,55 +170,10 @@ class Archiver:
             return True
         after = log.head.end
         await in_thread(log.skip_to, until)
-        self._is_range_open = False
-        self._update(last_gap_s=self._clock.wall_s())
+        upkeep.is_range_open = False
+        self._publisher.update(last_gap_s=self._clock.wall_s())
         self._parts.events(Event("backup-gap", {"after": str(after), "until": str(until)}))
         return False
-
-    async def _schedule(self, archive: Archive, log: LogArchiver) -> None:
-        jobs, seen = Jobs(self._store, self._clock), None
-        while True:
-            # Read the job first, because it announces its backup before it ends.
-            job = await active_job(jobs)
-            changes = (await self._store.range(CHANGED_KEY)).items
-            version = (changes, log.head.restarts, self._clock.now_s() // MAINTAIN_EVERY_S)
-            if version != seen:
-                catalog = await in_thread(archive.catalog)
-                log.check_newest(catalog.head)
-                self._summarize(catalog)
-                self._needs_maintenance.set()
-                seen = version
-            age_s = self._clock.wall_s() - (self._state.last_backup_s or 0)
-            if job is None and (age_s >= self._settings.every_s or not self._is_range_open):
-                await request_backup(jobs)
-            self._report("schedule", job.error if job else "")
-            await self._clock.sleep(POLL_S)
-
-    def _summarize(self, catalog: Catalog) -> None:
-        bases, ranges = catalog.whole_bases, catalog.ranges
-        verified = [self._state.last_verified_s, *map(catalog.verified_s, bases)]
-        self._is_range_open = catalog.reaches_end
-        self._report("contents", "; ".join(catalog.problems[:3]))
-        self._update(
-            recoverable_from_s=ranges[-1].base.time_s if ranges else None,
-            recoverable_to_s=ranges[-1].last_s if ranges else None,
-            backups=len(bases),
-            stored_bytes=sum(each.size_bytes for each in catalog.objects.values()),
-            last_backup_s=max((each.time_s for each in bases), default=None),
-            every_s=self._settings.every_s,
-            last_verified_s=max(filter(None, verified), default=None) if bases else None,
-        )
-
-    async def _maintain(self, archive: Archive) -> None:
-        while await self._needs_maintenance.wait():
-            self._needs_maintenance.clear()
-            catalog, now_s = await in_thread(archive.catalog), self._clock.wall_s()
-            cutoff_s = now_s - self._settings.retention_days * retention.DAY_S
-            if await in_thread(retention.prune, archive, catalog, cutoff_s, now_s):
-                await announce_change(self._store)
-                catalog = await in_thread(archive.catalog)
-            await in_thread(retention.merge_logs, archive, catalog, now_s)
-            self._report("retention")
 
     async def _copy_keys(self, archive: Archive, log: LogArchiver, has_keys: asyncio.Event) -> None:
         while True:
@@ -213,9 +189,9 @@ class Archiver:
             )
             data = msgspec.json.encode(copy)
             await in_thread(archive.write, name, [data])
-            log.newest_keys = name
+            log.newest_keys, log.revision = name, copy.revision
             has_keys.set()
-            self._report("keys")
+            self._publisher.report("keys")
             pause_s = max(self._settings.log_every_s, len(data) / KEYS_BYTES_PER_S)
             await self._clock.sleep(min(pause_s, KEYS_EVERY_MAX_S))
             with suppress(TimeoutError, Compacted):

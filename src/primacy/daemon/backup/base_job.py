@@ -1,33 +1,42 @@
 """The job that takes a base backup. Anyone creates it, and the most suitable node runs it."""
 
 import asyncio
+import math
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
 
 from primacy.backup.archive import Archive
-from primacy.backup.catalog import Base
-from primacy.backup.restoring import scratch_directory
+from primacy.backup.catalog import BASE_FORMAT, Base
+from primacy.backup.parallel import spawn
 from primacy.backup.state import BackupState, announce_change, read_state
-from primacy.backup.writing import upload_base
+from primacy.backup.storage import RETRY_FOR_S
+from primacy.backup.uploading import Upload, new_base_id, remove_unfinished, upload_base
+from primacy.backup.workspace import scratch_directory
 from primacy.clock import SystemClock
 from primacy.config import Config
 from primacy.coordination.api import Store
 from primacy.coordination.jobs import ACTIVE_PREFIX, Job, JobRun, Jobs, Step
 from primacy.daemon.backup.access import in_thread, own_archive
 from primacy.daemon.backup.engines import backup_adapter
-from primacy.errors import Conflict, Rejected, Unavailable
-from primacy.model import NodeId
+from primacy.errors import Compacted, Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
+from primacy.model import ORIGIN, NodeId, Revision
 from primacy.replication.records import NODES_PREFIX, NodeStatus, decoded
+from primacy.runtime.features import FeatureGate, Level
 
 KIND = "backup"
 SCRATCH = "backup-scratch"
-POLL_S = 0.2
+POLL_S = 0.1
 STATUS_AGE_MAX_S = 5.0
 LAG_MAX_S = 30.0
-STALL_MAX_S = 150.0
+WATCH_S = 300.0
+CATCH_UP_MAX_S = 150.0
+RETRY_SHOWN_S = 10.0
+UPLOADS_KEPT = 20
 
 _CLOCK = SystemClock()
 
@@ -39,6 +48,33 @@ async def request_backup(jobs: Jobs) -> Job:
 async def active_job(jobs: Jobs) -> Job | None:
     items = (await jobs.store.range(ACTIVE_PREFIX + KIND)).items
     return await jobs.get(items[0].value.decode()) if items else None
+
+
+async def next_job(jobs: Jobs) -> Job | None:
+    """Return the active job, after waiting a while for one if there is none."""
+    found = await jobs.store.range(key := ACTIVE_PREFIX + KIND)
+    if not found.items:
+        watch = jobs.store.watch(key, from_revision=Revision(found.revision + 1))
+        with suppress(TimeoutError, Compacted):
+            async with asyncio.timeout(WATCH_S), watch as batches:
+                async for batch in batches:
+                    if batch.changes:
+                        break
+    return await active_job(jobs)
+
+
+def lasting_failure(job: Job) -> str:
+    """The job's error, also while it is being retried. One failure can be due to a switchover."""
+    return str(job.data["failure"]) if job.data.get("failures", 0) > 1 else ""
+
+
+async def abandoned_uploads(jobs: Jobs) -> set[str]:
+    """The ids of the uploads that recent jobs began, and that will never be finished."""
+    found: set[str] = set()
+    for job in await jobs.all():
+        uploads = job.data.get("uploads", []) if job.kind == KIND else []
+        found.update(uploads if job.state in ("failed", "cancelled") else uploads[:-1])
+    return found
 
 
 async def node_statuses(store: Store) -> dict[NodeId, NodeStatus]:
@@ -78,68 +114,132 @@ async def _take(config: Config, store: Store, node: NodeId | None, run: JobRun) 
             "the nodes retry a base backup by themselves",
             hint="To try again now, run `primacy backup create`.",
         )
-    await run.save(attempts=run.job.data.get("attempts", 0) + 1)
-    archive = await own_archive(config, store)
-    state = await wait_for_state(config, store, lambda state: state.archived is not None)
-    if state.error:  # The archiver may have to restart from a later position.
-        stale_s = state.current_at_s
-        state = await wait_for_state(config, store, lambda new: new.current_at_s != stale_s)
-    deadline_s = _CLOCK.now_s() + STALL_MAX_S
-    # A copy from before the start of the archived log could not be rolled forward.
-    while state.archived and (await node_statuses(store))[node].applied < state.archived:
-        if _CLOCK.now_s() > deadline_s:
-            raise Unavailable(f"{node} is too far behind", hint="Another node tries next.")
-        await _CLOCK.sleep(POLL_S)
-    base = await _upload(config, node, archive, run)
-    await run.progress("waiting for the log to be archived")
-    position = base.info.position
-    state = await wait_for_state(config, store, lambda s: s.has_archived(position))
-    base = replace(base, time_s=max(base.time_s, state.archived_s))  # This clock may be behind.
-    if not (await in_thread(archive.catalog)).head.contains(position):
-        raise Conflict(f"a failover discarded {position}", hint="The backup is taken again.")
-    await in_thread(archive.save, base)
+    ident, data = new_base_id(_CLOCK.wall_s()), run.job.data
+    uploads = [*data.get("uploads", [])[-UPLOADS_KEPT:], ident]
+    await run.save(attempts=data.get("attempts", 0) + 1, uploads=uploads)
+    if len(uploads) > 1:
+        await announce_change(store)  # The primary removes what the last attempt has left.
+    try:
+        base = await _Attempt(config, store, node, run).take(ident)
+    except (PrimacyError, OSError) as error:
+        with suppress(PrimacyError):
+            failure = f"the base backup failed on {node}: {error}"
+            await run.save(failures=data.get("failures", 0) + 1, failure=failure)
+        raise
     await announce_change(store)
-    await run.save(id=base.id, node=node, position=str(position), size_bytes=base.size_bytes)
+    position = str(base.info.position)
+    await run.save(id=base.id, node=node, position=position, size_bytes=base.size_bytes)
 
 
-async def _upload(config: Config, node: NodeId, archive: Archive, run: JobRun) -> Base:
-    done_bytes, is_cancelled = 0, threading.Event()
+class _Attempt:
+    def __init__(self, config: Config, store: Store, node: NodeId, run: JobRun) -> None:
+        self._config, self._store, self._node, self._run = config, store, node, run
+        self._done_bytes, self._retry = 0, ("", -math.inf)
+        self._is_cancelled = threading.Event()
 
-    def progress(count: int) -> None:
-        nonlocal done_bytes
-        done_bytes = count
-        if is_cancelled.is_set():
+    async def take(self, ident: str) -> Base:
+        archive = await own_archive(self._config, self._store, self._on_retry)
+        upload = spawn(partial(self._upload, archive, ident, await self._archived()))
+        try:
+            base = await self._confirmed(archive, await self._follow(upload))
+        except BaseException:
+            self._is_cancelled.set()
+            archive.storage.close()
+            upload.add_done_callback(lambda _: spawn(partial(remove_unfinished, archive, ident)))
+            raise
+        await in_thread(archive.save, base)
+        return base
+
+    async def _archived(self) -> int:
+        """Wait until this node has reached the end of the archived log, and return that end.
+
+        A copy from before the start of the archived log could not be rolled forward.
+        """
+        config, store = self._config, self._store
+        state = await wait_for_state(config, store, lambda state: state.archived is not None)
+        if state.error:  # The archiver may have to restart from a later position.
+            stale_s = state.current_at_s
+            state = await wait_for_state(config, store, lambda new: new.current_at_s != stale_s)
+        end, deadline_s = state.archived or ORIGIN, _CLOCK.now_s() + CATCH_UP_MAX_S
+        while not (status := (await node_statuses(store)).get(self._node)) or status.applied < end:
+            if _CLOCK.now_s() > deadline_s:
+                raise Unavailable(
+                    f"{self._node} is too far behind", hint="Another node tries next."
+                )
+            await _CLOCK.sleep(POLL_S)
+        return end.sequence
+
+    def _upload(self, archive: Archive, ident: str, archived: int) -> Base:
+        config, directory = self._config, self._config.state_dir(self._node)
+        source = backup_adapter(config.cluster.engine).backup_source(config, self._node)
+        with scratch_directory(directory / SCRATCH) as scratch:
+            upload = Upload(
+                id=ident,
+                node=self._node,
+                scratch=scratch,
+                archived=archived,
+                format=BASE_FORMAT if FeatureGate(directory).allows(Level.V4) else 1,
+                progress=self._on_progress,
+            )
+            return upload_base(archive, source, upload, _CLOCK)
+
+    def _on_progress(self, count: int) -> None:
+        self._done_bytes = count
+        if self._is_cancelled.is_set():
             raise Conflict("the backup was cancelled", hint="Start another one.")
 
-    def upload() -> Base:
-        source = backup_adapter(config.cluster.engine).backup_source(config, node)
-        with scratch_directory(config.state_dir(node) / SCRATCH) as path:
-            return upload_base(archive, source, node, scratch=path, clock=_CLOCK, progress=progress)
+    def _on_retry(self, reason: str) -> None:
+        self._retry = reason, _CLOCK.now_s()
 
-    task = asyncio.get_running_loop().create_task(in_thread(upload))
-    try:
-        while not task.done():
-            await run.progress(f"{done_bytes >> 20} MiB copied from {node}")
-            await asyncio.wait([task], timeout=1)
-        return task.result()
-    finally:
-        is_cancelled.set()
-        task.cancel()
+    async def _follow(self, upload: Future[Base]) -> Base:
+        result = asyncio.wrap_future(upload)
+        try:
+            while not result.done():
+                reason, at_s = self._retry
+                note = f"; retrying, because {reason}" * (_CLOCK.now_s() - at_s < RETRY_SHOWN_S)
+                with suppress(Unavailable, OutcomeUnknown):  # The job's lock decides when to stop.
+                    await self._run.progress(
+                        f"{self._done_bytes >> 20} MiB copied from {self._node}{note}"
+                    )
+                await asyncio.wait([result], timeout=1)
+            return result.result()
+        finally:
+            result.cancel()
+
+    async def _confirmed(self, archive: Archive, base: Base) -> Base:
+        """Wait until the archive has the log up to the backup, and check that it is complete."""
+        await self._run.progress("waiting for the log to be archived")
+        position = base.info.position
+        state = await wait_for_state(
+            self._config, self._store, lambda s: s.has_archived(position), RETRY_FOR_S
+        )
+        catalog = await in_thread(lambda: archive.with_parts(archive.catalog(), [base]))
+        if not catalog.head.contains(position):
+            raise Conflict(f"a failover discarded {position}", hint="The backup is taken again.")
+        if catalog.lost_parts or not catalog.has_log_of(base):
+            what = min(catalog.lost_parts, default="log that was written during the backup")
+            raise Conflict(f"the archive lacks {what}", hint="The backup is taken again.")
+        return replace(base, time_s=max(base.time_s, state.archived_s))  # This clock may be behind.
 
 
 async def wait_for_state(
-    config: Config, store: Store, is_reached: Callable[[BackupState], bool]
+    config: Config,
+    store: Store,
+    is_reached: Callable[[BackupState], bool],
+    stall_max_s: float = CATCH_UP_MAX_S,
 ) -> BackupState:
     """Wait for as long as the archiver makes progress."""
     archived, moved_s = None, _CLOCK.now_s()
     while True:
-        state = await read_state(store)
+        state = None
+        with suppress(Unavailable):
+            state = await read_state(store)
         if state is not None and state.url == config.backup.url:
             if is_reached(state):
                 return state
             if state.archived != archived:
                 archived, moved_s = state.archived, _CLOCK.now_s()
-        if _CLOCK.now_s() - moved_s > STALL_MAX_S:
+        if _CLOCK.now_s() - moved_s > stall_max_s:
             hint = state.error if state and state.error else "See `primacy status`."
             raise Unavailable("the log is not being archived", hint=hint)
         await _CLOCK.sleep(POLL_S)

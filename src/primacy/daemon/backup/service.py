@@ -1,7 +1,8 @@
 """The backup side process of a data node.
 
-On every node it retains unarchived log, supplies it to a primary that lacks it, and takes the base
-backups that fall to that node. On the primary it also runs the `Archiver`.
+On every node it retains unarchived log, supplies it to a primary that lacks it, proves its access
+to the archive, and takes the base backups that fall to that node. On the primary it also runs the
+`Archiver`.
 """
 
 import asyncio
@@ -19,6 +20,7 @@ from primacy.daemon.backup.access import in_thread
 from primacy.daemon.backup.archiver import Archiver
 from primacy.daemon.backup.engines import backup_adapter
 from primacy.daemon.backup.missing_log import LogSupplier
+from primacy.daemon.backup.proof import AccessProof
 from primacy.daemon.components import Components, store_client
 from primacy.errors import PrimacyError
 from primacy.replication.records import (
@@ -34,6 +36,7 @@ from primacy.telemetry import Event
 
 POLL_S = 1.0
 HOLD_EVERY_S = 3.0
+PROOF_POLL_S = 2.0
 BEHIND_S = 10.0
 RETRY_MIN_S = 2.0
 RETRY_MAX_S = 900.0
@@ -54,6 +57,9 @@ async def serve(parts: Components, _listener: socket.socket | None) -> None:
             tasks.create_task(node.repeat("base", node.take_backup, POLL_S))
             tasks.create_task(node.repeat("log", node.archive_while_primary, POLL_S))
             tasks.create_task(node.repeat("supply", LogSupplier(parts, store).answer, POLL_S))
+            tasks.create_task(
+                node.repeat("access", AccessProof(parts, store).refresh, PROOF_POLL_S)
+            )
         else:
             tasks.create_task(node.repeat("hold", node.turn_off, HOLD_EVERY_S))
 
@@ -65,6 +71,7 @@ class _Node:
         self._directory = self._config.state_dir(self._name)
         adapter = backup_adapter(self._config.cluster.engine)
         self._source = adapter.backup_source(self._config, self._name)
+        self._source.remove_leftovers()
         self._jobs = Jobs(store, self._clock)
         self._is_released = False
 
@@ -104,7 +111,7 @@ class _Node:
             marker.unlink()
 
     async def take_backup(self) -> None:
-        if (job := await base_job.active_job(self._jobs)) is None:
+        if (job := await base_job.next_job(self._jobs)) is None:
             return
         if job.state == "failed":
             pause_s = min(RETRY_MIN_S * 2 ** min(job.data.get("attempts", 0), 16), RETRY_MAX_S)

@@ -1,16 +1,28 @@
-"""The check `backup`."""
+"""The check `backup`. The limits are those of the alert rules."""
 
 from collections.abc import Iterator
 
+from primacy.backup.state import BackupState
 from primacy.cluster.control.display import when
 from primacy.daemon.doctor.evidence import Evidence
-from primacy.daemon.doctor.results import DAY_S, NO_STORE, critical, ok, warning
+from primacy.daemon.doctor.results import DAY_S, HOUR_S, NO_STORE, critical, ok, warning
 from primacy.model import Finding
 
 VERIFIED_AGE_MAX_S = 8 * DAY_S
-ARCHIVE_LAG_MAX_S = 300
+ARCHIVE_LAG_MAX_S = 120
+FAILING_MIN_S = 5.0
+"""A switchover interrupts archiving for less than this."""
+BASE_GRACE_S = HOUR_S
+GAP_SHOWN_S = DAY_S
 
 _VERIFY = "Run `primacy backup verify` at least weekly."
+_REMEDIES = {
+    "schedule": "Remove the cause, then run `primacy backup create`.",
+    "contents": "Put the objects back from a copy, and run `primacy backup verify`. Otherwise run"
+    " `primacy backup create`, then `primacy backup prune --retention-days 0` to give up the"
+    " earlier restore points.",
+}
+_STORAGE = "Repair the storage at backup.url, or the primary's access to it."
 
 
 def check_backups(evidence: Evidence) -> Iterator[Finding]:
@@ -19,15 +31,61 @@ def check_backups(evidence: Evidence) -> Iterator[Finding]:
         yield warning("backups are not configured", "Set backup.url; see docs/guides/backups.md.")
     elif not evidence.has_store:
         yield NO_STORE
-    elif state is not None and state.error:
-        remedy = "Repair the storage at backup.url, or the primary's access to it."
-        yield critical(f"backups are failing: {state.error}", remedy, is_problem=True)
-    elif state is not None and (lag_s := state.lag_s(now_s)) > ARCHIVE_LAG_MAX_S:
+    elif state is None or state.url not in ("", evidence.config.backup.url):
+        remedy = "If this lasts, finish `primacy config apply` or restart the agents."
+        yield critical("archiving has not started, so nothing can be restored", remedy)
+    else:
+        found = [*_archiving(state, now_s), *_bases(state, now_s), *_nodes(evidence, state)]
+        yield from found or [_verification(state, now_s)]
+
+
+def _archiving(state: BackupState, now_s: float) -> Iterator[Finding]:
+    if state.error and now_s - (state.failing_since_s or 0) >= FAILING_MIN_S:
+        remedy = _REMEDIES.get(state.failing, _STORAGE)
+        yield critical(f"backups are failing: {state.error.rstrip('.')}", remedy, is_problem=True)
+    elif (lag_s := state.lag_s(now_s)) > ARCHIVE_LAG_MAX_S:
         remedy = "Check the speed of the storage at backup.url, and the primary's log."
         yield critical(f"the archive is {lag_s:.0f} s behind", remedy, is_problem=True)
-    elif state is None or state.last_verified_s is None:
-        yield warning("no backup has been verified", _VERIFY)
-    else:
-        message = f"last verified at {when(state.last_verified_s)} UTC"
-        is_old = now_s - state.last_verified_s > VERIFIED_AGE_MAX_S
-        yield warning(message, _VERIFY) if is_old else ok(message)
+    if state.last_gap_s is not None and now_s - state.last_gap_s < GAP_SHOWN_S:
+        message = f"the archive has a gap before {when(state.last_gap_s)} UTC"
+        remedy = "See `primacy backup list`. Give the nodes room for the log of a longer outage."
+        is_closed = (state.last_backup_s or 0) > state.last_gap_s
+        yield critical(message, remedy, is_problem=not is_closed)
+
+
+def _bases(state: BackupState, now_s: float) -> Iterator[Finding]:
+    if state.every_s is None:
+        return
+    age_s = now_s - (state.last_backup_s or state.enabled_s or now_s)
+    is_overdue = age_s > 2 * state.every_s + BASE_GRACE_S
+    remedy = "See `primacy jobs` for the backup in progress, or run `primacy backup create`."
+    if state.last_backup_s is None:
+        message = "there is no base backup yet, so nothing can be restored"
+        yield critical(message, remedy, is_problem=is_overdue)
+    elif is_overdue:
+        message = f"the newest base backup is from {when(state.last_backup_s)} UTC"
+        yield critical(message, remedy, is_problem=True)
+
+
+def _nodes(evidence: Evidence, state: BackupState) -> Iterator[Finding]:
+    """A node that is down is left out, since other findings are about it."""
+    if state.archived is None or state.failing == "log":
+        return
+    proofs = {each.node: each for each in evidence.archive_access if each.url == state.url}
+    running = [each for each in evidence.config.data_nodes if each in evidence.status.nodes]
+    remedy = "Give every data node the same storage at backup.url, with the same key and access."
+    for node in running:
+        if node in proofs and proofs[node].error:
+            message = f"{node} cannot continue the backups: {proofs[node].error}"
+            yield critical(message, remedy, is_problem=True)
+    if unproven := [each for each in running if each not in proofs]:
+        message = f"access to the archive has not been checked by {', '.join(unproven)}"
+        yield warning(message, "If this lasts, upgrade or restart their agents.")
+
+
+def _verification(state: BackupState, now_s: float) -> Finding:
+    if state.last_verified_s is None:
+        return warning("no backup has been verified", _VERIFY)
+    message = f"last verified at {when(state.last_verified_s)} UTC"
+    is_old = now_s - state.last_verified_s > VERIFIED_AGE_MAX_S
+    return warning(message, _VERIFY) if is_old else ok(message)

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from primacy.backup.state import BackupState, read_state
+from primacy.backup.state import BackupState, NodeAccess, read_access, read_state
 from primacy.clock import Clock
 from primacy.cluster.control.status_reader import READ_WITHIN_S, read_snapshot
 from primacy.cluster.control.status_snapshot import ClusterStatus
@@ -29,6 +29,7 @@ class Evidence:
     """Of the nodes that are running."""
     drills: Sequence[Drill] = ()
     backup: BackupState | None = None
+    archive_access: Sequence[NodeAccess] = ()
     links: Sequence[LinkStatus] = ()
 
     @property
@@ -61,5 +62,6 @@ async def _read(config: Config, store: Store, status: ClusterStatus) -> Evidence
         vitals=[each for each in vitals if each.node in status.stores],
         drills=await read_drills(store),
         backup=await read_state(store) if config.backup.url else None,
+        archive_access=await read_access(store) if config.backup.url else (),
         links=(await site_status(store, status.read_at_s)).links,
     )

@@ -1,7 +1,7 @@
 """Backups of MySQL: what differs from `engines/mariadb/backup`.
 
 A base backup is a tar file of a local clone. The clone plugin does not report the position of a
-local copy, so the transactions that were logged while it ran are added to the backup.
+local copy, so a restore also replays the transactions that were logged while it ran.
 """
 
 import math
@@ -24,12 +24,22 @@ from primacy.engines.mariadb.seed import remove_history
 from primacy.engines.mysql.clone import require_space
 from primacy.engines.mysql.gtids import UUID_PREFIX, GtidNotes, parse_set, sequence_of
 from primacy.engines.mysql.server import read_status, read_upstream
-from primacy.engines.tools import UNTAR, run_tool
+from primacy.engines.tools import run_tool
+from primacy.engines.unpacking import BaseReader, unpack_tar
 from primacy.errors import Unavailable
 from primacy.model import ORIGIN
 from primacy.replication.gtid import GtidSet
 
 _TAIL_NAME = "primacy-log-tail"
+_LOCAL_TABLES = (
+    "slave_worker_info",
+    "slave_master_info",
+    "slave_relay_log_info",
+    "gtid_executed",
+    "innodb_table_stats",
+    "innodb_index_stats",
+)
+"""A loaded dump logs statements on these tables, at which the applier would stop."""
 _PREFIX = bytes.fromhex(UUID_PREFIX)
 _TAGGED_PREFIX = bytes(each << 1 for each in _PREFIX)
 """A tagged GTID event stores each byte of the UUID as a variable-length integer."""
@@ -77,6 +87,14 @@ class MySqlLogReader(LogReader):
 
 class MySqlBackupSource(MariaDbBackupSource):
     reader_class = MySqlLogReader
+    can_pause = True
+
+    @property
+    def _folder(self) -> Path:
+        return self._settings.layout.temporary / "backup-copy"  # The server must write to it.
+
+    def remove_leftovers(self) -> None:
+        shutil.rmtree(self._folder, ignore_errors=True)
 
     def _status(self, sql: Connection) -> Status:
         return read_status(sql, self._settings)
@@ -84,22 +102,25 @@ class MySqlBackupSource(MariaDbBackupSource):
     def _committed(self, sql: Connection) -> int:
         return _executed(sql)
 
-    def _copy(self, sql: Connection, out: IO[bytes], scratch: Path) -> tuple[int, str]:
-        folder = self._settings.layout.temporary / "backup-copy"  # The server must write to it.
-        shutil.rmtree(folder, ignore_errors=True)
+    def _copy(
+        self, sql: Connection, out: IO[bytes], scratch: Path, archived: int | None
+    ) -> tuple[int, str, int | None]:
+        self.remove_leftovers()
         require_space(self._settings)
         try:
             first = _executed(sql)
-            rows(sql, "CLONE LOCAL DATA DIRECTORY = %s", str(folder))
+            rows(sql, "CLONE LOCAL DATA DIRECTORY = %s", str(self._folder))
             last = _executed(sql)
+            included = last if archived is None else first
             with (scratch / _TAIL_NAME).open("wb") as tail:
-                if MySqlLogReader(self._settings).copy(first, last, tail, math.inf)[0] != last:
+                reader = MySqlLogReader(self._settings)
+                if included > first and reader.copy(first, last, tail, math.inf)[0] != last:
                     raise Unavailable("the binary log was reset meanwhile", hint="Try again.")
-            argv = ["tar", "--create", "--sparse", "--file=-", _TAIL_NAME, "-C", str(folder), "."]
-            run_tool(argv, scratch, sink=out)
+            argv = ["tar", "--create", "--sparse", "--hard-dereference", "--file=-", _TAIL_NAME]
+            run_tool([*argv, "-C", str(self._folder), "."], scratch, sink=out)
         finally:
-            shutil.rmtree(folder, ignore_errors=True)
-        return last, ""
+            self.remove_leftovers()
+        return last, "", included
 
 
 class MySqlRestorer(MariaDbRestorer):
@@ -114,14 +135,17 @@ class MySqlRestorer(MariaDbRestorer):
         "--replica-parallel-workers=1",
         "--performance-schema=OFF",
         "--auto-generate-certs=OFF",
+        *(f"--replicate-ignore-table=mysql.{each}" for each in _LOCAL_TABLES),
     )
     attach_statements = (
         "CHANGE REPLICATION SOURCE TO SOURCE_HOST = 'unused.invalid',"
         " RELAY_LOG_FILE = './relay.000001', RELAY_LOG_POS = 4",
     )
 
-    def _unpack(self, info: BaseInfo, base: IO[bytes], output: Path, relay: RelayLog) -> None:
-        run_tool(UNTAR, output, source=base)
+    def _extract(self, base: BaseReader, output: Path) -> None:
+        unpack_tar(base, output)
+
+    def _prepare(self, info: BaseInfo, output: Path, relay: RelayLog) -> None:
         with self._server(output) as (_, sql):
             rows(sql, "RESET REPLICA ALL")
         remove_history(output)

@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import IO
 
 from primacy.engines.archiving import (
     BaseInfo,
@@ -26,6 +25,7 @@ from primacy.engines.archiving import (
 from primacy.engines.mariadb.accounts import Login
 from primacy.engines.mariadb.backup import summary
 from primacy.engines.mariadb.backup.binlog import MAGIC
+from primacy.engines.mariadb.backup.mbstream import unpack_mbstream
 from primacy.engines.mariadb.backup.relay_log import RelayLog
 from primacy.engines.mariadb.backup.source import LONG_STATEMENT_S, connected
 from primacy.engines.mariadb.connection import Connection, rows, value
@@ -38,6 +38,7 @@ from primacy.engines.mariadb.seed import remove_history
 from primacy.engines.mariadb.settings import Programs
 from primacy.engines.seed import Report
 from primacy.engines.tools import Tool, run_tool, start_tool, sync_tree
+from primacy.engines.unpacking import BaseReader
 from primacy.errors import Corrupt, Rejected
 
 POLL_S = 0.1
@@ -77,23 +78,26 @@ class MariaDbRestorer:
         self._format: list[str] = []
         """The server options that the files of the last restore depend on."""
 
-    def restore(
-        self,
-        info: BaseInfo,
-        base: IO[bytes],
-        chunks: Iterator[Chunk],
-        target: Target,
-        output: Path,
-        report: Report,
+    def unpack(self, info: BaseInfo, base: BaseReader, output: Path) -> None:
+        output.mkdir(mode=0o700, exist_ok=True)
+        self._require_version(info.details["version"], output)
+        self._extract(base, output)
+
+    def can_continue(self, output: Path) -> bool:
+        """The server may have been killed in the middle of a statement that is not atomic."""
+        del output
+        return False
+
+    def replay(
+        self, info: BaseInfo, chunks: Iterator[Chunk], target: Target, output: Path, report: Report
     ) -> LogPoint:
         output = output.absolute()
-        output.mkdir(mode=0o700)
-        self._require_version(info.details["version"], output)
         self._format = [f"--{name}={info.details[name]}" for name in FORMAT_VARIABLES]
         relay = RelayLog(output, self._file_header, info)
-        self._unpack(info, base, output, relay)
+        report("preparing the base backup")
+        self._prepare(info, output, relay)
         for chunk in chunks:
-            if relay.add(chunk, info.position.sequence, target):
+            if relay.add(chunk, info.log_needed_after, target):
                 break
         report("starting a temporary server")
         with self._server(output) as (server, sql):
@@ -129,9 +133,11 @@ class MariaDbRestorer:
                 hint=f"Install {self.product} {series} and put its programs on PATH.",
             )
 
-    def _unpack(self, info: BaseInfo, base: IO[bytes], output: Path, relay: RelayLog) -> None:
+    def _extract(self, base: BaseReader, output: Path) -> None:
+        unpack_mbstream(base, output)
+
+    def _prepare(self, info: BaseInfo, output: Path, relay: RelayLog) -> None:
         del info, relay
-        run_tool([self._programs.unpack, "-x"], output, source=base)
         run_tool([self._programs.backup, "--no-defaults", "--prepare", "--target-dir=."], output)
         remove_history(output)
 

@@ -52,6 +52,8 @@ class MariaDbBackupSource:
     """Implements `BackupSource`."""
 
     reader_class = LogReader
+    can_pause = False
+    """The redo log goes into the same stream, and the server soon overwrites it."""
 
     def __init__(self, settings: MariaDbSettings) -> None:
         self._settings = settings
@@ -59,16 +61,19 @@ class MariaDbBackupSource:
         self._reader = self.reader_class(settings)
         self._epoch_row: EpochRow | None = None
 
-    def write_base(self, out: IO[bytes], scratch: Path) -> BaseInfo:
+    def write_base(self, out: IO[bytes], scratch: Path, archived: int | None = None) -> BaseInfo:
         # One connection throughout proves that the server was not replaced meanwhile.
         with self._connect(LONG_STATEMENT_S) as sql:
             rows(sql, "SET SESSION wait_timeout = %s", LONG_STATEMENT_S)
             self._clean_status(sql)
-            sequence, gtids = self._copy(sql, out, scratch)
+            sequence, gtids, log_start = self._copy(sql, out, scratch, archived)
             status = self._clean_status(sql)
             columns = ", ".join(f"@@{name} AS {name}" for name in ("version", *FORMAT_VARIABLES))
             details = {name: str(each) for name, each in rows(sql, f"SELECT {columns}")[0].items()}
-        return BaseInfo(status.position_of(sequence), {**details, "gtids": gtids})
+        return BaseInfo(status.position_of(sequence), {**details, "gtids": gtids}, log_start)
+
+    def remove_leftovers(self) -> None:
+        """Everything is in the scratch directory."""
 
     def acknowledged(self) -> Position:
         with self._connect() as sql:
@@ -123,8 +128,11 @@ class MariaDbBackupSource:
         days = float(variables.get("expire_logs_days", self._settings.log_days))
         return int(variables.get("binlog_expire_logs_seconds", days * DAY_S))
 
-    def _copy(self, sql: Connection, out: IO[bytes], scratch: Path) -> tuple[int, str]:
-        """Write the backup. Return its sequence, and the MariaDB GTIDs at which it ends."""
+    def _copy(
+        self, sql: Connection, out: IO[bytes], scratch: Path, archived: int | None
+    ) -> tuple[int, str, int | None]:
+        """Write the backup. Return its sequence, its MariaDB GTIDs, and `BaseInfo.log_start`."""
+        del archived
         layout, options = self._settings.layout, scratch.absolute() / "client.cnf"
         replace_file(options, [client_file(self._login, socket=layout.socket, data=layout.data)])
         argv = [self._settings.programs.backup, f"--defaults-file={options}", "--backup"]
@@ -142,7 +150,7 @@ class MariaDbBackupSource:
         # The reported GTIDs omit those written under another server's id, and a site's domain 0.
         logged = value(sql, "SELECT BINLOG_GTID_POS(%s, %s)", Path(found[1]).name, int(found[2]))
         gtids = f"{found[3]},{logged or ''}"
-        return sequence_of(gtids), gtids
+        return sequence_of(gtids), gtids, None
 
     def _committed(self, sql: Connection) -> int:
         """The position of snapshots moves on only after a commit has been acknowledged."""

@@ -6,14 +6,15 @@ at which it ended recovery is compared with the target afterwards.
 """
 
 import io
+import itertools
 import os
 import pwd
 import re
 import shutil
+import threading
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO
 
 from primacy.engines.archiving import (
     BaseInfo,
@@ -28,7 +29,8 @@ from primacy.engines.postgresql.backup.summary import Summariser
 from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.engines.postgresql.timelines import History, format_lsn, history_name
 from primacy.engines.seed import Report
-from primacy.engines.tools import DIRECTORY, UNTAR, run_tool, sync_tree
+from primacy.engines.tools import DIRECTORY, run_tool, sync_tree
+from primacy.engines.unpacking import BaseReader, unpack_tar
 from primacy.errors import Corrupt, Rejected, Unavailable
 
 _OPTIONS = (
@@ -67,31 +69,30 @@ class PostgresRestorer:
         self._bin_dir = bin_dir
         self._unix_user = unix_user
 
-    def restore(
-        self,
-        info: BaseInfo,
-        base: IO[bytes],
-        chunks: Iterator[Chunk],
-        target: Target,
-        output: Path,
-        report: Report,
-    ) -> LogPoint:
-        output.mkdir(mode=0o700)
+    def unpack(self, info: BaseInfo, base: BaseReader, output: Path) -> None:
+        output.mkdir(mode=0o700, exist_ok=True)
         self._require_version(info.details["version"], output)
-        run_tool(UNTAR, output, source=base)
+        unpack_tar(base, output)
+
+    def can_continue(self, output: Path) -> bool:
+        """Recovery can be repeated until it has ended, which removes both of these files."""
+        return (output / "backup_label").exists() or (output / "recovery.signal").exists()
+
+    def replay(
+        self, info: BaseInfo, chunks: Iterator[Chunk], target: Target, output: Path, report: Report
+    ) -> LogPoint:
         segments = _Segments(output / "pg_wal", info)
         end, time_s = info.position.sequence, None
         for chunk in map(WalChunk.read, chunks):
+            segments.add(chunk)
             if chunk.wal.end <= info.position.sequence:
                 continue
-            segments.add(chunk)
             reached, commit_s, is_last = _advance(chunk, target)
             end, time_s = max(end, reached), commit_s or time_s
             if is_last:
                 break
         segments.finish(end)
-        report(f"replaying WAL up to {format_lsn(end)}")
-        prepared = self._recover(output, segments.history.timeline_at(end), end)
+        prepared = self._recover(output, segments.history.timeline_at(end), end, report)
         sync_tree(output)
         outcome = "they hold their locks until you run COMMIT PREPARED or ROLLBACK PREPARED"
         warnings = prepared_warnings(prepared, outcome)
@@ -104,7 +105,7 @@ class PostgresRestorer:
             if has_checksums:
                 report("verifying page checksums")
                 self._run(output, "pg_checksums", "--check", DIRECTORY)
-            for encoded in self._query(output, "postgres", _DATABASES):
+            for encoded in self._query_cluster(output, _DATABASES):
                 database = os.fsdecode(bytes.fromhex(encoded))
                 report(f"reading the tables of {database}")
                 tables += int(self._query(output, database, _READ_TABLES)[0])
@@ -126,7 +127,7 @@ class PostgresRestorer:
                 hint=f"Install version {version} and put its programs on PATH.",
             )
 
-    def _recover(self, output: Path, timeline: int, end: int) -> list[str]:
+    def _recover(self, output: Path, timeline: int, end: int, report: Report) -> list[str]:
         """Replay the WAL, and return the names of the transactions that remain prepared."""
         for name in ("standby.signal", "promote"):
             (output / name).unlink(missing_ok=True)
@@ -135,7 +136,8 @@ class PostgresRestorer:
             for path in (output, *output.rglob("*")):
                 os.lchown(path, *owner)
         options = ("--restore-command=exit 1", f"--recovery-target-timeline={timeline}")
-        prepared = self._query(output, "postgres", _PREPARED, *options)
+        with _reporting(report, f"replaying WAL up to {format_lsn(end)}"):
+            prepared = self._query_cluster(output, _PREPARED, *options)
         text = (output / "pg_wal" / history_name(timeline + 1)).read_text()
         reached = History.parse(timeline + 1, text).starts[-1][1]
         if reached != end:
@@ -145,6 +147,16 @@ class PostgresRestorer:
                 hint=_OLDER_BACKUP,
             )
         return [bytes.fromhex(each).decode(errors="replace") for each in prepared]
+
+    def _query_cluster(self, pgdata: Path, sql: str, *options: str) -> list[str]:
+        """Run a query in any database, since the user may have dropped the usual ones."""
+        for database in ("postgres", "template1"):
+            try:
+                return self._query(pgdata, database, sql, *options)
+            except Unavailable as error:
+                if f'database "{database}"' not in error.what:
+                    raise
+        return self._query(pgdata, "template0", sql, *options)
 
     def _query(self, pgdata: Path, database: str, sql: str, *options: str) -> list[str]:
         """Run one line of SQL, and return the values of its column `result`."""
@@ -171,6 +183,24 @@ class PostgresRestorer:
                 account = pwd.getpwnam(name)
                 return account.pw_uid, account.pw_gid
         return None
+
+
+@contextmanager
+def _reporting(report: Report, message: str) -> Iterator[None]:
+    """Repeat a message with the elapsed time, since the server reports no progress itself."""
+    has_ended = threading.Event()
+
+    def repeat() -> None:
+        for seconds in itertools.count():
+            report(f"{message} ({seconds} s)")
+            if has_ended.wait(1):
+                return
+
+    threading.Thread(target=repeat, daemon=True).start()
+    try:
+        yield
+    finally:
+        has_ended.set()
 
 
 def _advance(chunk: WalChunk, target: Target) -> tuple[int, float | None, bool]:
@@ -202,13 +232,15 @@ class _Segments:
         self._directory = directory
         self._size = int(info.details["segment_bytes"])
         self.history = History.parse(int(info.details["timeline"]), info.details["history"])
+        is_repeated = (marker := directory.parent.parent / "wal-assembled").exists()
         for path in sorted(directory.glob("[0-9A-F]" * 24)):
             lsn = (int(path.name[8:16], 16) << 32) + int(path.name[16:], 16) * self._size
-            if int(path.name[:8], 16) in dict(self.history.starts):
+            if is_repeated or int(path.name[:8], 16) in dict(self.history.starts):
                 path.replace(self._path(lsn))  # A later timeline includes the earlier one's part.
         for path in list(directory.glob("[0-9A-F]*")):
             path.unlink()
         shutil.rmtree(directory / "archive_status", ignore_errors=True)
+        marker.touch()
 
     def add(self, chunk: WalChunk) -> None:
         self.history, wal, lsn = chunk.history, chunk.wal, chunk.wal.start

@@ -1,7 +1,7 @@
 """Takes base backups of the local server, reads its WAL, and retains WAL with a slot."""
 
-import re
 import secrets
+import tarfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -11,6 +11,7 @@ import msgspec
 import psycopg
 
 from primacy.engines.archiving import CHUNK_BYTES, BaseInfo, LogPoint, LogPurged
+from primacy.engines.postgresql.backup.base_stream import BaseStream
 from primacy.engines.postgresql.backup.chunks import Header, WalChunk
 from primacy.engines.postgresql.backup.names import CATALOG_QUERY
 from primacy.engines.postgresql.backup.records import PAGE_BYTES, WalRange
@@ -18,14 +19,15 @@ from primacy.engines.postgresql.config_file import Role, conninfo
 from primacy.engines.postgresql.connection import SESSION, socket_login
 from primacy.engines.postgresql.programs import Programs, data_version
 from primacy.engines.postgresql.settings import PostgresSettings
-from primacy.engines.postgresql.timelines import History, format_lsn, parse_lsn
+from primacy.engines.postgresql.timelines import History, format_lsn
 from primacy.engines.postgresql.wal import Wal
-from primacy.engines.tools import DIRECTORY, run_tool
 from primacy.errors import Unavailable
 from primacy.model import Epoch, Position
 
 SLOT = "primacy_archive"
-_BASE_OPTIONS = ("--pgdata=-", "--format=tar", "--wal-method=fetch", "--checkpoint=fast")
+_PIECE_BYTES = 1 << 20
+"""The smallest size of a segment."""
+_DATABASES = "SELECT datname, oid::int8, encoding, datallowconn FROM pg_database"
 _FLUSHED = """
 SELECT current_setting('primacy.role'), pg_current_wal_flush_lsn() - '0/0', ARRAY(
   SELECT max(flush_lsn) - '0/0' FROM pg_stat_replication
@@ -49,35 +51,58 @@ _ADVANCE_SLOT = (
 class PostgresBackupSource:
     """Implements `BackupSource`."""
 
+    can_pause = True
+
     def __init__(self, settings: PostgresSettings) -> None:
         self._settings = settings
         self._programs = Programs(settings)
         self._wal = Wal(settings, self._programs)
 
-    def write_base(self, out: IO[bytes], scratch: Path) -> BaseInfo:
+    def write_base(self, out: IO[bytes], scratch: Path, archived: int | None = None) -> BaseInfo:
+        """Without `archived`, the server must retain all WAL until the end, and then sends it."""
         del scratch
-        settings = self._settings
-        argv = [self._programs.path("pg_basebackup"), *_BASE_OPTIONS, "--no-manifest", "-v", "-w"]
-        argv += ["-h", DIRECTORY, "-p", str(settings.peer(settings.node).port)]
-        with self._connect() as sql:
-            # This temporary slot retains the WAL that pg_basebackup fetches at the end.
+        log_start = None
+        with self._connect(replication="true") as holder, self._connect(replication="true") as link:
             slot = f"primacy_backup_{secrets.token_hex(4)}"
-            sql.execute("SELECT pg_create_physical_replication_slot(%s, true, true)", [slot])
-            sql.execute("CHECKPOINT")  # Otherwise a standby's backup can end in the past.
-            output = run_tool([*argv, "-U", settings.superuser], settings.layout.sockets, sink=out)
-            history = self._wal.history()
-            databases = sql.execute("SELECT datname FROM pg_database WHERE datallowconn").fetchall()
-        if not (found := re.search(r"write-ahead log end point: (\S+)", output)):
-            raise Unavailable("pg_basebackup did not report its position", hint="Try again.")
+            holder.execute(f"CREATE_REPLICATION_SLOT {slot} TEMPORARY PHYSICAL (RESERVE_WAL)")
+            with self._connect() as sql:
+                sql.execute("CHECKPOINT")  # Otherwise a standby's backup can end in the past.
+            stream = BaseStream(link.pgconn)
+            start = stream.start(with_wal=archived is None)
+            if archived is not None:
+                log_start = max(start, archived)
+                self._write_wal(out, start, log_start)
+                holder.close()
+            for data in stream.data():
+                out.write(data)
+            end = stream.end()
+        history = self._wal.history()
+        with self._connect() as sql:
+            databases = sql.execute(_DATABASES).fetchall()
         details = {
-            "version": str(data_version(settings.layout.pgdata)),
-            "superuser": settings.superuser,
+            "version": str(data_version(self._settings.layout.pgdata)),
+            "superuser": self._settings.superuser,
             "timeline": str(history.timeline),
             "history": history.file_text(history.timeline),
             "segment_bytes": str(self._segment_bytes()),
-            "catalog": self._catalog([name for (name,) in databases]),
+            "catalog": self._catalog([name for name, _, _, is_open in databases if is_open]),
+            "encodings": msgspec.json.encode({each[1]: each[2] for each in databases}).decode(),
         }
-        return BaseInfo(history.position(parse_lsn(found[1])), details)
+        return BaseInfo(history.position(end), details, log_start and min(log_start, end))
+
+    def _write_wal(self, out: IO[bytes], start: int, end: int) -> None:
+        """Write tar members with the WAL up to `end`, from the segment that holds `start`."""
+        history, size = self._wal.history(), self._segment_bytes()
+        for first in range(start - start % size, end, size):
+            member = tarfile.TarInfo(f"pg_wal/{history.segment(first, size)}")
+            member.size, member.mode = min(size, end - first), 0o600
+            out.write(member.tobuf(tarfile.USTAR_FORMAT))
+            for lsn in range(first, first + member.size, _PIECE_BYTES):
+                out.write(self._read(history, lsn, min(lsn + _PIECE_BYTES, end)).data)
+            out.write(bytes(-member.size % tarfile.BLOCKSIZE))
+
+    def remove_leftovers(self) -> None:
+        """The server drops the slot when the connection ends."""
 
     def acknowledged(self) -> Position:
         with self._connect() as sql:
@@ -142,15 +167,18 @@ class PostgresBackupSource:
     def _catalog(self, databases: list[str]) -> str:
         found = []
         for name in databases:
-            with suppress(Unavailable), self._connect(name) as sql:  # It may have been dropped.
+            with (
+                suppress(Unavailable),
+                self._connect(dbname=name) as sql,
+            ):  # It may have been dropped.
                 found += sql.execute(CATALOG_QUERY).fetchall()
         return msgspec.json.encode(found).decode()
 
     @contextmanager
-    def _connect(self, database: str = "postgres") -> Iterator[psycopg.Connection[tuple[Any, ...]]]:
+    def _connect(self, **parameters: str) -> Iterator[psycopg.Connection[tuple[Any, ...]]]:
         try:
             with socket_login(self._settings) as login:
-                options = login | SESSION | {"dbname": database, "connect_timeout": "10"}
+                options = login | SESSION | {"connect_timeout": "10"} | parameters
                 with psycopg.connect(conninfo(options), autocommit=True) as connection:
                     yield connection
         except psycopg.Error as error:

@@ -4,14 +4,12 @@ The records pass through a short scratch log, so they get the same checks as on 
 """
 
 import math
-import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import IO
 
 import apsw
 
@@ -32,6 +30,7 @@ from primacy.engines.sqlite.storage.connection import StorageSettings
 from primacy.engines.sqlite.storage.enforcement import accept_merged_rows
 from primacy.engines.sqlite.storage.failures import ApplyFailed
 from primacy.engines.sqlite.storage.schema import OWN
+from primacy.engines.unpacking import BaseReader
 from primacy.errors import Corrupt
 from primacy.model import Position
 from primacy.replication.gtid import GtidSet
@@ -47,6 +46,7 @@ STATEMENTS_MAX = 10_000
 
 _LIMITS = LogLimits(file_bytes=16 << 20, cache_bytes=4 << 20)
 _VERBS = {images.Insert: "INSERT INTO", images.Update: "UPDATE", images.Delete: "DELETE FROM"}
+_FINISHING = "finishing"
 _HINT = "If the schema uses sqlite.functions or sqlite.extensions, add the cluster's --config."
 
 
@@ -56,18 +56,17 @@ class SqliteRestorer:
     def __init__(self, settings: StorageSettings) -> None:
         self._settings = settings
 
-    def restore(
-        self,
-        info: BaseInfo,
-        base: IO[bytes],
-        chunks: Iterator[Chunk],
-        target: Target,
-        output: Path,
-        report: Report,
+    def unpack(self, info: BaseInfo, base: BaseReader, output: Path) -> None:
+        del info
+        base.copy(output, 0, base.size_bytes)
+
+    def can_continue(self, output: Path) -> bool:
+        """The file records its position with every commit, until it is made a plain file."""
+        return not (output.parent / _FINISHING).exists()
+
+    def replay(
+        self, info: BaseInfo, chunks: Iterator[Chunk], target: Target, output: Path, report: Report
     ) -> LogPoint:
-        output.touch(mode=0o600)
-        with output.open("wb") as file:
-            shutil.copyfileobj(base, file, BATCH_BYTES)
         reached = LogPoint(info.position)
         try:
             with (
@@ -76,18 +75,19 @@ class SqliteRestorer:
             ):
                 for batch in _batches(chunks, info.position.sequence, target):
                     log.append_received(batch)
-                    while applied := applier.advance(log, until=log.end.index):
-                        last = applied[-1][0]
-                        reached = LogPoint(last.point.position, last.commit_time_us / 1e6)
-                    log.purge(keep_bytes=0, before_index=applier.position.index + 1)
+                    reached = _apply(applier, log, batch) or reached
         except (ApplyFailed, apsw.Error) as error:
             reason = error.what if isinstance(error, ApplyFailed) else error
             what = f"the log after {reached.position} cannot be replayed: {reason}"
             raise Corrupt(what, hint=_HINT) from error
         report("syncing the file")
         warnings = prepared_warnings(_prepared(output), "their changes are not included")
-        make_plain(output, keep_site=True, keep_shard=True)
+        (output.parent / _FINISHING).touch()
+        self._finish(output)
         return replace(reached, warnings=warnings)
+
+    def _finish(self, output: Path) -> None:
+        make_plain(output, keep_site=True, keep_shard=True)
 
     def check(self, output: Path, report: Report) -> str:
         report("running PRAGMA integrity_check")
@@ -121,6 +121,16 @@ class SqliteRestorer:
                         time_s = each.header.commit_time_us / 1e6
                         yield LoggedTransaction(before, time_s, statements)
                 log.purge(keep_bytes=0, before_index=after + 1)
+
+
+def _apply(applier: Applier, log: Log, batch: bytes) -> LogPoint | None:
+    """Apply the log, which ends with `batch`. An earlier attempt may have applied some of it."""
+    while applier.position.index < log.end.index and applier.advance(log, until=log.end.index):
+        pass
+    index = applier.position.index
+    log.purge(keep_bytes=0, before_index=min(index, log.end.index) + 1)
+    last = next((header for header, _ in decode(batch) if header.index == index), None)
+    return None if last is None else LogPoint(last.point.position, last.commit_time_us / 1e6)
 
 
 def _prepared(path: Path) -> set[str]:

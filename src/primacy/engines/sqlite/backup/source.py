@@ -36,13 +36,16 @@ CHUNK_BYTES = 8 << 20
 class SqliteSource:
     """Implements `BackupSource`."""
 
+    can_pause = True
+
     def __init__(self, settings: SqliteSettings) -> None:
         self._settings = settings
         self._log = settings.layout.data / LOG_NAME
         self._copier = LogCopier(self._log)
 
-    def write_base(self, out: IO[bytes], scratch: Path) -> BaseInfo:
+    def write_base(self, out: IO[bytes], scratch: Path, archived: int | None = None) -> BaseInfo:
         """Copy locally first, because the WAL cannot be reset while the database is being read."""
+        del archived
         copy = scratch / "copy"
         try:
             point = self._copy(copy)
@@ -53,6 +56,9 @@ class SqliteSource:
         with copy.open("rb") as file:
             shutil.copyfileobj(file, out, 1 << 20)
         return BaseInfo(point.position, {"gtids": str(gtids), "chain": str(point.chain)})
+
+    def remove_leftovers(self) -> None:
+        """The copy is in the scratch directory."""
 
     def _copy(self, into: Path) -> Point:
         path = database_in(self._settings.layout.data, self._settings.database)

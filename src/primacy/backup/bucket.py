@@ -1,0 +1,159 @@
+"""An archive's objects in S3, Google Cloud Storage or Azure Blob Storage."""
+
+import re
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from typing import IO, Any
+
+import obstore
+from obstore.exceptions import AlreadyExistsError, BaseError, GenericError
+from obstore.store import AzureStore, GCSStore, ObjectStore, S3Store
+
+from primacy.backup.directory import PAGE_OBJECTS, Stored
+from primacy.backup.location import Location
+from primacy.backup.parallel import SMALL_REQUESTS, in_order
+from primacy.errors import Rejected
+from primacy.runtime.environment import without_variables
+
+SINGLE_UPLOAD_BYTES_MAX = 32 << 20
+"""Larger objects need a multipart upload, which a crash can leave behind unseen."""
+
+_VENDOR = re.compile(r"^(aws|azure_storage|azure|google)_")
+_CREDENTIAL = re.compile(
+    r".*(key|secret|token|service_account|credentials|identity).*|(client|tenant)_id|role_.*"
+    r"|skip_signature|use_azure_cli"
+)
+_ENCRYPTION = re.compile(r"sse_.*|encryption_key")
+_ALIASES = {"endpoint_url": "endpoint", "endpoint_url_s3": "endpoint", "base_url": "endpoint"}
+_STATUS = re.compile(r"status code: (\d{3})")
+_TRANSIENT_CODES = re.compile(r"<Code>(RequestTimeout|OperationAborted|IncompleteBody)</Code>")
+_RETRIES = {"max_retries": 2, "retry_timeout": timedelta(seconds=2)}
+"""The library repeats only quick failures, which saves a long listing from starting again."""
+
+
+class Bucket:
+    """A backend of `Storage`. Its calls raise obstore's errors and `FileNotFoundError`."""
+
+    def __init__(self, location: Location, credentials: Mapping[str, str]) -> None:
+        """The URL's parameters override the credentials file, which overrides the environment."""
+        self._location = location
+        given = {key: value for key, value in credentials.items() if not self._is_in_url(key)}
+        self._config = given | location.options
+        self._has_credentials = any(map(_is_credential, given))
+        self._stores: dict[float, ObjectStore] = {}
+        self._lock = threading.Lock()
+
+    def is_transient(self, error: Exception) -> bool:
+        text = str(error)
+        if status := _STATUS.search(text):
+            is_busy = int(status[1]) in (408, 429) or (int(status[1]) >= 500 and status[1] != "501")
+            return is_busy or bool(_TRANSIENT_CODES.search(text))
+        is_permanent = re.search("redirect|certificate", text, re.IGNORECASE)
+        return isinstance(error, GenericError) and not is_permanent
+
+    def pages(self, prefix: str, after: str, timeout_s: float) -> Iterator[dict[str, Stored]]:
+        store = self.store(timeout_s)
+        for page in obstore.list(
+            store, prefix or None, offset=after or None, chunk_size=PAGE_OBJECTS
+        ):
+            yield {each["path"]: _stored(each) for each in page if each["path"] > after}
+
+    def folders(self, prefix: str, timeout_s: float) -> list[str]:
+        found = obstore.list_with_delimiter(self.store(timeout_s), prefix)
+        return [each.rpartition("/")[2] for each in found["common_prefixes"]]
+
+    def stat(self, name: str, timeout_s: float) -> Stored:
+        return _stored(obstore.head(self.store(timeout_s), name))
+
+    def get(self, name: str, file: IO[bytes], timeout_s: float) -> None:
+        for piece in obstore.get(self.store(timeout_s), name).stream(1 << 20):
+            file.write(piece)
+
+    def put(self, name: str, file: IO[bytes], timeout_s: float, *, replace: bool) -> None:
+        is_large = file.seek(0, 2) > SINGLE_UPLOAD_BYTES_MAX
+        file.seek(0)
+        data = iter(lambda: file.read(1 << 20), b"") if is_large else file.read()
+        options: dict[str, Any] = {"use_multipart": is_large, "max_concurrency": 2}
+        with suppress(*() if replace else (AlreadyExistsError,)):
+            mode: Any = None if replace else "create"
+            obstore.put(self.store(timeout_s), name, data, mode=mode, **options)
+
+    def delete(self, names: Sequence[str], timeout_s: float) -> None:
+        def delete_one(name: str) -> None:
+            with suppress(FileNotFoundError):
+                obstore.delete(self.store(timeout_s), name)
+
+        if len(names) > 1:
+            # Some stores lack bulk deletion, and some stop at the first object that is gone.
+            with suppress(BaseError, FileNotFoundError, NotImplementedError):
+                return obstore.delete(self.store(timeout_s), list(names))
+        list(in_order(delete_one, names, SMALL_REQUESTS))
+        return None
+
+    def store(self, timeout_s: float) -> ObjectStore:
+        """The library fixes the timeout when it creates a client, so each value has its own."""
+        with self._lock:
+            if timeout_s not in self._stores:
+                with without_variables(self._is_overridden):
+                    self._stores[timeout_s] = self._new_store(timeout_s)
+            return self._stores[timeout_s]
+
+    def _is_in_url(self, key: str) -> bool:
+        return _setting(key) in self._location.options
+
+    def _is_overridden(self, variable: str) -> bool:
+        """A key from the file must not be combined with, say, a token from the environment."""
+        key = variable.lower()
+        is_replaced = self._is_in_url(key) or (self._has_credentials and _is_credential(key))
+        return is_replaced and bool(_VENDOR.match(key))
+
+    def _new_store(self, timeout_s: float) -> ObjectStore:
+        location = self._location
+        kind: Any = {"s3": S3Store, "gs": GCSStore, "az": AzureStore}[location.scheme]
+        try:
+            store: ObjectStore = kind(
+                location.bucket,
+                prefix=location.prefix or None,
+                config=self._config,
+                client_options={"allow_http": True, "timeout": timedelta(seconds=timeout_s)},
+                retry_config=_RETRIES,
+            )
+        except (BaseError, ValueError, OSError) as error:
+            raise Rejected(
+                f"the settings for the archive {location.url} are invalid: {summary(error)}",
+                hint="See docs/guides/backups.md.",
+            ) from error
+        return store
+
+
+def _setting(key: str) -> str:
+    name = _VENDOR.sub("", key)
+    return _ALIASES.get(name, name)
+
+
+def _is_credential(key: str) -> bool:
+    return bool(_CREDENTIAL.fullmatch(_setting(key))) and not _ENCRYPTION.fullmatch(_setting(key))
+
+
+def _stored(found: Any) -> Stored:
+    return Stored(found["size"], found["last_modified"].timestamp())
+
+
+def has_timed_out(error: Exception) -> bool:
+    return "TimedOut" in str(error)
+
+
+def has_answered(error: Exception) -> bool:
+    return bool(_STATUS.search(str(error)))
+
+
+def summary(error: Exception) -> str:
+    """Leave out query strings and response bodies, which can contain signatures and key ids."""
+    code = re.search(r"<Code>(\w+)</Code>", str(error))
+    line = re.split(r"[\n<{]", str(error))[0]
+    line = re.sub(r"\?\S*| in [\d.]+.?s\b|, after \d+ retries.*?(?= - )", "", line)
+    cause = re.search("Connection refused|dns error|UnknownIssuer", str(error))
+    detail = "(timed out)" if has_timed_out(error) else f"({cause[0]})" if cause else ""
+    return f"{line[:300].rstrip()} {code[1] if code else detail}".rstrip(" .:")

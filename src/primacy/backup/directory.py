@@ -1,0 +1,120 @@
+"""An archive's objects as files. It needs no hard links, so SMB and FUSE mounts work too."""
+
+import errno
+import os
+import secrets
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, NamedTuple
+
+from primacy.runtime.files import PRIVATE, new_file, sync_directory
+
+STAGING = "staging/"
+PAGE_OBJECTS = 1000
+CREATE_WITHIN_S = 10.0
+"""An empty file that is older belongs to a process that died while it created the object."""
+
+_TRANSIENT = frozenset(
+    {errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.EHOSTDOWN, errno.ENOTCONN}
+)
+
+
+class Stored(NamedTuple):
+    size_bytes: int
+    modified_s: float
+
+
+class Directory:
+    """A backend of `Storage`. Its calls raise `OSError`, and cannot be timed out."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+
+    def is_transient(self, error: Exception) -> bool:
+        return isinstance(error, OSError) and error.errno in _TRANSIENT
+
+    def create(self) -> None:
+        self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        _sync(self.root.parent)
+
+    def pages(self, prefix: str, after: str, _timeout_s: float) -> Iterator[dict[str, Stored]]:
+        names = sorted(name for name in self._walk(prefix) if name > after)
+        for start in range(0, len(names), PAGE_OBJECTS):
+            page = {}
+            for name in names[start : start + PAGE_OBJECTS]:
+                with suppress(FileNotFoundError):
+                    page[name] = self.stat(name, 0)
+            yield page
+
+    def folders(self, prefix: str, _timeout_s: float) -> list[str]:
+        return [each.name for each in self._entries(prefix) if each.is_dir()]
+
+    def stat(self, name: str, _timeout_s: float) -> Stored:
+        found = os.stat(f"{self.root}/{name}")  # noqa: PTH116 - a Path costs more than the call.
+        return Stored(found.st_size, found.st_mtime)
+
+    def get(self, name: str, file: IO[bytes], _timeout_s: float) -> None:
+        with (self.root / name).open("rb") as source:
+            shutil.copyfileobj(source, file, 1 << 20)
+
+    def put(self, name: str, file: IO[bytes], _timeout_s: float, *, replace: bool) -> None:
+        path, staged = self.root / name, self.root / STAGING / secrets.token_hex(8)
+        if not replace and path.exists() and path.stat().st_size:
+            return
+        folders = [self.root / each for each in reversed(Path(name).parents[:-1])]
+        for folder in (staged.parent, *folders):  # Never the root, which may be unmounted.
+            if not folder.is_dir():
+                folder.mkdir(exist_ok=True)
+                _sync(folder.parent)
+        try:
+            with os.fdopen(new_file(staged), "wb") as out:
+                shutil.copyfileobj(file, out, 1 << 20)
+                out.flush()
+                os.fsync(out.fileno())
+            if replace or _claim(path, staged.stat().st_mtime):
+                staged.replace(path)
+        finally:
+            staged.unlink(missing_ok=True)
+        _sync(path.parent)
+
+    def delete(self, names: Sequence[str], _timeout_s: float) -> None:
+        for name in names:
+            (self.root / name).unlink(missing_ok=True)
+        for folder in {Path(name).parent for name in names if name.count("/") > 1}:
+            with suppress(OSError):  # It is not empty yet.
+                (self.root / folder).rmdir()
+
+    def _entries(self, prefix: str) -> list[os.DirEntry[str]]:
+        try:
+            with os.scandir(self.root / prefix) as entries:
+                return list(entries)
+        except FileNotFoundError:
+            self.root.stat()
+            return []
+
+    def _walk(self, prefix: str) -> Iterator[str]:
+        for entry in self._entries(prefix):
+            if entry.is_dir():
+                yield from self._walk(f"{prefix}{entry.name}/")
+            else:
+                yield prefix + entry.name
+
+
+def _claim(path: Path, now_s: float) -> bool:
+    """Reserve a name with an empty file, and return whether this process got it."""
+    try:
+        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE))
+    except FileExistsError:
+        found = path.stat()
+        return not found.st_size and found.st_mtime < now_s - CREATE_WITHIN_S
+    return True
+
+
+def _sync(directory: Path) -> None:
+    try:
+        sync_directory(directory)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # As on some network file systems.
+            raise

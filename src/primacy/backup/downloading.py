@@ -1,0 +1,156 @@
+"""Downloads log objects and the parts of base backups, several at a time. All calls block."""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import IO
+
+from primacy.backup.archive import PART_BYTES, Archive
+from primacy.backup.catalog import Base, LogObject
+from primacy.backup.envelope import damaged
+from primacy.backup.parallel import in_order
+from primacy.backup.storage import spool
+from primacy.backup.streams import file_of, pieces_of
+from primacy.backup.writing import CHUNK_HEADER
+from primacy.engines.archiving import Chunk
+from primacy.engines.seed import Report
+from primacy.errors import Corrupt, NotFound
+from primacy.model import Epoch, Position
+from primacy.runtime.files import PRIVATE
+
+LOG_TRANSFERS = 12
+
+Fetch = Callable[[Sequence[LogObject]], Iterator[tuple[LogObject, IO[bytes]]]]
+
+
+class LostPart(Corrupt):
+    """A part of a base backup is damaged or missing. Another base backup may do."""
+
+
+def parts(archive: Archive, base: Base, first: int, report: Report) -> Iterator[Iterable[bytes]]:
+    def download(number: int) -> list[bytes]:
+        try:
+            return list(archive.read(base.part_name(number), PART_BYTES))
+        except (Corrupt, NotFound) as error:
+            raise LostPart(error.what, hint=error.hint) from error
+
+    numbers = range(first, base.parts)
+    for number, pieces in zip(numbers, in_order(download, numbers), strict=True):
+        report(f"reading base backup {base.id}: {number / base.parts:.0%}")
+        yield pieces
+
+
+def fetched(archive: Archive, logs: Sequence[LogObject]) -> Iterator[tuple[LogObject, IO[bytes]]]:
+    """Yield each object in its stored form. A file is valid until the next one is requested."""
+
+    def download(log: LogObject) -> IO[bytes]:
+        with ExitStack() as stack:
+            file = stack.enter_context(spool())
+            archive.storage.download(log.name, file, log.size_bytes)
+            stack.pop_all()
+        return file
+
+    for log, file in zip(logs, in_order(download, logs, LOG_TRANSFERS, _close), strict=True):
+        with file:
+            yield log, file
+
+
+def _close(file: IO[bytes]) -> None:
+    file.close()
+
+
+def _following_merges(
+    archive: Archive, logs: Sequence[LogObject], fetch: Fetch
+) -> Iterator[tuple[LogObject, IO[bytes]]]:
+    """Replace an object that was merged into a larger one after it was listed."""
+    waiting, end = deque(logs), logs[-1].last if logs else None
+    while waiting and end is not None:
+        try:
+            for found in fetch(list(waiting)):
+                yield found
+                waiting.popleft()
+        except NotFound:
+            catalog, lost = archive.catalog(), waiting[0]
+            waiting = deque(catalog.logs_after(lost.after.sequence, end.sequence))
+            if not waiting or waiting[0].name == lost.name or not catalog.head.contains(end):
+                raise
+
+
+def read_chunks(
+    archive: Archive, logs: Sequence[LogObject], after: int, report: Report
+) -> Iterator[Chunk]:
+    """Yield the chunks of `logs` that end after a sequence, checking that each joins the last."""
+    files = _following_merges(archive, logs, lambda some: fetched(archive, some))
+    return _chunks(archive, files, logs, after, report)
+
+
+class LogCopy:
+    """The log of one restore on the local disk, so that the archive cannot stop a replay."""
+
+    def __init__(self, archive: Archive, directory: Path) -> None:
+        self._archive, self._directory = archive, directory
+        self._wanted: Sequence[LogObject] = ()
+        self._copied: list[LogObject] = []
+
+    def download(self, logs: Sequence[LogObject], report: Report) -> None:
+        """Copy and check the objects, except those that an earlier attempt has copied."""
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        self._wanted, self._copied = logs, []
+        for log, _ in _following_merges(self._archive, logs, self._fetch):
+            report(f"downloading the log at {log.after} of {logs[-1].last}")
+            self._copied.append(log)
+
+    def chunks(self, after: int, report: Report) -> Iterator[Chunk]:
+        return _chunks(self._archive, self._opened(self._copied), self._wanted, after, report)
+
+    def _fetch(self, logs: Sequence[LogObject]) -> Iterator[tuple[LogObject, IO[bytes]]]:
+        return self._opened(in_order(self._copy, logs, LOG_TRANSFERS))
+
+    def _opened(self, logs: Iterable[LogObject]) -> Iterator[tuple[LogObject, IO[bytes]]]:
+        for log in logs:
+            with self._path(log).open("rb") as file:
+                yield log, file
+
+    def _copy(self, log: LogObject) -> LogObject:
+        envelope, path = self._archive.envelope, self._path(log)
+        path.touch(mode=PRIVATE)
+        with path.open("r+b") as file:
+            with suppress(Corrupt):
+                deque(envelope.frames(log.name, file), maxlen=0)
+                return log
+            self._archive.storage.download(log.name, file, log.size_bytes)
+            deque(envelope.frames(log.name, file), maxlen=0)
+        return log
+
+    def _path(self, log: LogObject) -> Path:
+        return self._directory / Path(log.name).name
+
+
+def _chunks(
+    archive: Archive,
+    files: Iterator[tuple[LogObject, IO[bytes]]],
+    logs: Sequence[LogObject],
+    after: int,
+    report: Report,
+) -> Iterator[Chunk]:
+    is_first = True
+    for log, file in files:
+        report(f"reading the log at {log.after} of {logs[-1].last}")
+        for chunk in _chunks_in(file_of(archive.envelope.decode(log.name, file))):
+            if after < chunk.last.sequence <= min(log.last, logs[-1].last).sequence:
+                if chunk.after.sequence != after and not is_first:
+                    raise damaged(log.name, f"it does not continue from sequence {after}")
+                after, is_first = chunk.last.sequence, False
+                yield chunk
+    if logs and after < logs[-1].last.sequence:
+        raise damaged(logs[-1].name, f"the log ends early, at sequence {after}")
+
+
+def _chunks_in(file: IO[bytes]) -> Iterator[Chunk]:
+    while header := file.read(CHUNK_HEADER.size):
+        after_epoch, after, last_epoch, last, length = CHUNK_HEADER.unpack(header)
+        pieces = pieces_of(file, length)
+        span = Position(Epoch(after_epoch), after), Position(Epoch(last_epoch), last)
+        yield Chunk(*span, file_of(pieces))
+        deque(pieces, maxlen=0)

@@ -1,0 +1,170 @@
+"""The directories in which restores and base backups work, and the progress that one keeps."""
+
+import os
+import shutil
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from primacy.backup.parallel import spawn
+from primacy.engines.archiving import Target
+from primacy.engines.unpacking import Mark
+from primacy.errors import Conflict, Rejected
+from primacy.model import Position
+from primacy.runtime.files import lock_directory, replace_file, sync_directory
+
+FORMAT = 1
+SAVE_EVERY_S = 0.5
+_SCRATCH = ".backup-"
+_MODE = 0o711
+"""Under root, an engine's programs run as another user."""
+
+
+class Replay(msgspec.Struct, frozen=True):
+    """A replay that has begun to change the unpacked files."""
+
+    boot_id: str
+    """A replay does not sync its writes, so it can continue only until the host restarts."""
+    target: Target
+    end: Position
+
+
+class Progress(msgspec.Struct, frozen=True, kw_only=True):
+    format: int = FORMAT
+    archive_id: str = ""
+    base_id: str = ""
+    mark: Mark = Mark()
+    replay: Replay | None = None
+
+
+def boot_id() -> str:
+    with suppress(OSError):
+        return Path("/proc/sys/kernel/random/boot_id").read_text()
+    return ""
+
+
+def partial_directory(output: Path) -> Path:
+    """Where an unfinished restore to `output` keeps its work."""
+    return output.absolute().with_name(f".{output.name}.partial")
+
+
+def read_progress(directory: Path) -> Progress:
+    with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
+        found = msgspec.json.decode((directory / "progress").read_bytes(), type=Progress)
+        return found if found.format == FORMAT else Progress()
+    return Progress()
+
+
+@contextmanager
+def locked_directory(directory: Path) -> Iterator[Path]:
+    """Create or reuse a directory of this user, which no other process may use meanwhile."""
+    directory.mkdir(mode=0o700, exist_ok=True)
+    if not _is_own(directory):
+        raise Rejected(f"{directory} belongs to another user", hint="Remove it.")
+    directory.chmod(_MODE)
+    lock = lock_directory(directory)
+    try:
+        yield directory
+    finally:
+        os.close(lock)
+
+
+@contextmanager
+def scratch_directory(parent: Path | None) -> Iterator[Path]:
+    """A temporary directory. Those that killed processes have left in `parent` are removed."""
+    for old in Path(parent or tempfile.gettempdir()).glob(f"{_SCRATCH}*"):
+        with suppress(Conflict, OSError):
+            if _is_own(old) and (old / "in-use").exists():
+                os.close(lock_directory(old))
+                shutil.rmtree(old)
+    with (
+        tempfile.TemporaryDirectory(
+            prefix=_SCRATCH, dir=parent, ignore_cleanup_errors=True
+        ) as name,
+        locked_directory(Path(name).absolute()) as directory,
+    ):
+        (directory / "in-use").touch()
+        yield directory
+
+
+def _is_own(directory: Path) -> bool:
+    return not directory.is_symlink() and directory.stat().st_uid == os.geteuid()
+
+
+class Workspace:
+    """The directory of one restore. It implements `Journal`."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.data, self.log = directory, directory / "data", directory / "log"
+        self.progress = read_progress(directory)
+        self._changed: set[Path] = set()
+        self._pending: Mark | None = None
+        self._unsynced: set[Path] = set()
+        self._pending_lock, self._saving_lock = threading.Lock(), threading.Lock()
+
+    def save(self, progress: Progress) -> None:
+        replace_file(self.directory / "progress", [msgspec.json.encode(progress)])
+        self.progress = progress
+
+    def start_over(self, archive_id: str, base_id: str) -> None:
+        """Discard the data. The copied log stays, because it is checked before it is used."""
+        self.save(Progress())
+        for path in self.directory.iterdir():
+            if path.name not in ("lock", "in-use", "progress", self.log.name):
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+        sync_directory(self.directory)
+        self.save(Progress(archive_id=archive_id, base_id=base_id))
+
+    @contextmanager
+    def journaling(self) -> Iterator[None]:
+        """Sync the files and store the marks in the background, so that unpacking need not wait."""
+        has_ended = threading.Event()
+
+        def keep_saving() -> None:
+            while not has_ended.wait(SAVE_EVERY_S):
+                self._save_mark()
+
+        saver = spawn(keep_saving)
+        try:
+            yield
+        except BaseException:
+            has_ended.set()
+            with suppress(OSError):
+                saver.result()
+                self._save_mark()
+            raise
+        has_ended.set()
+        saver.result()
+
+    def changed(self, path: Path) -> None:
+        self._changed.add(path)
+
+    def reached(self, mark: Mark) -> None:
+        with self._pending_lock:
+            self._unsynced |= self._changed
+            self._pending, self._changed = mark, set()
+
+    def forget(self) -> None:
+        with self._saving_lock:
+            self._pending = None
+            self.save(replace(self.progress, mark=Mark()))
+
+    def _save_mark(self) -> None:
+        with self._saving_lock:
+            with self._pending_lock:
+                if (mark := self._pending) is None:
+                    return
+                paths, self._unsynced, self._pending = self._unsynced, set(), None
+            for path in paths | {each.parent for each in paths}:
+                with suppress(FileNotFoundError):  # It has been renamed or removed.
+                    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                    try:
+                        os.fsync(fd)
+                    finally:
+                        os.close(fd)
+            self.save(replace(self.progress, mark=mark))

@@ -1,0 +1,113 @@
+"""The primary's periodic look at the whole archive: the schedule, spot checks and retention."""
+
+import asyncio
+from contextlib import suppress
+
+from primacy.backup import inspection, retention
+from primacy.backup.archive import Archive
+from primacy.backup.catalog import Catalog
+from primacy.backup.state import CHANGED_KEY, announce_change
+from primacy.backup.uploading import remove_unfinished
+from primacy.backup.writing import LogArchiver
+from primacy.coordination.guarantees import DeclaredStore
+from primacy.coordination.jobs import Jobs
+from primacy.daemon.backup import base_job
+from primacy.daemon.backup.access import in_thread
+from primacy.daemon.backup.publisher import Publisher
+from primacy.daemon.components import Components, rng
+from primacy.errors import PrimacyError
+
+POLL_S = 1.0
+EVERY_S = 300.0
+RETRY_S = 30.0
+
+
+class Upkeep:
+    """Lasts as long as `log`. Each listing serves all duties, and none lists base backup parts."""
+
+    def __init__(
+        self,
+        parts: Components,
+        store: DeclaredStore,
+        publisher: Publisher,
+        archive: Archive,
+        log: LogArchiver,
+    ) -> None:
+        self._settings, self._clock = parts.config.backup, parts.clock
+        self._store, self._publisher, self._archive, self._log = store, publisher, archive, log
+        self._jobs = Jobs(store, parts.clock)
+        self._listings: asyncio.Queue[Catalog] = asyncio.Queue(1)
+        self.is_range_open = False
+        """Whether newly archived log extends the newest recoverable range."""
+
+    async def schedule(self) -> None:
+        seen = None
+        while True:
+            # Read the job first, because it announces its backup before it ends.
+            job = await base_job.active_job(self._jobs)
+            changes = (await self._store.range(CHANGED_KEY)).items
+            version = (changes, self._log.head.restarts, self._clock.now_s() // EVERY_S)
+            if version != seen:
+                self._consider(await in_thread(self._archive.catalog))
+                seen = version
+            age_s = self._clock.wall_s() - (self._publisher.state.last_backup_s or 0)
+            if job is None and (age_s >= self._settings.every_s or not self.is_range_open):
+                await base_job.request_backup(self._jobs)
+            self._publisher.report("schedule", base_job.lasting_failure(job) if job else "")
+            await self._clock.sleep(POLL_S)
+
+    def _consider(self, catalog: Catalog) -> None:
+        self._log.check_newest(catalog.head)
+        problems = catalog.problems
+        if (head_error := catalog.unreadable.get(catalog.head.name)) is not None:
+            self._log.is_head_lost = True  # It is written again at once.
+            problems.remove(head_error)
+        bases, ranges = catalog.whole_bases, catalog.ranges
+        verified = [self._publisher.state.last_verified_s, *map(catalog.verified_s, bases)]
+        self.is_range_open = catalog.reaches_end
+        self._publisher.report("contents", "; ".join(problems[:3]))
+        self._publisher.update(
+            recoverable_from_s=ranges[-1].base.time_s if ranges else None,
+            recoverable_to_s=ranges[-1].last_s if ranges else None,
+            backups=len(bases),
+            stored_bytes=catalog.stored_bytes,
+            last_backup_s=max((each.time_s for each in bases), default=None),
+            last_verified_s=max(filter(None, verified), default=None) if bases else None,
+        )
+        with suppress(asyncio.QueueEmpty):
+            self._listings.get_nowait()
+        self._listings.put_nowait(catalog)
+
+    async def maintain(self) -> None:
+        """Work on each new listing. A step that fails does not hold up the others."""
+        while True:
+            catalog, errors, is_changed = await self._listings.get(), [], False
+            for step in (self._remove_unfinished, self._spot_check, self._merge, self._prune):
+                try:
+                    is_changed |= await step(catalog)
+                except (PrimacyError, OSError) as error:
+                    errors.append(str(error))
+            self._publisher.report("retention", next(iter(errors), ""))
+            if errors:
+                await self._clock.sleep(RETRY_S)
+            if is_changed or errors:
+                await announce_change(self._store)
+
+    async def _remove_unfinished(self, catalog: Catalog) -> bool:
+        unfinished = catalog.uploads - {each.id for each in catalog.all_manifests}
+        if unfinished:
+            for each in unfinished & await base_job.abandoned_uploads(self._jobs):
+                await in_thread(remove_unfinished, self._archive, each)
+        return False
+
+    async def _spot_check(self, catalog: Catalog) -> bool:
+        return await in_thread(inspection.spot_check, self._archive, catalog, rng())
+
+    async def _merge(self, catalog: Catalog) -> bool:
+        await in_thread(retention.merge_logs, self._archive, catalog, self._clock.wall_s())
+        return False
+
+    async def _prune(self, catalog: Catalog) -> bool:
+        now_s = self._clock.wall_s()
+        cutoff_s = now_s - self._settings.retention_days * retention.DAY_S
+        return bool(await in_thread(retention.prune, self._archive, catalog, cutoff_s, now_s))

@@ -1,0 +1,92 @@
+"""An engine whose log has one byte for each position, and whose database is that log."""
+
+from types import SimpleNamespace
+
+from primacy.backup.claims import Claims
+from primacy.backup.restoring import plan_restore, read_chunks
+from primacy.backup.uploading import Upload, new_base_id, upload_base
+from primacy.backup.writing import LogArchiver
+from primacy.engines.archiving import BaseInfo, LogPoint, Target
+from primacy.model import Position
+
+START_S = 6000
+
+
+def ignore(_):
+    pass
+
+
+class Primary:
+    """`log` has the epoch of each record. Record n commits at START_S + n."""
+
+    can_pause = True
+    padding = b""
+    """Makes base backups larger."""
+
+    def __init__(self, archive, epoch=1, log=(), claims=(), archived_s=0, first_epoch=0):
+        self.archive, self.epoch, self.log = archive, epoch, [*log, epoch]
+        known = dict.fromkeys(range(epoch + 1), "id:original") | dict(claims)
+        self.archiver = LogArchiver(archive, self, self.end, Claims(known, archived_s), first_epoch)
+
+    @property
+    def end(self):
+        return Position(self.epoch, len(self.log))
+
+    def epoch_ends(self):
+        return {epoch: n for n, epoch in enumerate(self.log, 1) if epoch != self.epoch}
+
+    def read_log(self, after, until, out):
+        out.write(bytes(self.log[after.sequence : until.sequence]))
+        return LogPoint(until, START_S + until.sequence)
+
+    def write_base(self, out, scratch, archived):
+        """With `archived`, the copy ends there and relies on the archive for the rest."""
+        data = self.padding + bytes(self.log[:archived])
+        for start in range(0, len(data), 64):
+            out.write(data[start : start + 64])
+        return BaseInfo(self.end, {}, archived)
+
+    def write(self, *counts, saves_head=True):
+        for count in counts:
+            self.log += [self.epoch] * count
+            self.archiver.step(self.end)
+            if saves_head:
+                self.archiver.save_head()
+
+    def upload(self, scratch=None, **options):
+        clock = SimpleNamespace(wall_s=lambda: START_S + len(self.log))
+        upload = Upload(id=new_base_id(clock.wall_s()), node="a", scratch=scratch, **options)
+        return upload_base(self.archive, self, upload, clock)
+
+    def backup(self, **options):
+        self.archive.save(base := self.upload(**options))
+        return base
+
+
+class Engine:
+    def unpack(self, info, base, output):
+        base.copy(output, 0, base.size_bytes)
+
+    def can_continue(self, output):
+        return True
+
+    def replay(self, info, chunks, target, output, report):
+        log = output.read_bytes()
+        count = len(log.lstrip(b"\0"))
+        for chunk in chunks:
+            log += chunk.data.read()[max(0, count - chunk.after.sequence) :]
+            count = max(count, chunk.last.sequence)
+        output.write_bytes(log.lstrip(b"\0")[: target.sequence])
+        count = output.stat().st_size
+        return LogPoint(Position(log[-1], count), START_S + count)
+
+    def check(self, output, report):
+        return "fine"
+
+
+def restored(archive, sequence=None, *, catalog=None, base=None):
+    plan = plan_restore(catalog or archive.catalog(), Target(sequence), base)
+    log = list(b"".join(archive.read(plan.base.part_names[0])))
+    for chunk in read_chunks(archive, plan.logs, len(log), ignore):
+        log += chunk.data.read()[len(log) - chunk.after.sequence :]
+    return log[:sequence]
