@@ -30,15 +30,17 @@ class Sqlite(Section):
     readers: Annotated[int, Field(ge=1, le=64)] = 8
     """Queries that run at the same time on one node; further ones wait."""
     transaction_idle_s: Seconds = 5.0
-    """A write transaction that is idle for this long is rolled back."""
+    """A write transaction that is idle for this long is rolled back. If the key is not set, the
+    limit applies only while another client waits to write, and is one hour otherwise."""
     transaction_total_s: Seconds = 30.0
-    """A write transaction that is open for this long is rolled back."""
+    """A write transaction that is open for this long is rolled back. If the key is not set, the
+    limit applies only while another client waits to write, and is one hour otherwise."""
     statement_s: Seconds = 30.0
     """Time limit of one write request. Other writers wait while it runs."""
     transaction_max_mb: Annotated[int, Field(ge=16, le=1_048_576)] = 8192
     """Limit on the changes of one transaction. Updated and deleted rows count with their old
     values."""
-    read_idle_s: Seconds = 30.0
+    read_idle_s: Seconds = 120.0
     """A cursor or read-only transaction that is idle for this long is closed."""
     read_total_s: Seconds = 300.0
     """A cursor or read-only transaction that is open for this long is closed."""
@@ -51,3 +53,7 @@ class Sqlite(Section):
     """Writes are refused when less disk space than this is free."""
     clone_mb_s: Annotated[int, Field(ge=0, le=100_000)] = 200
     """Rate limit in MB/s when a replica is cloned from the primary; 0 means no limit."""
+
+    def if_set(self, key: Literal["transaction_idle_s", "transaction_total_s"]) -> float | None:
+        """The value of a time limit, or None if the configuration leaves it to the default."""
+        return float(getattr(self, key)) if key in self.model_fields_set else None

@@ -24,6 +24,8 @@ from primacy.sqlwire.protocol import ConnectionState
 STREAMS_MAX = 256
 POOLED_MAX = 32
 STREAM_IDLE_S = 30.0
+TRANSACTION_IDLE_S = 300.0
+"""Of a stream with an open transaction. The server ends one that blocks others much sooner."""
 POOLED_S = 10.0
 """How long after its login a connection is reused, and so how long a changed password works."""
 
@@ -64,7 +66,8 @@ class Pool:
         connection = stream.connection
         if not stream.is_closed and (stream.stored_sql or not stream.is_autocommit):
             baton = secrets.token_hex(24)
-            self._waiting[login, baton] = (stream, self._clock.now_s() + STREAM_IDLE_S)
+            idle_s = TRANSACTION_IDLE_S if connection.in_transaction else STREAM_IDLE_S
+            self._waiting[login, baton] = (stream, self._clock.now_s() + idle_s)
             return baton
         state = msgspec.msgpack.encode(connection.session_state)
         if stream.is_autocommit and len(self._pooled) < POOLED_MAX:

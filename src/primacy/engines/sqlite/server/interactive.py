@@ -13,14 +13,14 @@ from functools import partial
 import apsw
 from msgspec.structs import replace
 
-from primacy.engines.sqlite.server import participant
+from primacy.engines.sqlite.server import participant, transaction_limits
 from primacy.engines.sqlite.server.committer import Committer
 from primacy.engines.sqlite.server.execution import done_of, is_quick, job_failure, run_undoably
 from primacy.engines.sqlite.server.failures import ERRORS, failure_of
 from primacy.engines.sqlite.server.group import Group, rolled_back
 from primacy.engines.sqlite.server.jobs import Answer, Inbox, Job, Left
 from primacy.engines.sqlite.storage.failures import GroupLost, TooLarge, is_damage
-from primacy.sqlwire.protocol import ROLLED_BACK, Branch, Done, End, Failure, Run, raised_limit_s
+from primacy.sqlwire.protocol import ROLLED_BACK, Branch, Done, End, Failure, Run
 
 SHARE_S = 0.01
 """For how long a group waits for the transaction on top of it."""
@@ -36,6 +36,7 @@ class InteractiveTransaction:
         self._writer = committer.writer
         self._scope = self._writer.transaction()
         self._began_s = committer.clock.now_s()
+        self._blocking_since_s: float | None = None
         self._shared: list[tuple[Job, Run, Answer]] = []
         """What it has run on top of other transactions."""
         self.is_prepared = False
@@ -84,16 +85,17 @@ class InteractiveTransaction:
         """The client's next request. None if the transaction has to end, which the client learns
         from its next request."""
         inbox, group, now_s = self._inbox, self._group, self._committer.clock.now_s
-        until_s = self._deadline_s()
+        idle_since_s = now_s()
         while not inbox.is_aborting:
-            left_s = (self._began_s + SHARE_S if group.answers else until_s) - now_s()
+            until_s = self._began_s + SHARE_S if group.answers else self._deadline_s(idle_since_s)
+            left_s = until_s - now_s()
             if left_s <= 0:
                 if not (group.answers and await self._step_aside()):
                     return None
-                until_s = self._deadline_s()
+                idle_since_s = now_s()
             elif not inbox.held:
                 timer = asyncio.get_running_loop().call_later(left_s + 0.001, inbox.wake)
-                await inbox.news(wants_jobs=False)
+                await inbox.news(wants_jobs=not (group.answers or inbox.is_wanted))
                 timer.cancel()
             while inbox.held:
                 item = inbox.held.popleft()
@@ -103,11 +105,16 @@ class InteractiveTransaction:
                     item.answer(expired(item.request.number))
         return None
 
-    def _deadline_s(self) -> float:
-        limits, state = self._committer.limits, self._writer.client.state
-        return min(
-            self._began_s + raised_limit_s(state, limits.transaction_total_s),
-            self._committer.clock.now_s() + raised_limit_s(state, limits.transaction_idle_s),
+    def _deadline_s(self, idle_since_s: float) -> float:
+        is_blocking = self._inbox.is_wanted
+        if is_blocking and self._blocking_since_s is None:
+            self._blocking_since_s = self._committer.clock.now_s()
+        return transaction_limits.deadline_s(
+            self._committer.limits,
+            self._writer.client.state,
+            began_s=self._began_s,
+            idle_since_s=idle_since_s,
+            blocking_since_s=self._blocking_since_s if is_blocking else None,
         )
 
     async def _step_aside(self) -> bool:
@@ -174,8 +181,8 @@ def expired(number: int) -> Failure:
         Branch.CONFLICT,
         "the transaction was rolled back: it was idle or open for too long",
         "Call rollback() and run it again from its beginning. The limits are "
-        "sqlite.transaction_idle_s and sqlite.transaction_total_s;"
-        " PRAGMA time_limit_s raises both.",
+        "sqlite.transaction_idle_s and sqlite.transaction_total_s, by default 5 and 30 s while"
+        " another client waits to write; PRAGMA time_limit_s raises both.",
     )
 
 

@@ -86,6 +86,11 @@ class Inbox:
     def waiting_count(self) -> int:
         return len(self._waiting)
 
+    @property
+    def is_wanted(self) -> bool:
+        """Whether a client that has not given up is waiting for the writer."""
+        return any(not job.is_withdrawn for job in self._waiting)
+
     def put(self, job: Job) -> bool:
         """Returns False if the queue is full or refusing."""
         if self.is_refusing or len(self._waiting) >= self._waiting_max:

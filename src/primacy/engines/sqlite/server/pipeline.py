@@ -57,6 +57,8 @@ class Pipeline:
         self.inbox = Inbox(committer.limits.waiting_max)
         self.acks = 0
         """For how many replicas a commit waits."""
+        self.is_held = False
+        """A client's interactive transaction has the writer."""
         self._writer = committer.writer
         self._is_prepared = False
         self._group = Group(committer, self.inbox)
@@ -187,7 +189,11 @@ class Pipeline:
             first.answer(failure)
         else:
             transaction = InteractiveTransaction(committer, self.inbox, group)
-            await transaction.run(first)
+            self.is_held = True
+            try:
+                await transaction.run(first)
+            finally:
+                self.is_held = False
             if transaction.is_prepared:
                 await self._flush_directive()
 

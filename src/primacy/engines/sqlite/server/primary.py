@@ -277,13 +277,21 @@ class PrimaryRole:
             return await done
 
     async def beat(self) -> int:
-        """Write a heartbeat, or join the pending one, and return its number once acknowledged."""
+        """Write a heartbeat, or join the pending one, and return its number once acknowledged.
+
+        While a client's transaction holds the writer, the heartbeat stays queued and the number of
+        the previous one is returned.
+        """
         self._check_living()
         if self.write_access is not WriteAccess.OPEN:
             raise Conflict("writes are disabled", hint="Enable writes first.")
         if self._beat is None or self._beat.done():
             _, self._beat = self._put_own(Kind.HEARTBEAT)
-        number = await asyncio.shield(self._beat)
+        beat = self._beat
+        await asyncio.wait([beat], timeout=MARKER_WAIT_S)
+        if not beat.done() and self.pipeline.is_held:
+            return self._state.heartbeat
+        number = await asyncio.shield(beat)
         self._state.on_heartbeat(number)
         return number
 

@@ -19,11 +19,12 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     readers: int = 8
     """The number of reader threads."""
     login_s: float = 5.0
-    transaction_idle_s: float = 5.0
-    """A write transaction that is idle for this long is rolled back."""
-    transaction_total_s: float = 30.0
-    """A write transaction that is open for this long is rolled back."""
-    read_idle_s: float = 30.0
+    transaction_idle_s: float | None = None
+    """A write transaction that is idle for this long is rolled back. For None, see
+    `transaction_limits.py`."""
+    transaction_total_s: float | None = None
+    """The same for a write transaction that is open for this long."""
+    read_idle_s: float = 120.0
     """The idle limit of a cursor or read-only transaction, which prevents WAL truncation."""
     read_total_s: float = 300.0
     statement_s: float = 30.0
@@ -136,15 +137,17 @@ def _problems(spec: Spec) -> list[str]:
         f"epoch = {spec.epoch}: must not be negative": spec.epoch >= 0,
         f"readers = {limits.readers}: must be from 1 to 64": 1 <= limits.readers <= 64,
         f"group_max = {limits.group_max}: must be at least 1": limits.group_max >= 1,
-        "every time limit must be above 0": min(
-            limits.login_s,
-            limits.transaction_idle_s,
-            limits.transaction_total_s,
-            limits.read_idle_s,
-            limits.read_total_s,
-            limits.statement_s,
-            limits.requests_keep_s,
-        )
-        > 0,
+        "every time limit must be above 0": all(
+            limit_s is None or limit_s > 0
+            for limit_s in (
+                limits.login_s,
+                limits.transaction_idle_s,
+                limits.transaction_total_s,
+                limits.read_idle_s,
+                limits.read_total_s,
+                limits.statement_s,
+                limits.requests_keep_s,
+            )
+        ),
     }
     return [what for what, holds in checks.items() if not holds]
