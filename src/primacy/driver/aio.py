@@ -91,8 +91,7 @@ class AsyncConnection(ConnectionAttributes):
         return self._session.isolation_level
 
     async def __aenter__(self) -> Self:
-        self._session.core.report_abort()
-        self._session.core.forget_abort()
+        self._session.enter_block()
         return self
 
     async def __aexit__(
@@ -139,25 +138,23 @@ class AsyncCursor(CursorAttributes):
         self._results.lastrowid = self._session.core.state.last_rowid
 
     async def fetchone(self) -> Any:
-        if rows := self._results.rows:
+        if (rows := self._results.rows) and not self._session.core.is_closed:
             return self._made(rows.popleft())
         row = await self.connection.run(self._session.row(self._results))
         return None if row is None else self._made(row)
 
     async def fetchmany(self, size: int | None = None) -> list[Any]:
-        found: list[Any] = []
-        for _ in range(self.arraysize if size is None else size):
-            row = await self.connection.run(self._session.row(self._results))
-            if row is None:
-                break
-            found.append(self._made(row))
-        return found
+        return await self._fetch(self.arraysize if size is None else size)
 
     async def fetchall(self) -> list[Any]:
+        return await self._fetch(-1)
+
+    async def _fetch(self, size: int) -> list[Any]:
         found: list[Any] = []
-        while (row := await self.connection.run(self._session.row(self._results))) is not None:
-            found += map(self._made, (row, *self._results.rows))
-            self._results.rows.clear()
+        while len(found) != size:
+            if (row := await self.connection.run(self._session.row(self._results))) is None:
+                break
+            self._take_rows(row, found, size)
         return found
 
     async def __aiter__(self) -> AsyncIterator[Any]:

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from primacy.driver import rows
+from primacy.driver import stdlib
 from primacy.driver.conversion import PARSE_COLNAMES, Converter, convert, converter_for
 from primacy.driver.exceptions import NotSupportedError, ProgrammingError
 from primacy.driver.results import Results
@@ -35,9 +35,10 @@ class ConnectionAttributes:
 
     @autocommit.setter
     def autocommit(self, value: int) -> None:
+        self._session.core.check_open()
         if not isinstance(value, bool) and value != LEGACY_TRANSACTION_CONTROL:
             raise ValueError("autocommit must be True, False or LEGACY_TRANSACTION_CONTROL")
-        if value is True and self.in_transaction:
+        if value is True and (self.in_transaction or self.is_aborted):
             self._commit_now()
         self._session.is_autocommit = value is True
         self._session.is_manual = value is False
@@ -69,6 +70,11 @@ class ConnectionAttributes:
         return self._session.core.is_aborted
 
     @property
+    def abort_count(self) -> int:
+        """How many transactions this connection has lost. A `rollback` does not reset it."""
+        return self._session.core.abort_count
+
+    @property
     def session_state(self) -> ConnectionState:
         """The connection's pragmas and counters."""
         return self._session.core.state
@@ -84,11 +90,13 @@ class ConnectionAttributes:
 
     @property
     def in_transaction(self) -> bool:
+        self._session.core.check_open()
         return self._session.core.is_in_transaction
 
     @property
     def total_changes(self) -> int:
         """Rows changed through this connection."""
+        self._session.core.check_open()
         return self._session.core.state.total_changes
 
     @property
@@ -117,6 +125,8 @@ class CursorAttributes:
     connection: ConnectionAttributes
     _converters: tuple[object, list[Converter | None]] = (None, [])
     """The columns of a result, and the converter of each."""
+    _stand_in: tuple[object, Any] = (None, None)
+    """The columns of a result, and a cursor of sqlite3 that has the same."""
 
     def __init__(self, session: Session, row_factory: RowFactory | None) -> None:
         self.arraysize = 1
@@ -145,6 +155,13 @@ class CursorAttributes:
     def lastrowid(self) -> int | None:
         return self._results.lastrowid
 
+    def _take_rows(self, first: Row, found: list[Any], size: int) -> None:
+        """Add `first` and the rows that arrived with it to `found`, until that has `size`."""
+        found.append(self._made(first))
+        arrived = self._results.rows
+        while arrived and len(found) != size:
+            found.append(self._made(arrived.popleft()))
+
     def _made(self, row: Row) -> Any:
         values: tuple[Any, ...] = row  # Any: what the text factory makes.
         text, detect, factory = (
@@ -160,6 +177,9 @@ class CursorAttributes:
             values = tuple(convert(value, converter, text) for value, converter in pairs)
         if factory is None:
             return values
-        if getattr(factory, "__module__", "") == "sqlite3":  # Its Row accepts only its own cursors.
-            factory = rows.Row
+        if stdlib.ROW in getattr(factory, "__mro__", ()):
+            if self._stand_in[0] is not (columns := self._results.columns):
+                names = tuple(each[0] for each in self.description or ())
+                self._stand_in = columns, stdlib.cursor_with(names)
+            return factory(self._stand_in[1], values)
         return factory(self, values)

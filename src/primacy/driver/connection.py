@@ -205,6 +205,7 @@ class Connection(ConnectionAttributes):
         With None, each statement commits by itself. With any other level, INSERT, UPDATE, DELETE
         and REPLACE begin a transaction that holds the write lock until `commit`.
         """
+        self._session.core.check_open()
         return self._session.isolation_level
 
     @isolation_level.setter
@@ -216,14 +217,14 @@ class Connection(ConnectionAttributes):
 
     def interrupt(self) -> None:
         """Cancel the queued or running request. Call this from another thread."""
+        self._session.core.check_open()
         number = self._session.core.outstanding
         if number:
             self._runner.send_aside(frame_of(Cancel(number)))
 
     def __enter__(self) -> Self:
-        self._session.core.check_open()
-        self._session.core.report_abort()
-        self._session.core.forget_abort()
+        self._check_usable()
+        self._session.enter_block()
         return self
 
     def __exit__(
@@ -291,7 +292,7 @@ class Cursor(CursorAttributes):
         return self
 
     def executemany(self, sql: str, rows: Iterable[Given], *, idempotency_key: str = "") -> Self:
-        """Run a statement once for each row of parameters, in one round trip."""
+        """Run a statement once for each row of parameters. If one fails, all are undone."""
         self._run(self._session.execute_many(self._results, sql, rows, key=idempotency_key))
         return self
 
@@ -310,36 +311,40 @@ class Cursor(CursorAttributes):
         self._results.lastrowid = self._session.core.state.last_rowid
 
     def fetchone(self) -> Any:
-        if rows := self._results.rows:
+        if (rows := self._results.rows) and not self._session.core.is_closed:
             return self._made(rows.popleft())
         row = self._run(self._session.row(self._results))
         return None if row is None else self._made(row)
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
-        found = []
-        for _ in range(self.arraysize if size is None else size):
-            row = self._run(self._session.row(self._results))
-            if row is None:
-                break
-            found.append(self._made(row))
-        return found
+        """Return up to `size` rows, or all of them if it is negative."""
+        return self._fetch(self.arraysize if size is None else size)
 
     def fetchall(self) -> list[Any]:
-        return list(self)
+        return self._fetch(-1)
 
-    def __iter__(self) -> Iterator[Any]:
-        while (row := self._run(self._session.row(self._results))) is not None:
-            yield self._made(row)
-            while self._results.rows:
-                yield self._made(self._results.rows.popleft())
+    def _fetch(self, size: int) -> list[Any]:
+        found: list[Any] = []
+        while len(found) != size:
+            if (row := self._run(self._session.row(self._results))) is None:
+                break
+            self._take_rows(row, found, size)
+        return found
+
+    def __iter__(self) -> Self:
+        return self
 
     def __next__(self) -> Any:
+        if (rows := self._results.rows) and not self._session.core.is_closed:
+            return self._made(rows.popleft())
         row = self._run(self._session.row(self._results))
         if row is None:
             raise StopIteration
         return self._made(row)
 
     def close(self) -> None:
+        """Discard the remaining rows. `rowcount`, `lastrowid` and `description` stay readable."""
+        self._session.core.check_open()
         if not self._results.is_closed:
             self._run(self._session.discard(self._results))
             self._results.is_closed = True

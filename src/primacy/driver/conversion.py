@@ -1,13 +1,14 @@
 """Adapters, which convert parameters, and converters, which convert result columns.
 
-They work as in Python's sqlite3. Those registered with sqlite3 itself are used as a fallback. It is
-imported only then, because most programs never need it.
+They work as in Python's sqlite3. Those registered with sqlite3 itself apply too, unless the same
+type has one here. That package is imported late, because most programs never need it.
 """
 
 import re
 from collections.abc import Callable
 from typing import Any
 
+from primacy.driver import stdlib
 from primacy.driver.exceptions import ProgrammingError
 
 Converter = Callable[[bytes], Any]
@@ -19,14 +20,13 @@ adapters: dict[tuple[type, Any], Callable[[Any], Any]] = {}
 converters: dict[str, Converter] = {}
 
 _MISSING: Any = object()
-_TYPE_IN_NAME = re.compile(r"\[([^]]*)\]")
+_PLAIN = frozenset((kind, stdlib.PROTOCOL) for kind in (int, float, str, bytes, type(None)))
+_TYPE_IN_NAME = re.compile(r"\[([^][]*)\]")
 
 
 def register_adapter(kind: type, adapter: Callable[[Any], Any], /) -> None:
     """Convert parameters of exactly this type into a value that SQLite can store."""
-    import sqlite3
-
-    adapters[kind, sqlite3.PrepareProtocol] = adapter
+    adapters[kind, stdlib.PROTOCOL] = adapter
 
 
 def register_converter(type_name: str, converter: Converter, /) -> None:
@@ -34,7 +34,20 @@ def register_converter(type_name: str, converter: Converter, /) -> None:
     converters[type_name.upper()] = converter
 
 
-def adapt(value: object, protocol: Any = _MISSING, default: Any = _MISSING, /) -> Any:
+def adapter_for(kind: type) -> Callable[[Any], Any] | None:
+    """The adapter that the application has registered for exactly this type, here or in sqlite3."""
+    key = kind, stdlib.PROTOCOL
+    adapter = adapters.get(key) or stdlib.sqlite3.adapters.get(key)
+    # Its default adapters for dates do what the driver does, but warn from Python 3.12 on.
+    return None if getattr(adapter, "__module__", "") == "sqlite3.dbapi2" else adapter
+
+
+def adapts_plain_values() -> bool:
+    """Whether an adapter is registered for a type that SQLite can store as it is."""
+    return not (_PLAIN.isdisjoint(adapters) and _PLAIN.isdisjoint(stdlib.sqlite3.adapters))
+
+
+def adapt(value: object, protocol: Any = _MISSING, /, default: Any = _MISSING) -> Any:
     """Apply the value's adapter or `__conform__` method. Without one, return `default` or raise."""
     import sqlite3
 
@@ -63,5 +76,7 @@ def convert(value: object, converter: Converter | None, text_factory: Converter)
         return text_factory(value.encode()) if is_custom and isinstance(value, str) else value
     if value is None:
         return None
+    if isinstance(value, float):
+        value = stdlib.text_of(value)
     data = value if isinstance(value, bytes) else str(value).encode()
     return converter(data) if data else None

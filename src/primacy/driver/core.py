@@ -104,12 +104,16 @@ class Core:
         self._is_begin_pending = False
         self.is_aborted = False
         """The transaction ended against the caller's will. Nothing may continue it."""
+        self.abort_count = 0
+        self._abort_reason = ""
         self._is_cut_short = False
         """The caller has not been told of the abort yet."""
         self._unknown_commit: OutcomeUnknown | None = None
         self.state = ConnectionState()
         self._state_generation = 1
         """The connection whose server knows `state`."""
+        if not target.foreign_keys:
+            self.adopt_state(ConnectionState(pragmas={"foreign_keys": 0}))
         self.is_closed = False
         self.cluster = ""
         self.trace: Callable[[Sequence[Statement]], None] | None = None
@@ -159,7 +163,8 @@ class Core:
             if isinstance(error, Rejected) and not error.what.startswith(ROLLED_BACK):
                 self.defer_begin()  # An invalid statement does not end a transaction.
             else:
-                self.is_aborted, self._is_cut_short = True, not isinstance(error, Error)
+                self._abort(error.what if isinstance(error, Error) else "")
+                self._is_cut_short = not isinstance(error, Error)
             raise
 
     def _run_with_key(self, asked: Asked) -> Steps[Done]:
@@ -386,7 +391,7 @@ class Core:
                 total = self.state.total_changes + count
                 self.state = ConnectionState(rowid, count, total, self.state.pragmas)
         elif self.is_in_transaction and not answer.is_in_transaction:
-            self.is_aborted = True
+            self._abort(answer.what)
         self.is_in_transaction = answer.is_in_transaction
         return answer
 
@@ -409,8 +414,13 @@ class Core:
     def _forget(self) -> None:
         self._line, self._is_begin_pending = None, False
         if self.is_in_transaction:
-            self.is_aborted, self.is_in_transaction = True, False
+            self._abort("its connection was lost")
             self.state = after_transaction(self.state)
+
+    def _abort(self, reason: str) -> None:
+        self.is_aborted, self.is_in_transaction = True, False
+        self.abort_count += 1
+        self._abort_reason = reason.removeprefix(f"{ROLLED_BACK}: ")
 
     def _number(self) -> int:
         self._last_number += 1
@@ -425,8 +435,10 @@ class Core:
                 hint=FROM_THE_BEGINNING,
             )
         if self.is_aborted:
+            reason = f" ({self._abort_reason})" if self._abort_reason else ""
             raise TransactionAborted(
-                "the transaction was rolled back and cannot be continued", hint=FROM_THE_BEGINNING
+                f"the transaction was rolled back and cannot be continued{reason}",
+                hint=FROM_THE_BEGINNING,
             )
 
     def check_open(self) -> None:

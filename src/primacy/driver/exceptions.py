@@ -14,17 +14,23 @@ Error
       +- Unavailable         nothing was applied, and a retry may succeed
       +- OutcomeUnknown      it may have been applied
       +- Conflict            the transaction timed out, or a key or token does not match
+
+The classes also derive from those of sqlite3, so that `except sqlite3.IntegrityError` works.
 """
 
 from primacy import errors
+from primacy.driver.stdlib import sqlite3
 from primacy.sqlwire.protocol import Branch, Failure, Kind
 
+NOT_APPLIED = "The statement was not applied."
+"""The server's hint for SQLite's own errors."""
 
-class Warning(Exception):  # noqa: A001 - PEP 249 names it so.
+
+class Warning(sqlite3.Warning):  # noqa: A001 - PEP 249 names it so.
     """Required by PEP 249, but never raised."""
 
 
-class Error(errors.PrimacyError):
+class Error(errors.PrimacyError, sqlite3.Error):
     """The base class of all driver errors.
 
     `sqlite_errorcode` and `sqlite_errorname` are as in sqlite3, or 0 and "" if the error did not
@@ -33,39 +39,43 @@ class Error(errors.PrimacyError):
 
     def __init__(self, what: str, *, hint: str, code: int = 0, name: str = "") -> None:
         super().__init__(what, hint=hint)
+        self.is_from_sqlite = bool(code) and hint == NOT_APPLIED
+        """Whether a SQLite file would have given the same error."""
+        if self.is_from_sqlite:  # Programs parse SQLite's messages.
+            self.args = (what,)
         self.sqlite_errorcode = code
         self.sqlite_errorname = name
 
 
-class InterfaceError(Error, errors.Rejected):
+class InterfaceError(Error, errors.Rejected, sqlite3.InterfaceError):
     pass
 
 
-class DatabaseError(Error):
+class DatabaseError(Error, sqlite3.DatabaseError):
     pass
 
 
-class DataError(DatabaseError, errors.Rejected):
+class DataError(DatabaseError, errors.Rejected, sqlite3.DataError):
     pass
 
 
-class OperationalError(DatabaseError):
+class OperationalError(DatabaseError, sqlite3.OperationalError):
     pass
 
 
-class IntegrityError(DatabaseError, errors.Rejected):
+class IntegrityError(DatabaseError, errors.Rejected, sqlite3.IntegrityError):
     pass
 
 
-class InternalError(DatabaseError, errors.Rejected):
+class InternalError(DatabaseError, errors.Rejected, sqlite3.InternalError):
     pass
 
 
-class ProgrammingError(DatabaseError, errors.Rejected):
+class ProgrammingError(DatabaseError, errors.Rejected, sqlite3.ProgrammingError):
     pass
 
 
-class NotSupportedError(DatabaseError, errors.Rejected):
+class NotSupportedError(DatabaseError, errors.Rejected, sqlite3.NotSupportedError):
     pass
 
 
@@ -79,6 +89,10 @@ class TransactionStateError(ProgrammingError, OperationalError):
 
 class ConnectionClosed(InterfaceError, ProgrammingError):
     """The application has closed the connection. sqlite3 raises `ProgrammingError`."""
+
+
+class InvalidIsolationLevel(InterfaceError, ValueError):
+    """sqlite3 raises `ValueError`."""
 
 
 class IntegerOverflow(DataError, OverflowError):

@@ -3,8 +3,9 @@
 import datetime
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from typing import Any
 
-from primacy.driver.conversion import adapt, adapters
+from primacy.driver.conversion import adapt, adapter_for, adapts_plain_values
 from primacy.driver.exceptions import DataError, IntegerOverflow, ProgrammingError
 from primacy.sqlwire.keywords import parameter_names
 from primacy.sqlwire.protocol import Parameters, Value
@@ -13,12 +14,12 @@ Given = Sequence[object] | Mapping[str, object]
 
 _INTEGER_MIN, _INTEGER_MAX = -(2**63), 2**63 - 1
 _PLAIN = frozenset({str, float, bytes, type(None)})
-_BUILT_IN = (str, float, bytes, type(None), int, datetime.date, datetime.time)
+_BUILT_IN = _PLAIN | {int, bool, datetime.date, datetime.datetime, datetime.time}
 
 
 def parameters_of(given: Given, sql: str = "") -> Parameters:
     """Convert a sequence or mapping. Raises `ProgrammingError` for unsupported types."""
-    if type(given) is tuple and not adapters:  # Usually no value needs converting.
+    if type(given) is tuple and not adapts_plain_values():  # Usually nothing needs converting.
         for value in given:
             kind = type(value)
             if kind not in _PLAIN and (
@@ -57,11 +58,7 @@ def _named(given: Mapping[str, object], sql: str) -> Parameters:
 
 
 def value_of(value: object, place: str) -> Value:
-    has_adapter = adapters and any(kind is type(value) for kind, _ in adapters)
-    if has_adapter or not isinstance(value, _BUILT_IN):
-        with suppress(ProgrammingError):  # Reported below, with the parameter's place.
-            value = adapt(value)
-    match value:
+    match value := _adapted(value):
         case None:
             return None
         case float():
@@ -82,7 +79,29 @@ def value_of(value: object, place: str) -> Value:
         case datetime.date() | datetime.time():
             return value.isoformat()
         case _:
-            raise ProgrammingError(
-                f"parameter {place} is of type {type(value).__name__}, which is not supported",
-                hint="Values are None, int, float, str, bytes, dates and times. Use an adapter.",
-            )
+            return _buffer_of(value, place)
+
+
+def _adapted(value: object) -> object:
+    if adapter := adapter_for(type(value)):
+        return adapter(value)
+    if type(value) in _BUILT_IN:
+        return value
+    if hasattr(value, "__conform__"):
+        return adapt(value, default=value)
+    # A subclass such as pandas' Timestamp must be stored in the same form as its base class.
+    for kind in (datetime.datetime, datetime.date, datetime.time):
+        if isinstance(value, kind):
+            return adapter(value) if (adapter := adapter_for(kind)) else value
+    return value
+
+
+def _buffer_of(value: Any, place: str) -> bytes:
+    """An array is a BLOB. So is a NumPy integer in sqlite3, which no caller means."""
+    with suppress(TypeError, ValueError):
+        if (buffer := memoryview(value)).ndim and hasattr(value, "__len__"):
+            return buffer.tobytes()
+    raise ProgrammingError(
+        f"parameter {place} is of type {type(value).__name__}, which is not supported",
+        hint="Values are None, int, float, str, bytes, dates and times. Use an adapter.",
+    )

@@ -9,7 +9,8 @@ import functools
 import inspect
 import secrets
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from primacy.driver.connection import Connection, monotonic_s
@@ -75,6 +76,17 @@ class Attempts:
         raise (self._unknown or error) if isinstance(cause, Connection.OperationalError) else error
 
 
+@contextmanager
+def unless_aborted(connection: object) -> Iterator[None]:
+    """Fail an attempt whose transaction was lost, even if its function handled that error."""
+    count = getattr(connection, "abort_count", 0)  # A sharded connection has none.
+    yield
+    if getattr(connection, "abort_count", 0) != count:
+        raise TransactionAborted(
+            "the transaction was rolled back while the function ran", hint="Call it again."
+        )
+
+
 def _claim_statements(receipt: str) -> list[tuple[str, Given]]:
     return [(receipts.EXPIRE, ()), (receipts.CLAIM, (receipt,))]
 
@@ -134,7 +146,8 @@ def _wrap(function: F, timeout_s: float) -> F:
             connection.begin()
             try:
                 if not claim(connection, attempts.receipt):
-                    attempts.result = function(connection, *args, **kwargs)
+                    with unless_aborted(connection):
+                        attempts.result = function(connection, *args, **kwargs)
                 connection.execute("COMMIT")  # commit() does nothing with `autocommit = True`.
             finally:
                 if connection.in_transaction or connection.is_aborted:
@@ -156,7 +169,8 @@ def _wrap_async(function: F, timeout_s: float) -> F:
             await connection.begin()
             try:
                 if not await claim_async(connection, attempts.receipt):
-                    attempts.result = await function(connection, *args, **kwargs)
+                    with unless_aborted(connection):
+                        attempts.result = await function(connection, *args, **kwargs)
                 await connection.execute("COMMIT")
             finally:
                 if connection.in_transaction or connection.is_aborted:

@@ -2,18 +2,17 @@
 
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
 
 from primacy.driver.channel import Clock
 from primacy.driver.core import Asked, Core, rows_lost
 from primacy.driver.effects import Steps
 from primacy.driver.exceptions import (
     DatabaseError,
+    DataError,
     Error,
-    InterfaceError,
+    InvalidIsolationLevel,
     NotSupportedError,
     ProgrammingError,
-    StatementRefused,
     TransactionStateError,
     Unavailable,
     at_line,
@@ -24,17 +23,14 @@ from primacy.driver.parameters import Given, parameters_of, rows_of
 from primacy.driver.results import Results
 from primacy.driver.scope import current_scope
 from primacy.driver.scripts import bound, numbered_statements
+from primacy.driver.statements import checked_sql, classify, sqlite_error, text_to_send
 from primacy.driver.target import Target, Wanted
 from primacy.errors import Rejected
-from primacy.sqlwire.commands import Control, SeveralStatements, control_of
-from primacy.sqlwire.keywords import (
-    CHANGES_ROWS,
-    REMEMBERED_CHARS_MAX,
-    first_word,
-    is_blank,
-    is_query,
-)
+from primacy.sqlwire.commands import Control
+from primacy.sqlwire.keywords import CHANGES_ROWS, first_word, is_blank, is_query
 from primacy.sqlwire.protocol import (
+    EXECUTIONS_MAX,
+    SMALLER_PARTS,
     Access,
     CloseCursor,
     Description,
@@ -49,6 +45,7 @@ from primacy.sqlwire.tokens import created_ms_of
 
 ISOLATION_LEVELS = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
 _NO_BEGIN = Access.NONE
+_PARTS = "executemany_in_parts"
 
 
 class Session:
@@ -72,6 +69,10 @@ class Session:
         """As `autocommit = False`: nothing is committed until `commit`."""
         self._savepoints: list[bytes] = []
         self._is_begun_by_savepoint = False
+        self._is_implicit = False
+        """The latest transaction was begun by a write, not by BEGIN or SAVEPOINT."""
+        self._depth = self._depth_at_begin = 0
+        """The number of open `with` blocks, now and when the latest transaction began."""
         self.local: LocalReads | None = None
         self._beside = beside
         self._open: weakref.ref[Results] | None = None
@@ -101,7 +102,8 @@ class Session:
             return False
         if (scope := current_scope.get()) is not None:
             scope.join(core)
-        if not local.read(results, sql, parameters := parameters_of(given, sql)):
+        parameters = parameters_of(given, sql)
+        if not local.read(results, text_to_send(sql, parameters), parameters):
             return False
         if core.trace is not None:
             core.trace([Statement(sql, [parameters])])
@@ -109,18 +111,19 @@ class Session:
         return True
 
     def execute(self, results: Results, sql: str, given: Given, *, key: str = "") -> Steps[None]:
-        is_short = type(sql) is str and len(sql) <= REMEMBERED_CHARS_MAX
-        word, is_read, control = _classified(sql) if is_short else _classify(sql)
-        if results.cursor or results.is_closed:
+        if results.cursor or results.is_closed or self.core.is_closed:
+            self.core.check_open()
             yield from self.discard(results)
         results.reset()
+        word, is_read, control, schema_query = classify(sql)
         parameters = parameters_of(given, sql)
+        if schema_query:
+            sql = text_to_send(sql, parameters)
         if self.local is not None and not self.core.is_in_transaction:
             is_level = yield from self.local.catch_up(is_read=is_read)
             if is_level and self.read_locally(results, sql, given):
                 return
         if control is not None:
-            self.core.check_open()
             self._check_no_key(key, "a transaction statement")
             yield from self._control(*control, sql)
         elif word or not is_blank(sql):
@@ -132,19 +135,31 @@ class Session:
             self.take(results, done)
             if not is_read and (word in CHANGES_ROWS or word == "WITH"):
                 results.rowcount = done.rows_affected
+        else:
+            return
         results.lastrowid = self.core.state.last_rowid
 
     def execute_script(self, results: Results, script: str) -> Steps[None]:
-        """Commit, then run each statement. An error names the statement's line."""
-        _check_sql(script)
+        """Commit, then run each statement. An error names the statement's line.
+
+        As in sqlite3, the cursor keeps the result of its previous statement.
+        """
+        results.check_open()
+        checked_sql(script)
+        self.core.check_open()
         self.core.report_abort()
+        if self._depth_at_begin:
+            self.core.check_not_aborted()
         if self.core.is_in_transaction and not self.is_manual:
             yield from self.commit()
         level, self.isolation_level = self.isolation_level, None
-        line = 0
+        line, ignored = 0, Results()
         try:
             for line, sql in numbered_statements(script):  # noqa: B007 - the handler reads it.
-                yield from self.execute(results, *bound(sql))
+                yield from self.execute(ignored, *bound(sql))
+                while ignored.cursor:  # A later row may fail.
+                    ignored.rows.clear()
+                    yield from self._fetch(ignored)
         except Error as error:
             at_line(error, line)
             raise
@@ -153,7 +168,7 @@ class Session:
 
     def describe(self, sql: str) -> Steps[Description]:
         yield from self._settle()
-        asked = Asked(statements=[Statement(_check_sql(sql), [])], is_read=True, describe=True)
+        asked = Asked(statements=[Statement(checked_sql(sql), [])], is_read=True, describe=True)
         description = (yield from self.core.run(asked)).description
         if description is None:
             raise NotSupportedError(
@@ -164,9 +179,10 @@ class Session:
     def execute_many(
         self, results: Results, sql: str, given: Iterable[Given], *, key: str = ""
     ) -> Steps[None]:
-        _check_sql(sql)
+        self.core.check_open()
         yield from self.discard(results)
-        word = first_word(sql)
+        results.reset()
+        word = first_word(checked_sql(sql))
         if word not in CHANGES_ROWS and word != "WITH":
             raise ProgrammingError(
                 "executemany() runs INSERT, UPDATE, DELETE and REPLACE only",
@@ -176,18 +192,46 @@ class Session:
         if not rows:
             results.rowcount = 0
             return
-        done = yield from self._run(sql, rows, word=word, key=key)
-        results.rowcount = done.rows_affected
+        try:
+            results.rowcount = (yield from self._run(sql, rows, word=word, key=key)).rows_affected
+        except DataError as error:
+            if key or len(rows) == 1 or error.hint != SMALLER_PARTS:
+                raise
+            if self._asked(sql, rows, word, "", is_read=False).begin is not _NO_BEGIN:
+                self.core.defer_begin()
+            if not self.core.is_in_transaction:
+                raise
+            results.rowcount = yield from self._execute_in_parts(sql, rows, word)
+
+    def _execute_in_parts(self, sql: str, rows: list[Parameters], word: str) -> Steps[int]:
+        """In a transaction, send rows that exceed one request in several, under a savepoint."""
+        yield from self._open_savepoint(_PARTS.encode(), f"SAVEPOINT {_PARTS}")
+        count, start, size = 0, 0, min(EXECUTIONS_MAX, len(rows) // 2)
+        try:
+            while part := rows[start : start + size]:
+                try:
+                    count += (yield from self._run(sql, part, word=word, key="")).rows_affected
+                    start += size
+                except DataError as error:
+                    if size == 1 or error.hint != SMALLER_PARTS:
+                        raise
+                    size //= 2
+        except Error:
+            if self.core.is_in_transaction:
+                yield from self._close_savepoint(_PARTS, f"ROLLBACK TO {_PARTS}", is_release=False)
+                yield from self._close_savepoint(_PARTS, f"RELEASE {_PARTS}", is_release=True)
+            raise
+        yield from self._close_savepoint(_PARTS, f"RELEASE {_PARTS}", is_release=True)
+        return count
 
     def batch(self, statements: Sequence[tuple[str, Given]], *, key: str = "") -> Steps[Done]:
         """Run statements atomically in one round trip, as part of any open transaction."""
-        made = [
-            Statement(_check_sql(sql), [parameters_of(given, sql)]) for sql, given in statements
-        ]
+        converted = ((sql, parameters_of(given, checked_sql(sql))) for sql, given in statements)
+        made = [Statement(text_to_send(sql, row), [row]) for sql, row in converted]
         if not made:
             raise ProgrammingError("the batch is empty", hint="Pass at least one.")
         for each in made:
-            if _control_of(each.sql) is not None:
+            if classify(each.sql).control is not None:
                 raise ProgrammingError(
                     f"a batch is one transaction and cannot contain {first_word(each.sql)}",
                     hint="Leave it out.",
@@ -203,13 +247,19 @@ class Session:
             raise TransactionStateError(
                 "cannot start a transaction within a transaction", hint="Use SAVEPOINT to nest."
             )
+        if self._depth_at_begin and self._is_implicit:  # This BEGIN is not a retry.
+            self.core.check_not_aborted()
         yield from self._settle()
         self.core.forget_abort()
-        self._savepoints, self._is_begun_by_savepoint = [], False
+        self._note_begin(is_implicit=False)
         if is_deferred and access is Access.WRITE:
             self.core.defer_begin()
         else:
             yield from self.core.run(Asked(statements=(), begin=access))
+
+    def _note_begin(self, *, is_implicit: bool) -> None:
+        self._savepoints, self._is_begun_by_savepoint = [], False
+        self._is_implicit, self._depth_at_begin = is_implicit, self._depth
 
     def commit(self) -> Steps[None]:
         self.core.check_open()
@@ -228,16 +278,33 @@ class Session:
                 raise
         yield from self.core.end(is_commit=is_commit)
 
-    def leave_block(self, *, is_success: bool) -> Steps[None]:
-        """The end of a `with` block, after which its transaction is over in any case."""
-        try:
-            yield from self.commit() if is_success else self.rollback()
-        finally:
+    def enter_block(self) -> None:
+        """A `with` block starts afresh, unless an enclosing block has lost its transaction."""
+        self.core.check_open()
+        self.core.report_abort()
+        if not self._depth_at_begin:
             self.core.forget_abort()
+        self._depth += 1
+
+    def leave_block(self, *, is_success: bool) -> Steps[None]:
+        """End the transaction. One that an enclosing block has lost stays aborted for it."""
+        is_own = self._depth_at_begin in (0, self._depth)
+        self._depth = max(0, self._depth - 1)
+        try:
+            if is_success:
+                yield from self.commit()
+                self.core.check_not_aborted()  # With `autocommit = True`, commit() does nothing.
+            elif is_own or not self.core.is_aborted:
+                yield from self.rollback()
+        finally:
+            if is_own:
+                self._depth_at_begin = 0
+                self.core.forget_abort()
 
     def row(self, results: Results) -> Steps[Row | None]:
         """Return the next row, or None after the last."""
         results.check_open()
+        self.core.check_open()
         while not results.rows and results.cursor:
             yield from self._fetch(results)
         if not results.rows and results.trouble is not None:
@@ -245,12 +312,13 @@ class Session:
         return results.rows.popleft() if results.rows else None
 
     def discard(self, results: Results) -> Steps[None]:
-        """Discard the remaining rows of the cursor's last statement."""
+        """Discard the remaining rows of the cursor's last statement. Its attributes stay."""
         results.check_open()
         if results.cursor:
             self._is_done_with(results)
             yield from self.core.forget_cursor(results.cursor, generation=results.generation)
-        results.reset()
+        results.cursor, results.trouble = 0, None
+        results.rows.clear()
 
     def take(self, results: Results, done: Done) -> None:
         """Store a response in `results`, and track its server cursor if more rows remain."""
@@ -319,7 +387,7 @@ class Session:
             and not self.core.is_in_transaction
         ):
             begin = Access.WRITE
-            self._savepoints, self._is_begun_by_savepoint = [], False
+            self._note_begin(is_implicit=True)
         return Asked([Statement(sql, rows)], begin, is_read, key)
 
     def _control(self, control: Control, name: str, sql: str) -> Steps[None]:
@@ -358,7 +426,7 @@ class Session:
         folded = name.encode().lower()  # SQLite ignores the case of ASCII letters only.
         places = [place for place, each in enumerate(self._savepoints) if each == folded]
         if not places or not self.core.is_in_transaction:
-            raise _sqlite_error(f"no such savepoint: {name}", "Create it with SAVEPOINT first.")
+            raise sqlite_error(f"no such savepoint: {name}", "Create it with SAVEPOINT first.")
         if is_release and places[-1] == 0 and self._is_begun_by_savepoint:
             yield from self.end(is_commit=True)
         else:
@@ -397,41 +465,10 @@ class Session:
             )
 
 
-def _classify(sql: str) -> tuple[str, bool, tuple[Control, str] | None]:
-    """A statement's first word, whether it is a query, and its effect on the transaction."""
-    return first_word(_check_sql(sql)), is_query(sql), _control_of(sql)
-
-
-_classified = lru_cache(maxsize=1000)(_classify)
-
-
-def _control_of(sql: str) -> tuple[Control, str] | None:
-    try:
-        return control_of(sql)
-    except SeveralStatements as error:
-        raise misused(error) from None
-    except Rejected as error:
-        raise _sqlite_error(error.what, error.hint) from None
-
-
-def _sqlite_error(what: str, hint: str) -> StatementRefused:
-    return StatementRefused(what, hint=hint, code=1, name="SQLITE_ERROR")
-
-
 def checked_level(level: str | None) -> str | None:
     if level is not None and str(level).upper() not in ISOLATION_LEVELS:
-        raise InterfaceError(
+        raise InvalidIsolationLevel(
             f"isolation_level = {level!r}",
             hint="Use None, '', 'DEFERRED', 'IMMEDIATE' or 'EXCLUSIVE'.",
         )
-    return level
-
-
-def _check_sql(sql: object) -> str:
-    if not isinstance(sql, str):
-        raise ProgrammingError(
-            f"the statement is of type {type(sql).__name__}", hint="Pass the SQL as str."
-        )
-    if "\0" in sql:
-        raise ProgrammingError("the statement contains a null character", hint="Remove it.")
-    return sql
+    return None if level is None else level.upper()

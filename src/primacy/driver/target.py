@@ -49,6 +49,8 @@ class Target:
     """How far a replica may lag behind the primary when it serves a read."""
     direct: bool = True
     """Whether a busy connection may bypass the routers."""
+    foreign_keys: bool = True
+    """False starts the connection with `PRAGMA foreign_keys = OFF`, which is sqlite3's default."""
     local: str = ""
     """The state directory of a node on this host, whose database file serves short reads."""
     tls_ca: str = ""
@@ -128,7 +130,8 @@ def _checked(told: dict[str, object]) -> Target:
         user=str(told["user"]),
         password=str(told["password"]),
         wanted=chosen,
-        direct=_switch(told.get("direct", True)),
+        direct=_switch(told, "direct"),
+        foreign_keys=_switch(told, "foreign_keys"),
         local=str(told.get("local") or ""),
         tls_ca=tls["tls_ca"],
         tls_cert=tls["tls_cert"],
@@ -152,11 +155,11 @@ def _seconds(told: dict[str, object], key: str, default: float) -> float:
     return found
 
 
-def _switch(value: object) -> bool:
-    word = str(value).lower()
-    if word not in ("true", "false", "1", "0"):
-        raise _bad(f"direct = {value!r}", "Use true or false.")
-    return word in ("true", "1")
+def _switch(told: dict[str, object], key: str) -> bool:
+    word = str(told.get(key, True)).lower()
+    if word not in ("true", "on", "1", "false", "off", "0"):
+        raise _bad(f"{key} = {told[key]!r}", "Use true or false.")
+    return word in ("true", "on", "1")
 
 
 def _milliseconds(value: object) -> int:

@@ -6,20 +6,35 @@ unchanged. The driver reconnects by itself, so pooled connections stay valid aft
 
 import functools
 import inspect
+import sys
 from collections import deque
 from collections.abc import Callable
 from typing import Any, cast
 
-from sqlalchemy import URL, pool, util
-from sqlalchemy.dialects.sqlite.base import SQLiteDialect, SQLiteExecutionContext
+from sqlalchemy import URL, event, pool, util
+from sqlalchemy.dialects.sqlite.base import SQLiteCompiler, SQLiteDialect, SQLiteExecutionContext
+from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
 from sqlalchemy.engine import AdaptedConnection, Connection
+from sqlalchemy.exc import PendingRollbackError
+from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only
 
 from primacy import driver
 from primacy.driver.aio import AsyncConnection, AsyncCursor, connect_async
 from primacy.driver.dump import OWN_PREFIX
 from primacy.driver.exceptions import ConnectionClosed
-from primacy.driver.retry import TIMEOUT_S, Attempts, claim, claim_async
+from primacy.driver.retry import TIMEOUT_S, Attempts, claim, claim_async, unless_aborted
+
+
+class _Compiler(SQLiteCompiler):
+    """With `sqlite://`, SQLAlchemy replaces `floor` by a function that returns an integer."""
+
+    def visit_floor_func(self, function: Any, **options: Any) -> str:
+        return f"CAST(floor{self.function_argspec(function, **options)} AS INTEGER)"
+
+    def visit_floordiv_binary(self, binary: Any, operator: Any, **options: Any) -> str:
+        text: str = super().visit_floordiv_binary(binary, operator, **options)
+        return f"CAST({text} AS INTEGER)" if text.startswith("FLOOR(") else text
 
 
 class PrimacyDialect(SQLiteDialect):
@@ -29,6 +44,8 @@ class PrimacyDialect(SQLiteDialect):
     default_paramstyle = "qmark"
     supports_statement_cache = True
     returns_native_bytes = True
+    colspecs = SQLiteDialect_pysqlite.colspecs
+    statement_compiler = _Compiler
 
     @classmethod
     def import_dbapi(cls) -> Any:
@@ -46,6 +63,7 @@ class PrimacyDialect(SQLiteDialect):
         address = URL.create("primacy", host=url.host, port=url.port, database=url.database)
         options = {name: ",".join(values) for name, values in url.normalized_query.items()}
         login = {"user": url.username or "", "password": url.password or ""}
+        util.coerce_kw_type(options, "detect_types", int)
         return [str(address)], login | options
 
     def connect(
@@ -85,7 +103,7 @@ class PrimacyDialect(SQLiteDialect):
     def do_commit(self, dbapi_connection: Any) -> None:
         try:
             dbapi_connection.commit()
-            if dbapi_connection.in_transaction:
+            if dbapi_connection.in_transaction or dbapi_connection.is_aborted:
                 dbapi_connection.execute("COMMIT")
         except driver.DatabaseError:
             dbapi_connection.rollback()  # SQLAlchemy assumes that the transaction is over.
@@ -100,6 +118,19 @@ class PrimacyDialect(SQLiteDialect):
     def get_table_names(self, connection: Connection, *args: Any, **kwargs: Any) -> list[str]:
         names = super().get_table_names(connection, *args, **kwargs)
         return [name for name in names if not name.startswith(OWN_PREFIX)]
+
+
+@event.listens_for(Session, "after_rollback")
+def _report_lost_flush(session: Session) -> None:
+    """Make `with session.begin()` raise after a flush whose error the application has caught.
+
+    SQLAlchemy would close the inactive transaction silently. If the cluster caused the error, the
+    transaction passes for active instead, so the block tries to commit it, which raises.
+    """
+    cause = getattr(sys.exception(), "orig", None)
+    if isinstance(cause, driver.Error) and not cause.is_from_sqlite:
+        lost: Any = session.get_nested_transaction() or session.get_transaction()
+        lost._transaction_is_active = lambda: not lost._transaction_is_closed()  # noqa: SLF001 - there is no public hook.
 
 
 class _StreamingCursor:
@@ -198,15 +229,20 @@ def transactional(
         def attempt(attempts: Attempts, args: Any, kwargs: Any) -> Any:
             with source.begin() as unit:
                 connection = unit if isinstance(unit, Connection) else unit.connection()
-                if not claim(_begin(connection), attempts.receipt):
-                    attempts.result = function(unit, *args, **kwargs)
+                if not claim(raw := _begin(connection), attempts.receipt):
+                    with unless_aborted(raw):
+                        attempts.result = function(unit, *args, **kwargs)
+                    _check_active(unit)
             return attempts.result
 
         async def attempt_async(attempts: Attempts, args: Any, kwargs: Any) -> Any:
             async with source.begin() as unit:
                 connection = await unit.connection() if hasattr(unit, "sync_session") else unit
-                if not await claim_async(await connection.run_sync(_begin), attempts.receipt):
-                    attempts.result = await function(unit, *args, **kwargs)
+                raw = await connection.run_sync(_begin)
+                if not await claim_async(raw, attempts.receipt):
+                    with unless_aborted(raw):
+                        attempts.result = await function(unit, *args, **kwargs)
+                    _check_active(unit)
             return attempts.result
 
         def run(*args: Any, **kwargs: Any) -> Any:
@@ -224,6 +260,14 @@ def transactional(
         return cast(Callable[..., Any], wrapper)
 
     return decorate
+
+
+def _check_active(unit: Any) -> None:
+    if not getattr(unit, "is_active", True):
+        raise PendingRollbackError(
+            "The transaction was rolled back because a flush failed, and that error was caught."
+            " To continue after an error, put the failing code in begin_nested()."
+        )
 
 
 def _begin(connection: Connection) -> Any:

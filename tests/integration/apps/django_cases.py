@@ -3,16 +3,16 @@
 import itertools
 import math
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from decimal import Decimal
 
 from django.contrib.auth.models import Group, User
 from django.core.management import call_command
-from django.db import connection, transaction
+from django.db import DatabaseError, IntegrityError, connection, transaction
 from django.db.backends.sqlite3._functions import register
 from django.db.models import Value
 from django.test import TestCase, TransactionTestCase
-from tests.integration.apps.support import lost_commit
+from tests.integration.apps.support import lost_commit, lost_request
 
 from primacy.integrations.django import transactional
 
@@ -90,3 +90,46 @@ class Transactions(TransactionTestCase):
             with lost_commit(applied=applied):
                 assert create(str(applied)) == Group.objects.get(name=str(applied))
         assert hooks == ["True", "False"]
+
+    def test_a_block_that_the_cluster_kept_from_committing_raises(self):
+        def in_savepoint():
+            with transaction.atomic(), lost_request():
+                Group.objects.count()
+
+        def during_its_own_error():
+            with lost_request(lambda each: "ROLLBACK" in str(each)), suppress(TimeoutError):  # noqa: SIM117 - for clarity.
+                with transaction.atomic():
+                    raise TimeoutError
+
+        def in_save():
+            with lost_request():
+                Group.objects.create(name="b")
+
+        def too_large():
+            Group.objects.create(name="b" * (9 << 20))
+
+        for fail in (in_savepoint, during_its_own_error, in_save, too_large):
+            with self.assertRaises(DatabaseError, msg=fail), transaction.atomic():  # noqa: PT027 - Django's runner.
+                Group.objects.create(name="a")
+                with suppress(DatabaseError):
+                    fail()
+            with transaction.atomic():
+                Group.objects.create(name="a")
+                with suppress(DatabaseError):
+                    fail()
+                transaction.set_rollback(True)
+            assert not Group.objects.exists()
+
+    def test_transactional_returns_without_a_commit_only_on_request(self):
+        @transactional
+        def create_twice(*, gives_up):
+            Group.objects.create(name="a")
+            with suppress(IntegrityError):
+                Group.objects.create(name="a")
+            if gives_up:
+                transaction.set_rollback(True)
+
+        create_twice(gives_up=True)
+        with self.assertRaises(transaction.TransactionManagementError):  # noqa: PT027 - Django's runner.
+            create_twice(gives_up=False)
+        assert not Group.objects.exists()

@@ -1,4 +1,4 @@
-"""An HTTP client for the gateway, and a way to lose the response to COMMIT."""
+"""An HTTP client for the gateway, and a way to lose the response to a request."""
 
 import json
 import ssl
@@ -37,12 +37,12 @@ def pipeline(url, *requests, baton=None, key=None, token="", ca=None):
 
 
 @contextmanager
-def lost_commit(*, applied):
-    """Break the connection at the next COMMIT, before or after the server has run it."""
+def lost_request(is_chosen=lambda _: True, *, applied=False):
+    """Break the connection at the next chosen request, before or after the server has run it."""
     original, lost = Channel.ask, []
 
     def ask(self, request, **options):
-        if lost or not (isinstance(request, End) and request.is_commit):
+        if lost or not is_chosen(request):
             return (yield from original(self, request, **options))
         lost.append(request)
         if applied:
@@ -52,3 +52,7 @@ def lost_commit(*, applied):
     with patch.object(Channel, "ask", ask):
         yield
     assert lost
+
+
+def lost_commit(*, applied):
+    return lost_request(lambda each: isinstance(each, End) and each.is_commit, applied=applied)

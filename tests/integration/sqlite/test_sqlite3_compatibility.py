@@ -249,6 +249,17 @@ CASES: dict[str, Work] = {
         changed_by("INSERT INTO t (a) VALUES ('x')"), rows_of("SELECT count(*) FROM t")
     ),
     "returning": rows_of("INSERT INTO t (a) VALUES ('x'), ('y') RETURNING id, a"),
+    "the schema": steps(
+        rows_of("SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY name"),
+        rows_of("select count(*), max(m.name) from MAIN.[sqlite_schema] m -- sqlite_master"),
+        rows_of("WITH RECURSIVE n AS (SELECT name FROM sqlite_master) SELECT * FROM n ORDER BY 1"),
+        rows_of(
+            "SELECT 'sqlite_master', sum(rowid > 0) FROM sqlite_master WHERE type = ?", ["table"]
+        ),
+        rows_of("SELECT name FROM pragma_table_list ORDER BY 1"),
+        rows_of("SELECT name FROM pragma_table_list('t')"),
+        lambda c: sorted(c.execute("PRAGMA main.table_list")),
+    ),
     "total changes": steps(
         changed_by("UPDATE t SET b = 1"),
         many("DELETE FROM t WHERE id = ?", [(1,), (9,)]),

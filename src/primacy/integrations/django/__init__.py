@@ -1,12 +1,26 @@
-"""The Django database backend. Set ENGINE to this package and NAME to the cluster's URL."""
+"""The Django database backend. Set ENGINE to this package and NAME to the cluster's URL.
+
+Importing it also registers the scheme `primacy://` with dj-database-url, if that is installed.
+"""
 
 import functools
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
-from primacy.driver.retry import TIMEOUT_S, Attempts, claim
+from primacy.driver.retry import TIMEOUT_S, Attempts, claim, unless_aborted
+
+NOT_COMMITTED = (
+    "The transaction was rolled back because of an error that was caught inside it. To continue"
+    " after an error, put the failing code in an atomic block of its own."
+)
+
+with suppress(ImportError):
+    from dj_database_url import register  # From its release 3.0 on.
+
+    register("primacy", __name__)
 
 
 def transactional(
@@ -19,6 +33,7 @@ def transactional(
     """Like `transaction.atomic`, but commits exactly once despite a failover.
 
     The function may run several times, so other side effects belong in `transaction.on_commit`.
+    It returns without a commit only after `set_rollback(True)`.
     Inside another transaction, or on another backend, it is the same as `atomic`.
     """
     if function is None:
@@ -35,7 +50,10 @@ def transactional(
         def attempt() -> None:
             with transaction.atomic(using), database.wrap_database_errors:
                 if not claim(database.connection, attempts.receipt):
-                    attempts.result = function(*args, **kwargs)
+                    with unless_aborted(database.connection):
+                        attempts.result = function(*args, **kwargs)
+                    if database.needs_rollback and not database.is_rollback_requested:
+                        raise transaction.TransactionManagementError(NOT_COMMITTED)
                     # Django would drop the hooks of a commit whose response is lost.
                     hooks[:] = [] if database.needs_rollback else database.run_on_commit
                     database.run_on_commit = []

@@ -5,24 +5,45 @@ import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Self
+from urllib.parse import quote, urlencode
 
 from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
 from django.db.backends.sqlite3 import base, client, features, introspection, operations, schema
 from django.utils.asyncio import async_unsafe
 
 from primacy import driver
 from primacy.driver.dump import OWN_PREFIX, literal
 from primacy.driver.parameters import value_of
+from primacy.driver.target import Target
+from primacy.integrations.django import NOT_COMMITTED
 from primacy.integrations.django.creation import TEST_MARK, DatabaseCreation
 from primacy.sqlwire.protocol import TIME_LIMIT
 
 MIGRATION_LIMIT_S = 3600
 
+_URL_OPTIONS = {"target", *Target.__dataclass_fields__} - {"password"}
 _PLACEHOLDER = re.compile(r"%(?:%|s|\((\w+)\)s)")
 
 
 def _with_sqlite_placeholders(sql: str) -> str:
     return _PLACEHOLDER.sub(lambda m: {"%%": "%", "%s": "?"}.get(m[0], f":{m[1]}"), sql)
+
+
+def url_of(settings: Mapping[str, Any]) -> str:
+    """NAME is either the cluster's URL, or the database's name beside HOST and PORT."""
+    name, port = str(settings["NAME"]), settings.get("PORT")
+    if name.startswith("primacy://"):
+        return name
+    if not settings.get("HOST"):
+        raise ImproperlyConfigured(
+            "In DATABASES, set NAME to the cluster's primacy:// URL, or set HOST to its nodes."
+        )
+    hosts = [each.strip() for each in settings["HOST"].split(",")]
+    hosts = [f"[{each}]" if each.count(":") > 1 and "[" not in each else each for each in hosts]
+    if port:
+        hosts = [each if ":" in each.rpartition("]")[2] else f"{each}:{port}" for each in hosts]
+    return f"primacy://{','.join(hosts)}/{quote(name, safe='')}"
 
 
 class Cursor(driver.Cursor):
@@ -81,8 +102,12 @@ class DatabaseClient(client.DatabaseClient):
     @classmethod
     def settings_to_cmd_args_env(cls, settings_dict: Any, parameters: list[str]) -> Any:
         """The shell asks for the password, which other users could read on a command line."""
-        login, _, rest = settings_dict["NAME"].partition("://")[2].rpartition("@")
-        url = f"primacy://{settings_dict['USER'] or login.partition(':')[0]}@{rest}"
+        login, _, rest = url_of(settings_dict).partition("://")[2].rpartition("@")
+        user = quote(settings_dict["USER"], safe="") or login.partition(":")[0]
+        options = settings_dict.get("OPTIONS", {})
+        if query := urlencode({key: options[key] for key in options.keys() & _URL_OPTIONS}):
+            rest += ("&" if "?" in rest else "?") + query
+        url = f"primacy://{user}@{rest}"
         return [sys.executable, "-m", "primacy.cli.main", "sql", url, *parameters], None
 
 
@@ -98,14 +123,49 @@ class DatabaseWrapper(base.DatabaseWrapper):
     introspection_class = DatabaseIntrospection
     ops_class = DatabaseOperations
 
+    is_rollback_requested = False
+    """The application has called `set_rollback(True)`."""
+    _needs_rollback = False
+    _unusual_error: BaseException | None = None
+    """The cause of `needs_rollback`, if it is an error that a SQLite file would not have given."""
+
+    @property
+    def needs_rollback(self) -> bool:
+        """Django silently rolls back an `atomic` block that ends with this flag set.
+
+        If the cluster is the cause, the flag is hidden once the outermost block ends. Django then
+        tries to commit, which raises.
+        """
+        return self._needs_rollback and (self.in_atomic_block or not self._must_report_rollback)
+
+    @needs_rollback.setter
+    def needs_rollback(self, value: bool) -> None:
+        self._needs_rollback, self.is_rollback_requested = value, False
+        error = sys.exception() if value else None
+        cause = getattr(error, "__cause__", None)
+        is_unusual = isinstance(cause, driver.Error) and not cause.is_from_sqlite
+        self._unusual_error = error if is_unusual else None
+
+    @property
+    def _must_report_rollback(self) -> bool:
+        if not self._needs_rollback or self.is_rollback_requested or self.connection is None:
+            return False
+        return bool(self.connection.is_aborted or self._unusual_error)
+
+    def set_rollback(self, rollback: bool) -> None:  # noqa: FBT001 - Django's signature.
+        super().set_rollback(rollback)
+        self.is_rollback_requested = rollback
+
+    def _commit(self) -> None:
+        if self._must_report_rollback and not self.connection.is_aborted:
+            raise transaction.TransactionManagementError(NOT_COMMITTED) from self._unusual_error
+        super()._commit()
+
     def get_connection_params(self) -> dict[str, Any]:
         settings = self.settings_dict
-        if not str(settings["NAME"]).startswith("primacy://"):
-            raise ImproperlyConfigured(
-                f"DATABASES[{self.alias!r}]['NAME'] must be the cluster's primacy:// URL."
-            )
-        options: dict[str, Any] = super().get_connection_params()
-        options["url"] = options.pop("database")
+        url = url_of(settings)
+        options: dict[str, Any] = super().get_connection_params() | {"url": url}
+        del options["database"]
         options |= {key.lower(): settings[key] for key in ("USER", "PASSWORD") if settings[key]}
         if options["url"].endswith(TEST_MARK):
             return {key: options[key] for key in ("url", "detect_types")}

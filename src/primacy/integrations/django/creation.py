@@ -51,7 +51,8 @@ class DatabaseCreation(BaseDatabaseCreation):
         return super().create_test_db(*args, **options)
 
     def test_db_signature(self) -> tuple[str, ...]:
-        return (self.connection.settings_dict["NAME"],)
+        settings = self.connection.settings_dict
+        return (settings["NAME"], settings["HOST"], str(settings["PORT"]))
 
     def _get_test_db_name(self) -> str:
         return self._url

@@ -1,0 +1,65 @@
+"""Hides primacy's own tables from queries of the schema.
+
+Schema tools try to rename or drop every table that they do not know. A query of `sqlite_schema`
+therefore gets a common table expression of the same name, which leaves those tables out. A query
+that names one of them, in its text or its parameters, still finds it.
+"""
+
+import re
+
+from primacy.sqlwire.keywords import blanks_end, first_word, is_query
+from primacy.sqlwire.protocol import Parameters
+
+_HIDDEN = {"_primacy": "_primacy_*", "sqlite_stat": "sqlite_stat*"}
+"""By the text that names them. The server creates the statistics tables even without ANALYZE."""
+_MENTION = re.compile(r"sqlite_master|sqlite_schema|table_list", re.I)
+_TABLE_LIST = re.compile(r"PRAGMA\s+(main\s*\.\s*)?table_list[\s;]*", re.I)
+_WITH = re.compile(r"WITH(?:\s+RECURSIVE)?\b", re.I)
+_TOKENS = re.compile(
+    r"""(?P<main>(?:\bmain|"main"|`main`|\[main]|'main')\s*\.\s*)?
+        (?P<table>["`\[]?\b(?P<name>sqlite_master|sqlite_schema|pragma_table_list)\b["`\]]?)
+        (?P<call>\s*\(\s*\)|\s*\()?
+        | '[^']*' | --[^\n]* | /\*.*?\*/ | \(\s*\*\s*\) | (?P<star>\*) | (?P<rowid>\browid\b)""",
+    re.I | re.S | re.X,
+)
+
+
+def without_own_tables(sql: str) -> str:
+    """The query that runs instead of `sql`, or "" if it needs no change."""
+    if not _MENTION.search(sql):
+        return ""
+    hidden = [pattern for text, pattern in _HIDDEN.items() if text not in sql]
+    visible = " AND ".join(f"{{0}} NOT GLOB '{pattern}'" for pattern in hidden)
+    start = blanks_end(sql)
+    if listing := _TABLE_LIST.fullmatch(sql, start):
+        only_main = " AND schema = 'main'" if listing[1] else ""
+        return f"SELECT * FROM pragma_table_list WHERE {visible.format('name')}{only_main}"
+    if not (hidden and is_query(sql)) or first_word(sql) == "EXPLAIN":
+        return ""
+    tokens = list(_TOKENS.finditer(sql))
+    names = {each["name"].lower() for each in tokens if each["name"]}
+    names -= {each["name"].lower() for each in tokens if (each["call"] or "").endswith("(")}
+    has_rowid = any(each["rowid"] for each in tokens)
+    if has_rowid and any(each["star"] for each in tokens):
+        return ""  # A common table expression has no hidden columns.
+    if not names:
+        return ""
+    shadows = ", ".join(_shadow(name, visible, has_rowid=has_rowid) for name in sorted(names))
+    query = _TOKENS.sub(
+        lambda each: each["table"] if (each["name"] or "").lower() in names else each[0],
+        sql[start:],
+    )
+    if found := _WITH.match(query):
+        return f"{found[0]} {shadows},{query[found.end() :]}"
+    return f"WITH {shadows} {query}"
+
+
+def names_own_table(parameters: Parameters) -> bool:
+    values = parameters.values() if isinstance(parameters, dict) else parameters
+    return any(isinstance(each, str) and each.startswith(tuple(_HIDDEN)) for each in values)
+
+
+def _shadow(name: str, visible: str, *, has_rowid: bool) -> str:
+    columns = "*, rowid AS rowid" if has_rowid else "*"
+    table = "name" if name == "pragma_table_list" else "tbl_name"
+    return f"{name} AS (SELECT {columns} FROM main.{name} WHERE {visible.format(table)})"
