@@ -9,6 +9,7 @@ import msgspec
 from primacy import driver
 from primacy.driver.aio import AsyncConnection
 from primacy.driver.scripts import statements_in
+from primacy.gateway import alter_column
 from primacy.gateway import messages as m
 from primacy.gateway.messages import Json, encode_error, encode_value, invalid
 from primacy.sqlwire.keywords import blanks_end
@@ -103,7 +104,9 @@ class Stream:
         sql, cursor = self._text(statement), self.connection.cursor()
         rows = []
         try:
-            if not await self._intercept(sql):
+            if (change := alter_column.parse(sql)) is not None:
+                await alter_column.run(self.connection, change)
+            elif not await self._intercept(sql):
                 await cursor.execute(sql, await self._parameters(sql, statement))
             if statement.want_rows is not False:
                 rows = [self._encode(row) async for row in cursor]
@@ -132,7 +135,10 @@ class Stream:
         if not statement.named_args:
             return values
         named = {each.name: each.value.decode() for each in statement.named_args}
-        for index, name in enumerate((await self.connection.describe(sql)).parameters):
+        names = (await self.connection.describe(sql)).parameters
+        if unused := named.keys() - set(names) - {name[1:] for name in names if name}:
+            raise invalid(f"the statement has no parameter named {min(unused)[:100]}")
+        for index, name in enumerate(names):
             if name and (key := name if name in named else name[1:]) in named:
                 values[index : index + 1] = [named[key]]
             elif index >= len(values):
@@ -140,12 +146,14 @@ class Stream:
         return values
 
     async def _describe(self, sql: str) -> Json:
-        found = await self.connection.describe("BEGIN" if is_read_only_begin(sql) else sql)
+        is_alter = alter_column.parse(sql) is not None
+        is_extension = is_alter or is_read_only_begin(sql)
+        found = await self.connection.describe("BEGIN" if is_extension else sql)
         return {
             "params": [{"name": name} for name in found.parameters],
             "cols": _columns(found.columns, found.types),
             "is_explain": found.is_explain,
-            "is_readonly": found.is_readonly,
+            "is_readonly": found.is_readonly and not is_alter,
         }
 
     async def _batch(self, steps: list[m.Step]) -> Json:
