@@ -16,6 +16,15 @@ Report = Callable[[str], None]
 """Receives progress messages."""
 
 
+class ResultsDiffer(Rejected):
+    """The copy is complete and usable, but would not give all the results that its source gave."""
+
+    def __init__(self, what: str, *, warnings: list[str]) -> None:
+        super().__init__(what, hint="Change these in the file, or add --accept-differences.")
+        self.warnings = warnings
+        """What to tell a user who accepts the differences."""
+
+
 def require_seed(seed: Path) -> None:
     """Refuse to start empty in place of data that has not been copied to this host."""
     if not seed.exists():

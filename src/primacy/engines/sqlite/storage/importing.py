@@ -11,8 +11,8 @@ from pathlib import Path
 
 import apsw
 
-from primacy.engines.seed import Report
-from primacy.engines.sqlite.storage import schema
+from primacy.engines.seed import Report, ResultsDiffer
+from primacy.engines.sqlite.storage import schema, version_checks
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
 from primacy.engines.sqlite.storage.connection import (
     VALUE_BYTES_MAX,
@@ -30,15 +30,23 @@ from primacy.runtime.files import sync_file
 from primacy.sqlwire import shards
 
 STEP_PAGES = 4096
+NAMES_MAX = 20
 
 _OBJECTS = """
 SELECT type, name, rootpage FROM sqlite_schema WHERE name NOT LIKE 'sqlite!_%' ESCAPE '!'"""
 _COLUMNS = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden = ?"
+_WITH_ACTIONS = """
+SELECT DISTINCT t.name FROM sqlite_schema AS t, pragma_foreign_key_list(t.name)
+WHERE t.type = 'table' AND t.rootpage AND (
+    on_delete NOT IN ('NO ACTION', 'RESTRICT') OR on_update NOT IN ('NO ACTION', 'RESTRICT'))"""
 _ORDINARY, _VIRTUAL = 0, 2
 
 
 def import_file(source: Path, target: Path, settings: StorageSettings, report: Report) -> list[str]:
-    """Copy `source` to `target` and return warnings. `Rejected` lists everything unsupported."""
+    """Copy `source` to `target` and return warnings. `Rejected` lists everything unsupported.
+
+    After `ResultsDiffer` the copy is complete, and the caller may use it anyway.
+    """
     if not source.is_file():
         raise Rejected(
             f"{source} is not a SQLite file", hint="For a server's data directory, add --engine."
@@ -47,11 +55,14 @@ def import_file(source: Path, target: Path, settings: StorageSettings, report: R
     rules.caller = Caller.OWN
     try:
         _copy(source.resolve(), target, settings, report)
+        baseline = version_checks.baseline_of(source, target, report)
+        warnings: list[str] = []
         with closing(open_writer(target, settings, rules=rules, vfs="unix")) as copy:
             set_flag(copy, "foreign_keys", 0)
             set_flag(copy, "writable_schema", 1)  # So that shadow tables can be checked too.
             accept_merged_rows(copy)
-            if problems := list(_problems(copy, rules, report)):
+            problems = list(_problems(copy, rules, report))
+            if problems := problems or _repair(copy, baseline, report, warnings):
                 listed = "".join(f"\n  - {each}" for each in problems)
                 raise Rejected(
                     f"a cluster cannot start from {source}:{listed}",
@@ -59,13 +70,21 @@ def import_file(source: Path, target: Path, settings: StorageSettings, report: R
                 )
             if copy.table_exists("main", schema.SITE):  # A copy must not reuse the site's origin.
                 copy.execute(f"UPDATE {schema.SITE} SET origin = 0")
-            warnings = [*_roll_back_prepared(copy), *_warnings(copy)]
+            changed, doubts = version_checks.compare(copy, baseline, report)
+            warnings += [*_roll_back_prepared(copy), *doubts, *_warnings(copy), *_actions(copy)]
     except (apsw.Error, UnicodeDecodeError) as error:
         raise Rejected(
             f"{source} cannot be imported: {error}",
             hint="Check that `sqlite3` can open it. Load a SQL dump with `primacy sql` instead.",
         ) from error
     sync_file(target)
+    if changed:
+        listed = "".join(f"\n  - {each}" for each in changed)
+        raise ResultsDiffer(
+            f"{source} was written by SQLite {baseline.version}, and would give other results"
+            f" under the server's {apsw.sqlite_lib_version()}:{listed}",
+            warnings=[*warnings, *changed],
+        )
     return warnings
 
 
@@ -97,6 +116,33 @@ def _problems(copy: apsw.Connection, rules: Authorizer, report: Report) -> Itera
         schema.load(copy)
     except Rejected as error:
         yield error.what
+
+
+def _repair(
+    copy: apsw.Connection, baseline: version_checks.Baseline, report: Report, warnings: list[str]
+) -> list[str]:
+    """Rebuild the indexes that the server could not rely on, and return what remains wrong."""
+    problems = []
+    for kind, name, root_page in list(copy.execute(_OBJECTS)):
+        if kind != "table" or (baseline.is_current and not root_page):
+            continue
+        report(f"checking the indexes of {name}")
+        try:
+            if root_page:
+                wrong = version_checks.repair_indexes(copy, name, is_current=baseline.is_current)
+            else:
+                wrong = version_checks.repair_virtual_table(copy, name)
+        except Rejected as error:
+            problems.append(f"table {name}: {error.what}")
+        except (apsw.SQLError, apsw.CorruptError) as error:
+            problems.append(f"table {name}: {error}")
+        else:
+            warnings += [
+                f"index {each} was rebuilt, because its entries differ from those that SQLite"
+                f" {apsw.sqlite_lib_version()} computes; queries that use it may find other rows"
+                for each in wrong
+            ]
+    return problems
 
 
 def _table_problem(copy: apsw.Connection, rules: Authorizer, name: str, *, is_virtual: bool) -> str:
@@ -142,6 +188,19 @@ def _roll_back_prepared(copy: apsw.Connection) -> list[str]:
         return []
     names = set(copy.execute(f"DELETE FROM {shards.PREPARED_TABLE} RETURNING id"))
     return [f"the changes of the prepared transaction {name} are left out" for (name,) in names]
+
+
+def _actions(copy: apsw.Connection) -> Iterator[str]:
+    """An application that has never turned foreign keys on does not expect their actions."""
+    tables = [name for (name,) in copy.execute(_WITH_ACTIONS)]
+    if tables:
+        more = f" and {len(tables) - NAMES_MAX} more" if len(tables) > NAMES_MAX else ""
+        yield (
+            f"the cascading foreign keys of {', '.join(tables[:NAMES_MAX])}{more} are now enforced,"
+            " unlike by default in sqlite3: DELETE, INSERT OR REPLACE or a key change in a parent"
+            " table deletes or changes their rows. To turn that off, add foreign_keys=off to the"
+            " URL, or run PRAGMA foreign_keys = OFF on each connection"
+        )
 
 
 def _warnings(copy: apsw.Connection) -> Iterator[str]:
