@@ -14,6 +14,7 @@ from contextlib import closing
 
 import msgspec
 
+from primacy.config import Config
 from primacy.errors import Unavailable
 from primacy.local.network import (
     LOOPBACK,
@@ -55,6 +56,17 @@ class RelayNetwork:
         if node == by:
             return LOOPBACK
         return f"{self._net}.{(self._nodes.index(by) + 1) * 10 + self._nodes.index(node) + 1}"
+
+    def certify(self, config: Config) -> None:
+        """Issue node certificates that also name the relay's addresses, which differ each time."""
+        from primacy.security import bundles
+
+        if not (config.directory / bundles.CA_KEY_FILE).exists():
+            return
+        hosts = [self.seen(*pair) for pair in itertools.permutations(config.members, 2)]
+        tls = config.tls.model_copy(update={"extra_hosts": [*config.tls.extra_hosts, *hosts]})
+        for node in config.members:
+            bundles.issue_node(config.model_copy(update={"tls": tls}), node)
 
     def inside(self, node: NodeId, argv: Sequence[str]) -> list[str]:
         del node

@@ -57,12 +57,15 @@ def prepared(
     """Open or create the cluster's files, without starting any node."""
     is_new = not is_local(directory)
     config = _create(directory, options, progress, warn) if is_new else _reopen(directory, options)
+    relay = _relay(config) if partitions else None
+    if relay is not None and config.tls.mode != "off":
+        relay.certify(config)
     return LocalCluster(
         directory,
         clock=SystemClock(),
         names=config.members if is_new else (),
         settings=options.initial() if is_new else {},
-        network=_relay(config) if partitions else None,
+        network=relay,
     )
 
 
