@@ -93,8 +93,9 @@ class Router(Section):
 
     hold_s: Annotated[float, Field(ge=0, le=3600)] = 10.0
     """Seconds that a new connection waits while there is no primary; 0 refuses it at once."""
-    max_connections: Annotated[int, Field(ge=1, le=100_000)] = 1000
-    """Connections per router. Each uses two file descriptors (see `ulimit -Hn`)."""
+    max_connections: Annotated[int, Field(ge=1, le=100_000)] | None = None
+    """Connections per router. Unless it is set, the router passes on as many as the databases
+    accept. Each uses two file descriptors (see `ulimit -Hn`)."""
     lag_max_transactions: Annotated[int, Field(ge=0)] = 1000
     """A replica further behind gets no new read-only connections. Open ones continue until it has
     not replicated for a minute."""

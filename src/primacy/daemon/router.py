@@ -26,7 +26,7 @@ from primacy.daemon.config_sync import adopted_node_changes
 from primacy.daemon.lifecycle import event_sink, is_noted, pid_file, until_signal
 from primacy.model import NodeId
 from primacy.routing.lazy_page import LazyPage
-from primacy.routing.listeners import ListenerLimits
+from primacy.routing.listeners import CONNECTIONS_MAX, ListenerLimits
 from primacy.routing.router import Router, RouterSettings
 from primacy.routing.session import Permits
 from primacy.routing.status_socket import telling
@@ -39,6 +39,8 @@ NOTED_AGAIN_AFTER_S = 2.0
 """The retry interval for creating the pid file and the status socket on a full disk."""
 ROUTER_FILES = 64
 """File descriptors for listeners, the store and Python, besides two for each connection."""
+NARROW_BELOW = 5000
+"""Without a configured limit, descriptors for fewer connections than this are worth an event."""
 
 
 def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
@@ -54,12 +56,12 @@ def run_router(config: Config, node: str, *, path: Path, is_json: bool) -> None:
 
 
 async def _router(parts: Components, *, is_noted: bool) -> None:
-    connections_max = _connections_max(parts)
+    limits = _limits(parts)
     async with AsyncExitStack() as stack:
         store = await stack.enter_async_context(
             store_client(parts.config, parts.clock, near=parts.node)
         )
-        router = router_of(parts, store, connections_max=connections_max)
+        router = router_of(parts, store, limits)
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         tasks.create_task(_tell(parts, router))
         tasks.create_task(_follow_nodes(parts))
@@ -95,20 +97,26 @@ async def _note_in_the_end(parts: Components) -> None:
         await parts.clock.sleep(NOTED_AGAIN_AFTER_S)
 
 
-def _connections_max(parts: Components) -> int:
-    """Return the configured connection limit, lowered to fit the file descriptor limit.
+def _limits(parts: Components) -> ListenerLimits:
+    """Return the configured connection limit, if any, lowered to fit the file descriptor limit.
 
     Excess clients then get an error, and cannot use up the descriptors needed to reach the store.
     """
-    wanted = parts.config.router.max_connections
-    allowed = allow_open_files(2 * wanted + ROUTER_FILES)
-    possible = max(1, (allowed - ROUTER_FILES) // 2)
-    if possible < wanted:
-        parts.events(Event("router-narrow", {"connections": possible, "configured": wanted}))
-    return min(wanted, possible)
+    configured = parts.config.router.max_connections
+    wanted, usual = configured or CONNECTIONS_MAX, ListenerLimits()
+    files = allow_open_files(2 * wanted + usual.refusals_max + ROUTER_FILES) - ROUTER_FILES
+    possible = min(wanted, max(1, files // 2))
+    if possible < (configured or NARROW_BELOW):
+        parts.events(Event("router-narrow", {"connections": possible, "configured": configured}))
+    cause = "router.max_connections" if possible == configured else "its limit on open files"
+    return ListenerLimits(
+        connections_max=possible,
+        refusals_max=min(usual.refusals_max, max(files - 2 * possible, ROUTER_FILES // 2)),
+        advice=f"; raise {cause}",
+    )
 
 
-def router_of(parts: Components, store: Store, *, connections_max: int) -> Router:
+def router_of(parts: Components, store: Store, limits: ListenerLimits) -> Router:
     config, node = parts.config, parts.node
     own, engine = config.node(node), ENGINES[config.cluster.engine]
     settings = RouterSettings(
@@ -125,7 +133,7 @@ def router_of(parts: Components, store: Store, *, connections_max: int) -> Route
         session_type=resolve_name(ENGINE_KEYS[engine.name].router_session),
         send_proxy_header=engine.accepts_proxy_header,
         hold_s=config.router.hold_s,
-        limits=ListenerLimits(connections_max=connections_max),
+        limits=limits,
     )
     return Router(
         settings,

@@ -13,7 +13,7 @@ import socket
 import subprocess
 import sys
 from contextlib import ExitStack, closing, suppress
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 
 from primacy.config import CONFIG_NAME, Config, load
@@ -21,6 +21,8 @@ from primacy.errors import Rejected
 from primacy.local.network import LOOPBACK
 from primacy.local.processes import processes_under
 from primacy.model import Address
+from primacy.net.network import BACKLOG
+from primacy.runtime.descriptors import allow_open_files
 from primacy.runtime.files import replace_file
 from primacy.runtime.ports import PortBlocks
 
@@ -28,6 +30,7 @@ PORTS_FILE = "forwarder.json"
 UNREACHABLE_FILE = "unreachable"
 """Lists the nodes that are frozen or partitioned. Their routers accept but never answer."""
 CHUNK_BYTES = 1 << 16
+OPEN_FILES = 65_536
 PORTS = ("rw", "ro", "http", "etcd")
 
 
@@ -45,7 +48,7 @@ def stable_address(config: Config, *, is_read: bool = False, port: str = "") -> 
 
 def _listen(path: Path, port: int) -> socket.socket:
     try:
-        return socket.create_server((LOOPBACK, port))
+        return socket.create_server((LOOPBACK, port), backlog=BACKLOG)
     except OSError as error:
         if error.errno != errno.EADDRINUSE:
             raise
@@ -88,8 +91,15 @@ async def _forward(
 def _routers(directory: Path, port: str) -> list[Address]:
     listed = directory / UNREACHABLE_FILE
     skipped = listed.read_text().split() if listed.exists() else []
-    nodes = load(directory / CONFIG_NAME).nodes
+    path = directory / CONFIG_NAME
+    nodes = _loaded(path, path.read_bytes()).nodes
     return [getattr(node, port) for name, node in nodes.items() if name not in skipped]
+
+
+@lru_cache(maxsize=1)
+def _loaded(path: Path, _content: bytes) -> Config:
+    """Parse the file only when it has changed, not for each of thousands of clients."""
+    return load(path)
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -103,9 +113,11 @@ async def _serve(directory: Path, fds: list[str]) -> None:
     async with asyncio.TaskGroup() as tasks:
         for port, fd in zip(PORTS, fds, strict=True):
             listener = socket.socket(fileno=int(fd))
-            server = await asyncio.start_server(partial(_forward, directory, port), sock=listener)
+            forward = partial(_forward, directory, port)
+            server = await asyncio.start_server(forward, sock=listener, backlog=BACKLOG)
             tasks.create_task(server.serve_forever())
 
 
 if __name__ == "__main__" and os.fork() == 0:
+    allow_open_files(OPEN_FILES)
     asyncio.run(_serve(Path(sys.argv[1]).parent, sys.argv[2:]))

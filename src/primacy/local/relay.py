@@ -18,11 +18,14 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from primacy.runtime.descriptors import allow_open_files
+
 HELD_BYTES_MAX = 1 << 20
 """The buffer limit per direction and connection. Reading then stops, as with a full window."""
 WINDOW_PIECES = 10
 """Linux's initial congestion window, in segments. A small message counts as one."""
-BACKLOG = 256
+BACKLOG = 1024
+OPEN_FILES = 65_536
 CONNECT_WITHIN_S = 5.0
 
 
@@ -283,5 +286,6 @@ async def run() -> None:
 
 
 if __name__ == "__main__":
+    allow_open_files(OPEN_FILES)
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(run())

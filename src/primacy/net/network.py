@@ -25,7 +25,8 @@ Mode = Literal["off", "allow", "prefer", "require"]
 """`allow` and `prefer` accept both plain and TLS connections; `prefer` and `require` open TLS
 connections. Nodes in neighbouring modes work together, so a running cluster can change modes."""
 
-BACKLOG = 1024
+BACKLOG = 8192
+"""After a failover, all clients connect at once. `net.core.somaxconn` may lower this."""
 HANDSHAKE_S = 10.0
 HANDSHAKES_MAX = 512
 """Unfinished handshakes on one port. Beyond this, the oldest is closed."""

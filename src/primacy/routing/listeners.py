@@ -24,6 +24,8 @@ from primacy.telemetry import Event, Sink
 
 HEADER_TIMEOUT_S = 2.0
 """A peer router sends its header with the first packet."""
+CONNECTIONS_MAX = 100_000
+"""More than a database accepts, so that by default the database's own limit applies."""
 
 
 class PortKind(Enum):
@@ -34,10 +36,17 @@ class PortKind(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListenerLimits:
-    connections_max: int = 1000
+    connections_max: int = CONNECTIONS_MAX
     """The limit for all ports together, including queued connections."""
-    held_max: int = 500
+    held_max: int = CONNECTIONS_MAX
     """The limit on connections that are waiting for a database."""
+    refusals_max: int = 10_000
+    """Clients beyond those limits whose protocol needs a handshake before the error.
+
+    Any further ones get the error without the handshake, and may not show its text.
+    """
+    advice: str = ""
+    """What to do about `connections_max`, appended to the error."""
 
 
 @dataclass(slots=True)
@@ -71,6 +80,7 @@ class Listeners:
         self._tasks = tasks
         self._events = events
         self._sessions: set[Session] = set()
+        self._refusal_count = 0
         self.counts = Counts()
 
     @property
@@ -89,14 +99,16 @@ class Listeners:
     def held_count(self) -> int:
         return sum(1 for session in self._sessions if not session.is_passing)
 
-    def review(self, *, is_rw_changed: bool) -> None:
-        """Make sessions re-check the view.
+    def review(self, *, is_rw_changed: bool, is_opening_changed: bool = True) -> None:
+        """Make the sessions that a change may concern re-check the view.
 
-        Established ones do so only if `is_rw_changed`, because position updates change the view
-        many times a second.
+        Position updates change the view many times a second, and matter only to queued readers.
+        Queued writers also wait for the primary to open its epoch.
         """
         for session in tuple(self._sessions):
-            if is_rw_changed or not session.is_passing:
+            if is_rw_changed or (
+                not session.is_passing and (is_opening_changed or session.intent is Intent.RO)
+            ):
                 session.review()
 
     async def open(self, port_kind: PortKind, where: Address, stack: AsyncExitStack) -> Address:
@@ -116,14 +128,14 @@ class Listeners:
         return Address(where.host, port)
 
     def admit(self, side: ClientSide, arrival: Arrival) -> Session | None:
-        """Start a session, or refuse the client and return None if a limit is reached."""
+        """Serve or refuse a client. Return the session to wake, unless the client is dealt with."""
         limits = self._limits
         if len(self._sessions) >= limits.connections_max:
-            self._turn_away(side, arrival, f"{limits.connections_max} connections are open")
-            return None
-        if self.held_count >= limits.held_max:
-            self._turn_away(side, arrival, f"{limits.held_max} connections wait for a database")
-            return None
+            why = f"{limits.connections_max} connections are open"
+            return self._turn_away(side, arrival, why)
+        if len(self._sessions) >= limits.held_max and self.held_count >= limits.held_max:
+            why = f"{limits.held_max} connections wait for a database"
+            return self._turn_away(side, arrival, why)
         session = self._around.session_type(side, arrival, self._around)
         self._sessions.add(session)
         self._tasks.create_task(self._serve(session))
@@ -167,7 +179,7 @@ class Listeners:
             _, outbound = session.byte_counts
             self._events(Event("router-cut", {"reason": outcome.cut, "to_client": outbound}))
 
-    def _turn_away(self, side: ClientSide, arrival: Arrival, why: str) -> None:
+    def _turn_away(self, side: ClientSide, arrival: Arrival, why: str) -> Session | None:
         """Refuse a client with an error message.
 
         A forwarded read-only connection is closed without one, so that the sending router can try
@@ -176,8 +188,26 @@ class Listeners:
         self.counts.refused += 1
         self._events(Event("router-full", {"why": why}))
         if arrival.forwarded is None or arrival.intent is not Intent.RO:
-            side.write(self._around.words(Refusal.TOO_MANY, f"primacy: {why} at this router"))
+            around, limits = self._around, self._limits
+            error = around.words(Refusal.TOO_MANY, f"primacy: {why} at this router{limits.advice}")
+            has_room = self._refusal_count < limits.refusals_max
+            if around.session_type.client_speaks_first and has_room:
+                session = around.session_type(side, arrival, around)
+                self._refusal_count += 1
+                self._tasks.create_task(self._refuse(session, side, error))
+                return session
+            side.write(error)
         side.close()
+        return None
+
+    async def _refuse(self, session: Session, side: ClientSide, error: bytes) -> None:
+        try:
+            await session.send_error(error)
+        except Exception as failure:  # noqa: BLE001 - one session must not stop the others.
+            self._events(Event("router-session-failed", {"error": repr(failure)}))
+        finally:
+            self._refusal_count -= 1
+            side.close()
 
 
 def _add(counts: Counts, session: Session) -> None:

@@ -192,6 +192,12 @@ class ClientSide(Side):
             server.abort()
         self.release(Why.OTHER_IS_FULL)
 
+    def take_early(self) -> bytes:
+        """Remove and return the early bytes, for a client that the router answers itself."""
+        data, self.early = bytes(self.early or b""), bytearray()
+        self.release(Why.EARLY_IS_FULL)
+        return data
+
     def settle(self) -> None:
         """Discard the early bytes, now that a server has answered."""
         self.early = None

@@ -275,11 +275,14 @@ class Router:
     def _take(self, view: RouterView) -> None:
         for key in view.unreadable if view is not self._view else ():
             self._events(Event("router-record-unreadable", {"key": key}))
+        open_epoch = self._view.open_epoch
         self._view = view = with_election_time(view, self._view, now_s=self._clock.boottime_s())
         rw = state_of_rw(view, self._settings.policy, now_s=self._clock.boottime_s())
         was_rw, self._rw = self._rw, rw
         if self._listeners is not None:
-            self._listeners.review(is_rw_changed=rw != was_rw)
+            self._listeners.review(
+                is_rw_changed=rw != was_rw, is_opening_changed=view.open_epoch != open_epoch
+            )
         is_rw_open = self._is_rw_open()
         if is_rw_open != self._was_rw_open:
             self._was_rw_open = is_rw_open

@@ -6,7 +6,9 @@ passed, the session ends when either side does.
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Protocol, assert_never
 
@@ -14,6 +16,7 @@ from primacy.clock import Clock
 from primacy.model import Address, Epoch, NodeId
 from primacy.net.network import PLAIN, Network
 from primacy.net.proxy import Ends
+from primacy.routing.pacing import Pacer
 from primacy.routing.pipe import ClientSide, ServerSide, Why
 from primacy.routing.proxyprotocol import Forwarded, encode
 from primacy.routing.refusals import Refusal, RefusalEncoder
@@ -39,6 +42,7 @@ ANSWER_TIMEOUT_S = 3.0
 """The time allowed to connect and receive the first byte, even if `hold_s` is shorter.
 
 Another replica is then tried. The primary has no alternative, so it also gets the rest of `hold_s`.
+These times count from the server's latest answer to any client.
 """
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 0.5
@@ -74,6 +78,7 @@ class SessionContext:
     events: Sink
     view: Callable[[], RouterView]
     next_turn: Callable[[], int]
+    pacers: Mapping[NodeId, Pacer] = field(default_factory=lambda: defaultdict(Pacer))
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +101,8 @@ class Outcome:
 class Session:
     """A client session. One task runs `run`, and `review` may be called at any time."""
 
-    server_side: type[ServerSide] = ServerSide
+    client_speaks_first = False
+    """Whether `send_error` has to wait for the client."""
     pauses_for_switchover = True
 
     def __init__(self, client: ClientSide, arrival: Arrival, around: SessionContext) -> None:
@@ -104,6 +110,7 @@ class Session:
         self._arrival = arrival
         self._around = around
         self._news = asyncio.Event()
+        self._answered = asyncio.Event()
         self._server: ServerSide | None = None
         self._destination: Destination | None = None
         self._is_withheld = False
@@ -119,6 +126,10 @@ class Session:
     def byte_counts(self) -> tuple[int, int]:
         """The bytes received from the client and the bytes sent to it."""
         return self._client.byte_count, self._server.byte_count if self._server else 0
+
+    @property
+    def intent(self) -> Intent:
+        return self._arrival.intent
 
     def wake(self) -> None:
         self._news.set()
@@ -144,12 +155,19 @@ class Session:
             if refused is None:
                 await self._until_ended()
                 return Outcome(cut=self._cut)
-            self._refuse(refused)
+            await self._refuse(refused)
             return Outcome(refused=refused)
         finally:
             if self._server is not None:
                 self._server.close()
             self._client.close()
+
+    async def send_error(self, error: bytes) -> None:
+        """Deliver a refusal to the client. The caller closes the connection."""
+        self._client.write(error)
+
+    def _server_side(self, found: Destination) -> ServerSide:
+        return ServerSide(self, is_replica=found.epoch is None)
 
     async def _reach(self) -> str | None:
         """Find a server. Return None once one answers or the client leaves, or else an error."""
@@ -192,17 +210,18 @@ class Session:
 
     async def _try(self, found: Destination, deadline_s: float) -> bool:
         """Try one server. Return True if it sent its first byte or the client has left."""
-        until_s = asyncio.get_running_loop().time() + ANSWER_TIMEOUT_S
+        pacer, patience_s = self._around.pacers[found.node], ANSWER_TIMEOUT_S
+        usual_s = asyncio.get_running_loop().time() + patience_s
         if found.epoch is not None:
-            until_s = max(until_s, deadline_s)
+            usual_s, patience_s = max(usual_s, deadline_s), max(patience_s, self._around.hold_s)
         self._destination, self._is_withheld = found, False
-        server = self.server_side(self, is_replica=found.epoch is None)
-        self._server = server
+        self._server = server = self._server_side(found)
         async with asyncio.TaskGroup() as tasks:
-            connecting = tasks.create_task(self._connect(server, found))
+            connecting = tasks.create_task(self._connect_in_turn(server, found, pacer))
             connecting.add_done_callback(lambda _: self.wake())
             while True:
                 self._news.clear()
+                until_s = pacer.extended(usual_s, patience_s)
                 is_over = server.has_answered or server.is_gone or self._must_give_up(until_s)
                 if is_over or (connecting.done() and not server.is_open):
                     break
@@ -233,6 +252,15 @@ class Session:
         reason = why_cut(self._destination, view, self._around.policy, now_s=now_s)
         self._trouble = reason or self._trouble
         return reason is not None
+
+    async def _connect_in_turn(self, server: ServerSide, found: Destination, pacer: Pacer) -> None:
+        """A connection that stays unanswered, perhaps by its client's fault, gives up its turn."""
+        async with pacer.turns:
+            await self._connect(server, found)
+            if server.is_open:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(ANSWER_TIMEOUT_S):
+                        await self._answered.wait()
 
     async def _connect(self, server: ServerSide, found: Destination) -> None:
         address = self._address_of(found)
@@ -300,6 +328,9 @@ class Session:
 
     def on_answered(self) -> None:
         self.is_passing = True
+        self._answered.set()
+        if self._destination is not None:
+            self._around.pacers[self._destination.node].note_answer()
         self._client.settle()
         self.wake()
 
@@ -315,12 +346,11 @@ class Session:
         if self._server is not None:
             self._server.abort()
 
-    def _refuse(self, reason: str) -> None:
-        """Send the client an error and close. A peer router gets none, so that it can retry."""
+    async def _refuse(self, reason: str) -> None:
+        """Send the client an error. A peer router gets none, so that it can retry."""
         if self._arrival.forwarded is None:
             text = f"primacy: no database for {self._around.hold_s:.1f} s: {reason}"
-            self._client.write(self._around.words(Refusal.NO_DATABASE, text))
-        self._client.close()
+            await self.send_error(self._around.words(Refusal.NO_DATABASE, text))
 
     def _question(self) -> Question:
         forwarded = self._arrival.forwarded

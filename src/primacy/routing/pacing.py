@@ -1,0 +1,29 @@
+"""Pace new connections to one server, so that a crowd of clients cannot overwhelm it.
+
+After a failover all clients reconnect at once. Passed on together, they would overflow the server's
+listen queue and starve its host. They wait at the router instead, in order of arrival, for as long
+as the server keeps answering.
+"""
+
+import asyncio
+import math
+
+UNANSWERED_MAX = 64
+"""Connections that a router has opened to one server and that still wait for its first byte."""
+EXTENSION_MAX_S = 300.0
+"""How much longer than usual a client waits while the server answers other clients."""
+
+
+class Pacer:
+    """The queue in front of one server. Times are on the event loop's clock."""
+
+    def __init__(self) -> None:
+        self.turns = asyncio.Semaphore(UNANSWERED_MAX)
+        self._answered_at_s = -math.inf
+
+    def note_answer(self) -> None:
+        self._answered_at_s = asyncio.get_running_loop().time()
+
+    def extended(self, deadline_s: float, patience_s: float) -> float:
+        """Postpone a deadline until the server has answered nobody for `patience_s`."""
+        return max(deadline_s, min(self._answered_at_s + patience_s, deadline_s + EXTENSION_MAX_S))
