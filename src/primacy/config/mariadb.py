@@ -31,6 +31,10 @@ OWNED_SETTINGS = frozenset(
 
 _OWNED_FAMILIES = ("rpl_semi_sync_", "replicate_")
 _SET_BY_TLS = ("ssl_ca", "ssl_cert", "ssl_key", "require_secure_transport")
+_CHOOSE_ENGINE = ("default_storage_engine", "enforce_storage_engine")
+_NOT_TRANSACTIONAL = frozenset(
+    {"myisam", "mrg_myisam", "merge", "aria", "memory", "heap", "csv", "archive", "blackhole"}
+)
 _INTERPRETED = ("event_scheduler", "max_connections")
 """The agent reads these too, so they must be written under their full names."""
 
@@ -102,6 +106,8 @@ def _broken_rule(name: str, value: str, owned: frozenset[str]) -> str:
             return f"write this variable as {full}"
     if name == "event_scheduler" and switch_value(value) is None:
         return 'must be "ON" or "OFF"'
+    if is_one_of(name, _CHOOSE_ENGINE) and value.strip(" '\"").lower() in _NOT_TRANSACTIONAL:
+        return "a crash or a copy can lose the rows of such tables: use InnoDB"
     if is_one_of(name, ["init_connect"]) and "sql_log_bin" in value.lower():
         return "sql_log_bin would keep the clients' writes from the replicas: leave it out"
     return ""

@@ -7,10 +7,11 @@ from primacy.config.problems import Problem
 
 NODE_NAME_MAX = 32 - len("primacy_repl_")
 _ALSO_OWNED = """
-    binlog_encryption binlog_error_action binlog_order_commits enforce_gtid_consistency gtid_mode
-    init_file log_replica_updates persisted_globals_load plugin_load replica_exec_mode
-    replica_net_timeout replica_preserve_commit_order replica_skip_errors skip_replica_start
-    slave_preserve_commit_order sql_replica_skip_counter super_read_only
+    binlog_encryption binlog_error_action binlog_order_commits disabled_storage_engines
+    enforce_gtid_consistency gtid_mode init_file log_replica_updates persisted_globals_load
+    plugin_load replica_exec_mode replica_net_timeout replica_preserve_commit_order
+    replica_skip_errors skip_replica_start slave_preserve_commit_order sql_replica_skip_counter
+    super_read_only
 """
 
 

@@ -4,7 +4,7 @@ import pytest
 from tests.integration.mariadb.conftest import A, B, C, Node, Trio, run
 
 from primacy.engines.api import ServerState
-from primacy.engines.mariadb import source
+from primacy.engines.mariadb import heartbeat
 from primacy.errors import Conflict
 from primacy.model import Epoch, NodeId
 
@@ -35,7 +35,7 @@ def test_primary_recreates_internal_tables_on_all_nodes(
     trio: Trio, dropped: str, agent: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The repair is normally delayed, because loading a dump recreates the tables itself."""
-    monkeypatch.setattr(source, "RESTORED_AFTER_S", 0.0)
+    monkeypatch.setattr(heartbeat, "RESTORED_AFTER_S", 0.0)
 
     async def story() -> None:
         async with trio:

@@ -6,7 +6,8 @@ import pytest
 from tests.integration.mariadb.conftest import WITHIN_S, A, B, C, Node, Trio, run
 
 from primacy.engines.api import ServerState
-from primacy.engines.mariadb import server
+from primacy.engines.mariadb import heartbeat
+from primacy.errors import Conflict
 from primacy.model import NodeId
 
 
@@ -29,7 +30,7 @@ async def hand_over(trio: Trio, old: NodeId, new: NodeId, epoch: int) -> None:
 def test_epoch_history_survives_loading_older_dump(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "RESTORED_WITHIN_S", WITHIN_S)  # Loading is slow.
+    monkeypatch.setattr(heartbeat, "RESTORED_AFTER_S", 0.0)
 
     async def story() -> None:
         async with trio:
@@ -45,6 +46,8 @@ def test_epoch_history_survives_loading_older_dump(
                 seen = await node.engine.observe()
                 assert seen.received.epoch == 3
                 assert not seen.is_errant
+            with pytest.raises(Conflict, match="epochs is overwritten"):
+                await trio[A].engine.beat()
             await trio[A].engine.beat()
             await trio.caught_up(A, B, C)
             for node in trio.nodes.values():
@@ -57,16 +60,18 @@ def test_epoch_history_from_foreign_dump_is_discarded(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A foreign epoch in the tables or the node state would corrupt the node's rank for good."""
-    monkeypatch.setattr(server, "RESTORED_WITHIN_S", 1.0)
+    monkeypatch.setattr(heartbeat, "RESTORED_AFTER_S", 0.0)
 
     async def story() -> None:
         async with trio:
             await trio.up()
             await trio[A].engine.beat()
             await trio[A].sql("REPLACE INTO primacy.epochs VALUES (1, 'x', 7), (40, 'y', 1)")
-            await trio[A].until(lambda seen: seen.received.epoch != 1)
+            seen = await trio[A].engine.observe()
+            assert (seen.received.epoch, seen.is_errant) == (1, False)
+            with pytest.raises(Conflict, match="epochs is overwritten"):
+                await trio[A].engine.beat()
             await trio[A].engine.beat()
-            await trio[A].until(lambda seen: seen.received.epoch == 1 and not seen.is_errant)
             await trio.caught_up(A, B, C)
             for node in trio.nodes.values():
                 epochs = await node.sql("SELECT epoch, node FROM primacy.epochs")

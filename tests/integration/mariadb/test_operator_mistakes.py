@@ -17,7 +17,7 @@ from primacy.model import Epoch, NodeId
 
 
 def warns(text):
-    return lambda seen: any(text in each for each in seen.warnings)
+    return lambda seen: any(text in each.message + each.remedy for each in seen.findings)
 
 
 async def observed(trio, work):
@@ -37,7 +37,7 @@ def configure(trio, **changes):
 
 
 async def drift_is_repaired(trio):
-    assert (await trio[A].engine.observe()).warnings == ()
+    assert (await trio[A].engine.observe()).findings == ()
     await trio[A].sql("SET GLOBAL rpl_semi_sync_master_timeout = 1000, GLOBAL sync_binlog = 0")
     await trio[B].sql("SET GLOBAL sync_relay_log = 0")
     await trio[A].until(warns("rpl_semi_sync_master_timeout was changed to '1000'"))
@@ -50,7 +50,7 @@ async def drift_is_repaired(trio):
 async def only_acknowledging_replicas_sync_every_event(trio):
     for acknowledge, events in ((False, 1000), (True, 1)):
         await trio[C].engine.follow(A, Epoch(1), acknowledge=acknowledge)
-        assert (await trio[C].engine.observe()).warnings == ()
+        assert (await trio[C].engine.observe()).findings == ()
         assert await trio[C].number("SELECT @@sync_relay_log") == events
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import ClassVar
 
+from primacy.backup.keys import companion
 from primacy.config import Config, Problem
 from primacy.config.live import NodeMap
 from primacy.config.mariadb import BinlogServer
@@ -22,10 +23,10 @@ from primacy.engines.archiving import BackupSource, Restorer
 from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, login, replication_account
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.installation import rejected_options, server_version, version_problem
-from primacy.engines.mariadb.seed import copy_seed
+from primacy.engines.mariadb.seed import check_contents, check_directory
 from primacy.engines.mariadb.settings import PROXY_NETWORKS, MariaDbSettings, Programs, Timing
 from primacy.engines.process import SEARCH_PATH
-from primacy.engines.seed import Report
+from primacy.engines.seed import Report, copy_tree
 from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.routing.mysql import error_packet
@@ -93,8 +94,11 @@ class MariaDbAdapter:
         return version_problem(server_version(server))
 
     def copy_seed(self, config: Config, source: Path, target: Path, report: Report) -> list[str]:
-        copy_seed(config.cluster.engine, source, target, report)
-        return ["the old server's option files and binary logs are not taken over"]
+        check_directory(config.cluster.engine, source)
+        variables = self.section(config).variables
+        warnings = check_contents(source, variables, is_restored=companion(source).exists())
+        copy_tree(source, target, report=report)
+        return [*warnings, "the old server's option files and binary logs are not taken over"]
 
     def program_problems(self, config: Config) -> Iterator[Problem]:
         yield from self._missing_programs(config)

@@ -37,6 +37,8 @@ from primacy.runtime.threads import to_its_end
 
 CONNECT_S = 10
 QUERY_S = 120
+CHECK_S = 3600
+"""Listing the tables takes many minutes on a server with hundreds of thousands of them."""
 POLL_S = 0.01
 RETRY_S = 2.0
 _CLIENTS = (
@@ -46,7 +48,7 @@ _CLIENTS = (
 
 
 @contextmanager
-def connected(url: SourceUrl) -> Iterator[Connection]:
+def connected(url: SourceUrl, read_s: int = QUERY_S) -> Iterator[Connection]:
     """Connect to the source. Driver errors are raised as primacy's."""
     try:
         with pymysql.connect(
@@ -57,7 +59,7 @@ def connected(url: SourceUrl) -> Iterator[Connection]:
             ssl={"ca": url.ca_file} if url.ca_file else None,
             autocommit=True,
             connect_timeout=CONNECT_S,
-            read_timeout=QUERY_S,
+            read_timeout=read_s,
             cursorclass=pymysql.cursors.DictCursor,
         ) as connection:
             if url.ca_file and not rows(connection, "SHOW STATUS LIKE 'Ssl_cipher'")[0]["Value"]:
@@ -90,14 +92,14 @@ class BinlogSource(Source):
 
     def size_bytes(self) -> int:
         query = "SELECT SUM(data_length + index_length) FROM information_schema.tables"
-        with connected(self.url) as connection:
+        with connected(self.url, CHECK_S) as connection:
             return integer(connection, query)
 
     def findings(self) -> Iterator[Finding]:
         adapter = binlog_adapter(self.config)
         installed = server_version(adapter.programs(self.config).server)
         configured = adapter.section(self.config).variables
-        with connected(self.url) as connection:
+        with connected(self.url, CHECK_S) as connection:
             yield from binlog_checks.findings(connection, self.url.engine, installed, configured)
         if len(self.url.password.encode()) > self.password_bytes_max:
             remedy = f"Use at most {self.password_bytes_max} bytes."

@@ -7,15 +7,22 @@ from collections.abc import Iterator, Mapping
 from primacy.daemon.adoption.api import Finding, about
 from primacy.engines.mariadb.config_file import SQL_MODE
 from primacy.engines.mariadb.connection import Connection, rows, value
+from primacy.engines.mariadb.data_checks import (
+    RESERVED_NAME,
+    SYSTEM_SCHEMAS,
+    Table,
+    not_innodb,
+    outside,
+)
 from primacy.engines.mariadb.installation import Version, parse_version
 from primacy.engines.mysql.settings import SQL_MODE as MYSQL_SQL_MODE
 
 _USER_TABLES = (
-    "SELECT CONCAT(table_schema, '.', table_name) FROM information_schema.tables t"
-    " WHERE table_schema NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')"
+    "SELECT table_schema, table_name FROM information_schema.tables"
+    f" WHERE table_schema NOT IN {SYSTEM_SCHEMAS}"
 )
 _WITHOUT_KEY = (
-    f"{_USER_TABLES} AND table_type = 'BASE TABLE' AND (table_schema, table_name) NOT IN"
+    "table_type = 'BASE TABLE' AND (table_schema, table_name) NOT IN"
     " (SELECT table_schema, table_name FROM information_schema.statistics WHERE non_unique = 0)"
 )
 _SYSTEM_USERS = r"^(root|mysql|mysql[.].*|mariadb[.]sys|debian-sys-maint)$"
@@ -117,20 +124,19 @@ def _mysql(connection: Connection, variables: Mapping[str, str]) -> Iterator[Fin
 
 
 def _contents(connection: Connection) -> Iterator[Finding]:
-    if column(connection, "SHOW DATABASES LIKE 'primacy'"):
-        yield Finding("the database name `primacy` is reserved", "Move its tables and drop it.")
+    def tables(condition: str) -> list[Table]:
+        found = rows(connection, f"{_USER_TABLES} AND {condition} ORDER BY 1, 2")
+        return [Table(*map(str, row.values())) for row in found]
+
+    has_reserved_name = column(connection, "SHOW DATABASES LIKE 'primacy'")
+    for each in (
+        *([RESERVED_NAME] if has_reserved_name else []),
+        *not_innodb(tables("engine <> 'InnoDB'")),
+        *outside(tables("create_options LIKE '%DATA DIRECTORY%'")),
+    ):
+        yield Finding(each.problem, each.remedy)
     yield from about(
-        column(connection, f"{_USER_TABLES} AND engine <> 'InnoDB'"),
-        "these tables do not use InnoDB",
-        "Convert each with ALTER TABLE ... ENGINE = InnoDB.",
-    )
-    yield from about(
-        column(connection, f"{_USER_TABLES} AND create_options LIKE '%DATA DIRECTORY%'"),
-        "these tables are outside the data directory",
-        "Recreate them without DATA DIRECTORY.",
-    )
-    yield from about(
-        column(connection, _WITHOUT_KEY),
+        list(map(str, tables(_WITHOUT_KEY))),
         "these tables have no primary key, so their changes replicate slowly",
         "Add a primary key.",
         is_blocking=False,

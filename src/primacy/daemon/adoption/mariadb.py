@@ -13,12 +13,12 @@ from primacy.engines.clone_wire import PIECE_BYTES
 from primacy.engines.mariadb.clone import BINLOG_INFO, backup_position, prepare_backup
 from primacy.engines.mariadb.config_file import ESCAPES
 from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.data_checks import obstacles, refuse
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.observe import Upstream, read_upstream
 from primacy.engines.mariadb.programs import running
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.seed import Report, copy_tree
-from primacy.errors import Rejected
 from primacy.model import NodeId
 from primacy.runtime.threads import to_its_end
 
@@ -53,11 +53,8 @@ class MariaDbSource(BinlogSource):
             await self._stream(settings, report)
         else:
             await to_its_end(copy_tree, backup, incoming, report=report)
-        if link := next(incoming.glob("*/*.isl"), None):  # It would lead to the source's own file.
-            raise Rejected(
-                f"{link.parent.name}.{link.stem} is outside the data directory",
-                hint="Recreate it without DATA DIRECTORY.",
-            )
+        found = await to_its_end(obstacles, incoming, settings.further)
+        refuse(found, "the copy cannot be used")  # A backup can be older than the checked server.
         report("preparing the copy")
         await prepare_backup(settings, incoming)
         await to_its_end(Directory(settings).hand_over, incoming)

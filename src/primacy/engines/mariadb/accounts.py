@@ -2,14 +2,13 @@
 
 Passwords are derived from the cluster secret, so all hosts agree on them; copies are kept in files
 with mode 0600. The accounts are created with the data directory and again at every start, without
-being logged. Only root has no password: it logs in through the socket, as the agent's
-operating-system user.
+being logged; `account_repair.py` looks after them in between.
+Only root has no password: it logs in through the socket, as the agent's operating-system user.
 """
 
 import getpass
 import hashlib
 import hmac
-from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -17,10 +16,9 @@ from primacy.engines.mariadb.config_file import quoted
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.tables import DEFINITIONS, FIRST_ROWS
 from primacy.engines.node_state import replace_durably
+from primacy.errors import Rejected
 from primacy.model import NodeId
 
-OWN_PREFIX = "primacy_"
-"""The prefix of every account that primacy creates."""
 ADMIN = "primacy_admin"
 MAINTENANCE = "primacy_maintenance"
 REPLICATION_PREFIX = "primacy_repl_"
@@ -54,6 +52,11 @@ def node_of_account(account: str) -> NodeId | None:
     return NodeId(account.removeprefix(REPLICATION_PREFIX))
 
 
+def is_own_account(account: str) -> bool:
+    """Return whether the agent or a node's receiver logs in under this name."""
+    return account in (ADMIN, MAINTENANCE) or account.startswith(REPLICATION_PREFIX)
+
+
 def bootstrap_sql(settings: MariaDbSettings) -> str:
     """Return the script for `mariadb-install-db --extra-file`."""
     lines = [
@@ -74,33 +77,42 @@ def start_sql(settings: MariaDbSettings) -> str:
     return "\n".join(["SET SESSION sql_log_bin = 0;", *_accounts(settings)]) + "\n"
 
 
+def configured_start_sql(settings: MariaDbSettings) -> bytes:
+    """Return the operator's own `init_file` script, which runs after the agent's."""
+    name = settings.further.get("init_file")
+    try:
+        return (settings.layout.data / name).read_bytes() if name else b""
+    except OSError as error:
+        raise Rejected(
+            f"cannot read the init_file {name}: {error.strerror}", hint="Correct the setting."
+        ) from error
+
+
 def _accounts(settings: MariaDbSettings) -> list[str]:
-    """Return idempotent statements that create the accounts. A locked account stays locked."""
-    lines = []
-    for name in (ADMIN, MAINTENANCE):
-        lines += _create(login(settings.cluster_secret, name), "localhost")
-    lines += [
-        f"GRANT {settings.dialect.admin_privileges} ON *.* TO '{ADMIN}'@'localhost';",
-        f"GRANT ALL ON primacy.* TO '{ADMIN}'@'localhost';",
-        f"GRANT SELECT ON {settings.dialect.accounts_table} TO '{ADMIN}'@'localhost';",
-        f"GRANT ALL ON *.* TO '{MAINTENANCE}'@'localhost' WITH GRANT OPTION;",
-    ]
-    return lines + replication_sql(settings, settings.peers)
+    return [f"{statement};" for statement in account_statements(settings)]
 
 
-def replication_sql(settings: MariaDbSettings, nodes: Collection[NodeId]) -> list[str]:
-    """Return the statements that create the replication accounts of `nodes`."""
+def account_statements(settings: MariaDbSettings) -> list[str]:
+    """Return idempotent statements that create or repair every account.
+
+    A node's account stays locked if it is, because the agent excludes a node in that way.
+    """
     lines = []
+    for name in (MAINTENANCE, ADMIN):  # The first may need its own privileges back to go on.
+        lines += _create(settings, name, "localhost", "NONE", " ACCOUNT UNLOCK")
+        lines.append(f"GRANT ALL ON *.* TO '{name}'@'localhost' WITH GRANT OPTION")
     required = "X509" if settings.network.requires_tls else "NONE"
-    for node in sorted(nodes):
-        name = replication_account(node)
+    for name in map(replication_account, sorted(settings.peers)):
         lines += [
-            *_create(login(settings.cluster_secret, name), "%"),
-            f"ALTER USER '{name}'@'%' REQUIRE {required};",
-            f"GRANT REPLICATION SLAVE ON *.* TO '{name}'@'%';",
-            f"GRANT SELECT ON primacy.epochs TO '{name}'@'%';",
+            *_create(settings, name, "%", required, ""),
+            f"GRANT REPLICATION SLAVE, {settings.dialect.connection_admin} ON *.* TO '{name}'@'%'",
+            f"GRANT SELECT ON primacy.* TO '{name}'@'%'",
         ]
-    return lines
+    if settings.dialect.engine != "mariadb":
+        return lines
+    strict = "strict_password_validation"  # With a validation plugin, it refuses every hash.
+    relaxed = [f"SET @was_strict = @@global.{strict}", f"SET GLOBAL {strict} = 0"]
+    return [*relaxed, *lines, f"SET GLOBAL {strict} = @was_strict"]
 
 
 def write_secrets(folder: Path, cluster_secret: bytes, node: NodeId) -> None:
@@ -127,6 +139,14 @@ def agent_user() -> str:
     return getpass.getuser()
 
 
-def _create(each: Login, host: str) -> list[str]:
-    who = f"'{each.user}'@'{host}' IDENTIFIED BY '{each.password}'"
-    return [f"CREATE USER IF NOT EXISTS {who};", f"ALTER USER {who};"]
+def _create(settings: MariaDbSettings, name: str, host: str, required: str, lock: str) -> list[str]:
+    password = login(settings.cluster_secret, name).password
+    who = f"'{name}'@'{host}' {settings.dialect.credentials(password)}"
+    limits = (
+        "MAX_QUERIES_PER_HOUR 0 MAX_UPDATES_PER_HOUR 0 MAX_CONNECTIONS_PER_HOUR 0"
+        f" {settings.dialect.account_limits}"
+    )
+    return [
+        f"CREATE USER IF NOT EXISTS {who}",
+        f"ALTER USER {who} REQUIRE {required} WITH {limits} PASSWORD EXPIRE NEVER{lock}",
+    ]

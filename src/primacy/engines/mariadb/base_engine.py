@@ -8,7 +8,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Collection, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 from primacy.clock import Clock
@@ -23,22 +23,20 @@ from primacy.engines.api import (
     ServerState,
 )
 from primacy.engines.liveness import LivenessTracker
-from primacy.engines.mariadb.clone import CloneServer
-from primacy.engines.mariadb.connection import Connection, rows
-from primacy.engines.mariadb.directory import Directory
+from primacy.engines.mariadb.components import Components
+from primacy.engines.mariadb.continuity import Continuity
 from primacy.engines.mariadb.diverged import Remembered, branch_of
+from primacy.engines.mariadb.epoch_history import EpochHistory
+from primacy.engines.mariadb.errors import is_about_the_account
 from primacy.engines.mariadb.event_scheduler import Scheduler
-from primacy.engines.mariadb.follower import Follower
+from primacy.engines.mariadb.former_primary import position_in_files
 from primacy.engines.mariadb.gtid import sequence_of
-from primacy.engines.mariadb.harmless_writes import HarmlessWrites, without_verdict
-from primacy.engines.mariadb.lifecycle import Lifecycle
+from primacy.engines.mariadb.harmless_writes import without_verdict
+from primacy.engines.mariadb.log_retention import retain_log
 from primacy.engines.mariadb.node_number import NodeNumber
 from primacy.engines.mariadb.notices import Notices
-from primacy.engines.mariadb.observe import EpochRow, Known, Status, observation
-from primacy.engines.mariadb.replica import Receiver
-from primacy.engines.mariadb.server import LocalServer, run_as_maintenance
+from primacy.engines.mariadb.observe import Known, Status, observation
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.mariadb.source import Source
 from primacy.engines.mariadb.stalled_receiver import StalledReceiver
 from primacy.engines.mariadb.tls import tls_files
 from primacy.engines.mariadb.upkeep import Upkeep
@@ -46,25 +44,11 @@ from primacy.engines.node_state import NodeStateFile
 from primacy.engines.probe import look
 from primacy.engines.process import ServerProcess
 from primacy.engines.seals import Seals, of_a_silent_server
-from primacy.errors import Conflict, Rejected, Unavailable
-from primacy.model import Epoch, NodeId, Position
+from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
+from primacy.model import Epoch, Finding, NodeId, Position
 from primacy.replication.pull.acks import AckOn
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event, Sink, Value
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Components:
-    """The classes that an engine is built from. The defaults are MariaDB's."""
-
-    directory: type[Directory] = Directory
-    server: type[LocalServer] = LocalServer
-    lifecycle: type[Lifecycle] = Lifecycle
-    receiver: type[Receiver] = Receiver
-    follower: type[Follower] = Follower
-    source: type[Source] = Source
-    clone_server: type[CloneServer] = CloneServer
-    harmless_writes: type[HarmlessWrites] = HarmlessWrites
 
 
 class BinlogEngine(ABC):
@@ -80,13 +64,17 @@ class BinlogEngine(ABC):
         make = self.components
         self._number = NodeNumber(settings, store)
         self._notices = Notices(settings.node, clock, events)
-        self._upkeep = Upkeep(settings, clock, self._notices)
+        self._store = store
         self._settings = settings
         self._events = events
         self._directory = make.directory(settings)
         notes = NodeStateFile(settings.layout.notes)
         self._seals = Seals(notes)
-        self._server = make.server(settings, clock, self._noted_row)
+        history = EpochHistory(
+            settings.layout.notes, notes, lambda: self._directory.is_clone_pending
+        )
+        self._server = make.server(settings, clock, history)
+        self._upkeep = Upkeep(settings, self._server, self._notices)
         self._process = ServerProcess(
             settings.layout.guard,
             page=settings.page,
@@ -98,7 +86,8 @@ class BinlogEngine(ABC):
         self._stalled = StalledReceiver(settings.node, self._process, clock, events)
         self._follower = make.follower(settings, self._server, self._receiver)
         self._scheduler = Scheduler(settings, self._notices)
-        self._source = make.source(settings, self._server, self._scheduler)
+        self._source = make.source(settings, self._server, self._scheduler, self._notices)
+        self._continuity = Continuity(settings, self._seals, self._source, self._notices, self.kill)
         self._lifecycle = make.lifecycle(
             settings,
             directory=self._directory,
@@ -106,6 +95,7 @@ class BinlogEngine(ABC):
             process=self._process,
             server=self._server,
             number=self._number,
+            notices=self._notices,
         )
         self._clones = make.clone_server(settings, self._server, self._receiver, events)
         self._harmless = make.harmless_writes(
@@ -140,25 +130,42 @@ class BinlogEngine(ABC):
             watching=self._liveness,
             is_starting=lambda: self._lifecycle.is_starting,
         )
-        error = self._lifecycle.settings_error
+        error, failure = self._lifecycle.settings_error, self._lifecycle.outside_failure
+        findings = [*seen.findings, *self._notices.current()]
+        if failure and seen.state is ServerState.STOPPED:
+            remedy = "Remove the cause, which a new copy would not do. The agent keeps trying."
+            findings.insert(0, Finding("database", "critical", failure, remedy, is_problem=True))
+            seen = replace(seen, is_copy_useless=True)
         return replace(
             seen,
             is_disk_full=self._directory.is_full(),
-            warnings=tuple(filter(None, (error, *seen.warnings, *self._notices.current()))),
+            warnings=tuple(filter(None, (error, *seen.warnings))),
+            findings=tuple(findings),
             settings_error=error,
         )
 
     async def _look(self) -> Observation:
-        status, is_undecided = await self._health()
+        try:
+            status, is_undecided = await self._health()
+        except PrimacyError as error:
+            may_repair = is_about_the_account(error) and not self._lifecycle.is_starting
+            if not may_repair or not await self._upkeep.accounts.repair_now(error.what):
+                raise
+            status, is_undecided = await self._health()
         if self._directory.is_clone_pending:
             return self._silent(ServerState.STOPPED, "the cloned server is still starting")
+        if self._lifecycle.is_recreating_tables:
+            return self._silent(ServerState.STOPPED, "its grant tables are being recreated")
+        is_settled = not (is_undecided or self._lifecycle.is_starting)
+        if is_settled and not await self._continuity.check(status):
+            raise Unavailable("the server's position cannot be trusted", hint="See the findings.")
         await self._scheduler.mend()
         await self._stalled.wake(status)
         await self._upkeep.run(status, self._seals.notes.sealed_epoch)
         if status.lacks_tables and not self._lacks_tables:
             self._tell("own-tables-missing")
         self._lacks_tables = status.lacks_tables
-        seen = self._observation(status)
+        seen = replace(self._observation(status), findings=tuple(self._upkeep.findings))
         if is_undecided:
             seen = without_verdict(seen)
         self._remember(status, seen)
@@ -167,10 +174,6 @@ class BinlogEngine(ABC):
     async def _health(self) -> tuple[Status, bool]:
         """Run a health check. Also return whether a replica's own writes are being examined."""
         return await self._harmless.status()
-
-    def _noted_row(self) -> EpochRow | None:
-        row = self._seals.notes.row
-        return None if row is None else EpochRow(row.epoch, row.node, row.first_sequence)
 
     def _remember(self, status: Status, seen: Observation) -> None:
         """Persist the newest epoch row, to avoid reading the whole log once the server is down."""
@@ -192,7 +195,6 @@ class BinlogEngine(ABC):
 
     async def reseed(self, seed: Path, epoch: Epoch) -> None:
         await self.kill()
-        self._server.forget_history()
         await to_its_end(self._directory.adopt_seed, seed)
         self._bind_notes()
         self._needs_salvage = False
@@ -212,7 +214,9 @@ class BinlogEngine(ABC):
             self._tell("database-started", needs_salvage=self._needs_salvage)
 
     async def stop(self) -> None:
-        await self._lifecycle.stop()
+        with self._upkeep.suspended():
+            await self._upkeep.finish()
+            await self._lifecycle.stop()
         self._tell("database-stopped")
 
     async def kill(self) -> None:
@@ -232,7 +236,7 @@ class BinlogEngine(ABC):
     async def salvage(self) -> None:
         await self._repair_data()
         try:
-            with self._upkeep.promoting():
+            async with self._upkeep.waiting_for_no_client():
                 await self._receiver.salvage()
         except Unavailable as error:
             self._salvage_failure = f"the relay log cannot be replayed: {error.what}"
@@ -243,7 +247,7 @@ class BinlogEngine(ABC):
 
     async def seal(self, epoch: Epoch) -> Observation:
         self._seals.seal(epoch)
-        async with self._server.changing:
+        async with self._upkeep.waiting_for_no_client(), self._server.changing:
             seen = await self._stop_receiving()
         self._seals.publish(seen.received)
         self._tell("sealed", epoch=epoch, received=str(seen.received), applied=str(seen.applied))
@@ -266,15 +270,17 @@ class BinlogEngine(ABC):
         self._settings.peer(upstream or primary)
         self._seals.follow(epoch)
         await self._repair_data()
-        async with self._server.changing:
-            attached = await self._follower.attach(primary, acknowledge=acknowledge, via=upstream)
+        async with self._upkeep.waiting_for_no_client(), self._server.changing:
+            attached = await self._follower.attach(
+                primary, epoch, acknowledge=acknowledge, via=upstream
+            )
         self._needs_salvage = False
         published = self._seals.still_published(attached.own)
         self._seals.forget_lead(published=attached.still_published(published))
         self._tell("following", primary=primary, epoch=epoch, acknowledges=acknowledge)
 
     async def drain(self) -> None:
-        with self._upkeep.promoting():
+        async with self._upkeep.waiting_for_no_client():
             await self._receiver.drain(within_s=self._settings.timing.drain_s)
 
     async def save_diverged(self, branches: Sequence[Branch]) -> Diverged:
@@ -299,7 +305,6 @@ class BinlogEngine(ABC):
     async def clone(self, donor: NodeId, progress: ProgressSink) -> None:
         gtid = await self._fetch(donor, progress)
         await self._lifecycle.stop()
-        self._server.forget_history()
         await to_its_end(self._directory.adopt_incoming, pending_gtid=gtid)
         self._bind_notes()
         self._needs_salvage = False
@@ -318,29 +323,23 @@ class BinlogEngine(ABC):
                 await asyncio.wait(tasks)
 
     def _background(self) -> list[Coroutine[None, None, None]]:
-        work = [self._number.register(self._server.clock)]
-        if files := tls_files(self._settings):
-            work.append(files.keep_current(self._reload_tls, self._server.clock, self._events))
+        settings, clock = self._settings, self._server.clock
+        work = [self._number.register(clock)]
+        if self._store is not None:
+            work.append(retain_log(settings, self._store, clock, lambda: self._continuity.log_end))
+        if files := tls_files(settings):
+            work.append(files.keep_current(self._server.reload_tls, clock, self._events))
         return work
-
-    async def _reload_tls(self) -> None:
-        def reload(connection: Connection) -> None:
-            rows(connection, "SET SESSION sql_log_bin = 0")
-            rows(connection, self._settings.dialect.reload_tls)
-
-        if self._process.is_alive() or self._settings.layout.socket.exists():
-            await run_as_maintenance(self._settings, reload)
 
     # -- as a primary
 
     async def begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
-        with self._upkeep.promoting():
-            async with self._server.changing:
-                return await self._begin_epoch(epoch, primary)
+        async with self._upkeep.waiting_for_no_client(), self._server.changing:
+            return await self._begin_epoch(epoch, primary)
 
     async def _begin_epoch(self, epoch: Epoch, primary: NodeId) -> int:
         self._seals.check_may_lead(epoch, primary, self._settings.node)
-        status = await self._server.status()
+        status = await self._server.exact_status()
         for row in status.epochs:
             if row.epoch == epoch and row.node == primary:
                 self._seals.leads_already_from(epoch, row.sequence)
@@ -355,7 +354,7 @@ class BinlogEngine(ABC):
         await self._receiver.detach()
         self._needs_salvage = False
         self._seals.lead(epoch)
-        status = await self._server.status()
+        status = await self._server.exact_status()
         if status.errant:
             self._tell("errant-adopted", last=status.errant_text)
         await self._server.restore_tables(status)
@@ -376,7 +375,8 @@ class BinlogEngine(ABC):
         await self._server.health()  # Nothing to change, but fail if no server is running.
 
     async def open_doors(self) -> None:
-        await self._source.open_doors()
+        async with self._upkeep.waiting_for_no_client():
+            await self._source.open_doors()
 
     async def close_doors(self) -> int:
         return await self._source.close_doors()
@@ -406,8 +406,11 @@ class BinlogEngine(ABC):
         if self._process.is_alive() and not await self._answers():
             await self._lifecycle.kill()  # Everything that a hung server holds is on its disk.
         if not self._process.is_alive():
-            if await self._is_old_primary():
-                return await self._read_from_files()
+            if found := await position_in_files(self._seals.notes, self._log_end):
+                position, text = found
+                why = "a former primary; position read from its logs"
+                seen = self._silent(ServerState.STOPPED, why)
+                return replace(seen, received=position, applied=position, position_text=text)
             await self.start(as_primary=True)
         if self._directory.is_clone_pending:
             await self.start(as_primary=True)
@@ -428,30 +431,6 @@ class BinlogEngine(ABC):
         except Unavailable:
             if not self._receiver.is_stuck:
                 raise
-
-    async def _is_old_primary(self) -> bool:
-        """Return whether the node led an epoch whose records were not all truncated."""
-        notes = self._seals.notes
-        if not (notes.led_epoch and notes.led_from):
-            return False
-        return not notes.is_cut or (await self._log_end())[0] >= notes.led_from
-
-    async def _read_from_files(self) -> Observation:
-        """Read a stopped former primary's position from its logs, which end in its own epoch.
-
-        Starting it would either truncate the log or commit unacknowledged transactions.
-        """
-        notes = self._seals.notes
-        end, text = await self._log_end()
-        if end < notes.led_from:
-            raise Unavailable(
-                f"the log ends at {end}, before its epoch {notes.led_epoch} began at"
-                f" {notes.led_from}",
-                hint="Binary logs are missing. Clone this node.",
-            )
-        position = Position(notes.led_epoch, end)
-        seen = self._silent(ServerState.STOPPED, "a former primary; position read from its logs")
-        return replace(seen, received=position, applied=position, position_text=text)
 
     @abstractmethod
     async def _log_end(self) -> tuple[int, str]:

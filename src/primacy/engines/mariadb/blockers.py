@@ -6,9 +6,10 @@ replication or the agent waits for a lock, all client sessions of that replica a
 
 import pymysql
 
-from primacy.engines.mariadb.accounts import OWN_PREFIX
-from primacy.engines.mariadb.connection import Connection, Row, rows
+from primacy.engines.mariadb.accounts import is_own_account
+from primacy.engines.mariadb.connection import Connection, Row, rows, value
 from primacy.engines.mariadb.errors import NO_SUCH_THREAD, code_of
+from primacy.engines.mariadb.observe import is_read_only, semi_sync_counters
 
 _SESSIONS = "SELECT ID, USER, HOST, COMMAND, STATE FROM information_schema.PROCESSLIST"
 _ROW_LOCK_WAITS = (
@@ -18,14 +19,25 @@ _ROW_LOCK_WAITS = (
 _SERVER_USERS = ("system user", "event_scheduler", "unauthenticated user")
 
 
-def end_blocking_clients(connection: Connection) -> list[str]:
-    """End the client sessions if an internal session waits for a lock. Return their names."""
-    sessions = rows(connection, _SESSIONS)
+def waits_for_lock(connection: Connection) -> bool:
+    """Return whether replication or the agent is waiting for a lock."""
+    internal = filter(_is_internal, rows(connection, _SESSIONS))
     waiting = {row["id"] for row in rows(connection, _ROW_LOCK_WAITS)}
-    internal = [each for each in sessions if _is_internal(each)]
-    if not any(each["ID"] in waiting or _waits_for_table(each) for each in internal):
+    return any(each["ID"] in waiting or _waits_for_table(each) for each in internal)
+
+
+def end_blocking_clients(connection: Connection) -> list[str]:
+    """End the client sessions if an internal session waits for a lock. Return their names.
+
+    A primary is left alone, and so is a former one with a waiting commit, which this would commit.
+    """
+    if not is_read_only(value(connection, "SELECT @@global.read_only")):
         return []
-    clients = [each for each in sessions if not _is_internal(each)]
+    if int(semi_sync_counters(connection).get("source_wait_sessions", 0)):
+        return []
+    if not waits_for_lock(connection):
+        return []
+    clients = [each for each in rows(connection, _SESSIONS) if not _is_internal(each)]
     for each in clients:
         kill(connection, each["ID"])
     return [f"{each['USER']}@{each['HOST']} (connection {each['ID']})" for each in clients]
@@ -42,7 +54,7 @@ def kill(connection: Connection, thread: object, *, only_query: bool = False) ->
 
 def _is_internal(session: Row) -> bool:
     user, command = str(session["USER"]), str(session["COMMAND"])
-    return user in _SERVER_USERS or user.startswith(OWN_PREFIX) or command.startswith("Binlog")
+    return user in _SERVER_USERS or is_own_account(user) or command.startswith("Binlog")
 
 
 def _waits_for_table(session: Row) -> bool:

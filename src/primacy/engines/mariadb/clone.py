@@ -6,7 +6,7 @@ interrupted copy is never used. Both nodes need the same major server version.
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
 import msgspec
@@ -26,23 +26,24 @@ from primacy.engines.clone_transport import (
 from primacy.engines.mariadb.connection import Connection
 from primacy.engines.mariadb.directory import Directory
 from primacy.engines.mariadb.gtid import parse_list
-from primacy.engines.mariadb.programs import running
+from primacy.engines.mariadb.programs import Program, running
 from primacy.engines.mariadb.replica import Receiver
 from primacy.engines.mariadb.rewind_checks import checksums_at_once
 from primacy.engines.mariadb.server import LocalServer, maintenance_session
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
 from primacy.model import NodeId
+from primacy.runtime.activity import ProgressWatch
+from primacy.runtime.features import FeatureGate, Level
 from primacy.runtime.threads import to_its_end
 from primacy.telemetry import Event, Sink, Value
 
 CLONES_MAX = 1
 """The limit on concurrent clones from one donor, because a backup loads its disk heavily."""
 OK_WORDS = "completed OK!"
+PREPARE_BYTES_MIN = 100 << 20
 BINLOG_INFO = ("mariadb_backup_binlog_info", "xtrabackup_binlog_info")
 """The file with a backup's position, by its name since MariaDB 11.1 and before."""
-PREPARE_S = 3600.0
-"""The timeout for applying the redo log that was written during the backup."""
 
 
 class Hello(wire.Hello, frozen=True, kw_only=True):
@@ -102,7 +103,7 @@ class CloneServer:
         self._clone_count += 1
         try:
             self._tell("clone-begun", receiver=hello.node, total_bytes=total_bytes)
-            await self._stream(writer)
+            await self._stream(writer, hello.nonce)
             self._tell("clone-given", receiver=hello.node)
         finally:
             self._clone_count -= 1
@@ -120,7 +121,7 @@ class CloneServer:
             session.reset()
         return Checksums(gtid=gtid, values=values)
 
-    async def _stream(self, writer: asyncio.StreamWriter) -> None:
+    async def _stream(self, writer: asyncio.StreamWriter, nonce: str) -> None:
         options = await asyncio.to_thread(self._receiver.client_options)
         try:
             await self._check_history()
@@ -137,8 +138,7 @@ class CloneServer:
             *throttle,
         ]
         async with running(argv, has_output=True) as backup:
-            while piece := await backup.read(wire.PIECE_BYTES):
-                await give_piece(writer, piece, ends_of(self._settings))
+            await self._forward(backup, writer, nonce)
             code = await backup.ended()
             is_ok = code == 0 and backup.words.endswith(OK_WORDS)
             words = "" if is_ok else f"code {code}: {backup.words}"
@@ -152,6 +152,25 @@ class CloneServer:
             await end_stream(writer, words=words or error.what)
             raise
         await end_stream(writer, words="")
+
+    async def _forward(self, backup: Program, writer: asyncio.StreamWriter, nonce: str) -> None:
+        """The backup is silent while it opens many tables, or waits for a long ALTER TABLE."""
+        timing, clock = self._settings.timing, self._server.clock
+        may_keep_alive = FeatureGate(self._settings.state_dir).allows(Level.V4)
+        progress = ProgressWatch(backup.pid, clock.now_s())
+        while True:
+            try:
+                async with asyncio.timeout(timing.clone_silence_s / 3):
+                    piece = await backup.read(wire.PIECE_BYTES)
+            except TimeoutError:
+                if progress.idle_s(clock.now_s()) >= timing.start_s:
+                    raise _stuck(self._settings) from None
+                if not may_keep_alive:
+                    continue
+                piece = keep_alive(nonce)
+            if not piece:
+                return
+            await give_piece(writer, piece, ends_of(self._settings))
 
     async def _check_history(self) -> None:
         """Refuse to copy an errant replica: the copy would have its writes, but no log of them."""
@@ -172,6 +191,19 @@ class CloneServer:
         self._events(Event(name, {"node": self._settings.node, **fields}))
 
 
+def keep_alive(nonce: str) -> bytes:
+    """Return the piece that a donor sends while it has no data. The receiver's nonce, which the
+    data cannot contain, sets it apart."""
+    return b"keep-alive:" + nonce.encode()
+
+
+def _stuck(settings: MariaDbSettings) -> Unavailable:
+    return Unavailable(
+        f"mariadb-backup has made no progress for {settings.timing.start_s:.0f} s",
+        hint="Check the disk, and look for a session that holds a backup lock.",
+    )
+
+
 async def fetch(
     settings: MariaDbSettings, directory: Directory, donor: NodeId, progress: ProgressSink
 ) -> str:
@@ -181,7 +213,7 @@ async def fetch(
     """
     unpack = (settings.programs.unpack, "-x", "-C")
     incoming = await download(settings, directory, donor, progress, unpack)
-    await prepare_backup(settings, incoming)
+    await prepare_backup(settings, incoming, progress)
     return await asyncio.to_thread(backup_position, incoming)
 
 
@@ -199,12 +231,17 @@ async def download(
             f"{settings.node} cannot be cloned from {donor}", hint="Name another data node."
         )
     incoming = await to_its_end(directory.clear_incoming)
-    timing = settings.timing
-    async with asking(address, ends_of(settings), _hello(settings)) as (reader, _, total_bytes):
+    timing, hello = settings.timing, _hello(settings)
+    async with asking(address, ends_of(settings), hello) as (reader, _, total_bytes):
         argv = [*command, str(incoming)]
         async with running(argv, has_input=True) as unpack:
             done_bytes = 0
             while piece := await wire.receive_piece(reader, within_s=timing.clone_silence_s):
+                if piece == keep_alive(hello.nonce):
+                    progress(
+                        Progress(f"waiting for the backup on {donor}", done_bytes, total_bytes)
+                    )
+                    continue
                 await unpack.write(piece)
                 done_bytes += len(piece)
                 progress(Progress("receiving", done_bytes, total_bytes))
@@ -243,20 +280,27 @@ def _hello(settings: MariaDbSettings, *, compare: tuple[str, ...] = ()) -> Hello
     return Hello(cluster=settings.cluster, node=settings.node, nonce=new_nonce(), compare=compare)
 
 
-async def prepare_backup(settings: MariaDbSettings, incoming: Path) -> None:
+async def prepare_backup(
+    settings: MariaDbSettings, incoming: Path, progress: ProgressSink = lambda _: None
+) -> None:
+    """Apply the redo log that was written during the backup, for as long as that makes progress."""
     argv = [
         settings.programs.backup,
         "--no-defaults",
         "--prepare",
+        f"--use-memory={max(settings.buffer_pool_bytes // 2, PREPARE_BYTES_MIN)}",
         f"--target-dir={incoming}",
     ]
-    try:
-        async with asyncio.timeout(PREPARE_S), running(argv) as prepare:
-            await prepare.succeeded()
-            if not prepare.words.endswith(OK_WORDS):
-                raise Unavailable(f"the copy is incomplete: {prepare.words}", hint="Try again.")
-    except TimeoutError as error:
-        raise Unavailable("preparing the copy took too long", hint="Try again.") from error
+    now_s = asyncio.get_running_loop().time
+    async with running(argv) as prepare:
+        watch = ProgressWatch(prepare.pid, now_s())
+        while not await prepare.ends(within_s=min(1.0, settings.timing.start_s)):
+            if watch.idle_s(now_s()) >= settings.timing.start_s:
+                raise _stuck(settings)
+            progress(Progress("preparing", watch.done.io_bytes, 0))
+        await prepare.succeeded()
+        if not prepare.words.endswith(OK_WORDS):
+            raise Unavailable(f"the copy is incomplete: {prepare.words}", hint="Try again.")
 
 
 def backup_position(incoming: Path) -> str:
@@ -276,8 +320,8 @@ def backup_position(incoming: Path) -> str:
 def data_size(data: Path) -> int:
     """Return the size of the data in bytes, without the logs, which a backup leaves out."""
     logs = ("binlog.", "relay.", "ib_logfile", "#ib_redo")
-    return sum(
-        each.stat().st_size
-        for each in data.rglob("*")
-        if each.is_file() and not each.name.startswith(logs)
-    )
+    total = 0
+    for path in data.rglob("*"):
+        with suppress(FileNotFoundError):  # A table was dropped meanwhile.
+            total += path.stat().st_size if path.is_file() and not path.name.startswith(logs) else 0
+    return total

@@ -12,8 +12,8 @@ RELAY_LOG_BYTES_MAX = 64 * 1024 * 1024
 """Applied relay logs are removed file by file: small files keep a salvage short."""
 BINARY_LOG_BYTES_MAX = 256 * 1024 * 1024
 DAY_S = 86400
-SWITCHED = frozenset({EVENT_SCHEDULER})
-"""Configured variables that the agent applies only on a primary with writes enabled."""
+APPLIED_BY_AGENT = frozenset({EVENT_SCHEDULER, "init_file"})
+"""The scheduler runs only on a primary, and a configured script follows the agent's own."""
 SQL_MODE = "STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_AUTO_CREATE_USER"
 """The server's default mode without NO_ENGINE_SUBSTITUTION."""
 PLAIN = re.compile(r"[\w.,:/+*%@=-]*")
@@ -31,19 +31,21 @@ Option = tuple[str, str, str]
 
 
 def operator_options(variables: Mapping[str, str]) -> list[Option]:
-    """Return the configured variables, except those that the agent switches."""
+    """Return the configured variables, except those that the agent applies itself."""
     return [
         (name, text, "from the configuration")
         for name, text in variables.items()
-        if name not in SWITCHED
+        if name not in APPLIED_BY_AGENT
     ]
 
 
 def final_options(settings: MariaDbSettings) -> list[Option]:
-    """Return the configured variables, and the option that overrides them while backups are on."""
+    """Return the configured variables, and the option that overrides them while logs are held."""
     options = operator_options(settings.further)
     if settings.layout.log_hold.exists():
         options.append(("binlog_expire_logs_seconds", "0", "logs are purged once archived"))
+    elif settings.layout.copy_hold.exists():
+        options.append(("binlog_expire_logs_seconds", "0", "another node needs the logs"))
     return options
 
 
@@ -62,6 +64,11 @@ def option_file(group: str, sections: list[list[Option]]) -> str:
 def common_options(settings: MariaDbSettings) -> list[Option]:
     """Return the options that are the same for MariaDB and MySQL."""
     return [*_identity(settings), *_log(settings), *_rest(settings)]
+
+
+def ignored_tables(settings: MariaDbSettings) -> list[Option]:
+    why = "a dump of all databases would stop the applier"
+    return [("replicate_ignore_table", table, why) for table in settings.dialect.local_tables]
 
 
 def _identity(settings: MariaDbSettings) -> list[Option]:
@@ -123,12 +130,9 @@ def _mariadb_only(settings: MariaDbSettings) -> list[Option]:
         ("slave_parallel_threads", "8", "shorter catch-up; commits stay in order"),
         ("slave_parallel_mode", "optimistic", ""),
         ("slave_run_triggers_for_rbr", "NO", "the log already has the effects of triggers"),
+        ("slave_transaction_retries", "1000000", "a reader's row lock never stops the applier"),
         ("slave_exec_mode", "STRICT", "a conflict stops the applier, never skips a row"),
-        (
-            "replicate_ignore_table",
-            "mysql.gtid_slave_pos",
-            "a dump of all databases stops appliers",
-        ),
+        *ignored_tables(settings),
         ("rpl_semi_sync_slave_enabled", "OFF", "only a recorded member acknowledges"),
         ("rpl_semi_sync_master_enabled", "OFF", "the agent switches it on"),
         ("rpl_semi_sync_master_wait_point", "AFTER_SYNC", "rows are invisible until acknowledged"),
@@ -139,8 +143,7 @@ def _mariadb_only(settings: MariaDbSettings) -> list[Option]:
 
 
 def _rest(settings: MariaDbSettings) -> list[Option]:
-    connections = _connections_max(settings)
-    kept_free = OWN_CONNECTIONS + PEER_CONNECTIONS * len(settings.peers)
+    connections, kept_free = connections_max(settings), reserved_connections(settings)
     return [
         ("innodb_buffer_pool_size", str(settings.buffer_pool_bytes), ""),
         ("innodb_buffer_pool_dump_at_shutdown", "OFF", "a stop is quick"),
@@ -167,7 +170,11 @@ def quoted(text: str) -> str:
     return '"' + "".join(ESCAPES.get(each, each) for each in text) + '"'
 
 
-def _connections_max(settings: MariaDbSettings) -> int:
+def reserved_connections(settings: MariaDbSettings) -> int:
+    return OWN_CONNECTIONS + PEER_CONNECTIONS * len(settings.peers)
+
+
+def connections_max(settings: MariaDbSettings) -> int:
     """Return the connection limit, preferring a configured `max_connections` variable."""
     said = settings.further.get("max_connections", "")
     return int(said) if said.isdigit() else settings.connections_max

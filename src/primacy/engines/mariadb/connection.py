@@ -12,6 +12,7 @@ import select
 import socket
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, TypeVar, assert_never, cast
@@ -19,7 +20,7 @@ from typing import TYPE_CHECKING, TypeAlias, TypeVar, assert_never, cast
 import pymysql
 import pymysql.cursors
 
-from primacy.engines.mariadb.accounts import Login
+from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, Login, is_own_account
 from primacy.engines.mariadb.errors import translated
 from primacy.errors import PrimacyError, Unavailable
 from primacy.model import Address
@@ -32,6 +33,16 @@ if TYPE_CHECKING:  # Generic in the stubs only.
 else:
     Connection = pymysql.connections.Connection
 Ask = Callable[[Connection], T]
+
+_UNLIMITED = 2**64 - 1
+_SESSION = (
+    f"sql_mode = 'STRICT_TRANS_TABLES', sql_select_limit = {_UNLIMITED}, sql_big_selects = 1,"
+    " sql_safe_updates = 0, completion_type = 'NO_CHAIN', wait_timeout = 31536000"
+)
+_MARIADB_SESSION = (
+    f"max_statement_time = 0, max_session_mem_used = {_UNLIMITED // 2}, query_cache_type = OFF"
+)
+_MYSQL_SESSION = "max_execution_time = 0"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,7 +102,31 @@ def connect(target: Target, opened: socket.socket) -> Connection:
     if target.tls is not None and opened.fileno() >= 0:  # TLS takes the descriptor over.
         connection.close()
         raise Unavailable(f"{target.where} does not offer TLS", hint="Restart that database.")
+    if is_own_account(target.login.user):
+        try:
+            _ignore_global_defaults(connection, target.login.user)
+        except BaseException:
+            with suppress(pymysql.MySQLError):
+                connection.close()
+            raise
     return connection
+
+
+def is_mariadb(connection: Connection) -> bool:
+    return "MariaDB" in vars(connection)["server_version"]
+
+
+def _ignore_global_defaults(connection: Connection, user: str) -> None:
+    """Override the session variables with which `SET GLOBAL` could break the agent's statements."""
+    own = _MARIADB_SESSION if is_mariadb(connection) else _MYSQL_SESSION
+    rows(connection, f"SET SESSION {_SESSION}, {own}")
+    rows(connection, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ WRITE")
+    if user not in (ADMIN, MAINTENANCE):
+        return
+    if not is_mariadb(connection):  # With an active role, a REVOKE would reach this session.
+        rows(connection, "SET ROLE NONE")
+    # This fails without PROCESS. The process list would silently leave out the replicas instead.
+    rows(connection, "SHOW ENGINE CSV STATUS")
 
 
 def rows(connection: Connection, sql: str, *arguments: object) -> list[Row]:
@@ -99,6 +134,12 @@ def rows(connection: Connection, sql: str, *arguments: object) -> list[Row]:
     with connection.cursor() as cursor:
         cursor.execute(sql, arguments or None)
         return cast(list[Row], list(cursor.fetchall()))  # The stubs do not know DictCursor's rows.
+
+
+def changed_count(connection: Connection, sql: str) -> int:
+    """Run one statement and return the number of rows that it changed."""
+    with connection.cursor() as cursor:
+        return cursor.execute(sql)
 
 
 def value(connection: Connection, sql: str, *arguments: object) -> object:

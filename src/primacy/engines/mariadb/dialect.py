@@ -1,6 +1,9 @@
 """The names and statements that differ between MariaDB and MySQL in the code that they share."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
+
+from primacy.engines.mariadb.password_hashes import native_hash
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -13,8 +16,19 @@ class Dialect:
     replica: str
     """The word for the receiving side in variable names and statements."""
     accounts_table: str
-    admin_privileges: str
+    credentials: Callable[[str], str]
+    """Returns the clause that gives an account a password."""
+    account_limits: str
+    """The limits of primacy's accounts, beside those that both servers have."""
+    connection_admin: str
+    """The privilege that exempts an account from `init_connect` and from connection limits."""
     reload_tls: str
+    all_channels: str
+    """The statement that lists the replication connections of every name."""
+    lift_delay: tuple[str, ...]
+    """Statements that end a replication delay and keep the relay log, while the receiver runs."""
+    local_tables: tuple[str, ...]
+    """Tables with one server's own state. A dump replaces them, so replicas ignore them."""
 
     @property
     def ack_switch(self) -> str:
@@ -31,9 +45,12 @@ MARIADB_DIALECT = Dialect(
     engine="mariadb",
     source="master",
     replica="slave",
-    admin_privileges="REPLICATION SLAVE, REPLICATION SLAVE ADMIN, REPLICATION MASTER ADMIN,"
-    " SLAVE MONITOR, BINLOG MONITOR, BINLOG ADMIN, BINLOG REPLAY, READ ONLY ADMIN,"
-    " CONNECTION ADMIN, PROCESS, RELOAD, SHUTDOWN, CREATE USER",
-    reload_tls="FLUSH LOCAL SSL",
     accounts_table="mysql.global_priv",
+    credentials=lambda password: f"IDENTIFIED BY PASSWORD '{native_hash(password)}'",
+    account_limits="MAX_USER_CONNECTIONS 0 MAX_STATEMENT_TIME 0",
+    connection_admin="CONNECTION ADMIN",
+    reload_tls="FLUSH LOCAL SSL",
+    all_channels="SHOW ALL SLAVES STATUS",
+    lift_delay=("STOP SLAVE",),  # The agent then replays the relay log and attaches anew.
+    local_tables=("mysql.gtid_slave_pos",),
 )

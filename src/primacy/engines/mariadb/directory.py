@@ -16,6 +16,7 @@ from primacy.engines.directory import DataDirectory, Mark, new_incarnation
 from primacy.engines.mariadb.accounts import (
     agent_user,
     bootstrap_sql,
+    configured_start_sql,
     start_sql,
     write_secrets,
 )
@@ -29,10 +30,11 @@ from primacy.engines.process import program_path
 from primacy.engines.seed import copy_tree, discard_seed, move_seed, require_seed
 from primacy.errors import Rejected, Unavailable
 from primacy.model import ORIGIN, Epoch, Position
+from primacy.runtime.activity import activity
 from primacy.runtime.files import PRIVATE, replace_file
 
 INSTALL_S = 300.0
-"""Allows for a slow disk and a busy machine. Installation takes a second on an idle one."""
+"""How long the server may make no progress while it installs a directory or recovers a seed."""
 WORDS_MAX = 2000
 FORMAT_VARIABLES = ("lower_case_table_names", "innodb_page_size", "innodb_data_file_path")
 
@@ -87,9 +89,15 @@ class Directory(DataDirectory[ServerMark]):
         self._write_options(settings or self._settings)
 
     def _write_options(self, settings: MariaDbSettings) -> None:
-        statements = start_sql(settings)
-        self._write_for_server(self._files.start_file, statements.encode())
+        statements = start_sql(settings).encode() + configured_start_sql(settings)
+        self._write_for_server(self._files.start_file, statements)
         self._write_for_server(self._files.config_file, server_config(settings).encode())
+
+    def write_script(self, statements: list[str]) -> Path:
+        """Write a script for one start of the server, and return its path."""
+        path = self._files.root / "bootstrap.sql"
+        self._write_for_server(path, "".join(f"{each};\n" for each in statements).encode())
+        return path
 
     def _write_for_server(self, path: Path, content: bytes) -> None:
         """Write a file that only agent and server can read, as it may contain passwords."""
@@ -178,11 +186,13 @@ class Directory(DataDirectory[ServerMark]):
     def last_words(self) -> str:
         """Return the last errors in the server's log."""
         try:
-            text = self._files.server_log.read_text(encoding="utf-8", errors="replace")
+            with self._files.server_log.open("rb") as log:
+                log.seek(max(log.seek(0, os.SEEK_END) - WORDS_MAX * 4, 0))
+                text = log.read().decode(errors="replace")
         except FileNotFoundError:
             return "it wrote no log"
-        errors = [line for line in text[-WORDS_MAX * 4 :].splitlines() if "[ERROR]" in line]
-        return " / ".join(errors[-3:]) or "its log names no error"
+        errors = [line for line in text.splitlines() if "[ERROR]" in line]
+        return " / ".join(errors[-5:]) or "its log names no error"
 
     def _install(self, incoming: Path) -> None:
         script = self._files.secrets / "bootstrap.sql"
@@ -230,18 +240,11 @@ class Directory(DataDirectory[ServerMark]):
         argv += [f"--datadir={incoming}", f"--tmpdir={self._files.temporary}"]
         if user is not None:
             argv.append(f"--user={user}")
-        try:
-            done = subprocess.run(
-                argv, input=script, capture_output=True, text=True, timeout=INSTALL_S, check=False
-            )
-        except subprocess.TimeoutExpired as error:
-            raise Unavailable(
-                f"{argv[0]} took longer than {INSTALL_S:.0f} s", hint="Try again."
-            ) from error
-        if done.returncode != 0:
-            words = (done.stdout + done.stderr)[-WORDS_MAX:].strip()
+        code, output = _run_while_it_progresses(argv, script)
+        if code != 0:
+            words = output[-WORDS_MAX:].strip()
             raise Rejected(
-                f"{argv[0]} failed with code {done.returncode}: {words}",
+                f"{argv[0]} failed with code {code}: {words}",
                 hint=f"Check that {user or agent_user()} can write to {incoming}.",
             )
 
@@ -250,3 +253,25 @@ class Directory(DataDirectory[ServerMark]):
         if self.unix_user is not None:
             account = pwd.getpwnam(self.unix_user)
             os.chown(path, account.pw_uid, account.pw_gid)
+
+
+def _run_while_it_progresses(argv: list[str], script: str) -> tuple[int, str]:
+    pipe = subprocess.PIPE
+    with subprocess.Popen(
+        argv, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, errors="replace"
+    ) as process:
+        given: str | None = script
+        while True:
+            before = activity(process.pid)
+            try:
+                output, _ = process.communicate(given, timeout=INSTALL_S)
+            except subprocess.TimeoutExpired as error:
+                given = None
+                if not activity(process.pid).has_advanced(before):
+                    process.kill()
+                    raise Unavailable(
+                        f"{argv[0]} has made no progress for {INSTALL_S:.0f} s",
+                        hint="Check the disk.",
+                    ) from error
+            else:
+                return process.returncode, output

@@ -6,36 +6,54 @@ from collections.abc import Mapping
 import pymysql
 
 from primacy.engines.mariadb.connection import Connection, rows
-from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.settings import SERVER_IDS_PER_NODE, MariaDbSettings
 from primacy.engines.mariadb.sites.identity import LINKS_LOCK, SERVER_ID_BASE
 
 _AS_SELECTED = {"ON": "1", "OFF": "0"}
 
 
 WATCHED = re.compile(
-    r"""binlog_(format|row_image) | gtid_(domain_id|strict_mode) | innodb_flush_log_at_trx_commit
-    | proxy_protocol_networks | replicate_ignore_table | require_secure_transport | super_read_only
-    | rpl_semi_sync_(master|source)_(timeout|wait_point|wait_no_\w+) | sync_(binlog|relay_log)
+    r"""binlog_(format|row_image) | gtid_(domain_id|strict_mode|mode) | enforce_gtid_consistency
+    | innodb_flush_log_at_trx_commit | proxy_protocol_networks | require_secure_transport
+    | super_read_only | rpl_semi_sync_(master|source)_(timeout|wait_point|wait_no_\w+)
+    | sync_(binlog|relay_log)
     | (slave|replica)_(exec_mode|net_timeout|run_triggers_for_rbr|preserve_commit_order)""",
     re.VERBOSE,
 )
 """The variables of the option file that `SET GLOBAL` can change and that the agent resets."""
-_FILTERS = ("do_db", "ignore_db", "do_table", "wild_do_table", "wild_ignore_table")
+_DEFAULTS = {
+    "mariadb": {
+        "init_slave": "",
+        "replicate_events_marked_for_skip": "REPLICATE",
+        "tx_read_only": "OFF",
+    },
+    "mysql": {
+        "binlog_error_action": "ABORT_SERVER",
+        "binlog_order_commits": "ON",
+        "init_replica": "",
+        "transaction_read_only": "OFF",
+    },
+}
+"""Variables that must keep the server's default, unless the configuration sets them."""
 
 
-def required_variables(settings: MariaDbSettings) -> dict[str, str]:
+def required_variables(connection: Connection, settings: MariaDbSettings) -> dict[str, str]:
     """Return the watched values with which the server was started. The agent's own settings can
     be newer, during a rolling restart."""
     text = settings.layout.config_file.read_text(encoding="utf-8")
-    lines = re.findall(r"^(\w+) += (\S*)", text, re.MULTILINE)
-    required = {name: value for name, value in lines if WATCHED.fullmatch(name)}
-    if settings.dialect.engine == "mariadb":
-        required |= {f"replicate_{each}": "" for each in _FILTERS}
+    options = dict(re.findall(r"^(\w+) += (\S*)", text, re.MULTILINE))
+    defaults = {"require_secure_transport": "OFF", **_DEFAULTS[settings.dialect.engine]}
+    required = {name: value for name, value in defaults.items() if name not in options}
+    required |= {name: value for name, value in options.items() if WATCHED.fullmatch(name)}
+    if options.get("enforce_storage_engine") == "InnoDB":
+        required["enforce_storage_engine"] = "InnoDB"
     if required.get("binlog_format") != settings.binlog_format:  # MySQL switches it with the role.
         required.pop("binlog_format", None)
-    if not settings.network.requires_tls:
-        required.pop("require_secure_transport", None)
-    return required
+    if settings.network.client_tls and not settings.network.requires_tls:
+        required.pop("require_secure_transport", None)  # Replicas connect either way.
+    known = {str(row["Variable_name"]) for row in rows(connection, "SHOW GLOBAL VARIABLES")}
+    required = {name: value for name, value in required.items() if name in known}
+    return {**required, "server_id": options.get("server_id", "0")}
 
 
 def repair_drift(connection: Connection, required: Mapping[str, str], ack_switch: str) -> list[str]:
@@ -45,9 +63,13 @@ def repair_drift(connection: Connection, required: Mapping[str, str], ack_switch
     statement because the agent changes them too.
     """
     columns = ", ".join(f"@@global.{name} AS {name}" for name in (*required, ack_switch))
-    site = f"@@global.server_id AS server_id, IS_USED_LOCK('{LINKS_LOCK}') AS is_linking"
-    actual = rows(connection, f"SELECT {columns}, {site}")[0]
-    if (domain := int(str(actual["server_id"])) - SERVER_ID_BASE) > 0 and required:
+    actual = rows(connection, f"SELECT {columns}, IS_USED_LOCK('{LINKS_LOCK}') AS is_linking")[0]
+    server_id, required = int(str(actual["server_id"])), dict(required)
+    domain = server_id - SERVER_ID_BASE
+    number = int(required["server_id"]) // SERVER_IDS_PER_NODE
+    if domain > 0 or server_id // SERVER_IDS_PER_NODE == number:  # Each start has another id.
+        del required["server_id"]
+    if domain > 0 and "gtid_domain_id" in required:
         required = {} if actual["is_linking"] else {**required, "gtid_domain_id": str(domain)}
     reports = []
     for name, wanted in required.items():

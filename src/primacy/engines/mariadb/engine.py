@@ -15,11 +15,13 @@ from primacy.engines.capabilities import MARIADB
 from primacy.engines.mariadb.base_engine import BinlogEngine
 from primacy.engines.mariadb.clone import fetch
 from primacy.engines.mariadb.diverged import Remembered, log_end, save_diverged
+from primacy.engines.mariadb.gtid import DOMAIN, Gtid
 from primacy.engines.mariadb.installation import parse_version, version_problem
 from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.rewinder import Rewinder
 from primacy.engines.mariadb.schema_lock import SchemaLock
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.sites.identity import read_identity
 from primacy.engines.mariadb.xa_recovery import XaRecovery
 from primacy.model import Epoch, NodeId
 from primacy.runtime.threads import to_its_end
@@ -39,6 +41,7 @@ class MariaDbEngine(BinlogEngine):
         self._schema_lock = SchemaLock(settings, self._notices)
         self._xa = XaRecovery(settings, self._receiver.client)
         self._repairing = asyncio.Lock()
+        self._other_domains: set[Gtid] | None = None
 
     async def start(self, *, as_primary: bool) -> None:
         if not self._process.is_alive():
@@ -72,8 +75,24 @@ class MariaDbEngine(BinlogEngine):
         await self._schema_lock.check(is_primary=self._seals.notes.led_epoch > 0)
         status, is_undecided = await super()._health()
         if problem := version_problem(parse_version(status.version)):
-            self._notices.add_event("server-version-unsupported", problem)
+            what, _, remedy = problem.partition(". ")
+            self._notices.add_event("server-version-unsupported", what, remedy=f"{remedy}.")
+        self._report_other_domains(status)
         return status, is_undecided
+
+    def _report_other_domains(self, status: Status) -> None:
+        others = {each for each in status.written if each.domain != DOMAIN}
+        before, self._other_domains = self._other_domains, others
+        if before is None or status.is_read_only or not (added := others - before):
+            return
+        if read_identity(self._settings.layout.data) is None:  # A site has a domain of its own.
+            self._notices.add_event(
+                "foreign-gtids-added",
+                f"transactions were written in GTID domain {min(each.domain for each in added)},"
+                " and a failover can lose them",
+                remedy="Do not set gtid_domain_id in sessions, or on a source that feeds this one.",
+                check="writers",
+            )
 
     async def _save_diverged(self, branches: Sequence[Branch], known: Remembered) -> Diverged:
         settings = replace(self._settings, server_id=await self._number.get())

@@ -26,7 +26,11 @@ _NOT_NOW = frozenset(
     {LOCK_WAIT_TIMEOUT, DEADLOCK, ACCOUNT_LOCKED, 3118, 1040, 1053, 1129, 2002, 2003, 2006}
 )
 _LOST = frozenset({0, 2013, 1927, 1317})
-_A_PERSON = frozenset({1044, 1045, 1142, 1143, 1227, 1698})
+_A_PERSON = frozenset({1044, 1045, 1142, 1143, 1226, 1227, 1524, 1698, 1820, 1862, 3159})
+
+LOCKED = frozenset({LOCK_WAIT_TIMEOUT, DEADLOCK, 1969, 3024, 3572})
+"""A statement did not get a lock, or ran out of the time that the agent gave it."""
+_STORAGE = frozenset({3, 28, 1021, 1026, 1030, 1037, 1041, 1114, 1180, 1598})
 
 UPSTREAM_AWAY = frozenset(
     {1040, 1045, 1053, 1129, 1130, 1158, 1159, 1160, 1161, 1927, 3118, 4151, 13117, 13120}
@@ -43,11 +47,32 @@ LOG_REFUSED = frozenset({1236, 13114})
 DIVERGED = frozenset({*LOG_REFUSED, OUT_OF_ORDER_SEQUENCE, 1062, 1032})
 """Replication errors which mean that this log is not a prefix of the upstream's."""
 
+NOT_IN_THE_DATA = frozenset(
+    {LOCK_WAIT_TIMEOUT, DEADLOCK, READ_ONLY, 28, 1021, 1037, 1038, 1041, 1114, 1126, 1135, 1153}
+    | {1197, 1286, 1524, 1705, 1792, 1864, 3675}
+)
+"""Applier errors that come from a lock, a limit, a setting or a missing plugin. A new copy of the
+data would not remove the cause."""
+
 
 def code_of(error: pymysql.MySQLError) -> int:
     """Return the error number, or 0 if the driver gives none, as for a lost connection."""
     first = error.args[0] if error.args else 0
     return first if isinstance(first, int) else 0
+
+
+def is_about_an_object(error: pymysql.MySQLError) -> bool:
+    """Return whether a working server refused a statement because of the table that it names."""
+    code = code_of(error)
+    is_lost = code in _LOST | _NOT_NOW or 2000 <= code < 3000
+    return code in LOCKED or not (is_lost or code in _STORAGE | _A_PERSON)
+
+
+def is_about_the_account(error: PrimacyError) -> bool:
+    """Return whether the server refused a login or a privilege."""
+    cause = error.__cause__
+    codes = _A_PERSON | {ACCOUNT_LOCKED, 1130, 3118}
+    return isinstance(cause, pymysql.MySQLError) and code_of(cause) in codes
 
 
 def translated(error: pymysql.MySQLError) -> PrimacyError:

@@ -48,6 +48,7 @@ class Scheduler:
                 "event-state-unknown",
                 f"these events were {'enabled' if default else 'disabled'} because their state on"
                 f" the previous primary is unknown: {', '.join(unknown)}",
+                remedy="Check them, and use ALTER EVENT to enable or disable each.",
             )
         wanted = {each: states.get(each.key, default) for each in events}
         await self._run(lambda connection: set_states(connection, wanted))

@@ -15,6 +15,7 @@ from primacy.engines.mariadb.event_statements import EventName, EventStatements
 from primacy.engines.mariadb.logs import feed_statements
 from primacy.engines.mariadb.observe import unless_missing
 from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.tables import EVENTS_TABLE
 from primacy.errors import PrimacyError
 
 SETTLED_AFTER_S = 2
@@ -22,10 +23,6 @@ SETTLED_AFTER_S = 2
 RENEWED_EVERY_S = 60
 """Bounds the part of the log that a new primary has to read."""
 
-_TABLE = (
-    "CREATE TABLE IF NOT EXISTS primacy.events (id TINYINT UNSIGNED NOT NULL PRIMARY KEY,"
-    " states LONGBLOB NOT NULL) ENGINE=InnoDB COMMENT='which events are enabled: replicated'"
-)
 _EVENTS = (
     "SELECT EVENT_SCHEMA AS `schema`, EVENT_NAME AS name, DEFINER AS definer, STATUS AS status,"
     " CAST(UNIX_TIMESTAMP(LAST_ALTERED) AS SIGNED) AS altered_s"
@@ -71,18 +68,22 @@ def read_events(connection: Connection) -> tuple[EventRecord, EventRecord | None
     return EventRecord(now_s, events), record
 
 
-def record_events(connection: Connection) -> None:
-    """Renew the record if it is out of date. A database without events gets no table."""
+def record_events(connection: Connection, *, may_create: bool) -> bool:
+    """Renew the record if it is out of date, and return whether there is one.
+
+    A database without events gets no table.
+    """
     current, record = read_events(connection)
     if record is None:
-        if not current.events:
-            return
-        rows(connection, _TABLE)
+        if not current.events or not may_create:
+            return False
+        rows(connection, EVENTS_TABLE)
     elif (current.events, current.settled()) == (record.events, record.settled()) and (
         current.taken_s - record.taken_s < RENEWED_EVERY_S
     ):
-        return
+        return True
     rows(connection, "REPLACE INTO primacy.events VALUES (1, %s)", msgspec.json.encode(current))
+    return True
 
 
 async def previous_states(

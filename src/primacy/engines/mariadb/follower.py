@@ -15,7 +15,7 @@ from pymysql.converters import escape_string
 from primacy.engines.mariadb.accounts import login, replication_account
 from primacy.engines.mariadb.connection import Connection, Session, Target, rows
 from primacy.engines.mariadb.gtid import sequence_of
-from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, read_epochs
+from primacy.engines.mariadb.observe import EpochRow, Status, Upstream, available_epochs
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
@@ -33,6 +33,7 @@ CATCH_UP_WAIT_S = 2.0
 """The longest wait for a receiver to reach the primary's position before it acknowledges."""
 UNTIL_POLL_S = 0.05
 """Polling is needed because no statement waits for a position and for both threads to stop."""
+_FILTERS = ("do_db", "ignore_db", "do_table", "wild_do_table", "wild_ignore_table", "rewrite_db")
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +110,7 @@ class Follower:
         """Why the last `attach` was refused, or None."""
         self.primary: NodeId | None = None
         """The primary of the last `attach`."""
+        self._epoch = Epoch(0)
         self.unserved_by: NodeId | None = None
         """The replica that could not serve as the upstream in the last `attach`."""
 
@@ -124,7 +126,7 @@ class Follower:
         return None
 
     async def attach(
-        self, primary: NodeId, *, acknowledge: bool, via: NodeId | None = None
+        self, primary: NodeId, epoch: Epoch, *, acknowledge: bool, via: NodeId | None = None
     ) -> Attached:
         """Follow `primary`, directly or through the replica `via`, with both threads started."""
         self.refusal, self.unserved_by, self.primary = None, None, primary
@@ -146,8 +148,10 @@ class Follower:
         _check_closed(status)
         self._check_own(primary, status)  # Nothing can be applied after an errant transaction.
         await self._receiver.settle()
-        status = await self._server.status()
-        await self._server.restore_tables(status)
+        status = await self._server.exact_status()
+        self._epoch = epoch
+        if status.position_of(status.log_end).epoch < epoch:  # Otherwise its primary repairs them.
+            await self._server.restore_tables(status)
         theirs = await self._check(primary, status)
         if source != primary:
             await self._check_relaying(source, status)
@@ -184,7 +188,9 @@ class Follower:
         await self._check(primary, status)
         await self._point(primary, status, acknowledge=False, until=gtid)
         while True:
-            status = await self._server.status()
+            before, status = status, await self._server.status()
+            if status.applied_sequence > before.applied_sequence:
+                deadline_s = clock.now_s() + self._settings.timing.drain_s
             if sequence_of(status.replicated_text) >= wanted and are_threads_down(status.upstream):
                 return
             upstream = status.upstream
@@ -194,8 +200,8 @@ class Follower:
                 )
             if clock.now_s() >= deadline_s:
                 raise Unavailable(
-                    f"not at {gtid} within {self._settings.timing.drain_s:.0f} s",
-                    hint="The primary is unreachable, or writes more than this node can apply.",
+                    f"no progress towards {gtid} for {self._settings.timing.drain_s:.0f} s",
+                    hint="The primary may be unreachable.",
                 )
             await clock.sleep(UNTIL_POLL_S)
 
@@ -243,7 +249,15 @@ class Follower:
         return _read_history(connection)
 
     def _parting(self, status: Status, theirs: History) -> str | None:
-        return parting(status.epochs, status.position_of(status.applied_sequence), theirs)
+        own = status.position_of(status.applied_sequence)
+        if own.epoch == self._epoch:  # Logs that share an epoch row are equal up to it.
+            theirs = History(status.epochs, theirs.end)
+        elif not theirs.epochs and theirs.end:
+            raise Unavailable(
+                "the table primacy.epochs of the upstream is locked or damaged",
+                hint="The node tries again.",
+            )
+        return parting(status.epochs, own, theirs)
 
     def _connection_clauses(self, upstream: NodeId) -> str:
         address, word = self._settings.peer(upstream), self._settings.dialect.source.upper()
@@ -264,6 +278,7 @@ class Follower:
         self, primary: NodeId, status: Status, *, acknowledge: bool, until: str = ""
     ) -> None:
         is_own_ahead = sequence_of(status.logged_text) > sequence_of(status.replicated_text)
+        ignored = ",".join(self._settings.dialect.local_tables)
         # Stopping both threads discards the relay log, which `settle` has already applied.
         statements = ["STOP SLAVE"] if status.upstream is not None else []
         if is_own_ahead:
@@ -272,9 +287,12 @@ class Follower:
             statements.append("SET GLOBAL rpl_semi_sync_master_enabled = 0")
         statements += unlocking(status.excluded.intersection(self._settings.peers))
         statements += [
+            *(f"SET GLOBAL replicate_{each} = ''" for each in _FILTERS),
+            f"SET GLOBAL replicate_ignore_table = '{ignored}'",
             "SET GLOBAL read_only = 1",
             *self._acknowledging(is_on=acknowledge),
-            f"CHANGE MASTER TO {self._connection_clauses(primary)}, MASTER_USE_GTID = slave_pos",
+            f"CHANGE MASTER TO {self._connection_clauses(primary)}, MASTER_USE_GTID = slave_pos,"
+            " IGNORE_SERVER_IDS = (), DO_DOMAIN_IDS = (), IGNORE_DOMAIN_IDS = ()",
             f"START SLAVE UNTIL master_gtid_pos = '{until}'" if until else "START SLAVE",
         ]
         await self._server.execute(*statements)
@@ -339,4 +357,4 @@ def _read_history(connection: Connection) -> History:
         "SELECT @@global.gtid_binlog_pos AS logged, @@global.gtid_slave_pos AS replicated",
     )[0]
     end = max(sequence_of(str(found["logged"] or "")), sequence_of(str(found["replicated"] or "")))
-    return History(read_epochs(connection), end)
+    return History(available_epochs(connection), end)

@@ -78,7 +78,8 @@ class HarmlessWrites:
                 self._notices.add_event(
                     "harmless-writes-removed",
                     "a FLUSH, ANALYZE or OPTIMIZE statement was run on this replica, so its binary"
-                    " log was restarted. Use FLUSH LOCAL on replicas",
+                    " log was restarted",
+                    remedy="Use FLUSH LOCAL on replicas.",
                 )
         except (PrimacyError, OSError):
             self._is_errant = True

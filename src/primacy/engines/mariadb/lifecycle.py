@@ -5,24 +5,37 @@ and `MASTER` keeps them. Only a former primary that is to become a replica start
 replica starts as MASTER, because everything in its log came from a primary.
 """
 
+import re
+from contextlib import suppress
 from dataclasses import replace
 
 import msgspec
 
 from primacy.engines.api import ServerState
-from primacy.engines.mariadb.connection import Connection
+from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.directory import Directory
+from primacy.engines.mariadb.errors import is_about_the_account
 from primacy.engines.mariadb.gtid import sequence_of
 from primacy.engines.mariadb.node_number import NodeNumber
-from primacy.engines.mariadb.observe import Status, read_own
+from primacy.engines.mariadb.notices import Notices
+from primacy.engines.mariadb.observe import Status
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mariadb.sites.identity import read_identity, write_identity
+from primacy.engines.mariadb.system_tables import RELOAD_ACCOUNTS, recreating_statements
 from primacy.engines.node_state import NodeStateFile, replace_durably
 from primacy.engines.process import ServerProcess
-from primacy.errors import Conflict, OutcomeUnknown, Rejected, Unavailable
-from primacy.model import Epoch, Position
+from primacy.errors import Conflict, PrimacyError, Rejected
+from primacy.model import Epoch
 from primacy.runtime.threads import to_its_end
+
+_LACKS_GRANT_TABLES = re.compile(r"privilege (system|tables)|Table 'mysql\.\w+' doesn't exist")
+_NOT_IN_THE_DATA = re.compile(
+    r"Address already in use|Bind on|Cannot assign requested address|unknown (variable|option)"
+    r"|Error while setting value|Cannot allocate memory|Too many open files|is not installed"
+    r"|Can't open shared library|SSL error|init_file|Illegal or unknown",
+    re.IGNORECASE,
+)
 
 
 class Tuning(msgspec.Struct, frozen=True):
@@ -35,7 +48,7 @@ class Tuning(msgspec.Struct, frozen=True):
 class Lifecycle:
     """Starts and stops the server of one node."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - one argument per dependency.
         self,
         settings: MariaDbSettings,
         *,
@@ -44,6 +57,7 @@ class Lifecycle:
         process: ServerProcess,
         server: LocalServer,
         number: NodeNumber,
+        notices: Notices,
     ) -> None:
         self._settings = settings
         self._directory = directory
@@ -51,9 +65,13 @@ class Lifecycle:
         self._process = process
         self._server = server
         self._number = number
+        self._notices = notices
+        self.outside_failure = ""
+        """Why the last start failed, if a new copy of the data would not help."""
         self._working_file = settings.layout.secrets / "working-settings.json"
         self.settings_error = ""
         """Why the server runs with its previous variables instead of the configured ones."""
+        self.is_recreating_tables = False
         self.is_starting = False
         """True from the launch until the first answer, when silence does not mean a hang."""
 
@@ -72,6 +90,12 @@ class Lifecycle:
                 await self._launch_or_fall_back(as_primary=as_primary)
             await self._take_clone_position()
             await self._take_site_position()
+        except Rejected as error:
+            is_outside = self._directory.is_clone_pending or _NOT_IN_THE_DATA.search(error.what)
+            self.outside_failure = _without_times(error.what) if is_outside else ""
+            raise
+        else:
+            self.outside_failure = ""
         finally:
             self.is_starting = False
 
@@ -119,22 +143,47 @@ class Lifecycle:
         is_to_be_cut = notes.led_epoch > 0 and not as_primary and site is None
         starts = notes.starts + 1
         is_cut = notes.is_cut or is_to_be_cut
-        if is_to_be_cut:
-            self._server.forget_history()
         self._notes.save(
             msgspec.structs.replace(notes, is_cut=is_cut, starts=starts, following_epoch=Epoch(0))
         )
         await to_its_end(self._directory.prepare, settings)
-        await self._process.start(
-            [
-                settings.programs.server,
-                f"--defaults-file={settings.layout.config_file}",
-                f"--server-id={settings.server_id_of_start(starts)}",
-                *self._recovery_options(is_to_be_cut=is_to_be_cut),
-                *(f"--{name}={each}" for name, each in (site.variables if site else {}).items()),
-            ]
+        argv = [
+            settings.programs.server,
+            f"--defaults-file={settings.layout.config_file}",
+            f"--server-id={settings.server_id_of_start(starts)}",
+            *self._recovery_options(is_to_be_cut=is_to_be_cut),
+            *(f"--{name}={each}" for name, each in (site.variables if site else {}).items()),
+        ]
+        await self._process.start(argv)
+        try:
+            await self._ready()
+        except (Rejected, Conflict) as error:
+            if not (_LACKS_GRANT_TABLES.search(error.what) or is_about_the_account(error)):
+                raise
+            await self._recreate_grant_tables(argv)
+            await self._process.start(argv)
+            await self._ready()
+
+    async def _recreate_grant_tables(self, argv: list[str]) -> None:
+        """The server has recovered by now. It runs without accounts, and so without a TCP port."""
+        await self._process.stop(within_s=self._settings.timing.stop_s)
+        statements = recreating_statements(self._settings)
+        script = await to_its_end(self._directory.write_script, statements)
+        options = ("--skip-grant-tables", "--skip-networking", f"--init-file={script}")
+        self.is_recreating_tables = True
+        try:
+            await self._process.start([*argv, *options])
+            with suppress(Conflict):  # Some of the agent's statements need the grant tables.
+                await self._ready()
+        finally:
+            self._server.forget_connections()
+            await self._process.stop(within_s=self._settings.timing.stop_s)
+            self.is_recreating_tables = False
+        self._notices.add_event(
+            "system-tables-recreated",
+            "a grant table had been dropped and is now empty",
+            remedy=RELOAD_ACCOUNTS,
         )
-        await self._ready()
 
     def _recovery_options(self, *, is_to_be_cut: bool) -> list[str]:
         return [f"--init-rpl-role={'SLAVE' if is_to_be_cut else 'MASTER'}"]
@@ -145,19 +194,19 @@ class Lifecycle:
             return
         try:
             status = await self._server.health()
-        except (Unavailable, OutcomeUnknown):
+        except PrimacyError:
             await self.kill()
             return
-        if self._must_be_killed(status):
+        if not await self._may_shut_down(status):
             await self.kill()
             return
         self._server.forget_connections()
         await self._process.stop(within_s=self._settings.timing.stop_s)
         self._server.forget_connections()
 
-    def _must_be_killed(self, status: Status) -> bool:
+    async def _may_shut_down(self, status: Status) -> bool:
         """A clean shutdown would commit transactions that no replica acknowledged."""
-        return status.sends_semi_sync and status.waiting_commits > 0
+        return not (status.sends_semi_sync and status.waiting_commits)
 
     async def kill(self) -> None:
         await self._process.kill()
@@ -183,16 +232,13 @@ class Lifecycle:
         if mark is None or not mark.pending_gtid:
             return
         await self._begin_log_at(mark.pending_gtid)
-        epoch = await self._server.run(_newest_epoch)
-        base = Position(Epoch(epoch), sequence_of(mark.pending_gtid))
+        base = (await self._server.exact_status()).position_of(sequence_of(mark.pending_gtid))
         await to_its_end(self._directory.forget_pending_gtid, base)
 
 
-def _newest_epoch(connection: Connection) -> int:
-    own = read_own(connection)
-    return max((row.epoch for row in own[0]), default=0) if own else 0
+def _without_times(words: str) -> str:
+    return re.sub(r"\d{4}-\d\d-\d\d[ T] ?[\d:.]+Z? \d+ \[ERROR\] ", "", words)
 
 
-def _answers(connection: Connection) -> bool:
-    """Check that the server can read tables. It is not an error if primacy's are missing."""
-    return read_own(connection) is not None
+def _answers(connection: Connection) -> None:
+    rows(connection, "SELECT 1")

@@ -12,17 +12,18 @@ import pymysql
 
 from primacy.engines.api import Observation, Replication, Sending, ServerState
 from primacy.engines.mariadb.accounts import node_of_account
-from primacy.engines.mariadb.connection import Connection, Row, T, integer, rows
+from primacy.engines.mariadb.connection import Connection, Row, T, is_mariadb, rows
 from primacy.engines.mariadb.errant import Author, errant
 from primacy.engines.mariadb.errors import (
     DIVERGED,
-    LOCK_WAIT_TIMEOUT,
+    LOCKED,
     LOG_REFUSED,
     NO_SUCH_DATABASE,
     NO_SUCH_TABLE,
-    READ_ONLY,
+    NOT_IN_THE_DATA,
     UPSTREAM_AWAY,
     code_of,
+    is_about_an_object,
 )
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid, parse_list, sequence_of
 from primacy.engines.node_state import NodeState
@@ -42,10 +43,12 @@ _RECEIVERS = (
 )
 """Includes killed connections, which can linger and acknowledge until they are gone."""
 _EPOCHS = "SELECT epoch, node, sequence FROM primacy.epochs ORDER BY epoch"
-_LOCKED = (
+_HEARTBEAT = "SELECT n FROM primacy.heartbeat WHERE id = 1"
+_LOCKED_IN_MARIADB = (
     "SELECT User AS name FROM mysql.global_priv"
     " WHERE JSON_VALUE(Priv, '$.account_locked') = 1 AND User LIKE 'primacy\\_repl\\_%'"
 )
+_LOCKED_IN_MYSQL = "SELECT User AS name FROM mysql.user WHERE account_locked = 'Y'"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +79,9 @@ class Upstream:
     io_error: str
     sql_error_code: int
     sql_error: str
+    delay_s: int = 0
+    filters: frozenset[str] = frozenset()
+    """The names in all replication filters."""
 
     @property
     def is_io_stopped(self) -> bool:
@@ -100,8 +106,9 @@ class Status:
     is_read_only: bool
     epochs: tuple[EpochRow, ...]
     lacks_tables: bool
-    """Whether the `primacy` database or one of its tables is missing. See `table_repair.py`."""
+    """Whether a table of the `primacy` database is missing or altered. See `table_repair.py`."""
     heartbeat: int
+    """0 if its table cannot be read."""
     upstream: Upstream | None
     receivers: Mapping[NodeId, int]
     """How many connections each node has."""
@@ -118,6 +125,8 @@ class Status:
     version: str = ""
     wait_count: int = 1
     """The acknowledgements that a commit waits for, if `sends_semi_sync`."""
+    has_read_accounts: bool = True
+    """If not, their table is locked or missing, and `excluded` is empty."""
 
     @property
     def log_end(self) -> int:
@@ -170,42 +179,53 @@ class Status:
         return Position(max(begun, default=Epoch(0)), sequence)
 
 
+@dataclass(frozen=True, slots=True)
+class Tables:
+    """The part of a status that comes from tables, which any administrator can lock or alter."""
+
+    epochs: tuple[EpochRow, ...] = ()
+    heartbeat: int = 0
+    excluded: frozenset[NodeId] | None = None
+    is_damaged: bool = False
+
+
 def check_health(connection: Connection) -> None:
     """Make a durable write that is not replicated and waits for no acknowledgement.
 
-    A backup can lock all tables for a while (FLUSH TABLES WITH READ LOCK, or the end of
-    `mariadb-backup`). A server that promptly reports the lock, or a missing table, is healthy.
+    A server that promptly reports a lock, or a missing or altered table, is healthy.
     """
-    rows(connection, "SET SESSION sql_log_bin = 0, lock_wait_timeout = 0")
+    waits = "lock_wait_timeout = 0, innodb_lock_wait_timeout = 0"  # MySQL makes it 1 s.
+    rows(connection, f"SET SESSION sql_log_bin = 0, {waits}")
     try:
+        if not is_mariadb(connection):
+            rows(connection, _impatient(connection, "SELECT n FROM primacy.health FOR UPDATE"))
         rows(connection, _HEALTH)
     except pymysql.MySQLError as error:
-        if code_of(error) not in {LOCK_WAIT_TIMEOUT, NO_SUCH_TABLE, NO_SUCH_DATABASE, READ_ONLY}:
+        if not is_about_an_object(error):
             raise
 
 
-def read_status(connection: Connection, node: NodeId) -> Status:
-    """Read the status of the server of `node` with a few short queries."""
+def read_status(connection: Connection, node: NodeId, *, waits: bool = True) -> Status:
+    """Read the status of the server of `node`. Unless it `waits`, locked tables are left out."""
     upstream = read_upstream(connection)  # Read first; received is then raised to at least applied.
     positions = rows(connection, _POSITIONS)[0]
-    history = read_own(connection)
+    tables = read_tables(connection, waits=waits)
     counters = semi_sync_counters(connection)
     receivers, strangers = read_receivers(connection)
-    accounts = unless_missing(lambda: rows(connection, _LOCKED)) or []
-    locked = [node_of_account(str(row["name"])) for row in accounts]
     return Status(
         logged_text=str(positions["logged"] or ""),
         replicated_text=str(positions["replicated"] or ""),
         author=Author.of(node, _number(positions, "server_id")),
         written=tuple(parse_list(str(positions["state"] or ""))),
         is_read_only=is_read_only(positions["is_read_only"]),
-        epochs=() if history is None else history[0],
-        lacks_tables=history is None,
-        heartbeat=0 if history is None else history[1],
+        epochs=tables.epochs,
+        lacks_tables=tables.is_damaged,
+        heartbeat=tables.heartbeat,
         upstream=upstream,
         receivers=receivers,
         strangers=strangers,
-        excluded=frozenset(node for node in locked if node is not None),
+        excluded=tables.excluded or frozenset(),
+        has_read_accounts=tables.excluded is not None,
         sends_semi_sync=counters.get("source_status") == "ON",
         acknowledging_count=int(counters.get("source_clients", "0")),
         waiting_commits=int(counters.get("source_wait_sessions", "0")),
@@ -250,22 +270,63 @@ def unless_missing(ask: Callable[[], T]) -> T | None:
         return None
 
 
-def read_own(connection: Connection) -> tuple[tuple[EpochRow, ...], int] | None:
-    """Return the epoch rows and the heartbeat, or None if their tables are missing."""
+def read_tables(connection: Connection, *, waits: bool) -> Tables:
+    """Read whatever can be read. If it `waits`, a lock timeout is raised."""
+    damaged: list[str] = []
 
-    def ask() -> tuple[tuple[EpochRow, ...], int]:
-        epochs = read_epochs(connection)
-        return epochs, integer(connection, "SELECT n FROM primacy.heartbeat WHERE id = 1")
+    def read(query: str, convert: Callable[[list[Row]], T]) -> T | None:
+        try:
+            return convert(rows(connection, query if waits else _impatient(connection, query)))
+        except pymysql.MySQLError as error:
+            is_locked = code_of(error) in LOCKED
+            if not is_about_an_object(error) or (is_locked and waits):
+                raise
+            if is_locked:
+                return None
+        except ValueError:
+            pass  # A column has another type.
+        damaged.append(query)
+        return None
 
-    return unless_missing(ask)
+    epochs = read(_EPOCHS, _epoch_rows)
+    heartbeat = read(_HEARTBEAT, lambda found: sum(_number(row, "n") for row in found))
+    is_damaged = bool(damaged)
+    locked = read(
+        _LOCKED_IN_MARIADB if is_mariadb(connection) else _LOCKED_IN_MYSQL,
+        lambda found: frozenset(filter(None, (node_of_account(str(it["name"])) for it in found))),
+    )
+    return Tables(epochs or (), heartbeat or 0, locked, is_damaged)
 
 
 def read_epochs(connection: Connection) -> tuple[EpochRow, ...]:
-    """Return the epoch rows that this server has applied."""
+    """Return the rows of the table as they are. `EpochHistory` knows which of them are genuine."""
+    return _epoch_rows(rows(connection, _EPOCHS))
+
+
+def available_epochs(connection: Connection) -> tuple[EpochRow, ...]:
+    """Like `read_epochs`, but return none if the table is locked or damaged."""
+    try:
+        return _epoch_rows(rows(connection, _impatient(connection, _EPOCHS)))
+    except ValueError:
+        return ()
+    except pymysql.MySQLError as error:
+        if not is_about_an_object(error):
+            raise
+        return ()
+
+
+def _epoch_rows(found: list[Row]) -> tuple[EpochRow, ...]:
     return tuple(
         EpochRow(Epoch(_number(row, "epoch")), NodeId(str(row["node"])), _number(row, "sequence"))
-        for row in rows(connection, _EPOCHS)
+        for row in found
     )
+
+
+def _impatient(connection: Connection, select: str) -> str:
+    """Make a query fail instead of waiting for a lock. MySQL's least lock timeout is a second."""
+    if is_mariadb(connection):
+        return f"SET STATEMENT lock_wait_timeout = 0 FOR {select}"
+    return select.replace("SELECT", "SELECT /*+ MAX_EXECUTION_TIME(50) */", 1)
 
 
 def read_upstream(connection: Connection) -> Upstream | None:
@@ -289,6 +350,14 @@ def upstream_of(row: Row) -> Upstream:
         io_error=str(row["Last_IO_Error"] or ""),
         sql_error_code=_number(row, "Last_SQL_Errno"),
         sql_error=str(row["Last_SQL_Error"] or ""),
+        delay_s=_number(row, "SQL_Delay"),
+        filters=frozenset(
+            name
+            for column, names in row.items()
+            if column.startswith("Replicate_")
+            for name in str(names or "").split(",")
+            if name
+        ),
     )
 
 
@@ -342,6 +411,7 @@ def observation(status: Status, known: Known) -> Observation:
         heartbeat=status.heartbeat,
         heartbeat_age_s=known.heartbeat_age_s,
         starts=known.notes.starts,
+        is_copy_useless=bool(status.upstream and status.upstream.sql_error_code in NOT_IN_THE_DATA),
     )
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from primacy.engines.process import SEARCH_PATH, program_path
 from primacy.errors import PrimacyError, Unavailable
@@ -54,6 +54,7 @@ class Program:
     def __init__(self, name: str, process: asyncio.subprocess.Process) -> None:
         self._name = name
         self._process = process
+        self.pid = process.pid
         self._tail = b""
         self._has_said_all = asyncio.Event()
 
@@ -90,6 +91,13 @@ class Program:
             raise Unavailable(
                 f"{self._name} ended early: {self.words}", hint="Check the program's output."
             ) from error
+
+    async def ends(self, *, within_s: float) -> bool:
+        """Return whether the program exits in this time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                await self._process.wait()
+        return self._process.returncode is not None
 
     async def ended(self) -> int:
         """Close the input, wait for the program and its error output, and return the exit code."""

@@ -249,8 +249,9 @@ class Receiver:
         before = await session.run(lambda c: limit(c, PACKET_BYTES_MAX), within_s=within_s)
         program = self._settings.programs.client
         packet = f"--max-allowed-packet={PACKET_BYTES_MAX}"
+        unlimited = "--init-command=SET SESSION max_statement_time = 0"
         try:
-            yield [program, f"--defaults-file={options}", "--binary-mode", packet]
+            yield [program, f"--defaults-file={options}", "--binary-mode", packet, unlimited]
         finally:
             with suppress(Unavailable, OutcomeUnknown):  # A restart resets the limit anyway.
                 await session.run(lambda c: limit(c, before), within_s=within_s)
@@ -304,7 +305,11 @@ def _applied_text(status: Status) -> str:
 
 def _with_epochs(status: Status, reading: Reading) -> Status:
     known = {row.epoch for row in status.epochs}
-    new = tuple(row for row in reading.epochs if row.epoch not in known)
+    new = tuple(  # The older rows in a relay log come from a dump.
+        row
+        for row in reading.epochs
+        if row.epoch not in known and row.sequence > status.applied_sequence
+    )
     return replace(status, epochs=status.epochs + new)
 
 

@@ -110,7 +110,7 @@ class Rewinder:
             stand_at(connection, rewind.shared_gtid)
 
         await self._server.run(stand)
-        self._server.forget_history()
+        await self._server.exact_status()
 
     async def compare(self, rewind: Rewind, primary: NodeId) -> None:
         """Replicate to a fixed position and compare the affected tables with the primary's.

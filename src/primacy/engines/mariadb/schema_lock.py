@@ -51,7 +51,8 @@ class SchemaLock:
                 self._notices.add_event(
                     "statement-cancelled",
                     f"DROP DATABASE mysql by {user} was cancelled because it would break every"
-                    " node. Dump without --add-drop-database, or leave out the mysql database",
+                    " node",
+                    remedy="Dump without --add-drop-database, or leave out the mysql database.",
                 )
 
 

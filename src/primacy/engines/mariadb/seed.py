@@ -1,10 +1,11 @@
-"""Checks and copies the MariaDB or MySQL data directory from which a new cluster starts."""
+"""Checks the MariaDB or MySQL data directory from which a new cluster starts."""
 
 import fcntl
+from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
-from primacy.engines.seed import Report, copy_tree
+from primacy.engines.mariadb.data_checks import RESERVED_NAME, has_reserved_name, obstacles, refuse
 from primacy.errors import Rejected
 
 _SYSTEM_TABLES = {"mariadb": "mysql/global_priv.frm", "mysql": "mysql.ibd"}
@@ -13,22 +14,28 @@ _HISTORY = ("*." + "[0-9]" * 6, "*.idx", "*.index", "*.state", "*.info", "*.pid"
 """Binary and relay logs, replication settings and the old server's identity."""
 
 
-def copy_seed(engine: str, source: Path, target: Path, report: Report) -> None:
+def check_directory(engine: str, source: Path) -> None:
     """Raises `Rejected` unless `source` is a data directory that no server is using."""
     hint = "Give the data directory of a server that was shut down cleanly, or a prepared backup."
     if not (source / _SYSTEM_TABLES[engine]).is_file():
         raise Rejected(f"{source} is not a data directory of the {engine} engine", hint=hint)
-    if any(source.glob("*/*.isl")):
-        raise Rejected(
-            f"{source} has tables in other directories", hint="Move them in, or load a dump."
-        )
     with ExitStack() as stack:
         for path in filter(Path.exists, map(source.joinpath, _LOCKED_BY_SERVER)):
             try:
                 fcntl.lockf(stack.enter_context(path.open("rb")), fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 raise Rejected(f"a server is running in {source}", hint=hint) from error
-    copy_tree(source, target, report=report)
+
+
+def check_contents(source: Path, variables: Mapping[str, str], *, is_restored: bool) -> list[str]:
+    """Refuse data that a cluster cannot keep safe, and return warnings.
+
+    A restored backup is accepted, because it may be the only copy that is left.
+    """
+    found = obstacles(source, variables) + ([RESERVED_NAME] if has_reserved_name(source) else [])
+    if not is_restored or any(source.glob("*/*.isl")):  # Such a link leads to the original's file.
+        refuse(found, f"{source} cannot be imported")
+    return [f"{each.problem}. {each.remedy}" for each in found]
 
 
 def remove_history(directory: Path) -> None:

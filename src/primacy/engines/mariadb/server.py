@@ -6,26 +6,27 @@ closed when they miss a deadline.
 """
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import replace
 
 from primacy.clock import Clock
 from primacy.engines.mariadb.accounts import ADMIN, MAINTENANCE, login
 from primacy.engines.mariadb.connection import Ask, Connection, Session, T, Target, rows
+from primacy.engines.mariadb.epoch_history import EpochHistory
+from primacy.engines.mariadb.headroom import Headroom
 from primacy.engines.mariadb.logs import sync_relay_logs
-from primacy.engines.mariadb.observe import EpochRow, Status, check_health, read_status
+from primacy.engines.mariadb.observe import (
+    Status,
+    Upstream,
+    check_health,
+    read_status,
+    read_upstream,
+)
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.mariadb.table_repair import restore_tables
-from primacy.model import Epoch
+from primacy.engines.mariadb.table_repair import find_damage, restore_tables
+from primacy.model import NodeId
 
 HEALTH_WRITE_EVERY_S = 0.3
 """Each durable write costs an fsync, so health checks in between only read."""
-
-RESTORED_WITHIN_S = 10.0
-"""How long a missing epoch row is remembered.
-
-The primary restores the rows with each heartbeat, or its successor does if it fails first.
-"""
 
 BLOCKED_COMMIT_S = 24 * 3600.0
 """The read timeout of a commit that waits for an acknowledgement, which may take an operator's
@@ -58,10 +59,9 @@ async def run_as_maintenance(settings: MariaDbSettings, ask: Ask[T]) -> T:
 class LocalServer:
     """Runs statements on this node's server over its Unix socket."""
 
-    def __init__(
-        self, settings: MariaDbSettings, clock: Clock, noted: Callable[[], EpochRow | None]
-    ) -> None:
-        """`noted` returns the newest epoch row recorded in the node's persisted state."""
+    def __init__(self, settings: MariaDbSettings, clock: Clock, history: EpochHistory) -> None:
+        self.history = history
+        self.headroom = Headroom(settings)
         self._timing = settings.timing
         self._node = settings.node
         self.clock = clock
@@ -79,17 +79,14 @@ class LocalServer:
             )
 
         health, command = target(self._timing.health_s * 2), target(self._timing.command_s * 2)
-        self._noted = noted
         self._asking_health = asyncio.Lock()
         self._asking_aside = asyncio.Lock()
         self._wrote_at_s = float("-inf")
-        self._history: dict[Epoch, tuple[EpochRow, float]] = {}
-        """The epoch rows seen in the data, each with the time when it was last seen.
-
-        Loading a full dump replaces them with older ones until the primary restores them, and the
-        node must not understate its position meanwhile. Entries expire, so that rows from another
-        cluster's dump do not overstate it for long.
-        """
+        self._heartbeat = 0
+        self.excluded: frozenset[NodeId] = frozenset()
+        """The nodes whose accounts are locked. It stands in while their table cannot be read."""
+        self.barred: frozenset[NodeId] = frozenset()
+        """The nodes that this agent has excluded as the primary."""
         self._observing = Session("observe", health)
         self._commanding = Session("command", command)
         self._helping = Session("second command", command)
@@ -115,70 +112,66 @@ class LocalServer:
 
             def ask(connection: Connection) -> Status:
                 if is_write_due:
-                    self._check_health(connection)
+                    check_health(connection)
+                    self.headroom.keep(connection)
                 return self._read(connection)
 
             status = await self._observing.run(ask, within_s=self._timing.health_s)
             if is_write_due:
                 self._wrote_at_s = self.clock.now_s()
-            return self._with_history(status)
+            return self._completed(status)
 
     async def status(self) -> Status:
         """Read the status on the command connection, in order with the commands."""
         status = await self._commanding.run(self._read, within_s=self._timing.command_s)
-        return self._with_history(status)
+        return self._completed(status)
+
+    async def exact_status(self) -> Status:
+        """Like `status`, but wait for locked tables. Call it before the log takes a new course."""
+        status = await self.run(lambda connection: self._read(connection, waits=True))
+        return self._completed(status, may_shrink=True)
 
     async def status_while_giving(self) -> Status:
         """Read the status on the clone server's connection, so as not to interrupt a command."""
         async with self._asking_aside:
             status = await self._giving.run(self._read, within_s=self._timing.command_s)
-        return self._with_history(status)
+        return self._completed(status)
 
     async def finish_health_check(self) -> None:
         """Wait for a check in progress, so that it does not mix earlier and later changes."""
         async with self._asking_health:
             return
 
-    def forget_history(self) -> None:
-        """Forget the remembered epoch rows, when the data is truncated, rewound or replaced."""
-        self._history.clear()
-
-    def _with_history(self, status: Status) -> Status:
-        now_s = self.clock.now_s()
-        seen = self._remembered() if status.lacks_tables else status.epochs
-        self._history.update((row.epoch, (row, now_s)) for row in seen)
-        self._history = {
-            epoch: (row, seen_s)
-            for epoch, (row, seen_s) in sorted(self._history.items())
-            if now_s - seen_s <= RESTORED_WITHIN_S
-        }
-        return replace(status, epochs=tuple(row for row, _ in self._history.values()))
-
-    def _remembered(self) -> list[EpochRow]:
-        """Return the epoch rows to assume while their table is missing."""
-        noted = self._noted()
-        known = [row for row, _ in self._history.values()]
-        is_new = noted is not None and noted.epoch not in self._history
-        return [*known, noted] if noted is not None and is_new else known
+    def _completed(self, status: Status, *, may_shrink: bool = False) -> Status:
+        """Replace what the tables say, or failed to say, with what the agent knows."""
+        self._heartbeat = status.heartbeat or self._heartbeat
+        if status.has_read_accounts:
+            self.excluded = status.excluded
+        epochs = self.history.update(status, may_shrink=may_shrink)
+        return replace(status, epochs=epochs, heartbeat=self._heartbeat, excluded=self.excluded)
 
     async def restore_tables(self, status: Status) -> None:
-        """Recreate missing tables locally from remembered rows. Receiving must be stopped."""
-        if status.lacks_tables:
-            await self.run(lambda c: restore_tables(c, status.epochs, is_logged=False))
+        """Repair primacy's tables on this server only. Receiving must be stopped."""
 
-    def _read(self, connection: Connection) -> Status:
+        def ask(connection: Connection) -> None:
+            damage = find_damage(connection, status.epochs)
+            restore_tables(connection, damage, status.epochs, is_logged=False)
+
+        await self.run(ask)
+
+    def _read(self, connection: Connection, *, waits: bool = False) -> Status:
         """A replica that does not acknowledge skips most syncs of its relay log. Its reported
         position still decides when it joins the sync set, so that position is made durable here."""
-        status = self._read_status(connection)
+        status = self._read_status(connection, waits=waits)
         if status.received_sequence > status.applied_sequence:
             sync_relay_logs(self._settings.layout.data)
         return status
 
-    def _read_status(self, connection: Connection) -> Status:
-        return read_status(connection, self._node)
+    def read_upstream(self, connection: Connection) -> Upstream | None:
+        return read_upstream(connection)
 
-    def _check_health(self, connection: Connection) -> None:
-        check_health(connection)
+    def _read_status(self, connection: Connection, *, waits: bool) -> Status:
+        return read_status(connection, self._node, waits=waits)
 
     async def run(self, ask: Ask[T], *, within_s: float | None = None) -> T:
         """Run `ask` on the command connection."""
@@ -204,6 +197,16 @@ class LocalServer:
     async def aside(self, ask: Ask[T]) -> T:
         """Run `ask` on a second connection, for use while the command connection is busy."""
         return await self._helping.run(ask, within_s=self._timing.command_s)
+
+    async def reload_tls(self) -> None:
+        """Make a running server read its certificate again."""
+
+        def reload(connection: Connection) -> None:
+            rows(connection, "SET SESSION sql_log_bin = 0")
+            rows(connection, self._settings.dialect.reload_tls)
+
+        if self._settings.layout.socket.exists():
+            await run_as_maintenance(self._settings, reload)
 
     def forget_connections(self) -> None:
         """Drop all connections, when the server has exited or is about to."""

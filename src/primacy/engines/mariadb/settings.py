@@ -46,9 +46,9 @@ class Timing:
     lock_wait_s: float = 1.0
     """A change of primary waits this long for a client's lock on a replica."""
     start_s: float = 600.0
-    """Crash recovery grows with the redo log that it applies."""
+    """How long a starting server, or the preparation of a copy, may make no progress."""
     stop_s: float = 20.0
-    """A server that takes longer to shut down is killed."""
+    """A server is killed if its shutdown makes no progress for this long."""
     peer_s: float = 2.0
     """The timeout for the first reply from another node's server or clone port."""
     clone_silence_s: float = 30.0
@@ -101,6 +101,16 @@ class Layout(engine_layout.Layout):
     def log_hold(self) -> Path:
         """While this file exists, binary logs are purged by the archiver instead of the server."""
         return self.root / "binlog.hold"
+
+    @property
+    def copy_hold(self) -> Path:
+        """While this file exists, another node is being copied or catches up: no log expires."""
+        return self.root / "binlog.copy-hold"
+
+    @property
+    def system_tables(self) -> Path:
+        """The definitions of the server's grant tables, from which a dropped one is recreated."""
+        return self.root / "system-tables.json"
 
     @property
     def server_log(self) -> Path:
@@ -169,6 +179,12 @@ class MariaDbSettings:
     def runs_events(self) -> bool:
         """Whether the configuration enables the event scheduler."""
         return bool(switch_value(self.further.get(EVENT_SCHEDULER)))
+
+    @property
+    def log_expiry_s(self) -> int:
+        """The configured age at which binary logs are removed, or 0 for never."""
+        days = float(self.further.get("expire_logs_days", self.log_days))
+        return int(self.further.get("binlog_expire_logs_seconds", days * 86400))
 
     def server_id_of_start(self, starts: int) -> int:
         """Return a different server ID for each start.

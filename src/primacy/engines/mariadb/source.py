@@ -5,24 +5,18 @@ docs/engines/mariadb-internals.md explains what ends a waiting commit and when `
 
 from collections.abc import Collection
 
-from primacy.engines.mariadb.accounts import OWN_PREFIX, replication_account
+from primacy.engines.mariadb.account_repair import nodes_with_accounts
+from primacy.engines.mariadb.accounts import is_own_account, replication_account
 from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.event_scheduler import Scheduler
-from primacy.engines.mariadb.event_states import record_events
 from primacy.engines.mariadb.gtid import sequence_of
-from primacy.engines.mariadb.observe import (
-    EpochRow,
-    Status,
-    read_epochs,
-    semi_sync_counters,
-    unless_missing,
-)
-from primacy.engines.mariadb.peer_accounts import nodes_with_accounts
+from primacy.engines.mariadb.heartbeat import Heartbeat
+from primacy.engines.mariadb.notices import Notices
+from primacy.engines.mariadb.observe import EpochRow, Status, semi_sync_counters
 from primacy.engines.mariadb.server import LocalServer, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
-from primacy.engines.mariadb.sites.identity import begin_own_writes, write_numbered
-from primacy.engines.mariadb.table_repair import restore_history, restore_tables
+from primacy.engines.mariadb.sites.identity import begin_own_writes
 from primacy.errors import Conflict, InvariantBroken, OutcomeUnknown, Rejected, Unavailable
 from primacy.model import Epoch, NodeId
 
@@ -37,15 +31,16 @@ ACKNOWLEDGER_WAIT_S = 1.0
 """How long to wait for a newly recorded replica to start acknowledging. The caller retries."""
 LOCK_TIMEOUT_S = 1.0
 """How long a session's locks may delay disabling writes before the session is killed."""
-RESTORED_AFTER_S = 2.0
-"""The delay before missing tables are restored, as loading a dump briefly drops each table."""
+SKIPPED_AFTER_RESET = 1_000_000
+"""More transactions than a primary commits between two health checks."""
 WAITING_STATE = "Waiting for semi-sync ACK%"
 
 INSERT_EPOCH = "INSERT INTO primacy.epochs (epoch, node, sequence) VALUES (%s, %s, %s)"
+_MARK = "UPDATE primacy.marker SET n = n + 1 WHERE id = 1"
 _LOG_END = "SELECT @@global.gtid_binlog_pos"
 _BLOCKERS = (
-    "SELECT ID AS id FROM information_schema.PROCESSLIST WHERE USER NOT LIKE 'primacy\\_%%'"
-    " AND USER <> 'system user' AND ID <> CONNECTION_ID() AND COALESCE(STATE, '') NOT LIKE %s"
+    "SELECT ID AS id, USER AS name FROM information_schema.PROCESSLIST"
+    " WHERE USER <> 'system user' AND COALESCE(STATE, '') NOT LIKE %s"
 )
 _HOSTS_OF = "SELECT Host AS host FROM {} WHERE User = %s"
 
@@ -54,7 +49,7 @@ class Source:
     """The local server in its role as a replication source."""
 
     def __init__(
-        self, settings: MariaDbSettings, server: LocalServer, scheduler: Scheduler
+        self, settings: MariaDbSettings, server: LocalServer, scheduler: Scheduler, notices: Notices
     ) -> None:
         self._settings = settings
         self._server = server
@@ -62,9 +57,7 @@ class Source:
         self._closed_at: int | None = None
         """The end of the log at the last `close_doors`. None while writes may be enabled."""
         self._is_disabling_writes = False
-        self._history: frozenset[EpochRow] | None = None
-        """The epoch rows, which are constant during an epoch. None until this agent reads them."""
-        self._lacks_tables_since_s: float | None = None
+        self._heartbeat = Heartbeat(settings, server, notices)
 
     async def write_epoch_row(self, epoch: Epoch, status: Status) -> int:
         """Write the epoch row and return its sequence.
@@ -80,7 +73,7 @@ class Source:
             raise InvariantBroken(
                 "epoch-row-names-its-place", f"epoch {epoch} begins at {written}, not {sequence}"
             )
-        self._history = frozenset((*status.epochs, row))
+        await self._server.exact_status()  # The history now has the row.
         return written
 
     def _insert_epoch_row(self, connection: Connection, row: EpochRow) -> int:
@@ -91,7 +84,6 @@ class Source:
 
     async def be_silent(self, status: Status) -> None:
         """Disable writes, and stop both waiting for and sending acknowledgements."""
-        self._history = None
         if status.sends_semi_sync and status.waiting_commits:
             raise Conflict(
                 f"{status.waiting_commits} commits of an earlier epoch still wait",
@@ -104,6 +96,7 @@ class Source:
         )
         self._closed_at = None
         self._is_disabling_writes = False
+        self._server.barred = frozenset()
 
     def _check_acks(self, acks: int) -> None:
         if not 0 <= acks <= ACKS_MAX:
@@ -258,37 +251,35 @@ class Source:
         before = await self._log_end()
         try:
             await self._server.marking.run(_mark, within_s=MARKER_WAIT_S)
-        except (Unavailable, OutcomeUnknown):
+        except (Unavailable, OutcomeUnknown, Conflict):  # Its table may also be damaged.
             return max(before, await self._log_end())
         return await self._log_end()
 
     async def beat(self) -> None:
         if self._is_disabling_writes:
             raise Conflict("writes are disabled", hint="Heartbeats resume with writes.")
-        known = self._history
-        now_s = self._server.clock.now_s()
-        since_s = self._lacks_tables_since_s
-        is_due = since_s is not None and now_s - since_s >= RESTORED_AFTER_S
-        if is_due and known is None:  # This agent never read the rows; use the remembered ones.
-            known = frozenset((await self._server.health()).epochs)
-        seen = await self._server.beating.run(
-            lambda connection: _beat(connection, known, may_restore=is_due),
-            within_s=self._settings.timing.health_s,
-        )
-        if seen is None:
-            self._lacks_tables_since_s = now_s if since_s is None else since_s
-            raise Conflict(
-                "a table of the database `primacy` is missing",
-                hint=f"The primary recreates it after {RESTORED_AFTER_S:.0f} s.",
-            )
-        self._lacks_tables_since_s = None
-        if self._history is None:
-            self._history = seen
+        await self._heartbeat.write()
+
+    async def skip_past(self, before: Status) -> None:
+        """After the log was reset, continue beyond every position that it may have had.
+
+        The gap makes replicas and the archive take a new copy.
+        """
+
+        def ask(connection: Connection) -> None:
+            begin_own_writes(connection)
+            following = before.log_end + SKIPPED_AFTER_RESET
+            rows(connection, f"SET SESSION sql_log_bin = 1, gtid_seq_no = {following}")
+            rows(connection, _MARK)
+
+        await run_as_maintenance(self._settings, ask)
 
     async def exclude(self, node: NodeId) -> None:
         await self._check_account(node)
         account = replication_account(node)
         await self._set_lock(account, "LOCK")
+        self._server.excluded |= {node}
+        self._server.barred |= {node}
         await self._end_sessions(account)
 
     async def _check_account(self, node: NodeId) -> None:
@@ -313,7 +304,9 @@ class Source:
 
     async def admit(self, node: NodeId) -> None:
         await self._check_account(node)
+        self._server.barred -= {node}
         await self._set_lock(replication_account(node), "UNLOCK")
+        self._server.excluded -= {node}
 
     async def cut_strangers(self, accounts: Collection[str]) -> frozenset[str]:
         """See `Engine.cut_strangers`. primacy's own accounts are disconnected but not locked.
@@ -324,7 +317,7 @@ class Source:
         quiet: set[str] = set()
         for account in sorted(accounts):
             before = await self._server.run(_acknowledging_count)
-            if not account.startswith(OWN_PREFIX):
+            if not is_own_account(account):
                 await self._lock_unknown_account(account, "LOCK")
             await self._end_sessions(account)
             after = await self._server.run(_acknowledging_count)
@@ -366,36 +359,13 @@ class Source:
 
 def _mark(connection: Connection) -> None:
     begin_own_writes(connection)
-    rows(connection, "UPDATE primacy.marker SET n = n + 1 WHERE id = 1")
-
-
-def _beat(
-    connection: Connection, known: frozenset[EpochRow] | None, *, may_restore: bool
-) -> frozenset[EpochRow] | None:
-    """Write a heartbeat and return the epoch rows found, or None if the tables are missing.
-
-    Also restores the `known` rows. Positions depend on them, and loading a full dump can replace
-    them with older ones or another cluster's.
-    """
-    if may_restore and known is not None:
-        restore_tables(connection, known, is_logged=not begin_own_writes(connection))
-    return unless_missing(lambda: _beat_once(connection, known))
-
-
-def _beat_once(connection: Connection, known: frozenset[EpochRow] | None) -> frozenset[EpochRow]:
-    is_site = begin_own_writes(connection)  # As rows, so that a diverged one is recognised.
-    seen = frozenset(read_epochs(connection))
-    if known is not None and seen != known:
-        restore_history(connection, seen, known)
-    write = write_numbered if is_site else rows
-    write(connection, "UPDATE primacy.heartbeat SET n = n + 1 WHERE id = 1")
-    record_events(connection)
-    return seen
+    rows(connection, _MARK)
 
 
 def _kill_blockers(connection: Connection) -> None:
     for row in rows(connection, _BLOCKERS, WAITING_STATE):
-        kill(connection, row["id"])
+        if not is_own_account(str(row["name"])):
+            kill(connection, row["id"])
 
 
 def _cut(connection: Connection, account: str) -> int:

@@ -1,47 +1,129 @@
-"""Restores the `primacy` database after it was dropped or replaced by a dump.
+"""Restores the `primacy` database after it was dropped, altered or replaced by a dump.
 
-The primary recreates it through the log within seconds. If the primary fails first, each node
-recreates it locally when it begins or follows an epoch. Meanwhile positions come from the epoch
-rows that `LocalServer` remembers.
+The primary repairs it through the log within seconds. If the primary fails first, each node repairs
+it locally when it begins or follows the next epoch. Positions come from `EpochHistory` meanwhile.
 """
 
-from collections.abc import Collection
+import re
+from collections.abc import Collection, Mapping
+from typing import Literal
+
+import pymysql
 
 from primacy.engines.mariadb.connection import Connection, rows
-from primacy.engines.mariadb.observe import EpochRow
-from primacy.engines.mariadb.tables import DEFINITIONS, FIRST_ROWS
+from primacy.engines.mariadb.errors import (
+    LOCKED,
+    NO_SUCH_DATABASE,
+    NO_SUCH_TABLE,
+    code_of,
+    is_about_an_object,
+)
+from primacy.engines.mariadb.observe import EpochRow, read_epochs, unless_missing
+from primacy.engines.mariadb.tables import CREATE_DATABASE, EVENTS_TABLE, TABLES, first_row
+
+Fault = Literal["missing", "altered", "replaced by a view", "overwritten", "read-only"]
+Damage = Mapping[str, Fault]
+"""The faults by table name. The name of the database itself is empty."""
+
+_LINE = re.compile(r"^ +`?(\w+)`? (\w+)", re.MULTILINE)
+"""The name and type of a column, or the first words of a key or a constraint."""
+_TRIGGERS = (
+    "SELECT EVENT_OBJECT_TABLE AS name FROM information_schema.TRIGGERS"
+    " WHERE EVENT_OBJECT_SCHEMA = 'primacy'"
+)
+
+
+def find_damage(connection: Connection, history: Collection[EpochRow]) -> Damage:
+    """Compare the database with what it should be. It waits for locks."""
+    damage: dict[str, Fault] = {}
+    database = unless_missing(lambda: rows(connection, "SHOW CREATE DATABASE primacy"))
+    if database is None:
+        return dict.fromkeys(TABLES, "missing")
+    if "READ ONLY=1" in str(database[0]["Create Database"]):
+        damage[""] = "read-only"
+    triggered = _tables_with_triggers(connection)
+    for name, definition in {**TABLES, "events": EVENTS_TABLE}.items():
+        fault = "altered" if name in triggered else _fault(connection, name, definition, history)
+        if fault is not None and (name in TABLES or fault != "missing"):
+            damage[name] = fault
+    return damage
+
+
+def _tables_with_triggers(connection: Connection) -> set[object]:
+    try:
+        return {row["name"] for row in rows(connection, _TRIGGERS)}
+    except pymysql.MySQLError as error:
+        if not connection.open or code_of(error) in LOCKED:
+            raise
+        return set()  # On MySQL this is a view, whose definer can be dropped.
+
+
+def _fault(
+    connection: Connection, name: str, definition: str, history: Collection[EpochRow]
+) -> Fault | None:
+    try:
+        actual = rows(connection, f"SHOW CREATE TABLE primacy.{name}")[0].get("Create Table")
+        if actual is None:
+            return "replaced by a view"
+        if _shape(str(actual)) != _shape(definition):
+            return "altered"
+        if name == "epochs":
+            is_whole = not history or set(read_epochs(connection)) == set(history)
+        else:
+            query = f"SELECT id FROM primacy.{name} WHERE id = 1"
+            is_whole = name not in TABLES or bool(rows(connection, query))
+    except pymysql.MySQLError as error:
+        if not is_about_an_object(error) or code_of(error) in LOCKED:
+            raise
+        return "missing" if code_of(error) in {NO_SUCH_TABLE, NO_SUCH_DATABASE} else "altered"
+    return None if is_whole else "overwritten"
+
+
+def _shape(definition: str) -> tuple[object, ...]:
+    has_options = "PARTITION" in definition or "VERSIONING" in definition
+    return _LINE.findall(definition.lower()), "ENGINE=InnoDB" in definition, has_options
+
+
+def describe(damage: Damage) -> str:
+    return ", ".join(f"{f'primacy.{name}'.rstrip('.')} is {it}" for name, it in damage.items())
 
 
 def restore_tables(
-    connection: Connection, history: Collection[EpochRow], *, is_logged: bool
+    connection: Connection, damage: Damage, history: Collection[EpochRow], *, is_logged: bool
 ) -> None:
-    """Recreate any missing tables and rows.
+    """Repair the damage.
 
-    They are logged as statements, because row events would stop the applier of a replica that has
-    already restored its own.
+    The repair is logged as statements, because row events would stop the applier of a replica that
+    has already repaired its own tables.
     """
-    # InnoDB cannot log statements at a lower isolation level, which may be configured.
-    rows(connection, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-    rows(connection, f"SET SESSION sql_log_bin = {int(is_logged)}, binlog_format = STATEMENT")
-    try:
-        for statement in (*DEFINITIONS, *FIRST_ROWS):
-            rows(connection, statement)
-        _add(connection, history)
-    finally:
-        rows(connection, "SET SESSION sql_log_bin = 1, binlog_format = DEFAULT")
+    if not damage:
+        return
+    rows(
+        connection,
+        f"SET SESSION sql_log_bin = {int(is_logged)}, binlog_format = STATEMENT,"
+        " foreign_key_checks = 0",
+    )
+    if "" in damage:
+        rows(connection, "ALTER DATABASE primacy READ ONLY = 0")
+    rows(connection, CREATE_DATABASE)
+    for name, fault in damage.items():
+        if fault in ("altered", "replaced by a view"):
+            kind = "TABLE" if fault == "altered" else "VIEW"
+            rows(connection, f"DROP {kind} IF EXISTS primacy.{name}")
+        if name in TABLES:
+            rows(connection, TABLES[name])
+            if name == "epochs":
+                _restore_history(connection, history)
+            else:
+                rows(connection, first_row(name))
+    rows(connection, "SET SESSION sql_log_bin = 1, binlog_format = ROW, foreign_key_checks = 1")
 
 
-def restore_history(
-    connection: Connection, seen: frozenset[EpochRow], known: frozenset[EpochRow]
-) -> None:
-    """Restore the `known` rows. One statement adds them, so no replica has only some of them."""
-    _add(connection, known - seen)
-    for epoch in {row.epoch for row in seen} - {row.epoch for row in known}:
-        rows(connection, "DELETE FROM primacy.epochs WHERE epoch = %s", epoch)
-
-
-def _add(connection: Connection, history: Collection[EpochRow]) -> None:
+def _restore_history(connection: Connection, history: Collection[EpochRow]) -> None:
+    """One statement adds the rows, so that no replica has only some of them."""
     if history:
         values = [value for row in history for value in (row.epoch, row.node, row.sequence)]
         places = ", ".join(["(%s, %s, %s)"] * len(history))
         rows(connection, f"REPLACE INTO primacy.epochs VALUES {places}", *values)
+        epochs = [row.epoch for row in history]
+        rows(connection, "DELETE FROM primacy.epochs WHERE epoch NOT IN %s", epochs)

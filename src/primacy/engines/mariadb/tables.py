@@ -1,27 +1,36 @@
 """The definitions of the tables in the `primacy` database. Every statement is safe to repeat."""
 
-DEFINITIONS = (
-    "CREATE DATABASE IF NOT EXISTS primacy",
-    """CREATE TABLE IF NOT EXISTS primacy.epochs (
-  epoch BIGINT UNSIGNED NOT NULL PRIMARY KEY,
+
+def _with_one_row(name: str, column: str, comment: str) -> str:
+    return f"""CREATE TABLE IF NOT EXISTS primacy.{name} (
+  id TINYINT UNSIGNED NOT NULL,
+  {column} NOT NULL,
+  PRIMARY KEY (id)
+) ENGINE=InnoDB COMMENT='{comment}'"""
+
+
+def first_row(table: str) -> str:
+    return f"REPLACE INTO primacy.{table} (id, n) VALUES (1, 0)"
+
+
+_COUNTERS = {
+    "heartbeat": "numbered heartbeats of the primary: replicated",
+    "marker": "marker rows of changes of the sync set: replicated",
+    "health": "is this server able to write: local, never replicated",
+}
+
+CREATE_DATABASE = "CREATE DATABASE IF NOT EXISTS primacy"
+TABLES = {
+    "epochs": """CREATE TABLE IF NOT EXISTS primacy.epochs (
+  epoch BIGINT UNSIGNED NOT NULL,
   node VARCHAR(64) NOT NULL,
-  sequence BIGINT UNSIGNED NOT NULL
+  sequence BIGINT UNSIGNED NOT NULL,
+  PRIMARY KEY (epoch)
 ) ENGINE=InnoDB COMMENT='where each epoch begins in the log: replicated'""",
-    """CREATE TABLE IF NOT EXISTS primacy.heartbeat (
-  id TINYINT UNSIGNED NOT NULL PRIMARY KEY,
-  n BIGINT UNSIGNED NOT NULL
-) ENGINE=InnoDB COMMENT='numbered heartbeats of the primary: replicated'""",
-    """CREATE TABLE IF NOT EXISTS primacy.marker (
-  id TINYINT UNSIGNED NOT NULL PRIMARY KEY,
-  n BIGINT UNSIGNED NOT NULL
-) ENGINE=InnoDB COMMENT='marker rows of changes of the sync set: replicated'""",
-    """CREATE TABLE IF NOT EXISTS primacy.health (
-  id TINYINT UNSIGNED NOT NULL PRIMARY KEY,
-  n BIGINT UNSIGNED NOT NULL
-) ENGINE=InnoDB COMMENT='is this server able to write: local, never replicated'""",
-)
-FIRST_ROWS = (
-    "REPLACE INTO primacy.heartbeat VALUES (1, 0)",
-    "REPLACE INTO primacy.marker VALUES (1, 0)",
-    "REPLACE INTO primacy.health VALUES (1, 0)",
-)
+    **{name: _with_one_row(name, "n BIGINT UNSIGNED", why) for name, why in _COUNTERS.items()},
+}
+EVENTS_TABLE = _with_one_row("events", "states LONGBLOB", "which events are enabled: replicated")
+"""It is created with the first scheduled event."""
+
+DEFINITIONS = (CREATE_DATABASE, *TABLES.values())
+FIRST_ROWS = tuple(map(first_row, _COUNTERS))

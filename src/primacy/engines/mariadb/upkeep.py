@@ -1,93 +1,167 @@
-"""Periodic repairs of a running server: changed variables, accounts and blocking clients.
+"""Undoes the changes to a running server that would break the guarantees or delay a failover.
 
-They run after a health check, at most five times a second. A repair that fails is tried again in
+The repairs run after a health check, at most five times a second. One that fails is tried again in
 the next round and never makes the server count as hung.
 """
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
 
-from primacy.clock import Clock
+from primacy.engines.mariadb.account_repair import AccountRepair
+from primacy.engines.mariadb.accounts import is_own_account
+from primacy.engines.mariadb.audit import Audit
 from primacy.engines.mariadb.blockers import end_blocking_clients
-from primacy.engines.mariadb.connection import Ask
+from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.drift import repair_drift, required_variables
+from primacy.engines.mariadb.errors import NOT_IN_THE_DATA
 from primacy.engines.mariadb.notices import Notices
-from primacy.engines.mariadb.observe import Status
-from primacy.engines.mariadb.peer_accounts import sync_accounts
-from primacy.engines.mariadb.server import maintenance_session
+from primacy.engines.mariadb.observe import Status, Upstream
+from primacy.engines.mariadb.server import LocalServer, maintenance_session, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import PrimacyError
-from primacy.model import Epoch, NodeId
+from primacy.model import Epoch, Finding
 
 EVERY_S = 0.18
+REPLICA_EVERY_S = 2.0
+_LEAVE_IT = "Do not change this variable. Writes made while it was changed were not protected."
 
 
 class Upkeep:
     """Runs the repairs for the local server."""
 
-    def __init__(self, settings: MariaDbSettings, clock: Clock, notices: Notices) -> None:
+    def __init__(self, settings: MariaDbSettings, server: LocalServer, notices: Notices) -> None:
         self._settings = settings
-        self._required: Mapping[str, str] = {}
-        self._clock = clock
+        self._server = server
+        self._clock = server.clock
         self._notices = notices
+        self.accounts = AccountRepair(settings, server, server.clock, notices)
+        self._audit = Audit(settings, server.clock, server.headroom)
         self._session = maintenance_session(settings, "upkeep", read_s=settings.timing.command_s)
-        self._ran_s = float("-inf")
-        self._peers: frozenset[NodeId] = frozenset()
-        self._is_promoting = False
+        self._required: Mapping[str, str] = {}
+        self._ran_s = self._replica_ran_s = float("-inf")
+        self._is_suspended = False
         self._stalled: tuple[int, float] | None = None
         """During a change of primary: the applied sequence, and when it was reached."""
+        self.findings: list[Finding] = []
 
-    @contextmanager
-    def promoting(self) -> Iterator[None]:
-        """Mark a step of this node's promotion, which must not wait for clients."""
-        self._is_promoting = True
+    @asynccontextmanager
+    async def waiting_for_no_client(self) -> AsyncIterator[None]:
+        """Mark a step that changes the node's role or upstream.
+
+        It does not rely on health checks, which a blocked replication command can block in turn.
+        """
+
+        async def watch() -> None:
+            while True:
+                await self._clock.sleep(self._settings.timing.lock_wait_s)
+                with suppress(PrimacyError):
+                    self._report(await run_as_maintenance(self._settings, end_blocking_clients))
+
+        task = asyncio.create_task(watch())  # noqa: TID251 - a group would wrap the errors of the caller.
         try:
             yield
         finally:
-            self._is_promoting = False
+            task.cancel()
+
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Leave the server alone, because a shutdown changes variables on purpose."""
+        self._is_suspended = True
+        try:
+            yield
+        finally:
+            self._is_suspended = False
+            self.reset()
+
+    async def finish(self) -> None:
+        """Wait for a round of repairs that is under way."""
+        while self._session.is_busy:
+            await self._clock.sleep(EVERY_S / 10)
 
     def reset(self) -> None:
         """Forget the server, which has stopped or is about to start."""
         self._session.reset()
-        self._peers, self._stalled, self._required = frozenset(), None, {}
+        self.accounts.reset()
+        self._audit.reset()
+        self._stalled, self._required, self.findings = None, {}, []
 
     async def run(self, status: Status, sealed_epoch: Epoch) -> None:
         now_s = self._clock.now_s()
+        if self._is_suspended:
+            return
+        self.findings = self._audit.findings(status)
         if now_s - self._ran_s < EVERY_S or self._session.is_busy:
             return
         self._ran_s = now_s
-        with suppress(OSError):
-            self._required = self._required or required_variables(self._settings)
-        switch = self._settings.dialect.ack_switch
-        for report in await self._try(lambda c: repair_drift(c, self._required, switch)):
-            self._notices.add_event("setting-repaired", report)
-        if self._is_stalled(status, sealed_epoch) and (
-            ended := await self._try(end_blocking_clients)
-        ):
-            text = f"a client's lock delayed a change of primary; disconnected {', '.join(ended)}"
-            self._notices.add_event("blocking-clients-ended", text)
-        peers = frozenset(self._settings.peers)
-        if peers != self._peers:
+        self.accounts.watch(status)
+        within_s = self._settings.timing.health_s / 2
+        with suppress(PrimacyError, OSError):
+            for report in await self._session.run(self._repair_drift, within_s=within_s):
+                self._notices.add_event("setting-repaired", report, remedy=_LEAVE_IT)
+        with suppress(PrimacyError):
+            if self._is_stalled(status, sealed_epoch):
+                self._report(await self._session.run(end_blocking_clients, within_s=within_s))
+        upstream = status.upstream
+        if upstream is None or upstream.is_io_stopped or not is_own_account(upstream.user):
+            return
+        is_delayed = upstream.delay_s > 0 and not self._settings.delay_s
+        is_due = is_delayed or now_s - self._replica_ran_s >= REPLICA_EVERY_S
+        if is_due and not self._server.changing.locked():
+            self._replica_ran_s = now_s
             with suppress(PrimacyError):
-                await self._session.run(
-                    lambda c: sync_accounts(c, self._settings, peers, status.excluded),
-                    within_s=self._settings.timing.health_s,
-                )
-                self._peers = peers
+                async with self._server.changing:
+                    await self._repair_replica(upstream, is_delayed=is_delayed)
+
+    def _repair_drift(self, connection: Connection) -> list[str]:
+        self._required = self._required or required_variables(connection, self._settings)
+        return repair_drift(connection, self._required, self._settings.dialect.ack_switch)
+
+    async def _repair_replica(self, upstream: Upstream, *, is_delayed: bool) -> None:
+        """The receiver must be running, or starting the applier would discard the relay log."""
+        dialect = self._settings.dialect
+
+        def ask(connection: Connection) -> bool:
+            current = self._server.read_upstream(connection)
+            if current is None or current.is_io_stopped:
+                return False
+            for statement in dialect.lift_delay if is_delayed else ():
+                rows(connection, statement)
+            if current.sql_error_code in NOT_IN_THE_DATA and not is_delayed:
+                rows(connection, "START REPLICA SQL_THREAD")
+            runs_events = value(connection, "SELECT @@global.event_scheduler") == "ON"
+            if runs_events:
+                rows(connection, "SET GLOBAL event_scheduler = OFF")
+            return runs_events
+
+        if await self._session.run(ask, within_s=self._settings.timing.health_s / 2):
+            self._notices.add_event(
+                "setting-repaired",
+                "event_scheduler was switched on, which could write to this replica; it is off",
+                remedy=f"Set it in [{dialect.engine}.settings]. Events then run on the primary.",
+            )
+        if is_delayed:
+            self._notices.add_event(
+                "setting-repaired",
+                f"replication was delayed by {upstream.delay_s} s, which would delay a failover;"
+                " the delay was removed",
+                remedy=f"For a delayed replica, set nodes.{self._settings.node}.delay_s.",
+            )
 
     def _is_stalled(self, status: Status, sealed_epoch: Epoch) -> bool:
         """Return whether a change of primary has made no progress here for `lock_wait_s`."""
         applied, now_s = status.position_of(status.applied_sequence), self._clock.now_s()
-        is_changing = self._is_promoting or applied.epoch < sealed_epoch
-        if not is_changing or not status.is_read_only or status.waiting_commits:
+        if applied.epoch >= sealed_epoch:
             self._stalled = None
             return False
         if self._stalled is None or self._stalled[0] != applied.sequence:
             self._stalled = applied.sequence, now_s
         return now_s - self._stalled[1] >= self._settings.timing.lock_wait_s
 
-    async def _try(self, ask: Ask[list[str]]) -> list[str]:
-        try:
-            return await self._session.run(ask, within_s=self._settings.timing.health_s / 2)
-        except PrimacyError:
-            return []
+    def _report(self, ended: list[str]) -> None:
+        if ended:
+            self._notices.add_event(
+                "blocking-clients-ended",
+                f"a client's lock delayed a change of primary; disconnected {', '.join(ended)}",
+                remedy="Run the interrupted report or backup again.",
+            )

@@ -6,6 +6,7 @@ has the cluster's authentication and TLS. The donor needs free space for that co
 
 import asyncio
 import shutil
+from collections.abc import Coroutine
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,8 +15,9 @@ from primacy.engines.clone_transport import end_stream, give_piece
 from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.clone import CloneServer, data_size, ends_of
 from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.data_checks import require_copyable
 from primacy.engines.mariadb.programs import running
-from primacy.engines.mariadb.server import BLOCKED_COMMIT_S, maintenance_session, run_as_maintenance
+from primacy.engines.mariadb.server import maintenance_session, run_as_maintenance
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.errors import PrimacyError, Unavailable
 from primacy.runtime.files import free_bytes
@@ -25,6 +27,8 @@ UNPACK = ("tar", "--extract", "--ignore-zeros", "--no-same-owner", "--file=-", "
 KEEP_ALIVE = bytes(512)
 """An empty tar block, sent every second while the donor makes its copy."""
 RESERVE_BYTES = 256 << 20
+CLONE_S = 365 * 86400.0
+"""A copy takes as long as it needs. It ends if the server does, or the receiver leaves."""
 _CLONING = (
     "SELECT ID FROM information_schema.PROCESSLIST"
     " WHERE INFO LIKE 'CLONE LOCAL%outgoing-copy%' AND USER = 'primacy_maintenance'"
@@ -34,12 +38,13 @@ _CLONING = (
 class MySqlCloneServer(CloneServer):
     """Serves copies to nodes that know the cluster secret."""
 
-    async def _stream(self, writer: asyncio.StreamWriter) -> None:
+    async def _stream(self, writer: asyncio.StreamWriter, nonce: str) -> None:
+        del nonce
         folder = self._settings.layout.temporary / "outgoing-copy"
         try:
             await self._check_history()
-            await self._discard(folder)
-            await self._copy(folder, writer)
+            await self._keeping_alive(writer, self._discard(folder))
+            await self._keeping_alive(writer, self._copy(folder))
             await self._check_history()
             argv = ["tar", "--create", "--sparse", "--file=-", "-C", str(folder), "."]
             async with running(argv, has_output=True) as archive:
@@ -49,11 +54,24 @@ class MySqlCloneServer(CloneServer):
         except PrimacyError as error:
             await end_stream(writer, words=error.what)
             raise
+        else:  # Deleting a large copy can take longer than the receiver waits.
+            await end_stream(writer, words="")
         finally:
             await self._discard(folder)
-        await end_stream(writer, words="")
 
-    async def _copy(self, folder: Path, writer: asyncio.StreamWriter) -> None:
+    async def _keeping_alive(
+        self, writer: asyncio.StreamWriter, work: Coroutine[None, None, None]
+    ) -> None:
+        task = asyncio.create_task(work)  # noqa: TID251 - a group would wrap its errors.
+        try:
+            while not (await asyncio.wait([task], timeout=1.0))[0]:
+                await give_piece(writer, KEEP_ALIVE, ends_of(self._settings))
+            await task
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _copy(self, folder: Path) -> None:
         await asyncio.to_thread(require_space, self._settings)
         limit_mb_s = self._settings.clone_from_primary_mb_s if await self._throttle() else 0
 
@@ -61,14 +79,10 @@ class MySqlCloneServer(CloneServer):
             rows(connection, "SET GLOBAL clone_max_data_bandwidth = %s", limit_mb_s)
             rows(connection, "CLONE LOCAL DATA DIRECTORY = %s", str(folder))
 
-        session = maintenance_session(self._settings, "clone", read_s=BLOCKED_COMMIT_S)
-        copying = session.begin(clone)
+        session = maintenance_session(self._settings, "clone", read_s=CLONE_S)
         try:
-            while not (await asyncio.wait([copying], timeout=1.0))[0]:
-                await give_piece(writer, KEEP_ALIVE, ends_of(self._settings))
-            await copying
+            await session.run(clone, within_s=CLONE_S)
         finally:
-            copying.cancel()
             session.reset()
 
     async def _discard(self, folder: Path) -> None:
@@ -81,7 +95,8 @@ class MySqlCloneServer(CloneServer):
 
 
 def require_space(settings: MariaDbSettings) -> None:
-    """Raise `Unavailable` unless the temporary directory has space for a copy of the data."""
+    """Raise unless a copy would be complete and would fit into the temporary directory."""
+    require_copyable(settings)
     needed, folder = data_size(settings.layout.data) + RESERVE_BYTES, settings.layout.temporary
     if free_bytes(folder) < needed:
         raise Unavailable(

@@ -64,8 +64,7 @@ class MySqlDirectory(Directory):
     def _run_script(
         self, incoming: Path, options: Sequence[str], statements: Sequence[str]
     ) -> None:
-        script = self._files.root / "bootstrap.sql"
-        self._write_for_server(script, "".join(f"{each};\n" for each in statements).encode())
+        script = self.write_script(list(statements))
         try:
             self._run_installer([*self._bare_server(), *options, f"--init-file={script}"], incoming)
         finally:

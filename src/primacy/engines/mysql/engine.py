@@ -4,8 +4,9 @@ from collections.abc import Sequence
 
 from primacy.engines.api import Branch, Diverged, ProgressSink
 from primacy.engines.capabilities import MYSQL
-from primacy.engines.mariadb.base_engine import BinlogEngine, Components
+from primacy.engines.mariadb.base_engine import BinlogEngine
 from primacy.engines.mariadb.clone import download
+from primacy.engines.mariadb.components import Components
 from primacy.engines.mariadb.diverged import Remembered
 from primacy.engines.mariadb.observe import Status
 from primacy.engines.mysql.clone import UNPACK, MySqlCloneServer
@@ -47,9 +48,11 @@ class MySqlEngine(BinlogEngine):
         if before and before[0] == starts and (added := self._foreign[1] - before[1]):
             self._notices.add_event(
                 "foreign-gtids-added",
-                f"GTIDs of another server appeared ({added.sources[0]}). If a dump made without"
-                " --set-gtid-purged=OFF was loaded, no replica has its data: run `primacy reinit`"
-                " for each replica",
+                f"GTIDs of another server appeared ({added.sources[0]}). A failover can lose such"
+                " transactions, and if they came from a dump made without --set-gtid-purged=OFF,"
+                " no replica has its data",
+                remedy="If it was a dump, copy each replica again with primacy reinit.",
+                check="writers",
             )
         return status, is_undecided
 

@@ -11,7 +11,7 @@ from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.connection import Connection, rows
 from primacy.engines.mariadb.follower import Follower, History, unlocking
 from primacy.engines.mariadb.logs import Reading, relay_logs
-from primacy.engines.mariadb.observe import Status, Upstream, read_epochs
+from primacy.engines.mariadb.observe import Status, Upstream, available_epochs
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
 from primacy.engines.mysql.gtids import GtidNotes, parse_set, sequence_of, written_by
 from primacy.engines.mysql.logs import read_log
@@ -22,6 +22,17 @@ from primacy.model import NodeId
 from primacy.runtime.threads import to_its_end
 
 STOP_WAIT_S = 0.1
+_NO_FILTERS = ", ".join(
+    f"REPLICATE_{each} = ()"
+    for each in (
+        "DO_DB",
+        "IGNORE_DB",
+        "DO_TABLE",
+        "WILD_DO_TABLE",
+        "WILD_IGNORE_TABLE",
+        "REWRITE_DB",
+    )
+)
 _WORKERS = "SELECT ID FROM information_schema.PROCESSLIST WHERE USER = 'system user'"
 
 
@@ -54,7 +65,13 @@ class MySqlReceiver(Receiver):
         upstream = await self._server.run(read_upstream)
         if upstream is not None and not upstream.is_io_stopped:
             raise Conflict("the receiver is running", hint="Wait for the applier instead.")
-        await self.drain(within_s=self._settings.timing.drain_s)
+        try:
+            await self.drain(within_s=self._settings.timing.drain_s)
+        except Unavailable:
+            upstream = await self._server.run(read_upstream)
+            if upstream is None or upstream.is_sql_stopped:
+                raise
+            # The applier is at work on a long backlog, which is no reason to give the data up.
 
     async def detach(self) -> None:
         if await self._server.run(read_upstream) is None:
@@ -86,7 +103,7 @@ class MySqlFollower(Follower):
 
     def _read_history(self, connection: Connection) -> History:
         logged = read_logged(connection)
-        return History(read_epochs(connection), sequence_of(logged), logged)
+        return History(available_epochs(connection), sequence_of(logged), logged)
 
     def _parting(self, status: Status, theirs: History) -> str | None:
         extra = written_by(parse_set(status.logged_text)) - theirs.gtids
@@ -105,6 +122,8 @@ class MySqlFollower(Follower):
             f"SET GLOBAL binlog_format = {replica_format(settings)}",
             *unlocking(status.excluded.intersection(settings.peers)),
             *self._acknowledging(is_on=acknowledge),
+            f"CHANGE REPLICATION FILTER {_NO_FILTERS},"
+            f" REPLICATE_IGNORE_TABLE = ({', '.join(settings.dialect.local_tables)})",
             f"CHANGE REPLICATION SOURCE TO {self._connection_clauses(primary)},"
             " SOURCE_AUTO_POSITION = 1, SOURCE_RETRY_COUNT = 0, GET_SOURCE_PUBLIC_KEY = 1",
             "START REPLICA",

@@ -2,25 +2,22 @@
 
 from dataclasses import dataclass
 
-import pymysql
-
-from primacy.engines.mariadb.accounts import node_of_account
 from primacy.engines.mariadb.connection import Connection, rows, value
 from primacy.engines.mariadb.errant import Author
-from primacy.engines.mariadb.errors import code_of
 from primacy.engines.mariadb.gtid import DOMAIN, Gtid
 from primacy.engines.mariadb.lifecycle import Lifecycle
 from primacy.engines.mariadb.observe import (
     Status,
     Upstream,
-    read_own,
     read_receivers,
+    read_tables,
     semi_sync_counters,
     upstream_of,
 )
 from primacy.engines.mariadb.server import LocalServer
 from primacy.engines.mariadb.settings import MariaDbSettings
 from primacy.engines.mysql.gtids import GtidNotes, parse_set, sequence_of, written_by
+from primacy.errors import PrimacyError
 from primacy.replication.gtid import GtidSet
 from primacy.runtime.threads import to_its_end
 
@@ -29,9 +26,6 @@ _VARIABLES = (
     " @@global.rpl_semi_sync_replica_enabled AS acknowledges_next, @@global.version AS version,"
     " @@global.rpl_semi_sync_source_wait_for_replica_count AS wait_count"
 )
-QUERY_TIMEOUT = 3024
-_LOCK_PROBE = "SELECT /*+ MAX_EXECUTION_TIME(100) */ n FROM primacy.health FOR UPDATE"
-_LOCKED = "SELECT User AS name FROM mysql.user WHERE account_locked = 'Y'"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,13 +84,14 @@ def read_upstream(connection: Connection) -> Upstream | None:
     return upstream_of({**row, "Gtid_IO_Pos": row["Retrieved_Gtid_Set"]})
 
 
-def read_status(connection: Connection, settings: MariaDbSettings) -> MySqlStatus:
+def read_status(
+    connection: Connection, settings: MariaDbSettings, *, waits: bool = True
+) -> MySqlStatus:
     """Read the positions before the epoch rows, so that a position is never overstated."""
     upstream, logged = read_upstream(connection), read_logged(connection)
-    history = read_own(connection)
+    tables = read_tables(connection, waits=waits)
     variables, counters = rows(connection, _VARIABLES)[0], semi_sync_counters(connection)
     receivers, strangers = read_receivers(connection)
-    locked = [node_of_account(str(row["name"])) for row in rows(connection, _LOCKED)]
     return MySqlStatus(
         logged=logged,
         unshared=GtidNotes.load(settings.layout).unshared(logged),
@@ -105,13 +100,14 @@ def read_status(connection: Connection, settings: MariaDbSettings) -> MySqlStatu
         author=Author.of(settings.node, int(str(variables["server_id"]))),
         written=(),
         is_read_only=bool(variables["is_read_only"]),
-        epochs=() if history is None else history[0],
-        lacks_tables=history is None,
-        heartbeat=0 if history is None else history[1],
+        epochs=tables.epochs,
+        lacks_tables=tables.is_damaged,
+        heartbeat=tables.heartbeat,
         upstream=upstream,
         receivers=receivers,
         strangers=strangers,
-        excluded=frozenset(filter(None, locked)),
+        excluded=tables.excluded or frozenset(),
+        has_read_accounts=tables.excluded is not None,
         sends_semi_sync=counters.get("source_status") == "ON",
         wait_count=int(str(variables["wait_count"])),
         acknowledging_count=int(counters.get("source_clients", 0)),
@@ -125,17 +121,11 @@ def read_status(connection: Connection, settings: MariaDbSettings) -> MySqlStatu
 class MySqlServer(LocalServer):
     """The agent's connections to the local MySQL server."""
 
-    def _read_status(self, connection: Connection) -> Status:
-        return read_status(connection, self._settings)
+    def read_upstream(self, connection: Connection) -> Upstream | None:
+        return read_upstream(connection)
 
-    def _check_health(self, connection: Connection) -> None:
-        """MySQL waits at least a second for a lock, which would make a backup look like a hang."""
-        try:
-            rows(connection, _LOCK_PROBE)
-        except pymysql.MySQLError as error:
-            if code_of(error) == QUERY_TIMEOUT:
-                return
-        super()._check_health(connection)
+    def _read_status(self, connection: Connection, *, waits: bool) -> Status:
+        return read_status(connection, self._settings, waits=waits)
 
 
 class MySqlLifecycle(Lifecycle):
@@ -145,15 +135,26 @@ class MySqlLifecycle(Lifecycle):
         del is_to_be_cut
         return []
 
-    def _must_be_killed(self, status: Status) -> bool:
-        """A clean shutdown reports waiting commits as successful, and one can begin at any time."""
-        return status.sends_semi_sync
+    async def _may_shut_down(self, status: Status) -> bool:
+        """A clean shutdown reports waiting commits as successful. `super_read_only` takes effect
+        only once every commit has ended, and no account can begin another."""
+        if not status.sends_semi_sync:
+            return True
+        if status.waiting_commits:
+            return False
+        try:
+            await self._server.execute(
+                "SET SESSION lock_wait_timeout = 1", "SET GLOBAL super_read_only = ON"
+            )
+            return not (await self._server.status()).waiting_commits
+        except PrimacyError:
+            return False
 
     async def _take_clone_position(self) -> None:
         """Forget the donor's upstream, and record where the copy's binary log begins."""
         if not self._directory.is_clone_pending:
             return
         await self._server.execute("RESET REPLICA ALL")
-        status = await self._server.status()
+        status = await self._server.exact_status()
         await to_its_end(GtidNotes.update, self._settings.layout, base=status.logged_text)
         await to_its_end(self._directory.note_base, status.position_of(status.log_end))

@@ -4,10 +4,13 @@ from dataclasses import dataclass
 
 from primacy.engines.mariadb import config_file as shared
 from primacy.engines.mariadb.dialect import Dialect
+from primacy.engines.mariadb.password_hashes import caching_sha2_hash
 from primacy.engines.mariadb.settings import SERVER_IDS_PER_NODE, MariaDbSettings
 from primacy.engines.mariadb.tls import tls_options
 
 PLUGINS = "semisync_source.so;semisync_replica.so;mysql_clone.so;auth_socket.so"
+PERMANENT_PLUGINS = ("rpl_semi_sync_source", "rpl_semi_sync_replica", "clone", "auth_socket")
+DISABLED_ENGINES = "MyISAM,MRG_MyISAM,MEMORY,ARCHIVE,CSV,BLACKHOLE,FEDERATED"
 SQL_MODE = (
     "ONLY_FULL_GROUP_BY,STRICT_TRANS_TABLES,NO_ZERO_IN_DATE,NO_ZERO_DATE,ERROR_FOR_DIVISION_BY_ZERO"
 )
@@ -23,7 +26,21 @@ class MySqlSettings(MariaDbSettings):
         source="source",
         replica="replica",
         accounts_table="mysql.user",
-        admin_privileges="ALL",
+        credentials=lambda password: (
+            f"IDENTIFIED WITH caching_sha2_password AS '{caching_sha2_hash(password)}'"
+        ),
+        account_limits="MAX_USER_CONNECTIONS 1000",  # With 0, the global limit would apply.
+        connection_admin="CONNECTION_ADMIN",
+        all_channels="SHOW REPLICA STATUS",
+        lift_delay=(
+            "STOP REPLICA SQL_THREAD",
+            "CHANGE REPLICATION SOURCE TO SOURCE_DELAY = 0",
+            "START REPLICA SQL_THREAD",
+        ),
+        local_tables=(
+            *("mysql.slave_master_info", "mysql.slave_relay_log_info", "mysql.slave_worker_info"),
+            *("mysql.gtid_executed", "mysql.innodb_index_stats", "mysql.innodb_table_stats"),
+        ),
         reload_tls="ALTER INSTANCE RELOAD TLS",
     )
 
@@ -43,6 +60,8 @@ def server_config(settings: MariaDbSettings) -> str:
     """Return the text of the option file."""
     own = [
         ("plugin_load_add", PLUGINS, ""),
+        *((name, "FORCE_PLUS_PERMANENT", "cannot be uninstalled") for name in PERMANENT_PLUGINS),
+        *shared.ignored_tables(settings),
         ("mysqlx", "OFF", "a second SQL port would bypass the router"),
         ("persisted_globals_load", "OFF", "SET PERSIST would override this file"),
         ("gtid_mode", "ON", ""),
@@ -55,11 +74,12 @@ def server_config(settings: MariaDbSettings) -> str:
         ("replica_net_timeout", "2", "a silent primary is noticed"),
         ("replica_parallel_workers", "8", ""),
         ("replica_preserve_commit_order", "ON", "the applied transactions have no gaps"),
+        ("replica_transaction_retries", "1000000", "a reader's row lock never stops the applier"),
         ("replica_exec_mode", "STRICT", "a conflict stops the applier"),
         ("rpl_semi_sync_source_wait_point", "AFTER_SYNC", "rows are invisible until acknowledged"),
         ("rpl_semi_sync_source_timeout", str(shared.NEVER_MS), "only the agent degrades"),
         ("rpl_semi_sync_source_wait_no_replica", "ON", "commits wait even without a replica"),
-        ("disabled_storage_engines", "MyISAM,MEMORY,ARCHIVE,CSV", "a clone copies only InnoDB"),
+        ("disabled_storage_engines", DISABLED_ENGINES, "a clone copies only InnoDB"),
         ("sql_mode", SQL_MODE, "a disabled engine is replaced by InnoDB"),
         ("max_connect_errors", "4294967295", "all clients have the router's address"),
     ]

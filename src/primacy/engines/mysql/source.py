@@ -1,9 +1,10 @@
 """A MySQL server as the primary. Its commits can wait for any number of acknowledgements."""
 
 from primacy.engines.mariadb.connection import Connection, rows
-from primacy.engines.mariadb.observe import EpochRow
-from primacy.engines.mariadb.source import INSERT_EPOCH, Source
-from primacy.engines.mysql.gtids import sequence_of
+from primacy.engines.mariadb.observe import EpochRow, Status
+from primacy.engines.mariadb.server import run_as_maintenance
+from primacy.engines.mariadb.source import INSERT_EPOCH, SKIPPED_AFTER_RESET, Source
+from primacy.engines.mysql.gtids import GtidNotes, parse_set, sequence_of, written_by
 from primacy.engines.mysql.server import read_logged
 from primacy.errors import Conflict, Rejected
 
@@ -23,6 +24,20 @@ class MySqlSource(Source):
 
     def _read_log_end(self, connection: Connection) -> int:
         return sequence_of(read_logged(connection))
+
+    async def skip_past(self, before: Status) -> None:
+        known = parse_set(before.logged_text)
+        own = GtidNotes.load(self._settings.layout).uuid
+        last = written_by(known, own).count + SKIPPED_AFTER_RESET
+        skipped = str(known | parse_set(f"{own}:1-{last}"))
+
+        def ask(connection: Connection) -> None:
+            rows(connection, "SET SESSION lock_wait_timeout = 1")
+            rows(connection, "FLUSH LOCAL TABLES WITH READ LOCK")  # No GTID may be in use.
+            missing = parse_set(skipped) - read_logged(connection)
+            rows(connection, "SET GLOBAL gtid_purged = %s", f"+{missing}")
+
+        await run_as_maintenance(self._settings, ask)
 
     def _check_acks(self, acks: int) -> None:
         replica_count = len(self._settings.peers) - 1

@@ -1,0 +1,168 @@
+"""Reports lasting conditions of a running server that only an administrator can resolve."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+
+from primacy.clock import Clock
+from primacy.engines.mariadb.accounts import is_own_account
+from primacy.engines.mariadb.blockers import waits_for_lock
+from primacy.engines.mariadb.connection import Connection, rows, value
+from primacy.engines.mariadb.data_checks import obstacles
+from primacy.engines.mariadb.errors import NOT_IN_THE_DATA
+from primacy.engines.mariadb.headroom import Headroom
+from primacy.engines.mariadb.observe import Status
+from primacy.engines.mariadb.server import maintenance_session
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.sites.identity import read_identity
+from primacy.errors import PrimacyError
+from primacy.model import Finding
+
+EVERY_S = 3.0
+SCAN_SHARE = 0.01
+"""The share of the time that listing the tables may take, which matters if there are many."""
+BLOCKED_AFTER_S = 10.0
+
+
+class Audit:
+    """Examines the server in the background."""
+
+    def __init__(self, settings: MariaDbSettings, clock: Clock, headroom: Headroom) -> None:
+        self._settings = settings
+        self._clock = clock
+        self._headroom = headroom
+        self._session = maintenance_session(settings, "audit", read_s=settings.timing.command_s)
+        self._task: asyncio.Task[None] | None = None
+        self._due_s = self._scan_due_s = float("-inf")
+        self._applied = (0, 0.0)
+        """The applied sequence, and when it was reached."""
+        self._of_server: list[Finding] = []
+        self._of_tables: list[Finding] = []
+
+    def reset(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+        self._session.reset()
+        self._of_server, self._of_tables = [], []
+
+    def findings(self, status: Status) -> list[Finding]:
+        """Return the last results, and begin another round if one is due."""
+        now_s = self._clock.now_s()
+        if not self._applied[0] == status.applied_sequence < status.received_sequence:
+            self._applied = status.applied_sequence, now_s
+        if now_s >= self._due_s and (self._task is None or self._task.done()):
+            self._due_s = now_s + EVERY_S
+            self._task = asyncio.create_task(self._examine(status))  # noqa: TID251 - it outlives this health check, and each of its steps has a deadline.
+        of_tables = [] if status.is_read_only else self._of_tables  # Replicas have the same ones.
+        return [*self._of_applier(status), *self._of_connections(), *self._of_server, *of_tables]
+
+    async def _examine(self, status: Status) -> None:
+        settings, now_s = self._settings, self._clock.now_s()
+        is_stalled = now_s - self._applied[1] >= BLOCKED_AFTER_S
+        with suppress(PrimacyError):
+            self._of_server = await self._session.run(
+                lambda connection: list(self._read(connection, is_stalled=is_stalled)),
+                within_s=settings.timing.command_s,
+            )
+        if status.is_read_only or now_s < self._scan_due_s:
+            return
+        began_s = self._clock.now_s()
+        with suppress(OSError):
+            found = await asyncio.to_thread(obstacles, settings.layout.data, settings.further)
+            self._of_tables = [
+                Finding(
+                    "writers",
+                    "critical",
+                    f"{it.problem}. {self._danger}",
+                    it.remedy,
+                    is_problem=True,
+                )
+                for it in found
+            ]
+        self._scan_due_s = began_s + min((self._clock.now_s() - began_s) / SCAN_SHARE, 600.0)
+
+    @property
+    def _danger(self) -> str:
+        if self._settings.dialect.engine == "mysql":
+            return "No node can be copied and no backup can be taken meanwhile"
+        return "A crash or a restore can lose their rows"
+
+    def _read(self, connection: Connection, *, is_stalled: bool) -> Iterator[Finding]:
+        settings = self._settings
+        if is_stalled and waits_for_lock(connection):
+            yield Finding(
+                "database",
+                "warning",
+                "replication waits for a client's lock. A change of primary would disconnect the"
+                " clients of this replica",
+                "End the report or backup that holds the lock, or wait for it.",
+            )
+        if read_identity(settings.layout.data) is None:
+            yield from self._of_channels(connection)
+        if settings.dialect.engine != "mysql":
+            return
+        if value(connection, "SELECT @@global.offline_mode"):
+            remedy = f"Run `SET GLOBAL offline_mode = OFF` on {settings.node}."
+            message = "offline_mode is on, so applications cannot connect"
+            yield Finding("database", "critical", message, remedy, is_problem=True)
+        persisted = settings.layout.data / "mysqld-auto.cnf"
+        with suppress(OSError):
+            if b'"Value"' in persisted.read_bytes():
+                yield Finding(
+                    "database",
+                    "warning",
+                    "variables were set with SET PERSIST, but the next start ignores them",
+                    f"Put them in [mysql.settings], and run `RESET PERSIST` on {settings.node}.",
+                )
+
+    def _of_channels(self, connection: Connection) -> Iterator[Finding]:
+        for row in rows(connection, self._settings.dialect.all_channels):
+            if is_own_account(str(row.get("Source_User", row.get("Master_User")))):
+                continue
+            name = str(row.get("Channel_Name", row.get("Connection_name")))
+            literal = "'" + name.replace("'", "''") + "'"
+            stop, reset = f"STOP SLAVE {literal}", f"RESET SLAVE {literal} ALL"
+            if "Channel_Name" in row:
+                stop = f"STOP REPLICA FOR CHANNEL {literal}"
+                reset = f"RESET REPLICA ALL FOR CHANNEL {literal}"
+            yield Finding(
+                "writers",
+                "warning",
+                f"it replicates from {row.get('Source_Host', row.get('Master_Host'))}, which is not"
+                " part of the cluster. A failover can lose those writes, and no other node takes"
+                " the connection over",
+                f"When it has served its purpose, run `{stop}` and `{reset}` on"
+                f" {self._settings.node}.",
+            )
+
+    def _of_applier(self, status: Status) -> Iterator[Finding]:
+        upstream, node = status.upstream, self._settings.node
+        if upstream is None or not upstream.is_sql_stopped or not is_own_account(upstream.user):
+            return
+        if upstream.sql_error_code in NOT_IN_THE_DATA:
+            yield Finding(
+                "database",
+                "critical",
+                f"its applier stopped with error {upstream.sql_error_code}, which a new copy would"
+                " not cure",
+                f"Remove the cause, which server.log on {node} names. The agent then resumes.",
+                is_problem=True,
+            )
+        elif not upstream.sql_error_code and not upstream.is_io_stopped:
+            yield Finding(
+                "database",
+                "warning",
+                "its applier was stopped by hand. It still receives the log, which a failover"
+                " would have to apply first",
+                f"Run `START REPLICA SQL_THREAD` on {node}.",
+            )
+
+    def _of_connections(self) -> Iterator[Finding]:
+        if limit := self._headroom.exhausted_limit:
+            yield Finding(
+                "database",
+                "critical",
+                f"all {limit} connections are in use, so applications are refused",
+                f"End idle sessions, or raise {self._settings.dialect.engine}.settings"
+                ".max_connections.",
+            )

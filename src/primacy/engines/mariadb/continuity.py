@@ -1,0 +1,84 @@
+"""Notices that a server's position no longer describes its data.
+
+`RESET MASTER` (on MySQL, `RESET BINARY LOGS AND GTIDS`) takes the position back, and a replication
+filter advances it without the data. Such a node must never be promoted, and is copied anew. A
+primary without synchronous replicas has the only complete copy, so it goes on beyond its former
+position instead.
+"""
+
+from collections.abc import Awaitable, Callable
+
+from primacy.engines.mariadb.accounts import is_own_account
+from primacy.engines.mariadb.notices import Notices
+from primacy.engines.mariadb.observe import Status
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.source import Source
+from primacy.engines.seals import Seals
+
+
+class Continuity:
+    """Compares each health check with the previous ones."""
+
+    def __init__(
+        self,
+        settings: MariaDbSettings,
+        seals: Seals,
+        source: Source,
+        notices: Notices,
+        kill: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._settings = settings
+        self._seals = seals
+        self._source = source
+        self._notices = notices
+        self._kill = kill
+        self._furthest: Status | None = None
+        self._run: tuple[object, ...] = ()
+        self._is_suspect = False
+
+    @property
+    def log_end(self) -> int:
+        return 0 if self._furthest is None else self._furthest.applied_sequence
+
+    async def check(self, status: Status) -> bool:
+        """Return whether the reading can be believed. If not, the server may have been killed."""
+        notes = self._seals.notes
+        run = notes.incarnation, notes.starts, notes.led_epoch, notes.following_epoch
+        if run != self._run or notes.is_torn or status.errant or not notes.sealed_epoch:
+            self._run, self._furthest = run, None  # The agent itself may be taking the log back.
+        if notes.is_torn:
+            return True
+        if filters := self._filters(status):
+            await self._give_up(f"a replication filter was set ({filters}), so it may lack writes")
+            return False
+        before = self._furthest
+        if before is None or status.applied_sequence >= before.applied_sequence:
+            self._furthest, self._is_suspect = status, False
+            return True
+        if not self._is_suspect:  # Health checks that overlap can finish out of order.
+            self._is_suspect = True
+        elif notes.led_epoch and not before.sends_semi_sync and not before.is_read_only:
+            await self._source.skip_past(before)
+            self._notices.add_event(
+                "log-reset",
+                "its binary log was reset. The replicas are copied again",
+                remedy="Take a new backup. To free space, use PURGE BINARY LOGS instead.",
+            )
+        else:
+            await self._give_up("its binary log was reset, so its position is unknown")
+        return False
+
+    def _filters(self, status: Status) -> str:
+        upstream = status.upstream
+        if upstream is None or upstream.is_sql_stopped or not is_own_account(upstream.user):
+            return ""
+        return ", ".join(sorted(upstream.filters.difference(self._settings.dialect.local_tables)))
+
+    async def _give_up(self, why: str) -> None:
+        self._seals.note(is_torn=True)
+        await self._kill()
+        self._notices.add_event(
+            "data-distrusted",
+            f"{why}. The node is copied again",
+            remedy="Leave the binary log and the replication settings to the agent.",
+        )

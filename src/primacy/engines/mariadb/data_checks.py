@@ -1,0 +1,140 @@
+"""Finds tables that the guarantees cannot cover. Imports, adoption, copies, backups and the running
+cluster all use these checks.
+
+They read only the names and headers of files, so they need no server and take no lock. They block.
+"""
+
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.errors import Rejected
+
+NAMES_SHOWN = 10
+SYSTEM_SCHEMAS = ("mysql", "sys", "information_schema", "performance_schema")
+_FRM_MAGIC, _FRM_INNODB, _FRM_PARTITIONED, _FRM_LAST_BUILT_IN = b"\xfe\x01", 12, 20, 42
+
+
+class Table(NamedTuple):
+    schema: str
+    name: str
+
+    def __str__(self) -> str:
+        return ".".join(
+            each if re.fullmatch(r"[a-zA-Z_]\w*", each) else "`" + each.replace("`", "``") + "`"
+            for each in self
+        )
+
+
+class Obstacle(NamedTuple):
+    """Something in the data that a cluster cannot keep safe."""
+
+    problem: str
+    remedy: str
+
+
+class _Dictionary(msgspec.Struct):
+    name: str
+    schema_ref: str
+
+
+class _SdiFile(msgspec.Struct):
+    """MySQL's description of a table. Only InnoDB keeps it in the table's own file instead."""
+
+    dd_object: _Dictionary
+
+
+RESERVED_NAME = Obstacle("the database name `primacy` is reserved", "Move its tables and drop it.")
+
+
+def not_innodb(tables: list[Table]) -> list[Obstacle]:
+    statements = (f"`ALTER TABLE {each} ENGINE = InnoDB`" for each in tables[:NAMES_SHOWN])
+    rest = ", and likewise the others" if len(tables) > NAMES_SHOWN else ""
+    return _about(tables, "do not use InnoDB", f"Run {', '.join(statements)}{rest}.")
+
+
+def outside(tables: list[Table]) -> list[Obstacle]:
+    return _about(tables, "are outside the data directory", "Recreate them without DATA DIRECTORY.")
+
+
+def _about(tables: list[Table], problem: str, remedy: str) -> list[Obstacle]:
+    names = ", ".join(map(str, tables[:NAMES_SHOWN]))
+    more = f" and {len(tables) - NAMES_SHOWN} more" if len(tables) > NAMES_SHOWN else ""
+    return [Obstacle(f"these tables {problem}: {names}{more}", remedy)] if tables else []
+
+
+def obstacles(data: Path, variables: Mapping[str, str]) -> list[Obstacle]:
+    """Check a data directory of either engine. `variables` are the configured ones."""
+    allows_plugins = variables.get("enforce_storage_engine", "InnoDB").lower() not in ("innodb", "")
+    other: list[Table] = []
+    linked: list[Table] = []
+    for folder in _schemas(data):
+        with suppress(FileNotFoundError):  # The database was dropped meanwhile.
+            names = {name for name in os.listdir(folder) if not name.startswith("#")}  # noqa: PTH208 - much faster with many tables.
+            other += _not_innodb(folder, names, allows_plugins=allows_plugins)
+            linked += [_named_by(folder / name) for name in names if name.endswith(".isl")]
+    return [*not_innodb(sorted(other)), *outside(sorted(linked))]
+
+
+def has_reserved_name(data: Path) -> bool:
+    """Return whether the data has a database `primacy` that no cluster created."""
+    names = {path.stem for path in (data / "primacy").glob("*") if path.suffix != ".opt"}
+    return bool(names) and not names & {"epochs", "heartbeat", "marker", "health"}
+
+
+def refuse(found: list[Obstacle], action: str) -> None:
+    if found:
+        raise Rejected(
+            f"{action}: {'; '.join(each.problem for each in found)}",
+            hint=" ".join(each.remedy for each in found),
+        )
+
+
+def require_copyable(settings: MariaDbSettings) -> None:
+    """Raise `Rejected` if MySQL's clone plugin would copy some tables without their rows."""
+    refuse(obstacles(settings.layout.data, settings.further), "a copy would lack rows")
+
+
+def _schemas(data: Path) -> list[Path]:
+    return [
+        path
+        for path in data.iterdir()
+        if path.name not in (*SYSTEM_SCHEMAS, "lost+found")
+        and not path.name.startswith(("#", "."))
+        and path.is_dir()
+    ]
+
+
+def _not_innodb(folder: Path, names: set[str], *, allows_plugins: bool) -> Iterator[Table]:
+    for name in names:
+        with suppress(FileNotFoundError, msgspec.DecodeError):  # It is being created or dropped.
+            if name.endswith(".sdi"):
+                found = msgspec.json.decode((folder / name).read_bytes(), type=_SdiFile).dd_object
+                yield Table(found.schema_ref, found.name)
+            elif name.endswith(".frm") and f"{name[:-4]}.ibd" not in names:
+                engine = _engine_in(folder / name)
+                is_plugin = engine > _FRM_LAST_BUILT_IN
+                if engine != _FRM_INNODB and not (is_plugin and allows_plugins):
+                    yield _named_by(folder / name)
+
+
+def _engine_in(definition: Path) -> int:
+    """Return the engine's number from MariaDB's definition of a table. A view counts as InnoDB."""
+    with definition.open("rb") as file:
+        header = file.read(64)
+    if len(header) < 64 or not header.startswith(_FRM_MAGIC):
+        return _FRM_INNODB
+    return header[61] if header[3] == _FRM_PARTITIONED else header[3]
+
+
+def _named_by(path: Path) -> Table:
+    def decoded(name: str) -> str:
+        return re.sub(r"@([0-9a-f]{4})", lambda found: chr(int(found[1], 16)), name)
+
+    return Table(decoded(path.parent.name), decoded(path.stem))

@@ -1,0 +1,64 @@
+"""The epochs of the local log, as the agent knows them whatever their table contains.
+
+Positions depend on `primacy.epochs`, which an administrator can lock, drop or overwrite with a
+dump. So the rows are also kept in a file, and the table can only add the row of an epoch for which
+this node has sealed. Only a new copy of the data is believed as a whole.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from primacy.engines.mariadb.observe import EpochRow, Status
+from primacy.engines.node_state import NodeState, NodeStateFile, replace_durably
+
+
+class EpochHistory:
+    """Use it from one event loop."""
+
+    def __init__(self, folder: Path, notes: NodeStateFile, is_new_copy: Callable[[], bool]) -> None:
+        self._path = folder / "epochs.json"
+        self._notes = notes
+        self._is_new_copy = is_new_copy
+        self._incarnation: str | None = None
+        self._saved: tuple[EpochRow, ...] = ()
+        self.rows: tuple[EpochRow, ...] = ()
+        """The known rows, oldest first."""
+
+    def update(self, status: Status, *, may_shrink: bool) -> tuple[EpochRow, ...]:
+        """Learn from one reading, and return the rows that are in its log.
+
+        `may_shrink` says that the log's end is reliable, so that rows beyond it were truncated.
+        """
+        notes, end = self._notes.notes, status.log_end
+        if notes.incarnation != self._incarnation:
+            self._incarnation, self.rows = notes.incarnation, self._load(notes, status)
+        known = [row for row in self.rows if row.sequence <= end or not may_shrink]
+        believes_all = not known or self._is_new_copy()
+        for row in status.epochs:
+            is_expected = believes_all or row.epoch <= notes.sealed_epoch
+            if is_expected and row.sequence <= end and (not known or _precedes(known[-1], row)):
+                known.append(row)
+        self.rows = tuple(known)
+        if self.rows != self._saved:
+            with suppress(OSError):  # If the disk is full, the next reading tries again.
+                replace_durably(self._path, msgspec.json.encode(self.rows))
+                self._saved = self.rows
+        return tuple(row for row in known if row.sequence <= end)
+
+    def _load(self, notes: NodeState, status: Status) -> tuple[EpochRow, ...]:
+        """The file describes this data only if it has the row that the node's state names."""
+        if notes.row is None:
+            return ()
+        noted = EpochRow(notes.row.epoch, notes.row.node, notes.row.first_sequence)
+        with suppress(OSError, msgspec.DecodeError):
+            saved = msgspec.json.decode(self._path.read_bytes(), type=tuple[EpochRow, ...])
+            if noted in saved:
+                return saved
+        return (*(row for row in status.epochs if _precedes(row, noted)), noted)
+
+
+def _precedes(row: EpochRow, later: EpochRow) -> bool:
+    return row.epoch < later.epoch and row.sequence < later.sequence

@@ -1,0 +1,34 @@
+"""Keeps a connection free for the agent and the replicas when clients use up `max_connections`.
+
+The server admits one administrative connection beyond the limit. Whenever that one is in use, the
+limit is raised to the number of open connections: this frees it again, and admits no further
+application. The limit falls back as the connections end.
+"""
+
+from primacy.engines.mariadb.config_file import connections_max, reserved_connections
+from primacy.engines.mariadb.connection import Connection, integer, rows
+from primacy.engines.mariadb.settings import MariaDbSettings
+
+
+class Headroom:
+    """The state of one server's connection limit."""
+
+    def __init__(self, settings: MariaDbSettings) -> None:
+        self._settings = settings
+        self._wanted = self._set = 0
+        """The limit that the operator chose, and the one that was last set here."""
+        self.exhausted_limit = 0
+        """The operator's limit while clients are refused because of it, and otherwise 0."""
+
+    def keep(self, connection: Connection) -> None:
+        limit = integer(connection, "SELECT @@global.max_connections")
+        counter = rows(connection, "SHOW GLOBAL STATUS LIKE 'Threads_connected'")
+        open_count = int(str(counter[0]["Value"]))
+        if limit != self._set:
+            self._wanted = limit
+        settings = self._settings
+        ceiling = max(self._wanted, connections_max(settings)) + reserved_connections(settings)
+        self._set = max(self._wanted, min(open_count, ceiling))
+        self.exhausted_limit = self._wanted if open_count >= self._wanted else 0
+        if self._set != limit:
+            rows(connection, "SET GLOBAL max_connections = %s", self._set)

@@ -1,0 +1,93 @@
+"""Writes the primary's heartbeats, and repairs the `primacy` database through the log."""
+
+import pymysql
+
+from primacy.engines.mariadb.connection import Connection, changed_count
+from primacy.engines.mariadb.errors import LOCKED, code_of, is_about_an_object
+from primacy.engines.mariadb.event_states import record_events
+from primacy.engines.mariadb.notices import Notices
+from primacy.engines.mariadb.observe import EpochRow, read_epochs
+from primacy.engines.mariadb.server import LocalServer
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.engines.mariadb.sites.identity import begin_own_writes, write_numbered
+from primacy.engines.mariadb.table_repair import Damage, describe, find_damage, restore_tables
+from primacy.errors import Conflict
+
+RESTORED_AFTER_S = 2.0
+"""How long damage must stay the same before it is repaired. A dump that is being loaded drops,
+creates and fills each table, and would fail on a table or row that appeared in between."""
+INSPECTED_EVERY = 5
+"""Some damage, such as a trigger, does not make a heartbeat fail."""
+
+_LEAVE_ALONE = (
+    "Nothing is lost. To avoid this, leave the database primacy out of scripts and dumps."
+)
+_BEAT = "UPDATE primacy.heartbeat SET n = n + 1 WHERE id = 1"
+
+
+class Heartbeat:
+    """One heartbeat runs at a time, in its session's thread. It may outlast its caller."""
+
+    def __init__(self, settings: MariaDbSettings, server: LocalServer, notices: Notices) -> None:
+        self._within_s = settings.timing.health_s
+        self._server = server
+        self._notices = notices
+        self._count = 0
+        self._damage: Damage = {}
+        self._damaged_since_s = 0.0
+        self._repaired: Damage = {}
+        self._has_event_record = False
+
+    async def write(self) -> None:
+        """Raises `Conflict` while the database is damaged."""
+        history = self._server.history.rows
+        await self._server.beating.run(lambda c: self._beat(c, history), within_s=self._within_s)
+        if repaired := self._repaired:
+            self._repaired = {}
+            text = f"the agent repaired its own database, in which {describe(repaired)}"
+            self._notices.add_event("own-tables-repaired", text, remedy=_LEAVE_ALONE)
+        if self._damage:
+            raise Conflict(
+                describe(self._damage), hint=f"It is repaired after {RESTORED_AFTER_S:.0f} s."
+            )
+
+    def _beat(self, connection: Connection, history: tuple[EpochRow, ...]) -> None:
+        self._count += 1
+        if self._damage or self._count % INSPECTED_EVERY == 0:
+            self._inspect(connection, history)
+        if self._damage:
+            return
+        try:
+            if not self._update(connection, history):
+                self._inspect(connection, history)
+        except (pymysql.MySQLError, ValueError) as error:
+            if isinstance(error, pymysql.MySQLError) and not _may_be_damage(error):
+                raise
+            self._inspect(connection, history)
+            if not self._damage and isinstance(error, pymysql.MySQLError):
+                raise
+
+    def _update(self, connection: Connection, history: tuple[EpochRow, ...]) -> bool:
+        """Write the heartbeat. Return whether the tables had the expected rows."""
+        is_site = begin_own_writes(connection)  # As rows, so that a diverged one is recognised.
+        if history and read_epochs(connection) != history:
+            return False
+        if is_site:
+            write_numbered(connection, _BEAT)
+        elif not changed_count(connection, _BEAT):
+            return False
+        # A record that has just vanished is probably being loaded from a dump.
+        self._has_event_record = record_events(connection, may_create=not self._has_event_record)
+        return True
+
+    def _inspect(self, connection: Connection, history: tuple[EpochRow, ...]) -> None:
+        damage, now_s = find_damage(connection, history), self._server.clock.now_s()
+        if damage != self._damage:
+            self._damage, self._damaged_since_s = damage, now_s
+        elif damage and now_s - self._damaged_since_s >= RESTORED_AFTER_S:
+            restore_tables(connection, damage, history, is_logged=not begin_own_writes(connection))
+            self._damage, self._repaired = {}, damage
+
+
+def _may_be_damage(error: pymysql.MySQLError) -> bool:
+    return is_about_an_object(error) and code_of(error) not in LOCKED

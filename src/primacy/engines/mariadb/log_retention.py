@@ -1,0 +1,65 @@
+"""Keeps the binary log while another node is being copied or catches up.
+
+The servers have no replication slots. Every node holds its own log instead, since any of them may
+become the upstream. A node whose agent is down holds nothing, and neither does a disk that is
+getting full.
+"""
+
+import shutil
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+from primacy.clock import Clock
+from primacy.coordination.api import Store
+from primacy.coordination.pagination import read_all
+from primacy.engines.mariadb.connection import rows
+from primacy.engines.mariadb.server import run_as_maintenance
+from primacy.engines.mariadb.settings import MariaDbSettings
+from primacy.errors import PrimacyError
+from primacy.replication.records import NODES_PREFIX, NodeStatus, decoded
+
+EVERY_S = 15.0
+SILENT_AFTER_S = 600.0
+FREE_SHARE_MIN = 0.1
+
+
+async def retain_log(
+    settings: MariaDbSettings, store: Store, clock: Clock, log_end: Callable[[], int]
+) -> None:
+    """Run until cancelled. A node is behind if it lacks what this one had a round earlier."""
+    earlier_end = 0
+    while True:
+        await clock.sleep(EVERY_S)
+        with suppress(PrimacyError, OSError):
+            items = (await read_all(store, NODES_PREFIX)).items
+            statuses = (decoded(NodeStatus, each.value) for each in items)
+            is_needed = is_log_needed(settings, statuses, earlier_end, clock.wall_s())
+            disk = shutil.disk_usage(settings.layout.data)
+            await hold_log(settings, is_held=is_needed and disk.free > FREE_SHARE_MIN * disk.total)
+        earlier_end = log_end()
+
+
+def is_log_needed(
+    settings: MariaDbSettings, statuses: Iterable[NodeStatus], sequence: int, wall_s: float
+) -> bool:
+    return any(
+        each.donor is not None or each.received.sequence < sequence
+        for each in statuses
+        if each.node != settings.node
+        and each.node in settings.peers
+        and wall_s - each.wall_s < SILENT_AFTER_S
+    )
+
+
+async def hold_log(settings: MariaDbSettings, *, is_held: bool) -> None:
+    """The marker file tells the next start and the archiver, which also purges logs."""
+    layout = settings.layout
+    if is_held:
+        layout.copy_hold.touch()
+    elif not layout.copy_hold.exists():
+        return
+    expiry_s = 0 if is_held or layout.log_hold.exists() else settings.log_expiry_s
+    statement = "SET GLOBAL binlog_expire_logs_seconds = %s"
+    await run_as_maintenance(settings, lambda connection: rows(connection, statement, expiry_s))
+    if not is_held:
+        layout.copy_hold.unlink()
