@@ -79,6 +79,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     conflicts: int | None = None
     recent_conflicts: tuple[RecentConflict, ...] = ()
     wall_s: float = 0.0
+    withheld: int | None = None
 
 
 async def read(

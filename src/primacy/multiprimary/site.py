@@ -5,7 +5,7 @@ a read-only user and on a replica.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from hashlib import sha256
 from itertools import chain, groupby, islice
 from pathlib import Path
@@ -19,6 +19,7 @@ from primacy.engines.sqlite.storage.merge.checksums import (
     column_orders,
     object_definitions,
     table_checksums,
+    withheld_checksums,
 )
 from primacy.engines.sqlite.storage.merge.definitions import fold
 from primacy.engines.sqlite.storage.merge.messages import (
@@ -26,24 +27,34 @@ from primacy.engines.sqlite.storage.merge.messages import (
     ClearConflicts,
     ConflictRecord,
     Disable,
+    Discard,
     Enable,
     MergeStopped,
+    NotePeer,
+    NotRestorable,
     Question,
     Reply,
     Request,
+    Restore,
     SetRule,
     not_linked,
 )
-from primacy.engines.sqlite.storage.merge.metadata import CONFLICTS, ORIGINS, SETTINGS
+from primacy.engines.sqlite.storage.merge.metadata import (
+    CONFLICTS,
+    OLDER_SITE,
+    ORIGINS,
+    SETTINGS,
+    WITHHELD,
+)
 from primacy.engines.sqlite.storage.merge.rules import CALLBACK
 from primacy.engines.sqlite.storage.merge.stamps import Positions
-from primacy.engines.sqlite.storage.schema import SITE
+from primacy.engines.sqlite.storage.schema import OWN, SITE
 from primacy.engines.sqlite.storage.site_runner import SITE_CALL
 from primacy.multiprimary.api import Fingerprint
 from primacy.multiprimary.callbacks import Callbacks
 from primacy.sqlwire.protocol import TIME_LIMIT, TIME_LIMIT_MAX_S
 
-__all__ = ["ConflictRecord", "MergeStopped", "Site", "SiteState"]
+__all__ = ["ConflictRecord", "MergeStopped", "NotRestorable", "Site", "SiteState"]
 
 REQUEST_BYTES = 1 << 20
 """More messages than this are sent as several requests of one transaction."""
@@ -53,11 +64,17 @@ SELECT name, origin, lineage, baseline,
     (SELECT json_group_object(origin || '', stamp) FROM {ORIGINS}),
     (SELECT json_group_object(origin || '', site) FROM {ORIGINS}),
     (SELECT json_group_object(name, value) FROM {SETTINGS} WHERE kind = 'cursor'),
+    (SELECT json_group_array(name) FROM {SETTINGS} WHERE kind = '{OLDER_SITE}'),
     conflicts - cleared
 FROM {SITE}"""
 _CONFLICTS = f"""
 SELECT id, data FROM {CONFLICTS} WHERE id IN (
     SELECT id FROM {CONFLICTS} WHERE part = 0 AND tbl = coalesce(?, tbl) ORDER BY id DESC LIMIT ?)
+ORDER BY id DESC, part"""
+_WITHHELD_ROWS = f"FROM {WITHHELD} WHERE tbl NOT GLOB '{OWN}*'"
+_WITHHELD_CONFLICTS = f"""
+SELECT id, data FROM {CONFLICTS} WHERE id IN (
+    SELECT conflict {_WITHHELD_ROWS} AND tbl = coalesce(?, tbl) ORDER BY conflict DESC LIMIT ?)
 ORDER BY id DESC, part"""
 
 
@@ -73,6 +90,10 @@ class SiteState(msgspec.Struct, frozen=True):
     cursors: dict[str, str]
     """How far each peer's change feed has been read."""
     conflicts: int
+    can_withhold: bool = False
+    """Whether the site has feature level 4, which UNIQUE constraints need."""
+    older_sites: frozenset[str] = frozenset()
+    """The linked sites that were last seen without it."""
 
 
 class Site:
@@ -106,15 +127,20 @@ class Site:
     def state(self) -> SiteState | None:
         """None if the cluster is not a site."""
         execute = self._connection.execute
-        if not execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (SITE,)).fetchall():
+        find = "SELECT name FROM sqlite_schema WHERE name IN (?, ?)"
+        if not (tables := execute(find, (SITE, WITHHELD)).fetchall()):
             return None
-        ((name, origin, lineage, baseline, positions, sites, cursors, conflicts),) = execute(_STATE)
+        ((*identity, positions, sites, cursors, older, conflicts),) = execute(_STATE)
+        name, origin, lineage, baseline = identity
         positions = msgspec.json.decode(positions, type=Positions)
         sites, cursors = (
             msgspec.json.decode(sites, type=dict[int, str]),
             msgspec.json.decode(cursors),
         )
-        return SiteState(name, origin, lineage, baseline, positions, sites, cursors, conflicts)
+        levels = (WITHHELD,) in tables, msgspec.json.decode(older, type=frozenset[str])
+        return SiteState(
+            name, origin, lineage, baseline, positions, sites, cursors, conflicts, *levels
+        )
 
     def linked_state(self) -> SiteState:
         """Raises `Rejected` if the cluster is not a site."""
@@ -138,10 +164,15 @@ class Site:
         """What `link verify` compares, from one snapshot."""
         query = self._connection.execute
         with self._transaction(read_only=True):
-            positions, definitions = self.linked_state().positions, object_definitions(query)
+            state, definitions = self.linked_state(), object_definitions(query)
             for each in self.rules():
                 definitions[f"rule {each.table}.{each.column or '*'}"] = each.rule
-            return Fingerprint(positions, table_checksums(query), definitions, column_orders(query))
+            tables = table_checksums(query)
+            if state.can_withhold:
+                tables |= withheld_checksums(
+                    query(f"SELECT tbl, key {_WITHHELD_ROWS} ORDER BY 1, 2")
+                )
+            return Fingerprint(state.positions, tables, definitions, column_orders(query))
 
     def set_rule(self, table: str, column: str, rule: str) -> None:
         """Set a rule at all sites. An empty `column` means the whole table."""
@@ -153,17 +184,65 @@ class Site:
         query = f"SELECT name, col, value FROM {SETTINGS} WHERE kind = 'rule' ORDER BY 1, 2"
         return [SetRule(*row) for row in self._connection.execute(query)]
 
-    def conflicts(self, table: str | None = None, limit: int = 100) -> list[ConflictRecord]:
+    def conflicts(
+        self, table: str | None = None, limit: int = 100, *, only_withheld: bool = False
+    ) -> list[ConflictRecord]:
         """The losing versions that this site has recorded, newest first."""
-        rows = self._connection.execute(_CONFLICTS, (table and fold(table), limit))
+        if only_withheld and not self.linked_state().can_withhold:
+            return []
+        query = _WITHHELD_CONFLICTS if only_withheld else _CONFLICTS
+        rows = self._connection.execute(query, (table and fold(table), limit))
         return [
             msgspec.msgpack.decode(b"".join(data for _, data in parts), type=ConflictRecord)
             for _, parts in groupby(rows, lambda row: row[0])
         ]
 
     def clear_conflicts(self, through_id: int) -> int:
-        """Delete this site's conflict records up to an id, and return their number."""
+        """Delete this site's conflict records up to an id, and return their number.
+
+        The records of withheld rows remain.
+        """
         return self._call(ClearConflicts(through_id)).count
+
+    def withheld_ids(self, table: str | None = None) -> list[int]:
+        """The ids of the conflict records that hold withheld rows, oldest first."""
+        if not self.linked_state().can_withhold:
+            return []
+        query = f"SELECT conflict {_WITHHELD_ROWS} AND tbl = coalesce(?, tbl) ORDER BY 1"
+        return [number for (number,) in self._connection.execute(query, (table and fold(table),))]
+
+    def is_withheld(self, conflict_id: int) -> bool:
+        query = f"SELECT 1 {_WITHHELD_ROWS} AND conflict = ?"
+        return bool(self._connection.execute(query, (conflict_id,)).fetchall())
+
+    def withheld_count(self) -> int:
+        if not self.linked_state().can_withhold:
+            return 0
+        ((count,),) = self._connection.execute(f"SELECT count(*) {_WITHHELD_ROWS}")
+        return int(count)
+
+    def restore(self, conflict_id: int, values: Mapping[str, Value] | None = None) -> int:
+        """Put a withheld row back at all sites, with these columns changed.
+
+        The rows that were withheld because of it return too. Returns the number of rows, and
+        raises `NotRestorable` if the row still cannot be stored.
+        """
+        reply = self._call(Restore(conflict_id, dict(values or {})))
+        if reply.stopped is not None:
+            raise NotRestorable(reply.stopped[1], hint=reply.stopped[2])
+        return reply.count
+
+    def discard(self, conflict_id: int) -> int:
+        """Delete a withheld row at all sites, and return the number of rows."""
+        return self._call(Discard(conflict_id)).count
+
+    def transaction(self) -> AbstractContextManager[None]:
+        """Make several restores or discards atomic."""
+        return self._transaction(read_only=False)
+
+    def note_peer(self, name: str, *, is_older: bool) -> None:
+        """Record whether a linked site lacks feature level 4. This site must have it."""
+        self._call(NotePeer(name, is_older))
 
     def _apply_batch(self, messages: list[bytes], cursor: tuple[str, str] | None) -> int:
         answers: dict[bytes, Value] = {}

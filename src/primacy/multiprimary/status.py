@@ -25,6 +25,8 @@ class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
     origin: int | None = None
     conflicts: int | None = None
     recent_conflicts: tuple[RecentConflict, ...] = ()
+    withheld: int | None = None
+    """How many of the conflicts are rows that wait to be restored or discarded."""
     links: list[LinkStatus] = []
 
 
@@ -44,6 +46,7 @@ async def site_status(store: Store, wall_s: float, *, is_serializable: bool = Fa
         origin=report.origin,
         conflicts=report.conflicts,
         recent_conflicts=report.recent_conflicts,
+        withheld=report.withheld,
         links=[
             reported.get(name)
             or LinkStatus(name=name, address=link.address, state="unknown", error=error)

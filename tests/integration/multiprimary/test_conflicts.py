@@ -1,8 +1,8 @@
 """Conflict rules, callbacks and generated keys on two real sites."""
 
 import pytest
+from tests.integration.multiprimary.django_project import Project
 from tests.integration.multiprimary.sites import (
-    DEADLINE_S,
     LONG_LEASE,
     command,
     connect,
@@ -13,6 +13,7 @@ from tests.integration.multiprimary.sites import (
     write,
 )
 
+from primacy.cli.main import exit_code_of
 from primacy.local.group import local_group
 
 pytestmark = pytest.mark.integration
@@ -101,10 +102,83 @@ def test_verify_reports_pending_changes_other_objects_and_column_order(sites):
     write(two, "ALTER TABLE item ADD y")
     write(one, "ALTER TABLE item RENAME price TO cost")
     write(two, "CREATE INDEX cheap ON item(price)")
-    command(one, "link", "resume")
-    found = command(one, "link", "verify", "--timeout", DEADLINE_S, code=1)
-    assert (found["different"], list(found["definitions"])) == ([], ["index cheap"])
+    found = command(one, "link", "verify", "--timeout", 0, code=1)
+    assert list(found["definitions"]) == ["index cheap", "view prices"]
 
-    write(two, "DROP INDEX cheap")
-    write(two, "CREATE INDEX cheap ON item(cost)")
+    command(one, "link", "resume")
     assert verify(one)["reordered"] == ["item"]
+
+
+def test_withheld_rows_are_listed_restored_and_discarded(sites, capsys):
+    one, two = sites
+    write(one, "CREATE TABLE tag(id INTEGER PRIMARY KEY, name TEXT UNIQUE, icon)")
+    verify(one)
+    command(one, "link", "pause")
+    for site in sites:
+        write(site, "INSERT INTO tag(name) VALUES('a'), ('b'), ('c'), ('d')")
+    command(one, "link", "resume")
+    assert verify(one)["sites"]["site2"]["tag (withheld)"]["rows"] == 4
+    found = command(two, "conflicts", "list", "--withheld")["conflicts"]
+    ids = {each["losing"]["name"]: each["id"] for each in found}
+    assert (
+        exit_code_of(["conflicts", "list", "--limit", "1", "--config", str(two.config_path)]) == 0
+    )
+    assert "withheld: UNIQUE constraint failed: tag.name" in capsys.readouterr().out
+
+    for words, message in [
+        ([ids["a"]], "UNIQUE constraint failed"),
+        ([ids["a"], ids["b"], "--set", "name=same"], "UNIQUE constraint failed"),
+        ([ids["a"], "--set", "id=1"], "is a key"),
+        ([ids["a"], "--set", "name"], "COLUMN=VALUE"),
+        ([ids["a"], "--set-json", "icon=[]"], "cannot read the value"),
+        ([ids["a"], "--set-json", f"icon={2**63}"], "64 bits"),
+        ([999], "not a withheld row"),
+        ([], "either ids"),
+    ]:
+        command(two, "conflicts", "restore", *words, code=2)
+        assert message in " ".join(capsys.readouterr().err.split())
+    command(two, "link", "remove", "--all", code=2)
+    assert command(two, "conflicts", "clear", "--through", 999)["withheld"] == 4
+
+    changes = ["--set", "name=a='2", "--set-json", 'icon={"hex": "ff"}']
+    assert command(two, "conflicts", "restore", ids["a"], *changes)["restored"] == 1
+    assert command(two, "conflicts", "discard", ids["b"]) == {"discarded": 1, "withheld": 2}
+    write(two, "UPDATE tag SET name = 'old c' WHERE name = 'c'")
+    assert command(two, "conflicts", "restore", "--all") == {"restored": 1, "withheld": 1}
+    verify(one)
+    expected = [("a", None), ("a='2", b"\xff"), *((it, None) for it in ("b", "c", "d", "old c"))]
+    assert rows(one, "SELECT name, icon FROM tag ORDER BY 1") == expected
+    assert command(one, "conflicts", "discard", "--all", "--table", "tag")["withheld"] == 0
+
+
+def test_django_site_with_a_user_name_registered_at_both_sites(sites, tmp_path):
+    one, two = sites
+    project = Project(tmp_path)
+    project.manage(one, "migrate")
+    setup = (
+        "User.objects.create_superuser('root', '', 'root'); Group.objects.create(name='editors')"
+    )
+    project.run(one, setup)
+    verify(one)
+    command(one, "link", "pause")
+    project.run(one, "register('ann', 'first of two')")
+    project.run(two, "register('ann', 'second of two')")
+    command(one, "link", "resume")
+    verify(one)
+
+    for site in sites:
+        found = command(site, "conflicts", "list", "--withheld")["conflicts"]
+        membership, user = sorted(found, key=lambda each: each["kind"], reverse=True)
+        assert (user["table"], user["losing"]["username"]) == ("auth_user", "ann")
+        assert (user["losing_site"], user["winning_site"]) == ("site2", "site1")
+        assert (membership["table"], membership["kind"]) == ("auth_user_groups", "withheld_parent")
+        assert rows(site, "PRAGMA foreign_key_check") == []
+    assert (
+        command(two, "conflicts", "restore", user["id"], "--set", "username=ann2")["restored"] == 2
+    )
+    verify(one)
+    check = """
+assert log_in("ann", "first of two") and log_in("ann2", "second of two")
+assert b"ann2" in log_in("root", "root").get("/admin/auth/user/").content
+print(User.objects.filter(groups__name="editors").count())"""
+    assert project.run(one, check) == "2"

@@ -1,9 +1,9 @@
-"""`primacy conflicts`: set the conflict rules of linked sites and list the versions that lost."""
+"""`primacy conflicts`: set the rules of linked sites, and review what lost a conflict."""
 
 import json
 import math
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any
@@ -14,11 +14,14 @@ import typer
 from primacy import driver
 from primacy.cli.format import console, printable, say, say_json, table
 from primacy.cli.options import ConfigOption, JsonOption, loaded, run_to_end
+from primacy.cli.progress import progress_printer
 from primacy.config import Config
 from primacy.daemon.links.control import site_control
+from primacy.engines.sqlite.storage.images import Value
 from primacy.engines.sqlite.storage.merge.rules import BUILT_IN, CALLBACK
 from primacy.errors import Rejected
-from primacy.multiprimary.site import ConflictRecord, Site
+from primacy.multiprimary.site import ConflictRecord, NotRestorable, Site
+from primacy.sqlwire.protocol import INTEGER_MAX
 
 app = typer.Typer(
     help="Set conflict rules and review conflicts between sites.", no_args_is_help=True
@@ -26,6 +29,12 @@ app = typer.Typer(
 
 SHOWN_CHARS_MAX = 80
 _RULES = f"{', '.join(BUILT_IN)} or {CALLBACK}NAME"
+
+IdsArgument = Annotated[
+    list[int] | None,
+    typer.Argument(min=1, max=2**62, help="Ids from `conflicts list`.", show_default=False),
+]
+TableOption = Annotated[str | None, typer.Option("--table", help="With --all: only this table.")]
 
 
 @app.command("rule")
@@ -64,29 +73,157 @@ def set_rule(
 def list_conflicts(
     *,
     only: Annotated[str | None, typer.Option("--table", help="Show only this table.")] = None,
+    withheld: Annotated[
+        bool, typer.Option("--withheld", help="Show only the rows that are withheld.")
+    ] = False,
     limit: Annotated[int, typer.Option(min=1, max=1_000_000, help="How many to show.")] = 100,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """List the losing versions that this site has kept, newest first."""
-    if (settings := loaded(config)).cluster.engine == "mariadb":
+    """List the losing versions and withheld rows that this site has kept, newest first."""
+    if (settings := loaded(config)).cluster.engine == "mariadb" and not withheld:
         _list_mariadb(settings, only, limit, as_json=as_json)
         return
     with _site(config) as site:
-        found, total = (
-            list(map(_as_json, site.conflicts(only, limit))),
-            site.linked_state().conflicts,
-        )
+        found = list(map(_as_json, site.conflicts(only, limit, only_withheld=withheld)))
+        total = site.withheld_count() if withheld else site.linked_state().conflicts
     if as_json:
         say_json({"conflicts": found, "total": total})
         return
     for each in found:
-        heading = "{id}  {time}  {kind}  {table}".format_map(each)
-        say(printable(f"{heading} {_shown(each['key'])}"))
-        for side in ("losing", "winning"):
-            site_name = f" (site {name})" if (name := each[f"{side}_site"]) else ""
-            say(printable(f"    {side}{site_name}: {_shown(each[side])}"))
-    say(f"{len(found)} of {total} shown. --json has whole values." if found else "No conflicts.")
+        _show(each)
+    if not found:
+        say("No rows are withheld." if withheld else "No conflicts.")
+        return
+    say(f"{len(found)} of {total} shown. --json has whole values.")
+    if any(each["is_withheld"] for each in found):
+        say("Put a withheld row back with `primacy conflicts restore ID --set COLUMN=VALUE`.")
+
+
+def _show(record: dict[str, Any]) -> None:
+    heading = "{id}  {time}  {kind}  {table}".format_map(record)
+    say(printable(f"{heading} {_shown(record['key'])}"))
+    if record["reason"]:
+        say(printable(f"    {'withheld: ' * record['is_withheld']}{record['reason']}"))
+    for side in ("losing", "winning"):
+        if record[side] or not record["reason"] or record[f"{side}_site"]:
+            site_name = f" (site {name})" if (name := record[f"{side}_site"]) else ""
+            is_key_only = record[side] == {} and record["is_withheld"]
+            values = "no other columns" if is_key_only else _shown(record[side] or None)
+            say(printable(f"    {side}{site_name}: {values}"))
+
+
+@app.command()
+def restore(  # noqa: PLR0913 - one parameter per option.
+    ids: IdsArgument = None,
+    *,
+    texts: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="COLUMN=VALUE", help="Change a column. Repeat for each."),
+    ] = None,
+    typed: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set-json",
+            metavar="COLUMN=JSON",
+            help='The same with null, a number, a string, or a BLOB as {"hex": "00ff"}.',
+        ),
+    ] = None,
+    everything: Annotated[
+        bool, typer.Option("--all", help="Restore every row that can return unchanged.")
+    ] = False,
+    only: TableOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Put withheld rows back at all sites, together with the rows that refer to them."""
+    _check_selection(ids, only, everything=everything)
+    values = _assignments(texts or [], typed or [])
+    if values and everything:
+        raise Rejected("--all cannot change values", hint="Name the ids of the rows.")
+    with _site(config) as site:
+        count = _for_each(site, ids, only, lambda number: site.restore(number, values))
+        remaining = site.withheld_count()
+    if as_json:
+        say_json({"restored": count, "withheld": remaining})
+    else:
+        say(f"Rows restored: {count}. Still withheld: {remaining}.")
+
+
+@app.command()
+def discard(
+    ids: IdsArgument = None,
+    *,
+    everything: Annotated[bool, typer.Option("--all", help="Delete every withheld row.")] = False,
+    only: TableOption = None,
+    config: ConfigOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Delete withheld rows for good, at all sites. Rows that refer to them stay withheld."""
+    _check_selection(ids, only, everything=everything)
+    with _site(config) as site:
+        count = _for_each(site, ids, only, site.discard)
+        remaining = site.withheld_count()
+    if as_json:
+        say_json({"discarded": count, "withheld": remaining})
+    else:
+        say(f"Rows discarded: {count}. Still withheld: {remaining}.")
+
+
+def _check_selection(ids: list[int] | None, only: str | None, *, everything: bool) -> None:
+    if bool(ids) == everything or (ids and only is not None):
+        raise Rejected(
+            "give either ids, or --all with an optional --table",
+            hint="`primacy conflicts list --withheld` shows the ids.",
+        )
+
+
+def _for_each(
+    site: Site, ids: list[int] | None, only: str | None, act: Callable[[int], int]
+) -> int:
+    """Named rows are changed together or not at all. Of all rows, those that fail are left."""
+    count, show = 0, progress_printer()
+    if ids:
+        with site.transaction():
+            waiting = set(site.withheld_ids())
+            for number in dict.fromkeys(ids):
+                if number not in waiting or site.is_withheld(number):  # It may follow its parent.
+                    count += act(number)
+        return count
+    ids = site.withheld_ids(only)
+    for done, number in enumerate(ids):
+        show(f"{done} of {len(ids)} rows")
+        with suppress(NotRestorable):
+            count += act(number) if site.is_withheld(number) else 0
+    return count
+
+
+def _assignments(texts: list[str], typed: list[str]) -> dict[str, Value]:
+    values: dict[str, Value] = {}
+    for given, parse in [(each, str) for each in texts] + [(each, _from_json) for each in typed]:
+        column, sign, text = given.partition("=")
+        if not sign or not column or column in values:
+            what = f"column {column} is set twice" if column in values else f"cannot read {given!r}"
+            raise Rejected(what, hint="Write COLUMN=VALUE, once for each column.")
+        try:
+            values[column] = parse(text)
+            msgspec.msgpack.encode((column, values[column]))
+        except (ValueError, msgspec.DecodeError) as error:
+            hint = 'Give UTF-8 text. JSON may be null, a number, a string or {"hex": "00ff"}.'
+            raise Rejected(f"cannot read the value of {column!r}: {error}", hint=hint) from error
+    return values
+
+
+class _Blob(msgspec.Struct, forbid_unknown_fields=True):
+    hex: str
+
+
+def _from_json(text: str) -> Value:
+    value: _Blob | int | float | str | None
+    value = msgspec.json.decode(text, type=_Blob | int | float | str | None)
+    if isinstance(value, int) and not -INTEGER_MAX - 1 <= value <= INTEGER_MAX:
+        raise ValueError("an integer must fit into 64 bits")
+    return bytes.fromhex(value.hex) if isinstance(value, _Blob) else value
 
 
 @app.command()
@@ -96,13 +233,15 @@ def clear(
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete conflict records of this site that you have reviewed."""
+    """Delete conflict records of this site that you have reviewed. Withheld rows are kept."""
     with _site(config) as site:
-        count = site.clear_conflicts(through)
+        count, withheld = site.clear_conflicts(through), site.withheld_count()
     if as_json:
-        say_json({"deleted": count})
+        say_json({"deleted": count, "withheld": withheld})
     else:
         say(f"Conflict records deleted: {count}.")
+        if withheld:
+            say(f"Withheld rows remain until you restore or discard them: {withheld}.")
 
 
 def _list_mariadb(config: Config, only: str | None, limit: int, *, as_json: bool) -> None:

@@ -308,3 +308,5 @@ def _show(found: SiteStatus, *, as_json: bool) -> None:
     for each in found.links:
         if each.error:
             say(printable(f"{each.name}: {each.error}"))
+    if found.withheld:
+        say(f"Withheld rows: {found.withheld}. See `primacy conflicts list --withheld`.")

@@ -215,6 +215,8 @@ class SiteControl:
             return replace(site, links=links, removed=site.removed | {name})
 
         await self._change(change, [Delete(CREDENTIALS_PREFIX + name)])
+        with suppress(PrimacyError):  # A link can be removed while the database is down.
+            await asyncio.to_thread(self.engine.forget_peer, name)
 
     async def leave(self) -> None:
         """Remove all links, and make the database an ordinary one again."""

@@ -110,6 +110,9 @@ class MariaDbSite:
                 catalog.create_account(sql, reader, "REPLICATION SLAVE")
             catalog.announce(sql)
 
+    def forget_peer(self, _name: str) -> None:
+        """The database keeps nothing about a link that does not run."""
+
     def begin_epoch(self, _name: str, _lineage: str) -> None:
         with self._local() as sql, channels.exclusive(sql):
             channels.remove_all(sql)

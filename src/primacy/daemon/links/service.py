@@ -161,7 +161,7 @@ class LinkSupervisor:
         report = replace(before, revision=self._site_revision, links=links)
         if report == before and abs(wall_s - before.wall_s) < REPORT_EVERY_S:
             return
-        summary = Summary(before.origin, before.conflicts, before.recent_conflicts)
+        summary = Summary(before.origin, before.conflicts, before.recent_conflicts, before.withheld)
         with suppress(PrimacyError):  # The links show why the database does not answer.
             summary = await asyncio.to_thread(self._engine.summary)
         report = replace(report, wall_s=wall_s, **summary._asdict())

@@ -57,6 +57,11 @@ class SqliteSite:
             if (state := peer.state()) is not None:
                 check_peer_state(state_of(own), state, name)
 
+    def forget_peer(self, name: str) -> None:
+        with _site(self.url) as site:
+            if name in state_of(site).older_sites:
+                site.note_peer(name, is_older=False)
+
     def configure(self, node: NodeId, site: SiteRecord | None) -> None:
         directory = self._config().state_dir(node)
         if site is None:
@@ -94,10 +99,11 @@ class SqliteSite:
     def summary(self) -> Summary:
         with _site(self.url) as site:
             state = state_of(site)
-            if (state.origin, state.conflicts) != self._summary[:2]:
+            withheld, before = site.withheld_count(), self._summary
+            if (state.origin, state.conflicts, withheld) != (*before[:2], before.withheld):
                 found = site.conflicts(limit=RECENT_CONFLICTS)
                 recent = tuple(RecentConflict(it.time_s, it.table[:200], it.kind) for it in found)
-                self._summary = Summary(state.origin, state.conflicts, recent)
+                self._summary = Summary(state.origin, state.conflicts, recent, withheld)
         return self._summary
 
     def positions(self, url: str) -> Mapping[int, int]:

@@ -80,6 +80,7 @@ class SiteRunner(Runner):
             self._rules,
             define=self._define_unpublished,
             wall_s=self._wall_s,
+            gate=self._gate,
         )
         if (directory := self._settings.state_dir) and (directory / LINEAGE_FILE).exists():
             linked.lineage = (directory / LINEAGE_FILE).read_text()

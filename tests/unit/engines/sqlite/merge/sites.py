@@ -1,13 +1,14 @@
 """Linked sites without a network. Each has a real writer and a replica that follows its log."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 
 import apsw
 from tests.unit.engines.sqlite.storage.pair import Pair
 
 from primacy.engines.sqlite.storage.images import Published, decode
 from primacy.engines.sqlite.storage.merge.checksums import table_checksums
-from primacy.multiprimary.site import Site
+from primacy.errors import Rejected
+from primacy.multiprimary.site import MergeStopped, Site
 
 CALLBACK_FILE = "def join(conflict):\n    return '+'.join(map(str, conflict.values))\n"
 
@@ -47,6 +48,11 @@ class LocalSite(Pair):
     def losses(self):
         return [(each.kind, each.losing) for each in self.site.conflicts()]
 
+    def withheld(self):
+        """The withheld rows, as a mapping from the table and key to the other values."""
+        found = self.site.conflicts(limit=10_000, only_withheld=True)
+        return {(each.table, *each.key.values()): each.losing for each in found}
+
 
 def exchange(*sites):
     """Deliver everything around a ring, and check that sites and replicas agree."""
@@ -54,4 +60,30 @@ def exchange(*sites):
         pass
     for site in sites:
         assert site.checksums() == sites[0].checksums()
+        assert site.withheld() == sites[0].withheld()
         site.assert_equal()
+
+
+def deliver_some(rng, site, sites):
+    """Offer a random run of messages, shuffled and with duplicates. Early ones are refused."""
+    pool = rng.choice(sites).messages()
+    if rng.random() < 0.6:
+        site.site.apply(pool[: len(pool) - rng.randrange(min(6, len(pool)))] * 2)
+    for message in rng.choices(pool[-8:], k=6):
+        try:
+            site.site.apply([message])
+        except MergeStopped as error:
+            if error.reason != "gap":
+                raise
+
+
+def run_transaction(rng, site, statements):
+    def attempt(writer):
+        for sql in statements:
+            writer.execute("SAVEPOINT s")
+            with suppress(apsw.SQLError, apsw.ConstraintError, Rejected):
+                writer.execute(sql)
+            if rng.random() < 0.1:
+                writer.execute("ROLLBACK TO s")
+
+    site.together(attempt)

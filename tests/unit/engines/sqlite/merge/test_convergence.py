@@ -1,14 +1,11 @@
 """Seeded property tests: sites converge under any delivery order and duplication."""
 
 import random
-from contextlib import suppress
 
-import apsw
 import pytest
-from tests.unit.engines.sqlite.merge.sites import exchange
+from tests.unit.engines.sqlite.merge.sites import deliver_some, exchange, run_transaction
 from tests.unit.engines.sqlite.storage.pair import OldClock
 
-from primacy.errors import Rejected
 from primacy.multiprimary.site import MergeStopped
 
 SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 100))]
@@ -55,31 +52,6 @@ def random_schema_change(rng):
             f"DELETE FROM {table} WHERE id = {key}",
         ]
     )
-
-
-def deliver_some(rng, site, sites):
-    """Offer a random run of messages, shuffled and with duplicates. Early ones are refused."""
-    pool = rng.choice(sites).messages()
-    if rng.random() < 0.6:
-        site.site.apply(pool[: len(pool) - rng.randrange(min(6, len(pool)))] * 2)
-    for message in rng.choices(pool[-8:], k=6):
-        try:
-            site.site.apply([message])
-        except MergeStopped as error:
-            if error.reason != "gap":
-                raise
-
-
-def run_transaction(rng, site, statements):
-    def attempt(writer):
-        for sql in statements:
-            writer.execute("SAVEPOINT s")
-            with suppress(apsw.SQLError, apsw.ConstraintError, Rejected):
-                writer.execute(sql)
-            if rng.random() < 0.1:
-                writer.execute("ROLLBACK TO s")
-
-    site.together(attempt)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -138,3 +110,23 @@ def test_writes_converge_while_one_site_renames_and_drops(make_sites, seed):
             deliver_some(rng, rng.choice(sites), sites)
         if step % 20 == 0:
             exchange(*sites)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_concurrent_renames_converge_or_stop_the_link(make_sites, seed):
+    rng = random.Random(seed)
+    sites = make_sites("CREATE TABLE x(id INTEGER PRIMARY KEY, p)", names="abc"[: 2 + seed % 2])
+    for step in range(1, 61):
+        site = rng.choice(sites)
+        ((table,),) = site.execute("SELECT name FROM sqlite_schema WHERE name GLOB 'x*'")
+        column = site.run(f"SELECT * FROM {table}").columns[1]
+        statements = [f"INSERT INTO {table}({column}) VALUES({step})"]
+        if rng.random() < 0.3:
+            old, letter = rng.choice([("", "x"), (column, "p")])
+            statements.append(f"ALTER TABLE {table} RENAME {old} TO {letter}{rng.randrange(9)}")
+        run_transaction(rng, site, statements)
+        try:
+            deliver_some(rng, rng.choice(sites), sites) if step % 5 else exchange(*sites)
+        except MergeStopped as error:
+            assert "one site renamed" in error.what  # noqa: PT017 - a stop is optional.
+            return

@@ -15,8 +15,6 @@ OBJECTS = "SELECT name, sql FROM sqlite_schema ORDER BY 1"
     [
         ("CREATE TABLE u(v)", "no primary key: add one"),
         ("CREATE TABLE u AS SELECT 1", "no primary key: add one"),
-        ("CREATE TABLE u(k PRIMARY KEY, v UNIQUE)", "make it the primary key"),
-        ("CREATE UNIQUE INDEX u ON t(lower(v))", "index without UNIQUE"),
         ("CREATE TABLE u(k TEXT PRIMARY KEY COLLATE NOCASE)", "remove COLLATE"),
         ("ALTER TABLE t ADD p REFERENCES t ON DELETE CASCADE", "remove the action"),
         ("ALTER TABLE t ADD g AS (v)", "make the column STORED"),

@@ -16,28 +16,34 @@ from primacy.engines.sqlite.storage.merge.messages import (
     Join,
     MergeStopped,
     Message,
+    PinRow,
     Reply,
     RowOperation,
     UpdateRow,
 )
 from primacy.engines.sqlite.storage.merge.metadata import ORIGINS, Metadata
 from primacy.engines.sqlite.storage.merge.remote_rows import RemoteRows
-from primacy.engines.sqlite.storage.merge.schema_changes import COPY_AGAIN, SchemaChanges
+from primacy.engines.sqlite.storage.merge.renames import COPY_AGAIN
+from primacy.engines.sqlite.storage.merge.schema_changes import SchemaChanges
 from primacy.engines.sqlite.storage.merge.stamps import has_seen, origin_of, seconds_of
+from primacy.engines.sqlite.storage.merge.visibility import Visibility
 from primacy.engines.sqlite.storage.schema import ENFORCED
 
 T = TypeVar("T")
 
-_ROW_OPERATIONS = (InsertRow, UpdateRow, DeleteRow)
+_ROW_OPERATIONS = (InsertRow, UpdateRow, DeleteRow, PinRow)
 _decode = msgspec.msgpack.Decoder(Message).decode
 
 
 class Batch:
     """One `Apply` request. The caller rolls it back after an error or a reply with questions."""
 
-    def __init__(self, metadata: Metadata, schema: SchemaChanges, request: Apply) -> None:
+    def __init__(
+        self, metadata: Metadata, schema: SchemaChanges, visibility: Visibility, request: Apply
+    ) -> None:
         self._metadata, self._schema, self._request = metadata, schema, request
-        self._rows = RemoteRows(metadata, request.answers)
+        self._rows = RemoteRows(metadata, visibility, request.answers)
+        self._visibility = visibility
         self._now_s = metadata.wall_s()
         self._concurrent: list[RowOperation] = []
 
@@ -53,7 +59,7 @@ class Batch:
                     self._merge(message)
                     applied.stamps.append(message.stamp)
                     applied.messages.append(data)
-        self._keep_orphans()
+            self._settle()
         if applied.stamps:
             advance = f"UPDATE {ORIGINS} SET stamp = ?2 WHERE origin = ?1 AND stamp < ?2"
             metadata.connection.executemany(advance, metadata.positions.items())
@@ -85,20 +91,21 @@ class Batch:
                 elif isinstance(operation, Join):
                     metadata.add_origin(origin, operation.site)
                 else:
-                    self._keep_orphans()
+                    if self._concurrent or self._visibility.due:
+                        self._settle()
                     self._schema.merge(operation, message)
         except (apsw.SQLError, apsw.ConstraintError, apsw.TooBigError) as error:
             raise MergeStopped(
-                "callback" if self._request.answers else "schema",
+                "schema",
                 f"a change from {self._named(origin)} cannot be stored: {error}",
-                hint="Correct the callback, or change the row or object that is in the way here.",
+                hint="Change the object that is in the way at this site. All sites must run the "
+                "same release, with the same SQL functions.",
             ) from error
 
-    def _keep_orphans(self) -> None:
+    def _settle(self) -> None:
         """Call it before the schema changes, while the operations still fit their tables."""
-        if self._concurrent:
-            self._rows.keep_orphans(self._concurrent)
-            self._concurrent.clear()
+        self._rows.orphans.record(self._concurrent, self._visibility.settle())
+        self._concurrent.clear()
 
     def _check_order(self, message: Message) -> None:
         positions, origin = self._metadata.positions, origin_of(message.stamp)
@@ -123,14 +130,17 @@ class Batch:
 
     def _merge_row(self, operation: RowOperation, message: Message) -> bool:
         """Returns False if the row's table has been dropped."""
-        table = self._schema.table_of(operation.table, message)
+        table = self._schema.renames.table_of(operation.table, message)
         if table is None:
-            if not isinstance(operation, DeleteRow):
+            if not isinstance(operation, PinRow):
                 key = {str(at): value for at, value in enumerate(operation.key, 1)}
-                self._schema.keep_loss(operation.table, key, operation.values, message.stamp)
+                lost = {} if isinstance(operation, DeleteRow) else operation.values
+                what = "delete" if isinstance(operation, DeleteRow) else "write"
+                reason = f"the {what} was discarded because its table was dropped or rebuilt"
+                self._metadata.keep_loss(operation.table, key, lost, message.stamp, reason)
             return False
         operation.table = table.name
-        if self._metadata.renames and not isinstance(operation, DeleteRow):
+        if self._metadata.renames and isinstance(operation, InsertRow | UpdateRow):
             self._rename_columns(table, operation, message)
         self._rows.merge(table, operation, message)
         return True
@@ -138,9 +148,13 @@ class Batch:
     def _rename_columns(
         self, table: LinkedTable, row: InsertRow | UpdateRow, message: Message
     ) -> None:
-        names = {each: self._schema.current_name(table.name, each, message) for each in row.values}
+        names = {
+            each: self._schema.renames.current_name(table.name, each, message)
+            for each in row.values
+        }
         if lost := {old: row.values[old] for old, new in names.items() if new is None}:
-            self._rows.keep("schema", table, row.key, (message.stamp, lost))
+            key, reason = table.named_key(row.key), "the column was dropped"
+            self._metadata.keep_loss(table.table.name, key, lost, message.stamp, reason)
         row.values = _renamed(row.values, names)
         if isinstance(row, InsertRow):
             row.rules = _renamed(row.rules, names)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, lru_cache
-from itertools import groupby, pairwise
+from itertools import pairwise
 from typing import NamedTuple
 
 import apsw
@@ -27,10 +27,6 @@ SELECT type, name, tbl_name, sql FROM sqlite_schema
 WHERE sql NOT NULL AND name NOT GLOB 'sqlite_*' AND tbl_name NOT GLOB '{OWN}*'"""
 _UNIQUE = """SELECT name, origin FROM pragma_index_list(?) WHERE "unique" """
 _INDEXED = "SELECT name, upper(coll) FROM pragma_index_xinfo(?) WHERE key"
-_REFERENCES = """
-SELECT s.name, f.id, f."table", f."from", f."to"
-FROM sqlite_schema AS s, pragma_foreign_key_list(s.name) AS f
-WHERE s.type = 'table' ORDER BY s.name, f.id, f.seq"""
 KEY_COLUMNS = "SELECT name FROM pragma_table_info(?) WHERE pk ORDER BY pk"
 
 
@@ -61,10 +57,19 @@ class LinkedTable:
         self.select = f"SELECT {', '.join([*names, '1'])} FROM {name} WHERE {self.where}"
         self.delete = f"DELETE FROM {name} WHERE {self.where}"
         names = [*map(quoted, self.key_names), *names]
-        self.insert = (
-            f"INSERT OR ABORT INTO {name}({', '.join(names)}) "
-            f"VALUES({', '.join('?' * len(names))}) ON CONFLICT DO NOTHING"
+        marks = ", ".join("?" * len(names))
+        self.insert_new = f"INSERT OR ABORT INTO {name}({', '.join(names)}) VALUES({marks})"
+        self.insert = f"{self.insert_new} ON CONFLICT DO NOTHING"
+        self.key_sql = ", ".join(map(quoted, self.key_names))
+        self.find_collision = (
+            f"{self.insert_new} ON CONFLICT DO UPDATE SET {names[0]} = {names[0]} "
+            f"RETURNING {self.key_sql}"
         )
+        """For a row that cannot be inserted: returns the key of a row that is in its way."""
+
+    def read(self, query: Query, key: Key) -> Values | None:
+        rows = list(query(self.select, key))
+        return dict(zip(self.columns.values(), rows[0], strict=False)) if rows else None
 
     def update(self, columns: Iterable[str]) -> str:
         return _update_sql(self.table.name, tuple(columns), self.where)
@@ -106,7 +111,10 @@ class LinkedTable:
         }
 
     def _default_of(self, column: str) -> Cell:
-        return default_of(self.definitions[column], is_strict=self._is_strict)
+        try:
+            return default_of(self.definitions[column], is_strict=self._is_strict)
+        except apsw.SQLError:  # Only a rebuild can add a column whose default is not constant.
+            return None
 
     @cached_property
     def definitions(self) -> dict[str, str]:
@@ -114,6 +122,12 @@ class LinkedTable:
 
     def named_key(self, key: Key) -> Values:
         return dict(zip(self.key_names, key, strict=True))
+
+    def whole(self, key: Key, values: Values) -> Values:
+        return dict(zip(map(fold, self.key_names), key, strict=True)) | values
+
+    def spelled(self, values: Values) -> Values:
+        return {self.spelling.get(name, name): value for name, value in values.items()}
 
     def type_needed(self, column: str, rule: str) -> str:
         """The type that a column lacks for a rule. Empty if the rule fits."""
@@ -139,22 +153,6 @@ def _affinity(declared: str) -> str:
     return ""
 
 
-class Reference(NamedTuple):
-    """A foreign key. `columns` maps the parent's key columns to the child's columns."""
-
-    child: str
-    parent: str
-    columns: dict[str, str]
-
-
-def references_of(connection: apsw.Connection) -> Iterator[Reference]:
-    for (child, _, parent), group in groupby(connection.execute(_REFERENCES), lambda row: row[:3]):
-        key = [fold(name) for (name,) in connection.execute(KEY_COLUMNS, (parent,))]
-        columns = {fold(row[4] or name): row[3] for row, name in zip(group, key, strict=False)}
-        if key and columns.keys() == set(key):
-            yield Reference(fold(child), fold(parent), {name: columns[name] for name in key})
-
-
 def objects_of(query: Query) -> set[SchemaObject]:
     """The application's schema, including the two pragmas that are stored in the file."""
     return {SchemaObject(*row) for row in query(_OBJECTS, ())} | {
@@ -178,6 +176,17 @@ def check_objects(connection: apsw.Connection, schema: Schema, objects: set[Sche
             f"linked sites cannot keep this schema consistent: {'; '.join(problems)}",
             hint="Change the schema as described and try again.",
         )
+
+
+def has_secondary_key(connection: apsw.Connection, objects: set[SchemaObject]) -> bool:
+    """Whether these objects have a unique index in which rows with different keys can collide."""
+    names = {each.name for each in objects}
+    for table in {each.table for each in objects if each.kind in ("table", "index")}:
+        key = {(column, "BINARY") for (column,) in connection.execute(KEY_COLUMNS, (table,))}
+        for index, _ in list(connection.execute(_UNIQUE, (table,))):
+            if {table, index} & names and not key.issubset(connection.execute(_INDEXED, (index,))):
+                return True
+    return False
 
 
 def _trigger_problems(sql: str) -> Iterator[str]:
@@ -212,17 +221,11 @@ def _key_problems(connection: apsw.Connection, name: str) -> Iterator[str]:
     if not key:
         yield "has no primary key: add one, such as id INTEGER PRIMARY KEY"
     for index, origin in list(connection.execute(_UNIQUE, (name,))):
-        indexed = list(connection.execute(_INDEXED, (index,)))
         if origin == "pk":
+            indexed = list(connection.execute(_INDEXED, (index,)))
             declared = {connection.column_metadata("main", name, each)[1] for each, _ in key}
             if key != set(indexed) or set(map(fold, declared)) != {"binary"}:
                 yield "has a collation in its primary key: remove COLLATE and store normalized keys"
-        elif not key.issubset(indexed):
-            columns = ", ".join(column or "an expression" for column, _ in indexed)
-            yield (
-                f"has a UNIQUE constraint on ({columns}), but two sites could accept the same "
-                "value: make it the primary key, or use an index without UNIQUE"
-            )
     actions = 'SELECT DISTINCT "table", on_update, on_delete FROM pragma_foreign_key_list(?)'
     for parent, *found in connection.execute(actions, (name,)):
         for action in sorted(set(found) - {"NO ACTION", "RESTRICT"}):

@@ -1,6 +1,8 @@
 """Checksums for comparing sites. They ignore rowids and the order of columns, which may differ."""
 
+from collections.abc import Iterable
 from hashlib import blake2b
+from itertools import groupby
 
 from primacy.engines.sqlite.storage.images import encode, quoted
 from primacy.engines.sqlite.storage.merge.catalog import KEY_COLUMNS, Query, objects_of
@@ -26,6 +28,15 @@ def table_checksums(query: Query) -> dict[str, tuple[int, str]]:
             digest.update(encode(row))
             count += 1
         sums[fold(table)] = count, digest.hexdigest()
+    return sums
+
+
+def withheld_checksums(rows: Iterable[tuple[str, bytes]]) -> dict[str, tuple[int, str]]:
+    """The count and digest of each table's withheld rows, from sorted tables and encoded keys."""
+    sums = {}
+    for table, group in groupby(rows, lambda row: row[0]):
+        keys = [key for _, key in group]
+        sums[f"{table} (withheld)"] = len(keys), blake2b(encode(keys), digest_size=16).hexdigest()
     return sums
 
 

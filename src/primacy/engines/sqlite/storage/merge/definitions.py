@@ -4,13 +4,14 @@ Working on the original text keeps every expression exactly as it was written.
 """
 
 import re
+from collections.abc import Iterator
 from contextlib import closing
 from functools import lru_cache
 from typing import NamedTuple
 
 import apsw
 
-from primacy.engines.sqlite.storage.images import Cell
+from primacy.engines.sqlite.storage.images import Cell, quoted
 
 _TOKEN = re.compile(
     r"""(?P<blank>--[^\n]* | /\*.*?(?:\*/|\Z) | \ufeff)
@@ -134,3 +135,30 @@ def default_of(column_sql: str, *, is_strict: bool = False) -> Cell:
         scratch.execute(f"CREATE TABLE t(a INT) {options}; INSERT INTO t VALUES(1)")
         scratch.execute(f"ALTER TABLE t ADD COLUMN b {declared} {default} NULL")
         return scratch.execute("SELECT b FROM t").get
+
+
+def index_terms(sql: str) -> tuple[list[str], str]:
+    """The expressions of a CREATE INDEX, with their collations, and its condition."""
+    tokens = tokens_of(sql)
+    at = next(at for at, each in enumerate(tokens) if each.word == "(")
+    terms = []
+    for item in items_of(sql, tokens[at]):
+        *words, last = item
+        words += [] if words and last.word in ("asc", "desc") else [last]
+        text = sql[words[0].start : words[-1].end]
+        if words[0].word[0] == "'" and [each.word for each in words[1:2]] in ([], ["collate"]):
+            text = quoted(words[0].name) + sql[words[0].end : words[-1].end]  # It names a column.
+        terms.append(text)
+    rest = [each for each in tokens[at + 2 :] if each.word != ";"]
+    return terms, sql[rest[0].start : rest[-1].end] if rest else "1"
+
+
+def referenced_names(sql: str, group: Token | None = None) -> Iterator[tuple[Token, list[Token]]]:
+    """The parent table and columns of each foreign key in a table's or column's definition."""
+    tokens = [*tokens_of(sql, group), Token(";", 0, 0)]
+    for at, token in enumerate(tokens):
+        if token.word == "(":
+            yield from referenced_names(sql, token)
+        elif token.word == "references":
+            table, listed = tokens[at + 1 : at + 3]
+            yield table, [it[0] for it in items_of(sql, listed)] if listed.word == "(" else []

@@ -13,23 +13,41 @@ from dataclasses import replace
 import apsw
 import msgspec
 
+from primacy.engines.sqlite.storage import enforcement
 from primacy.engines.sqlite.storage.authorizer import Authorizer, Caller
 from primacy.engines.sqlite.storage.images import Published, encode
-from primacy.engines.sqlite.storage.merge.catalog import check_objects, objects_of
+from primacy.engines.sqlite.storage.merge.catalog import (
+    SchemaObject,
+    check_objects,
+    has_secondary_key,
+    objects_of,
+)
+from primacy.engines.sqlite.storage.merge.definitions import fold
 from primacy.engines.sqlite.storage.merge.keys import KeyGenerator, with_generated_key
-from primacy.engines.sqlite.storage.merge.local_rows import LocalRows, changes_of
-from primacy.engines.sqlite.storage.merge.messages import Join, Operation
+from primacy.engines.sqlite.storage.merge.local_rows import LocalRows, RowChange, changes_of
+from primacy.engines.sqlite.storage.merge.messages import (
+    CreateTable,
+    Define,
+    InsertRow,
+    Join,
+    Operation,
+    Rename,
+)
 from primacy.engines.sqlite.storage.merge.metadata import ORIGINS, Metadata
+from primacy.engines.sqlite.storage.merge.rows import Instance
 from primacy.engines.sqlite.storage.merge.schema_changes import (
     SchemaChanges,
     object_operation,
     table_operation,
 )
 from primacy.engines.sqlite.storage.merge.stamps import ORIGIN_MAX, Positions, next_stamp
+from primacy.engines.sqlite.storage.merge.visibility import Visibility
+from primacy.engines.sqlite.storage.merge.withheld import WithheldRows, dropped_name
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import SITE
 from primacy.engines.sqlite.storage.statements import Facts, Plan
 from primacy.errors import Rejected
+from primacy.runtime.features import FeatureGate
 
 MESSAGE_BYTES = 128 << 10
 """A transaction continues in another message once its operations exceed this size."""
@@ -49,10 +67,12 @@ class LinkedWriter:
         *,
         define: Callable[[str], None],
         wall_s: Callable[[], float],
+        gate: FeatureGate | None,
     ) -> None:
-        self.metadata = Metadata(connection, recording, wall_s)
+        self.metadata = Metadata(connection, recording, wall_s, gate)
         self.keys = KeyGenerator(self.metadata, rules, self.refresh)
-        self.schema = SchemaChanges(self.metadata, self._define_remote)
+        self.visibility = Visibility(self.metadata, WithheldRows(self.metadata, define))
+        self.schema = SchemaChanges(self.metadata, self.visibility, self._define_remote)
         self.rules, self.define = rules, define
         self._recording, self._capture = recording, recording.capture
         self._rows = LocalRows(self.metadata)
@@ -71,6 +91,7 @@ class LinkedWriter:
     def on_rollback(self) -> None:
         self._is_stale = True
         self._rows.corrections.clear()
+        self.visibility.forget()
 
     def on_cut(self, mark: int) -> None:
         while self._handled[-1] > mark:
@@ -138,10 +159,47 @@ class LinkedWriter:
             check_objects(connection, self._recording.schema, after - before)
             found = table_operation(schema, self._recording.schema)
             operation, definition = found or (object_operation(before, after), "")
-            if operation is not None:
-                self.schema.record(operation, self.publish(operation), definition)
-                for rule in self.schema.inherited_rules(operation):
-                    self.schema.record(rule, self.publish(rule))
+            if operation is None:
+                return
+            if isinstance(operation, CreateTable | Define):
+                self._check_upgraded(after - before)
+            self.schema.record(operation, self.publish(operation), definition)
+            for rule in self.schema.inherited_rules(operation):
+                self.schema.record(rule, self.publish(rule))
+            if isinstance(operation, Rename) and operation.column is None and operation.new:
+                self._carry_over(fold(operation.new))
+            self.settle()
+
+    def _check_upgraded(self, objects: set[SchemaObject]) -> None:
+        """Refuse a constraint that would stop the links of a site with an earlier release."""
+        if has_secondary_key(self.metadata.connection, objects):
+            self.metadata.require_level()
+            if older := self.metadata.older_sites():
+                raise Rejected(
+                    "a UNIQUE constraint needs feature level 4 at all linked sites, and these do "
+                    f"not have it: {', '.join(older)}",
+                    hint="Upgrade every node there, or remove the link.",
+                )
+
+    def _carry_over(self, name: str) -> None:
+        """A rebuilt table takes over the withheld rows, which its client could not copy."""
+        metadata, withheld = self.metadata, self.visibility.withheld
+        if (table := metadata.table(name)) is None:
+            return
+        for row in withheld.rows_of(dropped_name(name)):
+            record = metadata.conflict(withheld.conflict_of(*row) or 0)
+            key, values = row[1], withheld.stored_values(*row) or {}
+            is_same_key = list(map(fold, record.key)) == list(map(fold, table.key_names))
+            if not is_same_key or table.read(metadata.execute, key) is not None:
+                continue
+            if lost := {it: value for it, value in values.items() if it not in table.spelling}:
+                reason = "the column was dropped while the row was withheld"
+                metadata.keep_loss(table.table.name, table.named_key(key), lost, 0, reason)
+            values = table.with_defaults(values)
+            stamp = self.publish(InsertRow(name, key, values, is_pinned=True))
+            metadata.save_instances(name, key, [Instance(stamp, pinned_before=stamp + 1)])
+            withheld.take_over(table, key)
+            self.visibility.take_out(table, key, values)
 
     # For the requests of links.
 
@@ -190,10 +248,39 @@ class LinkedWriter:
         self._end_message(stamp, seen, [msgspec.Raw(encode(operation))])
         return stamp
 
+    def stamp_own(self, change: RowChange) -> None:
+        """Publish a change that a request has made, as if a client had made it."""
+        stamp, seen = self._begin_message()
+        self._end_message(stamp, seen, [msgspec.Raw(encode(self._rows.stamp(change, stamp)))])
+        if self._rows.corrections.written_bytes:
+            self._rows.correct()
+
+    def settle(self) -> None:
+        """Decide again on the withheld rows that local changes affect."""
+        metadata, visibility = self.metadata, self.visibility
+        visibility.due_tables &= metadata.withholding
+        if visibility.due or visibility.due_tables:
+            with enforcement.suspended(metadata.connection, self._recording.schema.enforced):
+                for operation in visibility.settle_locally():
+                    self.publish(operation)
+
+    def _watched(self, changes: Iterator[RowChange]) -> Iterator[RowChange]:
+        """Note what the changes mean for withheld rows. An insert replaces one that has its key."""
+        withheld = self.visibility.withheld
+        for change in changes:
+            table, key, old, _ = change
+            if old is None and withheld.conflict_of(table.name, key) is not None:
+                withheld.remove(table.name, key, loss="a new row has replaced the withheld one")
+                yield table, key, {}, None
+            self.visibility.touch(table, key)
+            yield change
+
     def _stamp_rows(self) -> None:
         operations: list[msgspec.Raw] = []
         size_bytes, stamp, seen = 0, 0, self.metadata.positions
-        for change in changes_of(self._capture.events_since(self._handled[-1]), self.metadata):
+        changes = changes_of(self._capture.events_since(self._handled[-1]), self.metadata)
+        is_withholding = bool(self.metadata.withholding)
+        for change in self._watched(changes) if is_withholding else changes:
             if not operations:
                 stamp, seen = self._begin_message()
             data = encode(self._rows.stamp(change, stamp))
@@ -206,6 +293,8 @@ class LinkedWriter:
             self._end_message(stamp, seen, operations)
         if self._rows.corrections.written_bytes:
             self._rows.correct()
+        if is_withholding:
+            self.settle()
 
     def _begin_message(self) -> tuple[int, Positions]:
         metadata = self.metadata
@@ -234,4 +323,7 @@ class LinkedWriter:
         before = objects_of(connection.execute)
         with self.rules.as_caller(Caller.CLIENT):
             self.define(sql)
-        check_objects(connection, self._recording.schema, objects_of(connection.execute) - before)
+        added = objects_of(connection.execute) - before
+        check_objects(connection, self._recording.schema, added)
+        if not self.metadata.has_level and has_secondary_key(connection, added):
+            self.metadata.require_level()

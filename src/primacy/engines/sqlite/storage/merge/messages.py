@@ -24,6 +24,10 @@ class MergeStopped(Rejected):
         self.reason = reason
 
 
+class NotRestorable(Rejected):
+    """A withheld row still cannot be stored. Nothing was changed."""
+
+
 def not_linked() -> Rejected:
     return Rejected(
         "this cluster is not a linked site",
@@ -61,6 +65,8 @@ class InsertRow(Packed, tag=0):
     key: Key
     values: Values
     rules: dict[str, str] = {}
+    is_pinned: bool = False
+    """It carries a withheld row over into a rebuilt table."""
 
 
 class UpdateRow(Packed, tag=1):
@@ -117,7 +123,15 @@ class Join(Packed, tag=8):
     site: str
 
 
-RowOperation = InsertRow | UpdateRow | DeleteRow
+class PinRow(Packed, tag=9):
+    """Keeps a row withheld until it has a write with a stamp of at least `before`."""
+
+    table: str
+    key: Key
+    before: int
+
+
+RowOperation = InsertRow | UpdateRow | DeleteRow | PinRow
 SchemaOperation = CreateTable | AddColumn | Rename | Define | SetRule
 Operation = RowOperation | SchemaOperation | Join
 
@@ -151,7 +165,23 @@ class ClearConflicts(Packed, tag=23):
     through_id: int
 
 
-Request = Enable | Disable | Apply | SetRule | ClearConflicts
+class Restore(Packed, tag=24):
+    conflict: int
+    values: Values
+
+
+class Discard(Packed, tag=25):
+    conflict: int
+
+
+class NotePeer(Packed, tag=26):
+    """Records whether a linked site runs a release that cannot withhold rows."""
+
+    site: str
+    is_older: bool
+
+
+Request = Enable | Disable | Apply | SetRule | ClearConflicts | Restore | Discard | NotePeer
 
 
 class Question(Packed):
@@ -166,7 +196,7 @@ class Question(Packed):
 
 
 class Reply(Packed):
-    """If there are `questions` or the merge has `stopped`, nothing was applied."""
+    """If there are `questions` or the merge or restore has `stopped`, nothing was applied."""
 
     count: int = 0
     questions: list[bytes] = []
@@ -185,3 +215,6 @@ class ConflictRecord(msgspec.Struct, kw_only=True):
     losing: Values
     winning_site: str = ""
     winning: Values | None = None
+    reason: str = ""
+    is_withheld: bool = False
+    """`losing` is the whole row as it is now, and it can be restored."""

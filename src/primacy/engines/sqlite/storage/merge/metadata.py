@@ -13,14 +13,21 @@ from primacy.engines.sqlite.storage.images import encode
 from primacy.engines.sqlite.storage.merge import rules
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
 from primacy.engines.sqlite.storage.merge.definitions import fold
-from primacy.engines.sqlite.storage.merge.messages import ConflictRecord, Key, Packed
+from primacy.engines.sqlite.storage.merge.messages import ConflictRecord, Key, Packed, Values
+from primacy.engines.sqlite.storage.merge.references import References
 from primacy.engines.sqlite.storage.merge.rows import Instance
 from primacy.engines.sqlite.storage.merge.stamps import Positions, origin_of
 from primacy.engines.sqlite.storage.recorder import ChangeRecorder
 from primacy.engines.sqlite.storage.schema import OWN, SITE
+from primacy.runtime.features import FeatureGate, Level
 
 ORIGINS, VERSIONS, SETTINGS = f"{SITE}_origins", f"{SITE}_versions", f"{SITE}_settings"
 RENAMES, CONFLICTS = f"{SITE}_renames", f"{SITE}_conflicts"
+WITHHELD = f"{SITE}_withheld"
+"""Created at feature level 4. Its presence also tells other sites that this one has that level."""
+
+OLDER_SITE = "older site"
+"""The kind of setting that names a linked site which cannot withhold rows."""
 
 TABLES = {
     ORIGINS: "(origin INTEGER PRIMARY KEY, site, stamp, last_key)",
@@ -38,6 +45,8 @@ _LOAD = f"SELECT data FROM {VERSIONS} WHERE tbl = +? AND key = +? ORDER BY part"
 """Without the plus signs, SQLite would compile this query again for each new parameter."""
 _SAVE = f"INSERT INTO {VERSIONS} VALUES(?, ?, ?, ?) ON CONFLICT DO UPDATE SET data = excluded.data"
 _FORGET = f"DELETE FROM {VERSIONS} WHERE tbl = ? AND key = ?"
+_SAVE_CONFLICT = f"""INSERT INTO {CONFLICTS} VALUES(?1, ?2, ?3, ?4)
+ON CONFLICT DO UPDATE SET tbl = ?3, data = ?4"""
 _decode_instances = msgspec.msgpack.Decoder(list[Instance]).decode
 
 
@@ -51,14 +60,21 @@ class PastRename(Packed):
     definition: str
     stamps: list[int]
     """A writer that has seen any of these no longer means this object by the old name."""
+    is_contested: bool = False
+    """Two sites chose different names. A third concurrent rename could not be ordered with them."""
 
 
 class Metadata:
     """Access to the site's tables on the writer's connection. The caller must be `Caller.OWN`."""
 
     def __init__(
-        self, connection: apsw.Connection, recording: ChangeRecorder, wall_s: Callable[[], float]
+        self,
+        connection: apsw.Connection,
+        recording: ChangeRecorder,
+        wall_s: Callable[[], float],
+        gate: FeatureGate | None,
     ) -> None:
+        self._gate = gate
         self.connection, self.recording, self.wall_s = connection, recording, wall_s
         self.execute = connection.cursor().execute
         self.name, self.origin, self.lineage = "", 0, ""
@@ -66,7 +82,10 @@ class Metadata:
         self.sites: dict[int, str] = {}
         self.renames: list[PastRename] = []
         self.rules: dict[tuple[str, str], str] = {}
+        self.withholding: set[str] = set()
+        """The tables that may have withheld rows."""
         self._tables: dict[str, LinkedTable | None] = {}
+        self._references: References | None = None
 
     def load(self) -> None:
         identity = self.execute(f"SELECT name, origin, lineage FROM {SITE}").get
@@ -77,6 +96,37 @@ class Metadata:
         renames = self.execute(f"SELECT data FROM {RENAMES} ORDER BY id")
         self.renames = [msgspec.msgpack.decode(data, type=PastRename) for (data,) in renames]
         self.load_rules()
+        self.withholding.clear()
+        name, following = "", f"SELECT min(tbl) FROM {WITHHELD} WHERE tbl > +?"
+        while self.has_withheld_table and (name := self.execute(following, (name,)).get):
+            self.withholding.add(name)
+
+    @property
+    def has_withheld_table(self) -> bool:
+        return WITHHELD in self.recording.schema.tables
+
+    @property
+    def has_level(self) -> bool:
+        """Whether all nodes of this site can withhold rows."""
+        return self._gate is None or self.has_withheld_table or self._gate.allows(Level.V4)
+
+    def require_level(self) -> None:
+        if self._gate is not None and not self.has_level:
+            self._gate.require(Level.V4, "a UNIQUE constraint at a linked site")
+
+    def older_sites(self) -> list[str]:
+        found = self.execute(f"SELECT name FROM {SETTINGS} WHERE kind = ?", (OLDER_SITE,))
+        return [name for (name,) in found]
+
+    def may_withhold(self) -> bool:
+        """Whether all sites are known to withhold a row that their schema cannot store."""
+        return self.has_level and not self.older_sites()
+
+    @property
+    def references(self) -> References:
+        if self._references is None:
+            self._references = References(self.connection)
+        return self._references
 
     def load_rules(self) -> None:
         rows = self.execute(f"SELECT name, col, value FROM {SETTINGS} WHERE kind = 'rule'")
@@ -87,6 +137,7 @@ class Metadata:
 
     def forget_tables(self) -> None:
         self._tables.clear()
+        self._references = None
 
     def table(self, name: str) -> LinkedTable | None:
         """An application's table, by its name in any case."""
@@ -136,6 +187,10 @@ class Metadata:
         self.save_instances(table, key, [])
         return _decode_instances(b"".join(data for (data,) in parts))
 
+    def read_instances(self, table: str, key: Key) -> list[Instance]:
+        data = b"".join(data for (data,) in self.execute(_LOAD, (table, encode(key))))
+        return _decode_instances(data) if data else [Instance(0)]
+
     def save_instances(self, table: str, key: Key, instances: list[Instance]) -> None:
         if not instances:
             self.execute(_FORGET, (table, encode(key)))
@@ -152,11 +207,35 @@ class Metadata:
             yield tuple(msgspec.msgpack.decode(after))
 
     def keep_conflict(self, record: ConflictRecord) -> None:
-        count = f"UPDATE {SITE} SET conflicts = conflicts + 1 RETURNING conflicts"
-        record.id, record.time_s = self.execute(count).get, self.wall_s()
+        """Store a new record, or replace the one that has its id."""
+        if record.id:
+            self.execute(f"DELETE FROM {CONFLICTS} WHERE id = ? AND part > 0", (record.id,))
+        else:
+            count = f"UPDATE {SITE} SET conflicts = conflicts + 1 RETURNING conflicts"
+            record.id, record.time_s = self.execute(count).get, self.wall_s()
         for part, data in _parts(encode(record)):
-            row = (record.id, part, fold(record.table), data)
-            self.execute(f"INSERT INTO {CONFLICTS} VALUES(?, ?, ?, ?)", row)
+            self.execute(_SAVE_CONFLICT, (record.id, part, fold(record.table), data))
+
+    def keep_loss(self, table: str, key: Values, lost: Values, stamp: int, reason: str) -> None:
+        """Record a write that a concurrent schema change has made void."""
+        site = self.site_of(stamp)
+        self.keep_conflict(
+            ConflictRecord(
+                kind="schema", table=table, key=key, losing_site=site, losing=lost, reason=reason
+            )
+        )
+
+    def conflict(self, number: int) -> ConflictRecord:
+        parts = self.execute(f"SELECT data FROM {CONFLICTS} WHERE id = ? ORDER BY part", (number,))
+        return msgspec.msgpack.decode(b"".join(data for (data,) in parts), type=ConflictRecord)
+
+    def delete_conflicts(self, where: str, number: int) -> int:
+        """Delete the records that meet a condition with one parameter, and return their count."""
+        self.execute(f"DELETE FROM {CONFLICTS} WHERE part > 0 AND {where}", (number,))
+        self.execute(f"DELETE FROM {CONFLICTS} WHERE {where}", (number,))
+        count = self.connection.changes()
+        self.execute(f"UPDATE {SITE} SET cleared = cleared + ?", (count,))
+        return count
 
 
 def _parts(data: bytes) -> Iterator[tuple[int, bytes]]:

@@ -3,15 +3,17 @@
 from functools import partial
 from hashlib import sha256
 
-from primacy.engines.sqlite.storage.images import Cell, encode, quoted
+import apsw
+
+from primacy.engines.sqlite.storage.images import Cell, encode
 from primacy.engines.sqlite.storage.merge import rules
-from primacy.engines.sqlite.storage.merge.catalog import LinkedTable, Reference, references_of
-from primacy.engines.sqlite.storage.merge.definitions import fold
+from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
 from primacy.engines.sqlite.storage.merge.messages import (
     ConflictRecord,
     DeleteRow,
     InsertRow,
     Key,
+    MergeStopped,
     Message,
     Question,
     RowOperation,
@@ -19,8 +21,10 @@ from primacy.engines.sqlite.storage.merge.messages import (
     Values,
 )
 from primacy.engines.sqlite.storage.merge.metadata import Metadata
-from primacy.engines.sqlite.storage.merge.rows import RowState, Version, new_instance
+from primacy.engines.sqlite.storage.merge.orphans import Orphans
+from primacy.engines.sqlite.storage.merge.rows import Instance, RowState, Version, new_instance, pin
 from primacy.engines.sqlite.storage.merge.stamps import seconds_of
+from primacy.engines.sqlite.storage.merge.visibility import ROW_ERRORS, Visibility, is_collision
 
 QUESTION_BYTES_MAX = 2 << 20
 """Once a reply has this much, further questions wait for the next attempt."""
@@ -29,42 +33,70 @@ QUESTION_BYTES_MAX = 2 << 20
 class RemoteRows:
     """Merges one batch. If `questions` remain at its end, the batch must be rolled back."""
 
-    def __init__(self, metadata: Metadata, answers: dict[bytes, Cell]) -> None:
+    def __init__(
+        self, metadata: Metadata, visibility: Visibility, answers: dict[bytes, Cell]
+    ) -> None:
         self._metadata, self._answers = metadata, answers
+        self._visibility, self._withheld = visibility, visibility.withheld
+        self.orphans = Orphans(metadata)
+        self._is_withheld = self._has_answer = False
+        """Whether the row being merged is withheld, and whether a callback gave it a value."""
         self._execute = metadata.execute
         self.questions: list[bytes] = []
         self._question_bytes = 0
 
     def merge(self, table: LinkedTable, operation: RowOperation, message: Message) -> None:
+        key, self._has_answer = operation.key, False
         if isinstance(operation, InsertRow):
-            self._insert(table, operation, message)
-            return
-        state = self._load(table, operation.key)
-        if isinstance(operation, UpdateRow):
-            self._update(table, operation, message, state)
+            instances = self._insert(table, operation, message)
         else:
-            self._delete(table, operation.key, message, state)
-        self._metadata.save_instances(table.name, operation.key, state.instances)
-
-    def _load(self, table: LinkedTable, key: Key) -> RowState:
-        rows = self._execute(table.select, key).fetchall()
-        if not rows:
-            return RowState([], {})
-        values = dict(zip(table.columns.values(), rows[0], strict=False))
-        return RowState(self._metadata.take_instances(table.name, key), values)
-
-    def _insert(self, table: LinkedTable, insert: InsertRow, message: Message) -> None:
-        key, values = insert.key, table.with_defaults(insert.values)
-        instances = [new_instance(message.stamp, values, insert.rules)]
-        self._execute(table.insert, (*key, *values.values()))
-        if not self._metadata.connection.changes():
             state = self._load(table, key)
-            state.insert(instances[0], values)
-            merged = self._compute(table, key, state, list(values))
-            self._keep_losers("insert_insert", table, key, state, merged, stamp=message.stamp)
-            self._write(table, key, merged)
+            if isinstance(operation, UpdateRow):
+                self._update(table, operation, message, state)
+            elif isinstance(operation, DeleteRow):
+                self._delete(table, key, message, state)
+            else:
+                pin(state.observed(message.seen), operation.before)
+                self._visibility.due.add((table.name, key))
             instances = state.instances
         self._metadata.save_instances(table.name, key, instances)
+        if self._metadata.withholding:
+            self._visibility.touch(table, key)
+
+    def _load(self, table: LinkedTable, key: Key) -> RowState:
+        values = table.read(self._execute, key)
+        self._is_withheld = values is None
+        if values is None and (values := self._withheld.values_of(table, key)) is None:
+            return RowState([], {})
+        if table.name in self._metadata.references.with_other_keys:
+            self.orphans.note_parent(table, key, values)
+        return RowState(self._metadata.take_instances(table.name, key), values)
+
+    def _insert(self, table: LinkedTable, insert: InsertRow, message: Message) -> list[Instance]:
+        key, values = insert.key, table.with_defaults(insert.values)
+        instances = [new_instance(message.stamp, values, insert.rules)]
+        if insert.is_pinned:
+            pin(instances, message.stamp + 1)
+            self._visibility.due_tables |= self._metadata.withholding
+        elif self._withheld.conflict_of(table.name, key) is None:
+            try:
+                self._execute(table.insert, (*key, *values.values()))
+            except ROW_ERRORS as error:
+                self._check_error(error)
+            else:
+                if self._metadata.connection.changes():
+                    return instances
+        state = self._load(table, key)
+        if not state.instances:
+            if insert.is_pinned:
+                self._withheld.take_over(table, key)
+            self._visibility.take_out(table, key, values)
+            return instances
+        state.insert(instances[0], values)
+        merged = self._compute(table, key, state, list(values))
+        self._keep_losers("insert_insert", table, key, state, merged, stamp=message.stamp)
+        self._write(table, key, state, merged)
+        return state.instances
 
     def _update(
         self, table: LinkedTable, update: UpdateRow, message: Message, state: RowState
@@ -78,21 +110,46 @@ class RemoteRows:
             self._keep_losers("update_update", table, key, state, merged, stamp=message.stamp)
             state.compact(computed)
             values = values | merged
-        self._write(table, key, values)
+        self._write(table, key, state, values)
 
     def _delete(self, table: LinkedTable, key: Key, message: Message, state: RowState) -> None:
         if updated := state.unseen_update(message.seen):
             self.keep("delete_update", table, key, (updated, state.values), (message.stamp, None))
         state.delete(message.seen)
         if state.instances:
-            self._write(table, key, self._compute(table, key, state, list(state.values)))
+            self._write(table, key, state, self._compute(table, key, state, list(state.values)))
             state.compact(list(state.values))
+            self._visibility.due.add((table.name, key))  # The remaining instances may be pinned.
+        elif self._is_withheld:
+            self._withheld.remove(table.name, key)
         else:
             self._execute(table.delete, key)
 
-    def _write(self, table: LinkedTable, key: Key, values: Values) -> None:
-        if values:
-            self._execute(table.update(values), (*values.values(), *key))
+    def _write(self, table: LinkedTable, key: Key, state: RowState, values: Values) -> None:
+        if not self._is_withheld:
+            try:
+                if values:
+                    self._execute(table.update(values), (*values.values(), *key))
+            except ROW_ERRORS as error:
+                self._check_error(error)
+            else:
+                return
+        self._visibility.take_out(table, key, state.values | values)
+
+    def _check_error(self, error: Exception) -> None:
+        """Raise the error unless all sites withhold the row because of it."""
+        if is_collision(error):
+            return
+        is_callbacks = self._has_answer and isinstance(error, apsw.ConstraintError)
+        is_local = str(error).startswith(("no such ", "unknown function"))
+        if is_callbacks or is_local or not self._metadata.may_withhold():
+            raise MergeStopped(
+                "callback" if is_callbacks else "schema",
+                f"a row from another site cannot be stored: {error}",
+                hint="Correct the callback."
+                if is_callbacks
+                else "Run the same release, with the same SQL functions, at all sites.",
+            ) from error
 
     def _compute(self, table: LinkedTable, key: Key, state: RowState, columns: list[str]) -> Values:
         resolve = partial(self._resolve, table, key)
@@ -113,6 +170,7 @@ class RemoteRows:
             )
         )
         if (digest := sha256(question).digest()) in self._answers:
+            self._has_answer = True
             return self._answers[digest]
         if self._question_bytes < QUESTION_BYTES_MAX:
             self.questions.append(question)
@@ -147,53 +205,13 @@ class RemoteRows:
         winner: tuple[int, Values | None] = (0, None),
     ) -> None:
         """Record a conflict. Each side is a stamp and the values written."""
-
-        def spelled(values: Values) -> Values:
-            return {table.spelling.get(name, name): value for name, value in values.items()}
-
         record = ConflictRecord(
             kind=kind,
             table=table.table.name,
             key=table.named_key(key),
             losing_site=self._metadata.site_of(loser[0]),
-            losing=spelled(loser[1]),
+            losing=table.spelled(loser[1]),
             winning_site=self._metadata.site_of(winner[0]),
-            winning=winner[1] and spelled(winner[1]),
+            winning=winner[1] and table.spelled(winner[1]),
         )
         self._metadata.keep_conflict(record)
-
-    def keep_orphans(self, operations: list[RowOperation]) -> None:
-        """Record the rows that these operations have left without a parent."""
-        for reference in references_of(self._metadata.connection):
-            child, parent = map(self._metadata.table, reference[:2])
-            if child is None or parent is None:
-                continue
-            by_child, by_parent = _orphan_queries(reference, child)
-            columns = set(map(fold, reference.columns.values()))
-            orphans: dict[Key, None] = {}
-            for each in operations:
-                if isinstance(each, DeleteRow):
-                    if each.table == parent.name:
-                        orphans |= dict.fromkeys(self._execute(by_parent, each.key))
-                elif each.table == child.name and (
-                    isinstance(each, InsertRow) or not columns.isdisjoint(each.values)
-                ):
-                    orphans |= dict.fromkeys(self._execute(by_child, each.key))
-            for key in orphans:
-                row = self._execute(child.select, key).fetchall()[0]
-                values = dict(zip(child.columns.values(), row, strict=False))
-                self.keep("foreign_key", child, key, (0, values))
-
-
-def _orphan_queries(reference: Reference, child: LinkedTable) -> tuple[str, str]:
-    """Queries for the keys of orphans, given the child's key or the parent's."""
-    pairs = [(quoted(theirs), quoted(ours)) for theirs, ours in reference.columns.items()]
-    joined = " AND ".join(f"p.{theirs} = c.{ours}" for theirs, ours in pairs)
-    query = (
-        f"SELECT {', '.join(map(quoted, child.key_names))} FROM {quoted(child.name)} AS c "
-        f"WHERE NOT EXISTS (SELECT 1 FROM {quoted(reference.parent)} AS p WHERE {joined})"
-    )
-    return (
-        f"{query} AND {child.where}" + "".join(f" AND {ours} NOT NULL" for _, ours in pairs),
-        query + "".join(f" AND {ours} = ?" for _, ours in pairs),
-    )

@@ -8,9 +8,13 @@ from typing import assert_never
 import msgspec
 
 from primacy.engines.sqlite.storage.images import Params, encode, quoted
-from primacy.engines.sqlite.storage.merge import rules
+from primacy.engines.sqlite.storage.merge import review, rules
 from primacy.engines.sqlite.storage.merge.batch import Batch
-from primacy.engines.sqlite.storage.merge.catalog import check_objects, objects_of
+from primacy.engines.sqlite.storage.merge.catalog import (
+    check_objects,
+    has_secondary_key,
+    objects_of,
+)
 from primacy.engines.sqlite.storage.merge.checksums import table_checksums
 from primacy.engines.sqlite.storage.merge.definitions import fold, normalized
 from primacy.engines.sqlite.storage.merge.linked_writer import LinkedWriter
@@ -18,16 +22,26 @@ from primacy.engines.sqlite.storage.merge.messages import (
     Apply,
     ClearConflicts,
     Disable,
+    Discard,
     Enable,
     MergeStopped,
+    NotePeer,
+    NotRestorable,
     Reply,
     Request,
+    Restore,
     SetRule,
     not_linked,
 )
-from primacy.engines.sqlite.storage.merge.metadata import CONFLICTS, TABLES, Metadata
+from primacy.engines.sqlite.storage.merge.metadata import (
+    OLDER_SITE,
+    SETTINGS,
+    TABLES,
+    WITHHELD,
+    Metadata,
+)
 from primacy.engines.sqlite.storage.merge.stamps import ORIGIN_MAX
-from primacy.engines.sqlite.storage.schema import SITE
+from primacy.engines.sqlite.storage.schema import OWN, SITE
 from primacy.errors import Rejected
 
 COMPARED_BYTES_MAX = 64 << 20
@@ -66,19 +80,20 @@ def _dispatch(writer: LinkedWriter, request: Request) -> Reply:
         case Enable():
             _enable(writer, request)
         case Disable():
-            writer.keys.drop_triggers()
-            for name in TABLES if writer.is_enabled else ():
-                writer.define(f"DROP TABLE {name}")
+            _disable(writer)
         case SetRule():
             rule = _checked_rule(metadata, request)
             writer.schema.record(rule, writer.publish(rule))
             _check_values(metadata, rule)
         case ClearConflicts():
-            last, cleared = metadata.execute(f"SELECT conflicts, cleared FROM {SITE}").get
-            through = max(cleared, min(last, request.through_id))
-            metadata.execute(f"DELETE FROM {CONFLICTS} WHERE id <= ?", (through,))
-            metadata.execute(f"UPDATE {SITE} SET cleared = ?", (through,))
-            return Reply(through - cleared)
+            return Reply(_clear_conflicts(metadata, request.through_id))
+        case Restore():
+            return _restore(writer, request)
+        case Discard():
+            review.discard(writer, request.conflict)
+            return Reply(1)
+        case NotePeer():
+            _note_peer(writer, request)
         case _:
             assert_never(request)
     return Reply()
@@ -89,7 +104,7 @@ def _apply(writer: LinkedWriter, request: Apply) -> Reply:
     mark = metadata.recording.mark()
     metadata.execute("SAVEPOINT _primacy_m")
     try:
-        reply = Batch(metadata, writer.schema, request).apply()
+        reply = Batch(metadata, writer.schema, writer.visibility, request).apply()
     except MergeStopped as error:
         reply = Reply(stopped=(error.reason, error.what, error.hint))
     if reply.stopped or reply.questions:
@@ -99,6 +114,49 @@ def _apply(writer: LinkedWriter, request: Apply) -> Reply:
     return reply
 
 
+def _restore(writer: LinkedWriter, request: Restore) -> Reply:
+    try:
+        return Reply(review.restore(writer, request.conflict, request.values))
+    except NotRestorable as error:
+        return Reply(stopped=("schema", error.what, error.hint))
+
+
+def _clear_conflicts(metadata: Metadata, through_id: int) -> int:
+    """The records of withheld rows remain, because they hold the rows."""
+    if not metadata.has_withheld_table:
+        return metadata.delete_conflicts("id <= ?", through_id)
+    dropped = f"DELETE FROM {WITHHELD} WHERE conflict <= ? AND tbl GLOB '{OWN}*'"
+    metadata.execute(dropped, (through_id,))
+    where = f"id <= ? AND id NOT IN (SELECT conflict FROM {WITHHELD})"
+    return metadata.delete_conflicts(where, through_id)
+
+
+def _note_peer(writer: LinkedWriter, request: NotePeer) -> None:
+    metadata = writer.metadata
+    writer.visibility.withheld.create_table()
+    if request.is_older:
+        metadata.put_setting(OLDER_SITE, request.site, "", "", 0)
+    else:
+        forget = f"DELETE FROM {SETTINGS} WHERE kind = ? AND name = ?"
+        metadata.execute(forget, (OLDER_SITE, request.site))
+
+
+def _disable(writer: LinkedWriter) -> None:
+    metadata = writer.metadata
+    writer.keys.drop_triggers()
+    if metadata.has_withheld_table:
+        count = f"SELECT count(*) FROM {WITHHELD} WHERE tbl NOT GLOB '{OWN}*'"
+        if withheld := metadata.execute(count).get:
+            raise Rejected(
+                f"this site has withheld rows ({withheld}), which it would lose with its links",
+                hint="Restore or discard them first; see `primacy conflicts list --withheld`.",
+            )
+        writer.define(f"DROP TABLE {WITHHELD}")
+        metadata.withholding.clear()
+    for name in TABLES if writer.is_enabled else ():
+        writer.define(f"DROP TABLE {name}")
+
+
 def _enable(writer: LinkedWriter, request: Enable) -> None:
     metadata, identity = writer.metadata, (request.name, request.lineage)
     if not writer.is_enabled:
@@ -106,6 +164,8 @@ def _enable(writer: LinkedWriter, request: Enable) -> None:
         for name, definition in TABLES.items():
             writer.define(f"CREATE TABLE {name}{definition}")
         metadata.execute(f"INSERT INTO {SITE} VALUES('', 0, '', ?, 0, 0)", (baseline,))
+        if metadata.has_level:
+            writer.visibility.withheld.create_table()
         metadata.load()
     elif metadata.execute(f"SELECT name, lineage FROM {SITE} WHERE origin").get == identity:
         return
@@ -125,6 +185,8 @@ def _check_contents(metadata: Metadata) -> str:
     connection, schema = metadata.connection, metadata.recording.schema
     objects = objects_of(connection.execute)
     check_objects(connection, schema, objects)
+    if has_secondary_key(connection, objects):
+        metadata.require_level()
     for table in filter(None, map(metadata.table, schema.tables)):
         if table.table.map.alias is None:
             odd = (f"typeof({quoted(each)}) IN ('null', 'real')" for each in table.key_names)

@@ -6,7 +6,7 @@ operations commute on this state, and the row's values are a function of the sta
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import assert_never
 
 from primacy.engines.sqlite.storage.images import Cell
@@ -83,6 +83,8 @@ class Instance(Packed):
     """A bare stamp abbreviates a single plain version whose value is in the table. A column that
     is left out has the stamp of the insert."""
     updated: int = 0
+    pinned_before: int = 0
+    """The instance is pinned while all its writes have smaller stamps."""
 
 
 Resolver = Callable[[str, list[Version]], Cell]
@@ -101,6 +103,24 @@ def new_instance(stamp: int, values: Values, column_rules: dict[str, str]) -> In
             content = rules.parse_set(value) if rule == rules.SET else value
             instance.columns[column] = Register([Version(stamp, content, rule)])
     return instance
+
+
+def pin(instances: list[Instance], before: int) -> None:
+    for each in instances:
+        each.pinned_before = max(each.pinned_before, before)
+
+
+def is_pinned(instances: Sequence[Instance]) -> bool:
+    """Whether a row stays withheld even if nothing is in its way."""
+    return all(max(each.inserted, each.updated) < each.pinned_before for each in instances)
+
+
+def last_write(instances: list[Instance], columns: Sequence[str] = ()) -> int:
+    """The stamp of the latest write to one of these columns or, without them, to the row."""
+    if not columns:
+        return max(max(each.inserted, each.updated) for each in instances)
+    found = (each.columns.get(column, each.inserted) for each in instances for column in columns)
+    return max(each if isinstance(each, int) else each.versions[-1].stamp for each in found)
 
 
 class RowState:

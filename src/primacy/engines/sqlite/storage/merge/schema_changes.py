@@ -8,8 +8,6 @@ writer meant.
 from collections.abc import Callable
 from typing import assert_never
 
-import apsw
-
 from primacy.engines.sqlite.storage.images import quoted
 from primacy.engines.sqlite.storage.merge.catalog import LinkedTable, SchemaObject
 from primacy.engines.sqlite.storage.merge.definitions import (
@@ -23,7 +21,6 @@ from primacy.engines.sqlite.storage.merge.definitions import (
 )
 from primacy.engines.sqlite.storage.merge.messages import (
     AddColumn,
-    ConflictRecord,
     CreateTable,
     Define,
     MergeStopped,
@@ -34,11 +31,14 @@ from primacy.engines.sqlite.storage.merge.messages import (
     Values,
 )
 from primacy.engines.sqlite.storage.merge.metadata import SETTINGS, VERSIONS, Metadata, PastRename
-from primacy.engines.sqlite.storage.merge.stamps import has_seen
+from primacy.engines.sqlite.storage.merge.objects import Objects
+from primacy.engines.sqlite.storage.merge.renames import COPY_AGAIN, Renames
+from primacy.engines.sqlite.storage.merge.translation import Renaming, translated_column
+from primacy.engines.sqlite.storage.merge.visibility import Visibility
 from primacy.engines.sqlite.storage.schema import OWN, Schema
 from primacy.errors import Rejected
 
-COPY_AGAIN = "Replace one of the two sites with a new copy of the other."
+_DROPPED = "a table or column that it needs was dropped or rebuilt"
 
 _FORMER_RULE = "former rule"
 """The kind of setting that keeps the rules of a dropped table."""
@@ -88,8 +88,12 @@ def object_operation(before: set[SchemaObject], after: set[SchemaObject]) -> Def
 class SchemaChanges:
     """Keeps the metadata in step with the schema. `define` runs and logs one statement."""
 
-    def __init__(self, metadata: Metadata, define: Callable[[str], None]) -> None:
-        self._metadata, self._define = metadata, define
+    def __init__(
+        self, metadata: Metadata, visibility: Visibility, define: Callable[[str], None]
+    ) -> None:
+        self._metadata, self._visibility, self._define = metadata, visibility, define
+        self.renames = Renames(metadata)
+        self._objects = Objects(metadata, visibility, define)
 
     def record(self, operation: SchemaOperation, stamp: int, definition: str = "") -> None:
         """Update the metadata for an operation that has been carried out."""
@@ -101,6 +105,14 @@ class SchemaChanges:
         elif isinstance(operation, SetRule):
             metadata.put_setting("rule", operation.table, operation.column, operation.rule, stamp)
         metadata.load_rules()
+        self._note_effect(operation)
+
+    def _note_effect(self, operation: SchemaOperation) -> None:
+        """A change to any table can change the order of the tables, and so of withheld rows."""
+        if isinstance(operation, CreateTable | AddColumn | Rename):
+            self._visibility.due_tables |= self._metadata.withholding
+        elif isinstance(operation, Define) and operation.kind == "index":
+            self._visibility.due_tables.add(operation.table)
 
     def inherited_rules(self, operation: SchemaOperation) -> list[SetRule]:
         """The rules that a rebuilt table takes over, when it gets the name of the dropped one."""
@@ -116,94 +128,82 @@ class SchemaChanges:
             if column in ("", *table.spelling) and (table.name, column) not in metadata.rules
         ]
 
-    def current_name(self, parent: str | None, name: str, message: Message) -> str | None:
-        """What a message's table, or a column of `parent`, is called here. None if dropped."""
-        path = self._unseen(parent, name, message)
-        return path[-1].new if path else name
-
-    def table_of(self, name: str, message: Message) -> LinkedTable | None:
-        """The table that a message means. None if it has been dropped."""
-        current = self.current_name(None, name, message) if self._metadata.renames else name
-        if current is None:
-            return None
-        if (table := self._metadata.table(current)) is None:
-            raise MergeStopped("schema", f"this site has no table {current}", hint=COPY_AGAIN)
-        return table
-
     def merge(self, operation: SchemaOperation, message: Message) -> None:
         match operation:
             case CreateTable():
+                operation.sql = self.renames.with_current_parents(operation.sql, message)
                 self._create_table(operation, message)
             case AddColumn():
-                if table := self.table_of(operation.table, message):
-                    self._add_column(table.name, operation.column, operation.sql, message)
+                self._merge_column(operation, message)
             case Rename():
                 self._rename(operation, message)
             case Define():
-                self._define_object(operation, message)
+                self._objects.merge(
+                    operation, message, self.renames.renamings(operation.sql, message)
+                )
             case SetRule():
-                if table := self.table_of(operation.table, message):
-                    column = self.current_name(table.name, operation.column, message)
-                    if column is not None:
-                        self.record(SetRule(table.name, column, operation.rule), message.stamp)
+                self._set_rule(operation, message)
             case _:
                 assert_never(operation)
+        self._note_effect(operation)
 
-    def keep_loss(self, table: str, key: Values, lost: Values, stamp: int) -> None:
-        site = self._metadata.site_of(stamp)
-        self._metadata.keep_conflict(
-            ConflictRecord(kind="schema", table=table, key=key, losing_site=site, losing=lost)
+    def _set_rule(self, rule: SetRule, message: Message) -> None:
+        table = self.renames.table_of(rule.table, message)
+        column = (
+            None if table is None else self.renames.current_name(table.name, rule.column, message)
         )
+        if table is not None and column is not None:
+            self.record(SetRule(table.name, column, rule.rule), message.stamp)
+        else:
+            self._keep_loss(rule.table, {"column": rule.column}, {"rule": rule.rule}, message)
 
-    def _unseen(self, parent: str | None, name: str | None, message: Message) -> list[PastRename]:
-        """The chain of renames of an object that the message's writer did not know of."""
-        path = []
-        for past in self._metadata.renames:
-            is_about = past.old == name and past.parent == parent
-            if is_about and not any(has_seen(message.seen, each) for each in past.stamps):
-                path.append(past)
-                name = past.new
-        return path
-
-    def _detach(self, path: list[PastRename], message: Message) -> None:
-        """From this message on, these renames do not apply to its writer's names."""
-        for past in path:
-            past.stamps.append(message.stamp)
-        self._metadata.save_renames()
-
-    def _claim(
-        self, parent: str | None, name: str, message: Message, fits: Callable[[str], bool]
-    ) -> str | None:
-        """The name for a new object. It shares the fate of an equal one that had this name here."""
-        while (path := self._unseen(parent, name, message)) and not fits(path[0].definition):
-            self._detach(path[:1], message)
-        for past in [] if path else self._metadata.renames:
-            is_taken = past.new == name and past.parent == parent
-            if is_taken and not any(has_seen(message.seen, each) for each in past.stamps):
-                what = f"one site created {name} while another renamed {past.old} to that name"
-                raise MergeStopped("schema", what, hint=COPY_AGAIN)
-        return path[-1].new if path else name
+    def _keep_loss(self, table: str, key: Values, lost: Values, message: Message) -> None:
+        self._metadata.keep_loss(table, key, lost, message.stamp, _DROPPED)
 
     def _create_table(self, create: CreateTable, message: Message) -> None:
         theirs = parse_table(create.sql)
-        name = self._claim(
+        name = self.renames.claim(
             None, create.table, message, lambda sql: are_compatible(parse_table(sql), theirs)
         )
         if name is None:
             return
         if (table := self._metadata.table(name)) is None:
+            self._objects.free_name(name)
             self._define(create.sql)
             return
         ours = parse_table(table.table.sql)
-        named = ((self.current_name(name, it, message), sql) for it, sql in theirs.columns.items())
+        named = (
+            (self.renames.current_name(name, it, message), sql)
+            for it, sql in theirs.columns.items()
+        )
         columns = {column: sql for column, sql in named if column is not None}
         if not are_compatible(ours, TableDefinition(columns, theirs.rest)):
             raise self._defined_differently(f"table {name}", message)
         for column, sql in theirs.columns.items():
             self._add_column(name, column, sql, message)
 
+    def _merge_column(self, add: AddColumn, message: Message) -> None:
+        metadata, renames = self._metadata, self.renames
+        table, sql = renames.table_of(add.table, message), None
+        if table is not None:
+            own = renames.renamings(quoted(add.table), message).get(add.table)
+            sql = translated_column(metadata.connection, add.table, add.sql, own)
+        if table is not None and sql is not None:
+            self._add_column(
+                table.name, add.column, renames.with_current_parents(sql, message), message
+            )
+            return
+        self._keep_loss(add.table, {"column": add.column}, {"sql": add.sql}, message)
+        if table is not None:  # Its CHECK uses a dropped column, and it goes with that column.
+            drops = (it for it in renames.all_unseen(table.name, message) if it.new is None)
+            stamps = [*next(it for it in drops if it.old in normalized(add.sql)).stamps]
+            metadata.renames.append(PastRename(table.name, add.column, None, add.sql, stamps))
+            metadata.save_renames()
+
     def _add_column(self, table_name: str, column: str, sql: str, message: Message) -> None:
-        name = self._claim(table_name, column, message, lambda ours: is_same_column(ours, sql))
+        name = self.renames.claim(
+            table_name, column, message, lambda ours: is_same_column(ours, sql)
+        )
         table = self._metadata.table(table_name)
         if name is None or table is None:
             return
@@ -220,47 +220,96 @@ class SchemaChanges:
         )
 
     def _rename(self, rename: Rename, message: Message) -> None:
-        table = self.table_of(rename.table, message)
+        table = self.renames.table_of(rename.table, message)
         if rename.column is None:
             parent, name = None, rename.table
         elif table is not None:
             parent, name = table.name, rename.column
         else:
             return
-        path = self._unseen(parent, name, message)
+        path = self.renames.unseen(parent, name, message)
         if path and rename.new is not None:
-            self._rename_again(path, fold(rename.new), message)
+            self._rename_again(path, table, rename.new, message)
             return
-        self._detach(path, message)
+        self.renames.detach(path, message)
         current = path[-1].new if path else name
         if current is None or table is None:
             return
-        alter, new = f"ALTER TABLE {quoted(table.name)}", rename.new and quoted(rename.new)
         if parent is None:
-            self._define(f"{alter} RENAME TO {new}" if new else f"DROP TABLE {quoted(current)}")
-            self.record(Rename(current, None, rename.new), message.stamp, table.table.sql)
+            self._rename_table(table, rename.new, message)
         else:
-            column = f"COLUMN {quoted(current)}"
-            self._define(f"{alter} RENAME {column} TO {new}" if new else f"{alter} DROP {column}")
-            done = Rename(parent, current, rename.new)
-            self.record(done, message.stamp, table.definitions[current])
+            self._rename_column(table, current, rename.new, message)
 
-    def _rename_again(self, path: list[PastRename], new: str, message: Message) -> None:
+    def _rename_table(self, table: LinkedTable, new: str | None, message: Message) -> None:
+        if new is None:
+            self._objects.discard_users(table.name, Renaming(None), message)
+            self._define(f"DROP TABLE {quoted(table.name)}")
+        else:
+            self._objects.free_name(fold(new))
+            self._objects.alter(f"ALTER TABLE {quoted(table.name)} RENAME TO {quoted(new)}")
+        self.record(Rename(table.name, None, new), message.stamp, table.table.sql)
+
+    def _rename_column(
+        self, table: LinkedTable, old: str, new: str | None, message: Message
+    ) -> None:
+        alter, column = f"ALTER TABLE {quoted(table.name)}", f"COLUMN {quoted(old)}"
+        if new is None:
+            connection = self._metadata.connection
+            without = Renaming(table.name, {**table.spelling, old: None})
+            for other, sql in table.definitions.items():
+                if other != old and not translated_column(connection, table.name, sql, without):
+                    self._metadata.keep_loss(
+                        table.name, {"column": other}, {"sql": sql}, 0, _DROPPED
+                    )
+                    self._rename_column(table, other, None, message)
+            self._objects.discard_users(table.name, without, message)
+            self._objects.alter(f"{alter} DROP {column}")
+        else:
+            self._objects.alter(f"{alter} RENAME {column} TO {quoted(new)}")
+        self.record(Rename(table.name, old, new), message.stamp, table.definitions[old])
+
+    def _rename_again(
+        self, path: list[PastRename], table: LinkedTable | None, new: str, message: Message
+    ) -> None:
         """Another site renamed an object that was renamed or dropped here."""
-        first = path[0]
+        metadata, first = self._metadata, path[0]
         if first.new is None:
-            dropped = PastRename(first.parent, new, None, first.definition, [*first.stamps])
-            self._metadata.renames.append(dropped)
-        elif first.new != new:
-            what = f"one site renamed {first.old} to {first.new} and another to {new}"
-            raise MergeStopped("schema", what, hint=COPY_AGAIN)
-        self._detach([first], message)
+            dropped = PastRename(first.parent, fold(new), None, first.definition, [*first.stamps])
+            metadata.renames.append(dropped)
+            self._keep_loss(first.parent or first.old, {"name": first.old}, {"name": new}, message)
+        elif first.new != fold(new) or any(each.is_contested for each in path):
+            is_plain = len(path) == len(first.stamps) == 1 and not first.is_contested
+            if table is None or not (is_plain and metadata.may_withhold()):
+                what = f"one site renamed {first.old} to {first.new} and another to {new}"
+                raise MergeStopped("schema", what, hint=COPY_AGAIN)
+            self._take_later_name(first, table, new, message)
+        self.renames.detach([first], message)
+
+    def _take_later_name(
+        self, ours: PastRename, table: LinkedTable, new: str, message: Message
+    ) -> None:
+        """Writes to the losing name follow the winning one, as if it had been renamed."""
+        metadata, current = self._metadata, ours.new or ""
+        (loser, lost), _ = sorted([(ours.stamps[0], current), (message.stamp, fold(new))])
+        if loser == message.stamp:
+            alias = PastRename(ours.parent, lost, current, ours.definition, [*ours.stamps])
+            metadata.renames.append(alias)
+        elif ours.parent is None:
+            self._rename_table(table, new, message)
+        else:
+            self._rename_column(table, current, new, message)
+        ours.is_contested = metadata.renames[-1].is_contested = True
+        reason = "a later rename has won"
+        metadata.keep_loss(
+            ours.parent or ours.old, {"name": ours.old}, {"name": lost}, loser, reason
+        )
 
     def _record_rename(self, rename: Rename, stamp: int, definition: str) -> None:
         metadata, table, column = self._metadata, rename.table, rename.column
         new = rename.new and fold(rename.new)
         rules = "kind = 'rule' AND name = ?"
         if column is None:
+            self._visibility.withheld.rename_table(table, new)
             self._move(VERSIONS, "tbl", new, "tbl = ?", table)
             self._move(SETTINGS, "name", None, "kind = ? AND name = ?", _FORMER_RULE, table)
             if new is None:
@@ -273,6 +322,7 @@ class SchemaChanges:
             metadata.renames.append(PastRename(None, table, new, definition, [stamp]))
         else:
             self._move(SETTINGS, "col", new, f"{rules} AND col = ?", table, column)
+            self._visibility.withheld.rename_column(table, column, new)
             for key in metadata.keys_of(table):
                 instances = metadata.take_instances(table, key)
                 for each in instances:
@@ -289,23 +339,3 @@ class SchemaChanges:
             self._metadata.execute(f"DELETE FROM {table} WHERE {where}", names)
         else:
             self._metadata.execute(f"UPDATE {table} SET {column} = ? WHERE {where}", (new, *names))
-
-    def _define_object(self, define: Define, message: Message) -> None:
-        metadata, kind, name = self._metadata, define.kind, define.name
-        find = "SELECT sql FROM sqlite_schema WHERE type = ? AND name = ? COLLATE NOCASE"
-        ours = metadata.execute(find, (kind, name)).get or ""
-        is_kept = metadata.put_setting(kind, name, "", "", message.stamp)
-        if normalized(ours) == normalized(define.sql):
-            return
-        if is_kept and ours:
-            self._define(f"DROP {kind} {quoted(name)}")
-        if not define.sql:
-            return
-        is_kept = is_kept and not self._unseen(None, define.table, message)
-        if is_kept:
-            try:
-                self._define(define.sql)
-            except apsw.SQLError:  # What it refers to was renamed or dropped meanwhile.
-                is_kept = False
-        if not is_kept:
-            self.keep_loss(define.table, {kind: name}, {"sql": define.sql}, message.stamp)

@@ -1,0 +1,107 @@
+"""Translates the names in a message for the renames and drops that its writer did not know of."""
+
+from collections.abc import Callable
+
+from primacy.engines.sqlite.storage.images import quoted
+from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
+from primacy.engines.sqlite.storage.merge.definitions import normalized, referenced_names
+from primacy.engines.sqlite.storage.merge.messages import MergeStopped, Message
+from primacy.engines.sqlite.storage.merge.metadata import Metadata, PastRename
+from primacy.engines.sqlite.storage.merge.stamps import has_seen
+from primacy.engines.sqlite.storage.merge.translation import Renaming
+
+COPY_AGAIN = "Replace one of the two sites with a new copy of the other."
+
+
+class Renames:
+    """In all methods, `parent` is the current name of a column's table, and None for a table."""
+
+    def __init__(self, metadata: Metadata) -> None:
+        self._metadata = metadata
+
+    def current_name(self, parent: str | None, name: str, message: Message) -> str | None:
+        """What a message's table or column is called here. None if it has been dropped."""
+        path = self.unseen(parent, name, message)
+        return path[-1].new if path else name
+
+    def table_of(self, name: str, message: Message) -> LinkedTable | None:
+        """The table that a message means. None if it has been dropped."""
+        current = self.current_name(None, name, message) if self._metadata.renames else name
+        if current is None:
+            return None
+        if (table := self._metadata.table(current)) is None:
+            raise MergeStopped("schema", f"this site has no table {current}", hint=COPY_AGAIN)
+        return table
+
+    def unseen(self, parent: str | None, name: str | None, message: Message) -> list[PastRename]:
+        """The chain of renames of an object that the message's writer did not know of."""
+        path = []
+        for past in self._metadata.renames:
+            if past.old == name and past.parent == parent and _is_unseen(past, message):
+                path.append(past)
+                name = past.new
+        return path
+
+    def all_unseen(self, parent: str | None, message: Message) -> list[PastRename]:
+        renames = self._metadata.renames
+        return [past for past in renames if past.parent == parent and _is_unseen(past, message)]
+
+    def detach(self, path: list[PastRename], message: Message) -> None:
+        """From this message on, these renames do not apply to its writer's names."""
+        for past in path:
+            past.stamps.append(message.stamp)
+        self._metadata.save_renames()
+
+    def claim(
+        self, parent: str | None, name: str, message: Message, fits: Callable[[str], bool]
+    ) -> str | None:
+        """The name for a new object. It shares the fate of an equal one that had this name here."""
+        while (path := self.unseen(parent, name, message)) and not fits(path[0].definition):
+            self.detach(path[:1], message)
+        for past in [] if path else self.all_unseen(parent, message):
+            if past.new == name:
+                what = f"one site created {name} while another renamed {past.old} to that name"
+                raise MergeStopped("schema", what, hint=COPY_AGAIN)
+        return path[-1].new if path else name
+
+    def renamings(self, sql: str, message: Message) -> dict[str, Renaming]:
+        """How the tables that a statement may name have changed without its writer's knowledge."""
+        renamings, tables = {}, self._changed_names(None, message)
+        for name in set(normalized(sql)) if self._metadata.renames else ():
+            if (current := tables.get(name, name)) is None:
+                renamings[name] = Renaming(None)
+            elif table := self._metadata.table(current):
+                changed = self._changed_names(current, message)
+                columns = {old: table.spelling.get(new or "") for old, new in changed.items()}
+                if changed or name in tables:
+                    renamings[name] = Renaming(table.table.name, table.spelling | columns)
+        return renamings
+
+    def _changed_names(self, parent: str | None, message: Message) -> dict[str, str | None]:
+        """None also stands for the names that an object got without the writer's knowledge."""
+        names: dict[str, str | None] = {}
+        for past in self.all_unseen(parent, message):
+            if past.old not in names:
+                current = self.current_name(parent, past.old, message)
+                names[past.old] = None if current in names.values() else current
+            if past.new is not None:
+                names.setdefault(past.new, None)
+        return names
+
+    def with_current_parents(self, sql: str, message: Message) -> str:
+        """Foreign keys follow renames, and keep the name of a table that is dropped."""
+        edits = []
+        for parent, columns in referenced_names(sql) if self._metadata.renames else ():
+            name = parent.name
+            for past in self.all_unseen(None, message):
+                name = past.new if past.old == name and past.new else name
+            edits.append((parent, name))
+            edits += ((it, self.current_name(name, it.name, message) or it.name) for it in columns)
+        for token, name in reversed(edits):
+            if name != token.name:
+                sql = sql[: token.start] + quoted(name) + sql[token.end :]
+        return sql
+
+
+def _is_unseen(past: PastRename, message: Message) -> bool:
+    return not any(has_seen(message.seen, each) for each in past.stamps)

@@ -1,0 +1,223 @@
+"""Decides which rows of the merged state are in their tables, and which are withheld.
+
+Rows have a total order: parent tables first, then older rows first. A row is withheld if it refers
+to an earlier row that is withheld, is pinned, collides with an earlier row that is visible, or
+cannot be stored at all. Each verdict depends only on earlier rows, so there is exactly one result,
+whatever the order in which changes arrived. After a change, only the rows that it can affect are
+decided again, earliest first.
+
+SQLite itself finds the collisions, so every kind of unique index behaves as it does locally.
+"""
+
+from collections.abc import Iterator, Sequence
+from heapq import heappop, heappush
+from typing import NamedTuple
+
+import apsw
+
+from primacy.engines.sqlite.storage.images import Cell
+from primacy.engines.sqlite.storage.merge.catalog import LinkedTable
+from primacy.engines.sqlite.storage.merge.definitions import fold
+from primacy.engines.sqlite.storage.merge.messages import Key, PinRow, Values
+from primacy.engines.sqlite.storage.merge.metadata import Metadata
+from primacy.engines.sqlite.storage.merge.rows import is_pinned, last_write, pin
+from primacy.engines.sqlite.storage.merge.withheld import RowId, Verdict, WithheldRows
+from primacy.errors import Rejected
+
+ROW_ERRORS = (apsw.ConstraintError, apsw.SQLError, apsw.TooBigError, Rejected)
+"""What storing a row can raise because of its values. SQL functions raise `Rejected`."""
+
+_UNDECIDED = Verdict("", "")
+_PINNED = Verdict("", "what kept it out has been changed or deleted since")
+
+_Order = tuple[int, int, list[tuple[bool, bool, Cell]], RowId]
+
+
+class _Later(NamedTuple):
+    """A visible row that is in the way of an earlier one."""
+
+    key: Key
+    values: Values
+
+
+def is_collision(error: Exception) -> bool:
+    return getattr(error, "extendedresult", 0) == apsw.SQLITE_CONSTRAINT_UNIQUE
+
+
+class Visibility:
+    """Report changes with `touch` and `take_out`, then settle, with enforcement suspended."""
+
+    def __init__(self, metadata: Metadata, withheld: WithheldRows) -> None:
+        self._metadata, self.withheld, self._execute = metadata, withheld, metadata.execute
+        self.due: set[RowId] = set()
+        """The rows that have to be decided again."""
+        self.due_tables: set[str] = set()
+        """The tables in which that holds for all withheld rows."""
+        self._taken_out: set[RowId] = set()
+
+    def forget(self) -> None:
+        self._taken_out.clear()
+        self.due.clear()
+        self.due_tables.clear()
+
+    def touch(self, table: LinkedTable, key: Key) -> None:
+        """A row has been written or deleted. Needed only while some rows are withheld."""
+        withholding = self._metadata.withholding
+        if table.name in withholding:
+            self.due.update(self.withheld.dependents(table.name, key))
+        if not withholding.isdisjoint(self._metadata.references.parents(table.name)):
+            values = table.read(self._execute, key)
+            if values is not None and any(self._withheld_parents(table, key, values)):
+                self.due.add((table.name, key))
+
+    def take_out(self, table: LinkedTable, key: Key, values: Values) -> None:
+        """Withhold a row with these values until it has been decided."""
+        self._execute(table.delete, key)
+        if self._metadata.connection.changes():
+            self._taken_out.add((table.name, key))
+        self.withheld.put(table, key, values, _UNDECIDED)
+        self.due.add((table.name, key))
+        self.due.update(self.withheld.dependents(table.name, key))
+
+    def settle(self) -> dict[RowId, Values | None]:
+        """Decide the rows that merged changes affect.
+
+        Returns those that were taken out, with their values, and those that are back, with None.
+        """
+        decided: dict[RowId, Values | None] = {}
+        for table, key, values in self._candidates():
+            if verdict := self._barred(table, key, values) or self._admit(table, key, values):
+                self._keep_out(table, key, values, verdict)
+                if (table.name, key) in self._taken_out:
+                    decided[table.name, key] = values
+            else:
+                self.note_return(table, key)
+                decided[table.name, key] = None
+        self._taken_out.clear()
+        return decided
+
+    def settle_locally(self) -> Iterator[PinRow]:
+        """Decide the rows that a local change affects, and yield operations to publish.
+
+        A client expects a value to be free once it has deleted the row that had it. A row that
+        would return is therefore pinned instead.
+        """
+        for table, key, values in self._candidates():
+            verdict = self._barred(table, key, values) or self._probe(table, key, values)
+            if verdict is None:
+                instances = self._metadata.take_instances(table.name, key)
+                operation = PinRow(table.name, key, last_write(instances) + 1)
+                pin(instances, operation.before)
+                self._metadata.save_instances(table.name, key, instances)
+                yield operation
+            self._keep_out(table, key, values, verdict or self._pinned(table, key))
+        self._taken_out.clear()
+
+    def note_return(self, table: LinkedTable, key: Key) -> None:
+        """A withheld row has been inserted into its table."""
+        self.withheld.remove(table.name, key)
+        self.due.update(self.withheld.dependents(table.name, key))
+
+    def withheld_parent(self, table: LinkedTable, key: Key, values: Values) -> RowId | None:
+        """The first earlier row that this one refers to and that is withheld."""
+        for parent in self._withheld_parents(table, key, values):
+            if self._order(parent) < self._order((table.name, key)):
+                return parent
+        return None
+
+    def _withheld_parents(self, table: LinkedTable, key: Key, values: Values) -> Iterator[RowId]:
+        for row in self._metadata.references.parent_rows(table.name, table.whole(key, values)):
+            if self.withheld.conflict_of(*row) is not None:
+                yield row
+
+    def _order(self, row: RowId) -> _Order:
+        inserted = self._metadata.read_instances(*row)[0].inserted
+        key = [(type(each) is bytes, type(each) is str, each) for each in row[1]]
+        return self._metadata.references.depth(row[0]), inserted, key, row
+
+    def _candidates(self) -> Iterator[tuple[LinkedTable, Key, Values]]:
+        """The due rows that may have to be withheld, earliest first. All are out of their table."""
+        while self.due_tables:
+            self.due.update(self.withheld.rows_of(self.due_tables.pop()))
+        heap: list[_Order] = []
+        queued: set[RowId] = set()
+        while True:
+            for row in self.due - queued:
+                queued.add(row)
+                heappush(heap, self._order(row))
+            self.due.clear()
+            if not heap:
+                return
+            name, key = row = heappop(heap)[-1]
+            queued.remove(row)
+            if (table := self._metadata.table(name)) is None:
+                continue
+            if (values := self.withheld.values_of(table, key)) is not None:
+                yield table, key, values
+                continue
+            values = table.read(self._execute, key)
+            if values is not None and self._barred(table, key, values):
+                self.take_out(table, key, values)
+
+    def _barred(self, table: LinkedTable, key: Key, values: Values) -> Verdict | None:
+        """The verdict on a row that does not get to compete for its unique values."""
+        if (parent := self.withheld_parent(table, key, values)) is not None:
+            reason = f"it refers to a withheld row of {parent[0]}"
+            return Verdict("withheld_parent", reason, parent, self._writer_of(table, key))
+        if is_pinned(self._metadata.read_instances(table.name, key)):
+            return self._pinned(table, key)
+        return None
+
+    def _pinned(self, table: LinkedTable, key: Key) -> Verdict:
+        return _PINNED._replace(losing_site=self._writer_of(table, key))
+
+    def _admit(self, table: LinkedTable, key: Key, values: Values) -> Verdict | None:
+        """Insert a row, in place of any later rows with which it collides."""
+        while isinstance(found := self._insert(table, key, values), _Later):
+            self.take_out(table, found.key, found.values)
+        return found
+
+    def _probe(self, table: LinkedTable, key: Key, values: Values) -> Verdict | None:
+        """Find out whether a row is still kept out, without changing its table."""
+        capture = self._metadata.recording.capture
+        if capture.problem is not None:
+            raise capture.problem
+        mark = capture.count
+        self._execute("SAVEPOINT _primacy_v")
+        found = self._insert(table, key, values)
+        self._execute("ROLLBACK TO _primacy_v")
+        self._execute("RELEASE _primacy_v")
+        capture.cut(mark)
+        return None if isinstance(found, _Later) else found
+
+    def _insert(self, table: LinkedTable, key: Key, values: Values) -> Verdict | _Later | None:
+        cells = (*key, *values.values())
+        try:
+            self._execute(table.insert_new, cells)
+        except ROW_ERRORS as error:
+            reason = error.what if isinstance(error, Rejected) else str(error)
+            if not is_collision(error):
+                return Verdict("schema", reason, None, self._writer_of(table, key))
+        else:
+            return None
+        (other,) = self._execute(table.find_collision, cells).fetchall()
+        theirs = table.read(self._execute, other) or {}
+        if self._order((table.name, key)) < self._order((table.name, other)):
+            return _Later(other, theirs)
+        named = {fold(each) for each in reason.partition(": ")[2].split(", ")}
+        columns = [each for each in values if f"{table.name}.{each}" in named]
+        sites = (self._writer_of(table, each, columns) for each in (key, other))
+        winning = table.spelled(table.whole(other, theirs))
+        return Verdict("unique", reason, (table.name, other), next(sites), next(sites), winning)
+
+    def _writer_of(self, table: LinkedTable, key: Key, columns: Sequence[str] = ()) -> str:
+        """The site that last wrote one of these columns or, without them, the row."""
+        instances = self._metadata.read_instances(table.name, key)
+        return self._metadata.site_of(last_write(instances, columns))
+
+    def _keep_out(self, table: LinkedTable, key: Key, values: Values, verdict: Verdict) -> None:
+        self.withheld.put(table, key, values, verdict)
+        for reference in self._metadata.references.to_key_of(table.name):
+            if (child := self._metadata.table(reference.child)) is not None:
+                found = self._execute(reference.children_sql(child), key)
+                self.due.update((child.name, each) for each in found)
