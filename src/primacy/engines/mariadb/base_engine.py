@@ -133,7 +133,7 @@ class BinlogEngine(ABC):
         error, failure = self._lifecycle.settings_error, self._lifecycle.outside_failure
         findings = [*seen.findings, *self._notices.current()]
         if failure and seen.state is ServerState.STOPPED:
-            remedy = "Remove the cause, which a new copy would not do. The agent keeps trying."
+            remedy = "Remove the cause; the agent keeps trying. If it is in the data, use reinit."
             findings.insert(0, Finding("database", "critical", failure, remedy, is_problem=True))
             seen = replace(seen, is_copy_useless=True)
         return replace(
@@ -328,8 +328,12 @@ class BinlogEngine(ABC):
         if self._store is not None:
             work.append(retain_log(settings, self._store, clock, lambda: self._continuity.log_end))
         if files := tls_files(settings):
-            work.append(files.keep_current(self._server.reload_tls, clock, self._events))
+            work.append(files.keep_current(self._reload_tls, clock, self._events))
         return work
+
+    async def _reload_tls(self) -> None:
+        if self._process.is_alive() or self._settings.layout.socket.exists():
+            await self._server.reload_tls()
 
     # -- as a primary
 

@@ -4,6 +4,7 @@ cluster all use these checks.
 They read only the names and headers of files, so they need no server and take no lock. They block.
 """
 
+import mmap
 import os
 import re
 from collections.abc import Iterator, Mapping
@@ -18,6 +19,7 @@ from primacy.errors import Rejected
 
 NAMES_SHOWN = 10
 SYSTEM_SCHEMAS = ("mysql", "sys", "information_schema", "performance_schema")
+_ABSOLUTE_FILE = re.compile(rb"/[\w ./@#+=,-]{1,512}?\.ibd")
 _FRM_MAGIC, _FRM_INNODB, _FRM_PARTITIONED, _FRM_LAST_BUILT_IN = b"\xfe\x01", 12, 20, 42
 
 
@@ -80,6 +82,19 @@ def obstacles(data: Path, variables: Mapping[str, str]) -> list[Obstacle]:
             other += _not_innodb(folder, names, allows_plugins=allows_plugins)
             linked += [_named_by(folder / name) for name in names if name.endswith(".isl")]
     return [*not_innodb(sorted(other)), *outside(sorted(linked))]
+
+
+def outside_mysql(data: Path) -> list[Obstacle]:
+    """MySQL names the files of such tables only in its dictionary, which this searches as text.
+    The dictionary can still contain the names of dropped tables, whose files are gone."""
+    if not (data / "mysql.ibd").is_file() or not (data / "mysql.ibd").stat().st_size:
+        return []
+    with (
+        (data / "mysql.ibd").open("rb") as file,
+        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as dictionary,
+    ):
+        paths = {Path(each.decode()) for each in _ABSOLUTE_FILE.findall(dictionary)}
+    return outside(sorted(_named_by(path) for path in paths if os.path.isfile(path)))  # noqa: PTH113 - it never raises.
 
 
 def has_reserved_name(data: Path) -> bool:

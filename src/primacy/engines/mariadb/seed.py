@@ -5,7 +5,13 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
-from primacy.engines.mariadb.data_checks import RESERVED_NAME, has_reserved_name, obstacles, refuse
+from primacy.engines.mariadb.data_checks import (
+    RESERVED_NAME,
+    has_reserved_name,
+    obstacles,
+    outside_mysql,
+    refuse,
+)
 from primacy.errors import Rejected
 
 _SYSTEM_TABLES = {"mariadb": "mysql/global_priv.frm", "mysql": "mysql.ibd"}
@@ -32,7 +38,8 @@ def check_contents(source: Path, variables: Mapping[str, str], *, is_restored: b
 
     A restored backup is accepted, because it may be the only copy that is left.
     """
-    found = obstacles(source, variables) + ([RESERVED_NAME] if has_reserved_name(source) else [])
+    found = [*obstacles(source, variables), *outside_mysql(source)]
+    found += [RESERVED_NAME] if has_reserved_name(source) else []
     if not is_restored or any(source.glob("*/*.isl")):  # Such a link leads to the original's file.
         refuse(found, f"{source} cannot be imported")
     return [f"{each.problem}. {each.remedy}" for each in found]

@@ -199,14 +199,13 @@ class LocalServer:
         return await self._helping.run(ask, within_s=self._timing.command_s)
 
     async def reload_tls(self) -> None:
-        """Make a running server read its certificate again."""
+        """Make the server read its certificate again."""
 
         def reload(connection: Connection) -> None:
             rows(connection, "SET SESSION sql_log_bin = 0")
             rows(connection, self._settings.dialect.reload_tls)
 
-        if self._settings.layout.socket.exists():
-            await run_as_maintenance(self._settings, reload)
+        await run_as_maintenance(self._settings, reload)
 
     def forget_connections(self) -> None:
         """Drop all connections, when the server has exited or is about to."""

@@ -6,6 +6,7 @@ import pytest
 
 from primacy.clock import SystemClock
 from primacy.config.mariadb import OWNED_SETTINGS, MariaDb
+from primacy.config.mysql import MySql
 from primacy.coordination.memory import MemoryStore
 from primacy.engines.mariadb.installation import parse_version, version_problem
 from primacy.engines.mariadb.node_number import NodeNumber
@@ -48,6 +49,19 @@ def test_ambiguous_and_risky_settings_are_refused():
     assert list(MariaDb(settings={"loose_event_sched": "ON"}).problems())
     assert list(MariaDb(binlog_format="statement").problems())
     assert not list(MariaDb(binlog_format="statement", accept_replica_divergence=True).problems())
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"disabled_storage_engines": ""},
+        {"default_storage_engine": "MyISAM"},
+        {"loose-default-storage-eng": "'memory'"},
+    ],
+)
+def test_settings_that_allow_tables_outside_innodb_are_refused(variables):
+    assert list(MySql(settings=variables).problems())
+    assert not list(MySql(settings={"default_storage_engine": "InnoDB"}).problems())
 
 
 def test_white_space_in_the_state_directory_is_refused(tmp_path):
