@@ -3,12 +3,14 @@
 key under cluster/     value              written by
 restore                RestoreRecord      the job, the primary and the restoring node
 first-epoch            Epoch              the job, at the switch; it is never removed
+restore-orders/ID      Order              the job or a command, and the node that answers
 """
 
 import msgspec
 
 from primacy.model import Epoch, NodeId, Position
 
+ORDERS_PREFIX = "cluster/restore-orders/"
 RESTORE_KEY = "cluster/restore"
 FIRST_EPOCH_KEY = "cluster/first-epoch"
 """The epoch at which the current history begins. Data of an earlier epoch is discarded."""

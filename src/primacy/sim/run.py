@@ -352,7 +352,8 @@ class Run:
 
     def _write(self, op: Op) -> None:
         if self._operator is None:
-            self._operator = requests = asyncio.Queue()
+            self._operator = asyncio.Queue()
+            requests = self._operator
             self._spawn(lambda store, clock: write_in_order(store, clock, requests))
         self._loop.run_inside(partial(self._operator.put_nowait, op))
 

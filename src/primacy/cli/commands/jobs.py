@@ -20,6 +20,7 @@ from primacy.errors import Rejected
 JOB_KINDS: dict[str, str] = {
     "backup": "primacy.daemon.backup.base_job",
     "node": "primacy.daemon.membership.steps",
+    "restore": "primacy.daemon.restore.job",
     "shard-move": "primacy.daemon.sharding",
 }
 """For each kind of job, the module whose `job_steps(config, store, job)` returns its steps."""

@@ -1,4 +1,4 @@
-"""`primacy restore`: rebuild a database from an archive."""
+"""`primacy restore`: rebuild a database from an archive, or take a cluster back in place."""
 
 import shlex
 from pathlib import Path
@@ -7,12 +7,14 @@ from typing import Annotated, Any
 import typer
 
 from primacy.backup import restoring
+from primacy.backup.histories import Goal
 from primacy.backup.keys import companion
 from primacy.backup.targets import format_time, parse_position, parse_time
 from primacy.cli.archive_options import (
     BaseOption,
     CredentialsOption,
     KeyFileOption,
+    Opened,
     UrlArgument,
     opened,
     recent_catalog,
@@ -21,10 +23,15 @@ from primacy.cli.format import complain, printable, say, say_json
 from primacy.cli.options import ConfigOption, JsonOption
 from primacy.cli.progress import progress_printer
 from primacy.clock import SystemClock
-from primacy.engines.archiving import Target
 from primacy.errors import Rejected
-from primacy.model import Epoch, Position
 
+OutputOption = Annotated[
+    Path | None, typer.Option("--output", "-o", help="The SQLite file or data directory to create.")
+]
+InPlaceOption = Annotated[
+    bool,
+    typer.Option("--in-place", help="Take the running cluster back, and discard its later writes."),
+]
 TimeOption = Annotated[
     str | None,
     typer.Option(
@@ -42,32 +49,73 @@ PositionOption = Annotated[
 def restore(  # noqa: PLR0913 - one parameter per option.
     url: UrlArgument = None,
     *,
-    output: Annotated[
-        Path, typer.Option("--output", "-o", help="The SQLite file or data directory to create.")
-    ],
+    output: OutputOption = None,
+    in_place: InPlaceOption = False,
     to_time: TimeOption = None,
     to_position: PositionOption = None,
     base: BaseOption = None,
+    yes: Annotated[bool, typer.Option("--yes", help="With --in-place, do not ask first.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="With --in-place, only show what would be discarded.")
+    ] = False,
     key_file: KeyFileOption = None,
     credentials_file: CredentialsOption = None,
     config: ConfigOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Restore a database from an archive, by default to the latest point. No cluster is needed."""
+    """Restore a database from an archive, by default to the latest point.
+
+    With --output, no cluster is needed. With --in-place, the running cluster goes back.
+    """
     if to_time is not None and to_position is not None:
         raise Rejected("--to-time and --to-position cannot be combined", hint="Give one of them.")
+    if in_place:
+        _check_in_place(to_time or to_position, url, output, key_file, credentials_file)
+    elif output is None or yes or dry_run:
+        raise typer.BadParameter(
+            "give --output PATH or --in-place. --yes and --dry-run need the latter"
+        )
     epoch, sequence = (None, None) if to_position is None else parse_position(to_position)
-    target = Target(sequence, None if to_time is None else _instant(to_time, as_json=as_json))
+    time_s = None if to_time is None else _instant(to_time, as_json=as_json)
+    goal = Goal(epoch=epoch, sequence=sequence, time_s=time_s, base_id=base)
+    if output is None:
+        from primacy.cli.commands.restore_in_place import restore_in_place
+
+        restore_in_place(config, goal, yes=yes, dry_run=dry_run, as_json=as_json)
+        return
     restoring.check_output(output)
-    found = opened(url, config, key_file, credentials_file)
-    catalog = recent_catalog(found.archive, target.time_s)
-    if epoch is not None and sequence is not None:
-        restoring.check_position(catalog, Position(Epoch(epoch), sequence))
-    plan = restoring.plan_restore(catalog, target, base)
+    _restore_copy(opened(url, config, key_file, credentials_file), goal, output, as_json=as_json)
+
+
+def _check_in_place(target: str | None, *unused: object) -> None:
+    if not target:
+        raise Rejected(
+            "a restore in place needs --to-time or --to-position",
+            hint="`primacy backup find TEXT` shows the position before a statement.",
+        )
+    if any(each is not None for each in unused):
+        raise Rejected(
+            "--in-place cannot be combined with a URL, --output, --key-file or --credentials-file",
+            hint="The nodes read the archive that the cluster's configuration names.",
+        )
+
+
+def _restore_copy(found: Opened, goal: Goal, output: Path, *, as_json: bool) -> None:
+    archive, target = found.archive, goal.target
+    catalog = goal.history(archive, recent_catalog(archive, goal.time_s))
+    restoring.plan_restore(catalog, target, goal.base_id)
     for problem in catalog.problems:
         complain(f"warning: {problem}; this restore does not need it")
     engine = found.restorer()
-    reached, keys = restoring.restore(found.archive, plan, engine, output, progress_printer())
+    try:
+        done = restoring.restore_target(
+            archive, catalog, target, engine, output, progress_printer(), goal.base_id
+        )
+    except KeyboardInterrupt as interrupt:
+        for note in getattr(interrupt, "__notes__", ()):
+            complain(note)
+        raise
+    reached, keys = done.point, done.keys
     warnings: list[Any] = [*reached.warnings, *catalog.restore_warnings, *keys.warnings]
     for warning in warnings:
         complain(printable(f"warning: {warning}"))
@@ -77,7 +125,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
             {
                 "output": str(output.resolve()),
                 "engine": keys.engine,
-                "backup": plan.base.id,
+                "backup": done.base.id,
                 "target_time": None if target.time_s is None else format_time(target.time_s),
                 "position": str(reached.position),
                 "time": time,
@@ -87,7 +135,7 @@ def restore(  # noqa: PLR0913 - one parameter per option.
             }
         )
         return
-    say(f"Restored {output} to position {reached.position} ({time}) from backup {plan.base.id}.")
+    say(f"Restored {output} to position {reached.position} ({time}) from backup {done.base.id}.")
     say(f"The store's keys ({len(keys.keys)}) are in {companion(output).name}; keep it alongside.")
     say(f"To start a cluster: primacy up --from {shlex.quote(str(output))} --dir NEW-DIRECTORY")
 

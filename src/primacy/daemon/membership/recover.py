@@ -30,14 +30,22 @@ from primacy.daemon.membership.follower import removal_file, stop_services
 from primacy.daemon.membership.steps import NODE_PREFIXES
 from primacy.daemon.store_access import singles_of
 from primacy.engines.layout import Layout
+from primacy.engines.node_state import NodeStateFile
 from primacy.errors import Conflict, Rejected
 from primacy.model import Epoch, LogIndex, NodeId, Revision
 from primacy.replication import records
 from primacy.replication.records import DurabilityRecord, NodeStatus, decoded, encoded
+from primacy.replication.restore import FIRST_EPOCH_KEY, ORDERS_PREFIX, RESTORE_KEY
 from primacy.runtime.files import sync_directory
 from primacy.textfile import read_text
 
-DROPPED_KEYS = (records.DURABILITY_KEY, records.HANDOVER_KEY, records.POLICY_KEY, records.PAUSE_KEY)
+DROPPED_KEYS = (
+    records.DURABILITY_KEY,
+    records.HANDOVER_KEY,
+    records.POLICY_KEY,
+    records.PAUSE_KEY,
+    RESTORE_KEY,
+)
 
 
 class Recovery(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,6 +81,7 @@ async def recover(
         new.rename(store)
     await _check(config, node, may_run)
     with stopped_store(store, cluster=name, node=node) as kv:
+        _refuse_discarded(kv, node, state_dir)
         counter = kv.get(records.EPOCH_KEY)
         plan = Recovery(
             node=node,
@@ -123,6 +132,17 @@ async def _check(config: Config, node: NodeId, may_run: Collection[NodeId]) -> N
             f"these nodes are still running: {', '.join(running)}",
             hint="Stop every node, including the survivor. If a majority can run, use"
             " `primacy node replace` instead.",
+        )
+
+
+def _refuse_discarded(kv: Kv, node: NodeId, state_dir: Path) -> None:
+    """The planner never elects such a node, so the recovered cluster would not start."""
+    first = kv.get(FIRST_EPOCH_KEY)
+    sealed_epoch = NodeStateFile(Layout(state_dir).notes).notes.sealed_epoch
+    if first is not None and sealed_epoch < decoded(int, first.value):
+        raise Rejected(
+            f"a restore in place has discarded the data of {node}",
+            hint="Recover from another node, or start a new cluster from `primacy restore`.",
         )
 
 
@@ -182,5 +202,5 @@ def _recovered_keys(kv: Kv, plan: Recovery, text: str) -> list[KeyValue]:
         for item in all_keys(kv)
         if item.lease == NO_LEASE
         and item.key not in dropped
-        and not item.key.startswith(NODE_PREFIXES)
+        and not item.key.startswith((*NODE_PREFIXES, ORDERS_PREFIX))
     ]

@@ -12,15 +12,13 @@ _FENCE = "SELECT nspname FROM pg_namespace WHERE nspname = 'primacy_shard'"
 
 
 def is_shard(settings: PostgresSettings) -> bool:
-    return any(
-        _column(settings, name, _FENCE) for name in _column(settings, "postgres", _DATABASES)
-    )
+    return any(_column(settings, _FENCE, dbname=name) for name in _column(settings, _DATABASES))
 
 
-def _column(settings: PostgresSettings, database: str, query: str) -> list[str]:
+def _column(settings: PostgresSettings, query: str, **database: str) -> list[str]:
     try:
         with socket_login(settings) as login:
-            options = login | SESSION | {"dbname": database, "connect_timeout": "10"}
+            options = login | SESSION | database | {"connect_timeout": "10"}
             with psycopg.connect(conninfo(options), autocommit=True) as connection:
                 return [value for (value,) in connection.execute(query)]
     except psycopg.Error as error:

@@ -1,0 +1,59 @@
+"""Chooses among the histories of an archive. Each restore in place begins a new one."""
+
+from collections.abc import Callable
+from itertools import chain
+
+import msgspec
+
+from primacy.backup.archive import Archive
+from primacy.backup.catalog import Catalog
+from primacy.backup.restoring import check_position
+from primacy.backup.targets import format_time
+from primacy.engines.archiving import Target
+from primacy.errors import Rejected
+from primacy.model import Epoch, Position
+
+
+class Goal(msgspec.Struct, frozen=True, kw_only=True):
+    """What the user asked to restore. Without a target, it is the latest point."""
+
+    epoch: int | None = None
+    sequence: int | None = None
+    time_s: float | None = None
+    base_id: str | None = None
+
+    @property
+    def target(self) -> Target:
+        return Target(self.sequence, self.time_s)
+
+    def __str__(self) -> str:
+        if self.time_s is not None:
+            return format_time(self.time_s)
+        return f"position {f'{self.epoch}/' * bool(self.epoch)}{self.sequence}"
+
+    def history(self, archive: Archive, current: Catalog) -> Catalog:
+        """Return the history that contains this goal, or else the current one. Blocks.
+
+        A time belongs to the history that the cluster had at that time.
+        """
+
+        def newest(is_wanted: Callable[[Catalog], bool]) -> Catalog:
+            return next(filter(is_wanted, chain([current], archive.discarded(current))), current)
+
+        epoch, time_s = self.epoch, self.time_s
+        if epoch is not None and self.sequence is not None:
+            found = newest(lambda each: each.head.first_epoch <= epoch)
+            check_position(found, Position(Epoch(epoch), self.sequence))
+            return found
+        if self.base_id is not None:
+            return newest(lambda each: any(base.id == self.base_id for base in each.bases))
+        if time_s is None:
+            return current
+        found = newest(lambda each: any(base.time_s <= time_s for base in each.bases))
+        if found is not current and round(time_s - found.end_s, 6) > 0:
+            raise Rejected(
+                "the target is between a restore in place and the first base backup after it",
+                hint=f"The history before that restore ends at {format_time(found.end_s)}"
+                f" ({found.end}). See `primacy backup list` for the later ranges.",
+            )
+        return found

@@ -1,0 +1,141 @@
+"""The output and the confirmation of `primacy restore --in-place`."""
+
+import sys
+from collections.abc import Iterator
+from contextvars import Context
+from pathlib import Path
+from typing import Any
+
+import typer
+
+from primacy.backup.histories import Goal
+from primacy.backup.targets import format_time
+from primacy.cli.archive_options import configured
+from primacy.cli.format import complain, printable, say, say_json
+from primacy.cli.options import run_to_end
+from primacy.cli.progress import progress_printer
+from primacy.clock import SystemClock
+from primacy.config import Config, path_of
+from primacy.coordination.jobs import Job, Jobs, Report
+from primacy.daemon.membership.request import refresh_file
+from primacy.daemon.restore import request
+from primacy.daemon.restore.job import goal_of
+from primacy.daemon.restore.orders import Preview
+from primacy.daemon.store_access import store_of
+from primacy.errors import PrimacyError, Rejected
+
+ROLES_REVERT = (
+    "the server's roles, passwords and grants go back to that point too, so repeat any later"
+    " change of a password or removal of an account"
+)
+
+
+def restore_in_place(
+    path: Path | None, goal: Goal, *, yes: bool, dry_run: bool, as_json: bool
+) -> None:
+    config, show = configured(path), complain if as_json else say
+    # The users of a SQLite cluster are in the store, and the store is not rolled back.
+    warnings = [] if config.cluster.engine == "sqlite" else [ROLES_REVERT]
+    # In a context of its own, so that the audit trail records only a confirmed restore.
+    preview = Context().run(run_to_end, _preview(config, path_of(path), goal, is_wanted=dry_run))
+    facts: dict[str, Any] = {"is_done": False, "warnings": warnings, "discards": None}
+    if preview is not None:
+        facts |= {"backup": preview.backup, "discards": _discards(preview)}
+        for line in _described(config, goal, preview):
+            show(printable(line))
+        for warning in warnings:
+            complain(f"warning: {warning}")
+    if not dry_run:
+        if preview is not None and not yes:
+            _confirm(config)
+        facts |= run_to_end(_run(config, goal, show))
+        facts["warnings"] = [*warnings, *facts["warnings"]]
+    if as_json:
+        say_json(facts)
+
+
+async def _preview(config: Config, path: Path, goal: Goal, *, is_wanted: bool) -> Preview | None:
+    """Return None for a restore that was confirmed before, and only has to be continued."""
+    async with store_of(config) as store:
+        jobs = Jobs(store, SystemClock())
+        await refresh_file(store, config, path)
+        job = await request.unfinished_restore(jobs, goal)
+        if job is not None and goal_of(job) == goal:
+            if is_wanted:
+                what = f"job {job.id} has already begun this restore"
+                raise Rejected(what, hint=f"See `primacy jobs show {job.id}`.")
+            return None
+        await request.check_cluster(config, store)
+        return await request.preview(jobs, goal, progress_printer())
+
+
+def _described(config: Config, goal: Goal, preview: Preview) -> Iterator[str]:
+    yield f"Cluster {config.cluster.name} goes back to {goal}, from backup {preview.backup}."
+    end = f"{format_time(preview.end_s)} ({preview.end})"
+    if preview.is_earlier_history:
+        yield f"This discards everything from the last restore in place up to {end}:"
+    else:
+        yield f"This discards everything after that point, which is now up to {end}:"
+    count = f"{preview.transactions:,} transaction{'s' * (preview.transactions != 1)}"
+    first = f", the first at {format_time(preview.first_s)}" if preview.first_s else ""
+    if preview.is_complete and not preview.is_earlier_history:
+        yield f"  {count}{first}"
+    elif preview.transactions:
+        yield f"  at least {count}{first}"
+    elif not preview.is_complete:
+        yield "  the log is too long to count its transactions now"
+    for text, number in preview.statements:
+        yield f"  {number:>8,}  {text}"
+    if preview.more_statements:
+        yield "            and other statements; see `primacy backup find`"
+    yield "Writes stop until the restore is complete. The discarded history stays in the archive."
+
+
+def _discards(preview: Preview) -> dict[str, Any]:
+    return {
+        "transactions": preview.transactions,
+        "is_complete": preview.is_complete and not preview.is_earlier_history,
+        "first_time": format_time(preview.first_s) if preview.first_s else None,
+        "to_time": format_time(preview.end_s),
+        "to_position": str(preview.end),
+        "statements": [{"text": text, "transactions": n} for text, n in preview.statements],
+    }
+
+
+def _confirm(config: Config) -> None:
+    question = f"Discard these writes on every node of {config.cluster.name}?"
+    if not (sys.stdin.isatty() and typer.confirm(question, err=True)):
+        raise Rejected("nothing was changed", hint="To restore without being asked, pass --yes.")
+
+
+async def _run(config: Config, goal: Goal, show: Report) -> dict[str, Any]:
+    async with store_of(config) as store:
+        jobs = Jobs(store, SystemClock())
+        await request.check_cluster(config, store)
+        job = await request.unfinished_restore(jobs, goal) or await request.create_job(jobs, goal)
+        show(f"This is job {job.id}. The cluster continues it if this command is interrupted.")
+        job = await request.run_job(config, jobs, job, goal, lambda line: show(printable(line)))
+        facts = _result(job)
+        for warning in facts["warnings"]:
+            complain(printable(f"warning: {warning}"))
+        show("Restored to position {position} ({time}). {primary} is the primary.".format(**facts))
+        end = facts["discarded_end"]["position"]
+        show(f"The discarded history ends at {end}. To get it back, restore to that position.")
+        show("Waiting for a base backup of the new history. It is safe to interrupt this.")
+        try:
+            backup = await request.first_backup(jobs, facts["epoch"], progress_printer())
+        except PrimacyError:
+            backup = None
+    if backup is None:
+        warning = "the new history has no base backup yet; see `primacy jobs`"
+        facts["warnings"] = [*facts["warnings"], warning]
+        complain(f"warning: {warning}")
+    else:
+        show(f"Took backup {backup}.")
+    return facts | {"new_backup": backup}
+
+
+def _result(job: Job) -> dict[str, Any]:
+    names = ("backup", "position", "time", "epoch", "discarded_end", "warnings")
+    facts = {name: job.data[name] for name in names}
+    return facts | {"is_done": True, "job": job.id, "primary": job.data["node"]}

@@ -1,0 +1,161 @@
+"""Checks a restore in place against the running cluster, previews it, and runs its job."""
+
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+
+import msgspec
+
+from primacy.backup.histories import Goal
+from primacy.backup.state import read_state
+from primacy.cluster.features import require_level
+from primacy.cluster.restore import read_view
+from primacy.config import Config
+from primacy.coordination.api import LeaseId, Store, Txn
+from primacy.coordination.jobs import Job, Jobs, Report
+from primacy.daemon.backup.base_job import KIND as BACKUP_KIND
+from primacy.daemon.backup.base_job import active_job
+from primacy.daemon.links.control import is_site
+from primacy.daemon.membership.change import JOB_GROUP
+from primacy.daemon.restore.job import KIND, POLL_S, SILENT_S, goal_of, job_steps, title_of
+from primacy.daemon.restore.orders import Order, Preview, read_order, shard_refusal
+from primacy.errors import Conflict, PrimacyError, Rejected, Unavailable
+from primacy.model import NodeId, Revision
+from primacy.replication.records import PAUSE_KEY
+from primacy.runtime.features import Level
+from primacy.sharding import MAP_KEY
+
+PREVIEW_TTL_S = 15.0
+CATCH_UP_S = 5.0
+BACKUP_STARTS_WITHIN_S = 60.0
+
+
+async def unfinished_restore(jobs: Jobs, goal: Goal) -> Job | None:
+    """Return the job that this request continues. Raises `Conflict` if another is in the way.
+
+    A restore that has failed after the switch can be continued with another goal.
+    """
+    for job in await jobs.unfinished():
+        if job.group != JOB_GROUP:
+            continue
+        is_stranded = job.state == "failed" and not job.can_cancel
+        if job.kind == KIND and (goal_of(job) == goal or is_stranded):
+            return job
+        cancel = f" or `primacy jobs cancel {job.id}`" * job.can_cancel
+        raise Conflict(
+            f"job {job.id} ({job.title}) has not finished",
+            hint=f"Wait for it, or run `primacy jobs resume {job.id}`{cancel}.",
+        )
+    return None
+
+
+async def check_cluster(config: Config, store: Store) -> None:
+    await require_level(store, Level.V4, "a restore in place")
+    if (await store.range(MAP_KEY)).items:
+        raise shard_refusal()
+    if await is_site(store, config):
+        raise Rejected(
+            "this cluster is a linked site, and the other sites would keep the discarded writes",
+            hint="Restore it with --output, and copy back the rows that you need.",
+        )
+    if (await store.range(PAUSE_KEY)).items:
+        raise Rejected("failover is paused", hint="Run `primacy resume` first.")
+
+
+async def preview(jobs: Jobs, goal: Goal, report: Report) -> Preview:
+    """Have a node check the goal against the archive. Nothing is changed."""
+    store, view = jobs.store, await read_view(jobs.store)
+    node = view.restore.node if view.restore else view.primary.node if view.primary else None
+    if node is None:
+        raise Unavailable(
+            "the cluster has no primary that could archive the remaining log",
+            hint="See `primacy why`. If it cannot be repaired, restore with --output instead.",
+        )
+    if view.restore is None:
+        await _let_archive_catch_up(jobs)
+    order = Order(
+        id=secrets.token_hex(8),
+        kind="preview",
+        node=node,
+        goal=goal,
+        is_discarding=view.restore is None,
+    )
+    lease = (await store.grant(PREVIEW_TTL_S)).lease
+    try:
+        await store.txn(Txn(then=(order.put(lease),)))
+        return await _answer(jobs, order, lease, report)
+    finally:
+        with suppress(PrimacyError):
+            await store.revoke(lease)
+
+
+async def _let_archive_catch_up(jobs: Jobs) -> None:
+    """Wait briefly for a round of archiving that begins after this call."""
+    rounds: set[float] = set()
+    deadline_s = jobs.clock.now_s() + CATCH_UP_S
+    while (state := await read_state(jobs.store)) and jobs.clock.now_s() < deadline_s:
+        rounds.add(state.current_at_s)
+        if len(rounds) > 2:
+            return
+        await jobs.clock.sleep(POLL_S / 4)
+    if state is None:
+        raise Rejected("the cluster has not archived anything", hint="See `primacy status`.")
+    if state.error and len(rounds) == 1:
+        raise Unavailable(
+            f"the remaining log cannot be archived: {state.error.rstrip('.')}",
+            hint="Repair the archive first. Nothing was changed.",
+        )
+
+
+async def _answer(jobs: Jobs, asked: Order, lease: LeaseId, report: Report) -> Preview:
+    seen, seen_s = Revision(0), jobs.clock.now_s()
+    while True:
+        await jobs.store.renew(lease)
+        order, mod = await read_order(jobs.store, asked.id)
+        if order is not None and order.preview is not None:
+            return order.preview
+        if order is not None and (failure := order.failure) is not None:
+            kind = Unavailable if failure.is_temporary else Rejected
+            raise kind(failure.what, hint=failure.hint)
+        if mod != seen:
+            seen, seen_s = mod, jobs.clock.now_s()
+        elif jobs.clock.now_s() - seen_s > SILENT_S:
+            raise _silent(asked.node)
+        report(f"{asked.node}: {(order and order.progress) or 'waiting for its backup process'}")
+        await jobs.clock.sleep(POLL_S)
+
+
+def _silent(node: NodeId) -> Unavailable:
+    return Unavailable(
+        f"the backup process of {node} does not respond",
+        hint="Nothing was changed. See `primacy status` and that node's log.",
+    )
+
+
+async def create_job(jobs: Jobs, goal: Goal) -> Job:
+    params = msgspec.to_builtins(goal)
+    return await jobs.create(KIND, title_of(goal), params, group=JOB_GROUP, auto_resume=True)
+
+
+async def run_job(config: Config, jobs: Jobs, job: Job, goal: Goal, report: Report) -> Job:
+    return await jobs.run(job.id, job_steps(config, jobs.store, job, goal), report=report)
+
+
+async def first_backup(jobs: Jobs, epoch: int, report: Callable[[str], None]) -> str | None:
+    """Wait for the base backup that makes the new history restorable, and return its id.
+
+    The nodes take it by themselves. Returns None if none of them has been at work for a while.
+    """
+    working_s = jobs.clock.now_s()
+    while jobs.clock.now_s() - working_s < BACKUP_STARTS_WITHIN_S:
+        for job in await jobs.all():
+            is_taken = job.kind == BACKUP_KIND and job.state == "done"
+            if is_taken and int(job.data["position"].partition("/")[0]) >= epoch:
+                return str(job.data["id"])
+        active = await active_job(jobs)
+        if active is not None and active.state == "running" and active.progress:
+            report(active.progress)
+            if not await jobs.is_interrupted(active):
+                working_s = jobs.clock.now_s()
+        await jobs.clock.sleep(POLL_S)
+    return None

@@ -1,0 +1,162 @@
+"""Checks, previews and restores a target on a data node, beside its running server. Blocks."""
+
+import re
+import shutil
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol, runtime_checkable
+
+from primacy.backup import restoring
+from primacy.backup.archive import Archive
+from primacy.backup.catalog import Catalog
+from primacy.backup.keys import companion
+from primacy.clock import Clock
+from primacy.config import Config
+from primacy.daemon.adapter import adapter_for
+from primacy.daemon.restore.orders import Order, Preview, Staged, shard_refusal
+from primacy.engines.archiving import LoggedTransaction, Restorer
+from primacy.engines.seed import Report
+from primacy.errors import Rejected
+from primacy.runtime.files import free_bytes, make_open_folder
+
+COUNT_WITHIN_S = 20.0
+STATEMENTS_MAX = 20
+STATEMENT_WIDTH = 120
+RESERVE_BYTES = 64 << 20
+
+_VARYING = re.compile(r" \(\d+ rows?\)$|\s*'.*|(?<=\bIDENTIFIED)\b.*", re.DOTALL | re.IGNORECASE)
+"""A row count, and everything from the first string on, which may be a password."""
+
+
+@runtime_checkable
+class RestoresInPlace(Protocol):
+    """An adapter whose engine implements `Engine.reseed`."""
+
+    def in_place_restorer(self, config: Config) -> Restorer: ...
+
+    def is_shard(self, config: Config, node: str) -> bool:
+        """Whether the running database has the tables of a shard."""
+        ...
+
+
+class _OutOfTime(Exception):
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class Staging:
+    """Carries out one order."""
+
+    config: Config
+    archive: Archive
+    order: Order
+    clock: Clock
+    report: Report
+
+    def preview(self) -> Preview:
+        if self.order.is_discarding and self._adapter.is_shard(self.config, self.order.node):
+            raise shard_refusal()
+        current, plan = self._plan()
+        self._check_space(plan)
+        count, first_s, is_complete = 0, None, False
+        statements: Counter[str] = Counter()
+        with suppress(_OutOfTime):
+            for each in self._discarded(current, plan):
+                count, first_s = count + 1, first_s or each.time_s
+                for text in dict.fromkeys(map(_summary, each.statements)):
+                    if text in statements or len(statements) <= STATEMENTS_MAX:
+                        statements[text] += 1
+            is_complete = True
+        return Preview(
+            backup=plan.base.id,
+            end=current.end,
+            end_s=current.end_s,
+            is_earlier_history=plan.catalog is not current,
+            transactions=count,
+            first_s=first_s,
+            is_complete=is_complete,
+            statements=list(statements.items())[:STATEMENTS_MAX],
+            more_statements=len(statements) > STATEMENTS_MAX,
+        )
+
+    def restore(self, output: Path) -> Staged:
+        """Create `output`. An interrupted call continues where it can."""
+        goal = self.order.goal
+        current, plan = self._plan()
+        for folder in (output.parent.parent, output.parent):
+            make_open_folder(folder)
+        for path in (output, companion(output)):  # A result that was never reported.
+            shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
+        engine = self._adapter.in_place_restorer(self.config)
+        done = restoring.restore_target(
+            self.archive, plan.catalog, goal.target, engine, output, self.report, goal.base_id
+        )
+        return Staged(
+            backup=done.base.id,
+            position=done.point.position,
+            time_s=done.point.time_s or 0.0,
+            warnings=list(done.point.warnings),
+            end=current.end,
+            end_s=current.end_s,
+        )
+
+    @property
+    def _adapter(self) -> RestoresInPlace:
+        adapter = adapter_for(self.config)
+        if not isinstance(adapter, RestoresInPlace):
+            what = f"the {self.config.cluster.engine} engine cannot be restored in place"
+            raise Rejected(what, hint="Use --output, and start a new cluster from the result.")
+        return adapter
+
+    def _plan(self) -> tuple[Catalog, restoring.Plan]:
+        goal, current = self.order.goal, self.archive.catalog()
+        if self.order.is_discarding and not current.reaches_end:
+            raise Rejected(
+                "the archive cannot restore the cluster's present state, which would be lost",
+                hint="Run `primacy backup create` first.",
+            )
+        catalog = goal.history(self.archive, current)
+        return current, restoring.plan_restore(catalog, goal.target, goal.base_id)
+
+    def _check_space(self, plan: restoring.Plan) -> None:
+        directory = self.config.state_dir(self.order.node)
+        log_bytes = sum(plan.catalog.objects[each.name].size_bytes for each in plan.logs)
+        needed, free = plan.base.size_bytes + log_bytes + RESERVE_BYTES, free_bytes(directory)
+        if free < needed:
+            raise Rejected(
+                f"the restore needs at least {needed >> 20} MiB in {directory} on"
+                f" {self.order.node}, which has {free >> 20} MiB free",
+                hint="Free some space. The present data is kept until the restore is complete.",
+            )
+
+    def _discarded(self, current: Catalog, plan: restoring.Plan) -> Iterator[LoggedTransaction]:
+        """Yield the current history's transactions that the restored data will not have."""
+        deadline_s = self.clock.now_s() + COUNT_WITHIN_S
+
+        def report(message: str) -> None:
+            self.report(message)
+            if self.clock.now_s() > deadline_s:
+                raise _OutOfTime
+
+        engine, target = self._adapter.in_place_restorer(self.config), plan.target
+        is_after = plan.catalog is not current
+        for span in current.ranges:
+            if not is_after and span.last.sequence < plan.base.sequence:
+                continue
+            base = span.base if is_after else max(plan.base, span.base, key=lambda b: b.sequence)
+            logs = current.logs_after(base.sequence)
+            chunks = restoring.read_chunks(self.archive, logs, base.sequence, report)
+            for each in engine.transactions(base.info, chunks):
+                if target.time_s is not None:
+                    is_after = is_after or round(each.time_s - target.time_s, 6) > 0
+                else:
+                    is_after = is_after or each.before.sequence >= (target.sequence or 0)
+                if is_after:
+                    yield each
+
+
+def _summary(statement: str) -> str:
+    return " ".join(_VARYING.sub("", statement[: 10 * STATEMENT_WIDTH]).split())[:STATEMENT_WIDTH]

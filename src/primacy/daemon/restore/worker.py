@@ -1,0 +1,105 @@
+"""Carries out the orders for one data node, in its backup side process."""
+
+import asyncio
+import shutil
+import threading
+from collections.abc import Collection
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from primacy.cluster.restore import seed_path
+from primacy.coordination.api import KeyValue, Store, Txn, unchanged
+from primacy.daemon.backup.access import in_thread, own_archive
+from primacy.daemon.components import Components
+from primacy.daemon.restore.orders import Failure, Order
+from primacy.daemon.restore.staging import Staging
+from primacy.engines.layout import Layout
+from primacy.errors import Conflict, OutcomeUnknown, PrimacyError, Rejected, Unavailable
+from primacy.replication.records import decoded
+from primacy.replication.restore import ORDERS_PREFIX
+
+REPORT_EVERY_S = 1.0
+RESTORE_TRIES = 3
+RETRY_S = 5.0
+
+
+class RestoreWorker:
+    def __init__(self, parts: Components, store: Store) -> None:
+        self._parts, self._store = parts, store
+        self._directory = Layout(parts.config.state_dir(parts.node)).restore
+        self._progress = ""
+        self._is_withdrawn = threading.Event()
+
+    async def answer(self) -> None:
+        """Answer this node's open orders, and delete the data of those that are gone."""
+        items = (await self._store.range(ORDERS_PREFIX, is_prefix=True)).items
+        orders = [decoded(Order, each.value) for each in items]
+        own = [each for each in orders if each.node == self._parts.node]
+        if self._directory.exists():
+            await in_thread(self._remove_all_but, {each.id for each in own})
+        for order in own:
+            if not order.is_answered:
+                await self._serve(order)
+
+    def _remove_all_but(self, kept: Collection[str]) -> None:
+        for path in list(self._directory.iterdir()) if kept else [self._directory]:
+            if path.name not in kept:
+                shutil.rmtree(path)
+
+    async def _serve(self, order: Order) -> None:
+        """Wait for the work even if it is withdrawn, since its files cannot be deleted before."""
+        self._progress, self._is_withdrawn = "reading the archive", threading.Event()
+        task = asyncio.get_running_loop().create_task(self._answered(order))
+        try:
+            while not task.done():
+                await self._publish(replace(order, progress=self._progress))
+                await asyncio.wait([task], timeout=REPORT_EVERY_S)
+            while not await self._publish(task.result()):
+                await self._parts.clock.sleep(REPORT_EVERY_S)
+        finally:
+            self._is_withdrawn.set()
+            task.cancel()
+
+    async def _publish(self, order: Order) -> bool:
+        """Return whether the order has been updated or is gone."""
+        with suppress(Unavailable, OutcomeUnknown, Conflict):
+            held: tuple[KeyValue, ...] = (await self._store.range(order.key)).items
+            if not held:
+                self._is_withdrawn.set()
+                return True
+            txn = Txn((unchanged(order.key, held[0].mod),), (order.put(held[0].lease),))
+            return (await self._store.txn(txn)).is_success
+        return False
+
+    async def _answered(self, order: Order) -> Order:
+        tries_left = RESTORE_TRIES if order.kind == "restore" else 1
+        while True:
+            try:
+                return await self._work(order)
+            except (PrimacyError, OSError) as error:
+                failure, tries_left = _failure(error), tries_left - 1
+            if not (failure.is_temporary and tries_left) or self._is_withdrawn.is_set():
+                return replace(order, failure=failure)
+            self._progress = f"trying again: {failure.what}"
+            await self._parts.clock.sleep(RETRY_S)
+
+    async def _work(self, order: Order) -> Order:
+        config = self._parts.config
+        archive = await own_archive(config, self._store)
+        staging = Staging(config, archive, order, self._parts.clock, self._report)
+        if order.kind == "preview":
+            return replace(order, preview=await in_thread(staging.preview))
+        output = seed_path(self._directory, order.id)
+        return replace(order, staged=await in_thread(staging.restore, output))
+
+    def _report(self, message: str) -> None:
+        self._progress = message
+        if self._is_withdrawn.is_set():
+            raise Conflict("the restore was cancelled", hint="Start another one.")
+
+
+def _failure(error: PrimacyError | OSError) -> Failure:
+    if isinstance(error, OSError):
+        return Failure(what=str(error), hint="Check the node's disk.", is_temporary=True)
+    return Failure(what=error.what, hint=error.hint, is_temporary=not isinstance(error, Rejected))
