@@ -29,6 +29,10 @@ DELAY_IN_TWO_STEPS = (
     'the node may hold the only replica of a recent write. First apply purpose = "analytics",'
     " which takes it out of the sync set"
 )
+ON_EACH_HOST = (
+    "makes the server load code, run code or write files, so edit it by hand on every host. Then"
+    " run `primacy restart --rolling --agents --databases`"
+)
 ABSENT = "(absent)"
 SETTINGS = ("mariadb.settings.", "mysql.settings.")
 
@@ -106,6 +110,8 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
             "cannot be changed this way on a running cluster. Start from the current file and use"
             " `primacy node`"
             if _is_node_change(each.key, before, after)
+            else ON_EACH_HOST
+            if ".settings." in each.key
             else "cannot be changed on a running cluster. Stop it and edit the file on every host",
         )
         for each in changes(before, after)
@@ -113,7 +119,7 @@ def refusals(before: Config, after: Config, *, allow_nodes: bool = False) -> lis
         and not TAKEN_OVER.fullmatch(each.key)
     ]
     found += [
-        Problem(each.key, each.after, "makes the server load or run code, so edit it by hand")
+        Problem(each.key, each.after, ON_EACH_HOST)
         for each in changes(before, after)
         if each.key.startswith(SETTINGS) and _loads_code(each.key.split(".", 2)[2])
     ]

@@ -30,6 +30,7 @@ from primacy.daemon.config_sync import ConfigSync
 from primacy.daemon.doctor.monitor import Monitor
 from primacy.daemon.drill.fault import serve_drills
 from primacy.daemon.external_store import announce, join
+from primacy.daemon.failed_start import restart_for_new_settings
 from primacy.daemon.feature_sync import sync_feature_level
 from primacy.daemon.job_resumer import resume_jobs
 from primacy.daemon.lifecycle import ProcessLifecycle, event_sink, pid_file, until_signal
@@ -159,6 +160,9 @@ async def _node(parts: Components, instance: ProcessLifecycle) -> None:
             tasks.create_task(agent.run(), name="agent")
             tasks.create_task(publish_services(parts, store), name="registry")
             tasks.create_task(serve_drills(parts, instance, store), name="drills")
+            tasks.create_task(
+                restart_for_new_settings(parts, window, instance.begin_again), name="settings"
+            )
         else:
             tasks.create_task(_witness(parts, instance, store), name="witness")
         if parts.config.api.enabled:

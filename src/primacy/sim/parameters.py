@@ -46,6 +46,8 @@ class Setup:
     """How long a server takes to switch to a new upstream."""
     are_requests_bound: bool = False
     """Whether switchover requests are bound to a lease, as those of the CLI are."""
+    stops_for_handover: bool = False
+    """Whether a primary shuts down before it hands over, as on PostgreSQL."""
 
     def __str__(self) -> str:
         policy = self.policy

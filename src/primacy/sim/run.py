@@ -31,6 +31,7 @@ from primacy.sim.core.trace import Trace
 from primacy.sim.core.world import NodeClock, Process, World
 from primacy.sim.engines.engine_model import ModelEngine
 from primacy.sim.engines.sqlite_model import SqliteModel
+from primacy.sim.engines.stopping_model import StoppingModel
 from primacy.sim.faults.context import Client, FaultContext
 from primacy.sim.faults.injector import FaultInjector
 from primacy.sim.liveness import LivenessCheck
@@ -82,7 +83,7 @@ def genuine(setup: Setup) -> Parts:
             member_limits=setup.member_limits,
             consensus=setup.consensus,
         ),
-        engine=ENGINES[setup.engine],
+        engine=StoppingModel if setup.stops_for_handover else ENGINES[setup.engine],
     )
 
 

@@ -93,6 +93,9 @@ MEMBERSHIP_EVERY, MEMBERSHIP_PLACE = 36, 23
 """One Raft seed in 36 changes the members all the time."""
 
 
+SHUTDOWN_SEEDS = range(7_000_000, 8_000_000)
+"""In these seeds switchovers are frequent, and the MariaDB model shuts down for them."""
+
 RESTORE_EVERY, RESTORE_PLACE = 72, 39
 RESTORE_SEEDS = range(8_000_000, 9_000_000)
 """These seeds, and one in 72 of the others, add restores in place to their faults."""
@@ -135,6 +138,9 @@ def draw(seed: int, engine: EngineName = "mariadb", consensus: Algorithm = "raft
         setup = _with_sites(setup)
     elif seed in RESTORE_SEEDS or seed % RESTORE_EVERY == RESTORE_PLACE:
         setup = _with_restores(setup)
+    if seed in SHUTDOWN_SEEDS:
+        faults = dict(setup.faults) | {"switchover": sum(weight for _, weight in setup.faults) / 2}
+        setup = replace(setup, faults=tuple(faults.items()), stops_for_handover=engine == "mariadb")
     return replace(setup, ack_on=setup.policy.ack_on, consensus=consensus)
 
 

@@ -176,8 +176,11 @@ def test_agents_and_replicas_reconnect_while_all_connections_are_taken(cluster):
                 while True:
                     held.append(psycopg.connect(url, autocommit=True))
             held[0].execute(end_agents)
-        cluster.kill(replica := cluster.replicas[0])
-        cluster.start(replica)
+        replica = cluster.replicas[0]
+        senders = f"SELECT pid FROM pg_stat_replication WHERE application_name ^@ '{replica}:ack'"
+        first = held[0].execute(senders).fetchone()
+        cluster.processes.signal_part(replica, "database", 9)
+        eventually(lambda: held[0].execute(senders).fetchone() not in (None, first))
         assert held[0].execute("INSERT INTO ledger DEFAULT VALUES").rowcount == 1
     finally:
         for connection in held:
@@ -209,11 +212,15 @@ def test_defaults_of_the_database_postgres_do_not_reach_the_agent(cluster, setti
 @soak
 @pytest.mark.parametrize("catalog", ["pg_authid", "pg_class", "pg_database", "pg_proc"])
 def test_a_locked_catalog_does_not_stop_the_cluster(cluster, catalog):
-    connection = psycopg.connect(superuser_url(cluster, cluster.wait_until_ready()))
+    old = cluster.wait_until_ready()
+    connection, before = psycopg.connect(superuser_url(cluster, old)), epoch(cluster)
     try:
         connection.execute(f"LOCK {catalog}")
         time.sleep(5)  # The agents meet the lock.
-        crash_primary(cluster)
+        assert epoch(cluster) == before
+        cluster.kill(old)
+        eventually(lambda: cluster.primary != old)
+        cluster.start(old)
         assert write_is_replicated(cluster)
     finally:
         connection.close()

@@ -335,5 +335,11 @@ async def _restart(
     async with store_of(config) as store, singles_of(config) as singles:
         desk = ControlContext(store, roster(config), SystemClock(), singles)
         await rolling_restart.restart(
-            desk, parts=parts, progress=progress, timeout_s=timeout_s, tell=tell, in_place=in_place
+            desk,
+            parts=parts,
+            progress=progress,
+            timeout_s=timeout_s,
+            tell=tell,
+            in_place=in_place,
+            may_cure=True,
         )

@@ -10,6 +10,13 @@ STATUS_OLD_AFTER_S = 5.0
 """Each agent publishes every second."""
 
 
+DEGRADED = "the cluster is degraded"
+
+
+def has_reported(view: StoreView, node: NodeId) -> bool:
+    return node in view.nodes and view.silent_for_s.get(node, 0.0) < STATUS_OLD_AFTER_S
+
+
 def who_belongs(view: StoreView) -> frozenset[NodeId]:
     """Return the primary and its sync set, which must be restored after each node's restart."""
     durability = view.durability
@@ -32,7 +39,7 @@ def health_problems(
     belong = [node for node in belong if not shares_site(ack_sites or {}, primary.node, node)]
     for node in data_nodes:
         status = view.nodes.get(node)
-        if status is None or view.silent_for_s.get(node, 0.0) >= STATUS_OLD_AFTER_S:
+        if status is None or not has_reported(view, node):
             found.append(f"{node} is not reporting")
         elif node == primary.node:
             if status.state != "running" or status.is_read_only:
@@ -46,5 +53,5 @@ def health_problems(
             # acknowledge would wait forever, and the primary would have to step down.
             found.append(f"{node} does not acknowledge yet")
     if durability.is_degraded:
-        found.append("the cluster is degraded")
+        found.append(DEGRADED)
     return found

@@ -1,7 +1,8 @@
 """Restart a cluster one node at a time: witnesses, replicas, then the primary after a switchover.
 
 Each node must be healthy and back in the sync set before the next is restarted, and the first
-failure stops the procedure. A restart that would block writes is refused.
+failure stops the procedure. A restart that would block writes is refused. An unhealthy replica
+that the restart may cure, as after a bad setting, goes first.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ from dataclasses import dataclass, field
 
 from primacy.cluster.control import requests, tasks
 from primacy.cluster.control.answers import RestartAnswer, RestartedAnswer
-from primacy.cluster.control.health import health_problems, who_belongs
+from primacy.cluster.control.health import DEGRADED, has_reported, health_problems, who_belongs
 from primacy.cluster.control.requests import ControlContext, Tell, ignore_progress
 from primacy.cluster.control.status_reader import read_statuses
 from primacy.cluster.view import StoreView
@@ -75,12 +76,14 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
     timeout_s: float = tasks.RESTART_WITHIN_S,
     tell: Tell = ignore_progress,
     in_place: bool = False,
+    may_cure: bool = False,
 ) -> None:
     """Restart the replicas and then, after a switchover, the primary; or `only` one node.
 
     `progress` records the completed nodes, even after an error. `in_place` restarts the primary's
-    agent without a switchover. Raises `Conflict` if the restart may not begin, and otherwise the
-    error of the failed step.
+    agent without a switchover. With `may_cure`, unhealthy replicas whose agents report do not
+    prevent the restart. Raises `Conflict` if the restart may not begin, and otherwise the error of
+    the failed step.
     """
     wanted = tuple(part for part in PARTS if part in parts)
     if not wanted:
@@ -95,6 +98,7 @@ async def restart(  # noqa: PLR0913  # All but one are keywords.
         async with following(desk) as watch:
             belong = who_belongs(watch.view()) - desk.roster.cascaded
             roll = _Roll(desk, watch, wanted, belong, progress, timeout_s, tell)
+            roll.excuse(desk.roster.data_nodes if may_cure else [only] if only else ())
             await roll.all(in_place=in_place) if only is None else await roll.one(only)
     except* PrimacyError as group:
         failure = group.exceptions[0]
@@ -111,6 +115,19 @@ class _Roll:
     progress: Progress
     timeout_s: float
     tell: Tell
+    excused: set[NodeId] = field(default_factory=set)
+    """The replicas that were unhealthy at the beginning and have not been restarted yet."""
+
+    def excuse(self, nodes: Sequence[NodeId]) -> None:
+        view, sites = self.watch.view(), self.desk.roster.ack_sites
+        self.excused.update(
+            node
+            for node in nodes
+            if view.primary is not None
+            and node != view.primary.node
+            and has_reported(view, node)
+            and health_problems(view, (node,), self.belong, sites)
+        )
 
     async def all(self, *, in_place: bool) -> None:
         """Restart every node, leaving the current primary for last even if it changes."""
@@ -118,7 +135,7 @@ class _Roll:
         if "restart-agent" in self.parts:
             for witness in sorted(self.desk.roster.witnesses):
                 await self.witness(witness)
-        left = list(self.desk.roster.data_nodes)
+        left = sorted(self.desk.roster.data_nodes, key=lambda node: node not in self.excused)
         while left:
             primary = self.watch.view().primary
             node = next((each for each in left if primary is None or each != primary.node), None)
@@ -147,7 +164,9 @@ class _Roll:
 
     def problems(self, view: StoreView) -> list[str]:
         roster = self.desk.roster
-        return health_problems(view, roster.data_nodes, self.belong, roster.ack_sites)
+        nodes = [node for node in roster.data_nodes if node not in self.excused]
+        found = health_problems(view, nodes, self.belong, roster.ack_sites)
+        return [each for each in found if not (self.excused and each == DEGRADED)]
 
     def begin(self) -> NodeId:
         """Return the primary, or raise `Conflict` if a restart is not safe now."""
@@ -183,10 +202,15 @@ class _Roll:
         for part in self.parts:
             if part == "restart-agent":
                 await self.store_goes_on_without(node)
+            elif node in self.excused and self.watch.view().nodes[node].state != "running":
+                continue  # Its agent starts it.
             self.tell(f"{node}: {part}")
             await tasks.perform(
                 self.desk, node, part, timeout_s=self.timeout_s, tell=ignore_progress
             )
+            await self.all_well()
+        if node in self.excused:
+            self.excused.remove(node)
             await self.all_well()
         took_s = round(self.desk.clock.now_s() - began_s, 3)
         self.progress.done.append(Restarted(node, self.parts, took_s))

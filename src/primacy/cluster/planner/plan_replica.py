@@ -11,12 +11,14 @@ from primacy.cluster.actions import (
     CutStrangers,
     Demote,
     DropLease,
+    EndTask,
     Follow,
     ForgetOldData,
     GiveUp,
     HoldLease,
     Kill,
     Plan,
+    RestartAgent,
     Rewind,
     Salvage,
     Start,
@@ -56,7 +58,10 @@ def plan_replica(view: View, policy: Policy) -> Plan:
     if view.engine.is_disk_full:
         return wait(f"{DISK_FULL}: it follows {record.node} again once there is space")
     step = _unless_paused(view, _next(view, policy, record))
-    task = plan_task(view) if step.action is None else None
+    is_failing = type(step.action).__name__ in view.failures
+    task = plan_task(view) if step.action is None or is_failing else None
+    if step.action is not None and not (task and isinstance(task.action, RestartAgent | EndTask)):
+        return step
     return task or step
 
 

@@ -4,12 +4,15 @@ A task names the instance to replace (`of`), so it takes effect only once. It wa
 set cannot spare the node.
 """
 
-from primacy.cluster.actions import EndTask, Plan, RestartAgent, StopDatabase, act, wait
+from primacy.cluster.actions import EndTask, Plan, RestartAgent, Start, StopDatabase, act, wait
 from primacy.cluster.view import View, is_asked_before
 from primacy.engines.api import ServerState
 from primacy.replication.records import NodeTask, PrimaryRecord
 
 LOOK_AGAIN_S = 0.2
+UNCURED_AFTER_S = 10.0
+"""A new agent then reports its restart although replication fails, which may take a restart of the
+server as well."""
 
 
 def plan_task(view: View) -> Plan | None:
@@ -24,6 +27,9 @@ def plan_task(view: View) -> Plan | None:
             if task.of == view.agent:
                 return act(RestartAgent(reason=f"requested by an operator ({task.request_id})"))
             error = view.engine.settings_error  # An engine may reload its settings here.
+            is_running = view.engine.state is ServerState.RUNNING
+            if not error and is_running and view.state_for_s >= UNCURED_AFTER_S:
+                return _end(view, task, is_done=True, reason="the agent has restarted")
             return _ended(view, task, is_done=not error, reason=error or "the agent has restarted")
         case "restart-database":
             return _restart_database(view, record, task)
@@ -50,7 +56,8 @@ def _restart_database(view: View, record: PrimaryRecord, task: NodeTask) -> Plan
     if record.node == view.node:
         return _ended(view, task, is_done=False, reason=f"{view.node} is the primary: {SWITCH}")
     if view.engine.state is not ServerState.RUNNING:
-        return None
+        why = view.why_failed.get(Start.__name__) if view.engine.is_copy_useless else None
+        return _end(view, task, is_done=False, reason=f"{view.node}: {why} {UNDO}") if why else None
     if task.of != str(view.engine.starts):
         if view.engine.settings_error:
             return _ended(view, task, is_done=False, reason=view.engine.settings_error)
@@ -76,6 +83,7 @@ def _reinit(view: View, record: PrimaryRecord, task: NodeTask) -> Plan | None:
     )
 
 
+UNDO = "If a setting is the cause, apply the previous file."
 SWITCH = "ask for a switchover first"
 
 
@@ -91,6 +99,10 @@ def _ended(view: View, task: NodeTask, *, is_done: bool, reason: str) -> Plan | 
     )
     if is_done and not is_well:
         return None
+    return _end(view, task, is_done=is_done, reason=reason)
+
+
+def _end(view: View, task: NodeTask, *, is_done: bool, reason: str) -> Plan:
     return act(
         EndTask(
             node=view.node,

@@ -176,9 +176,13 @@ async def rewind(server: Server, standby: Standby, primary: NodeId, epoch: Epoch
         login = {**SESSION, "dbname": sql.database}
     # With no restartpoint left to make, the shutdown records the true end of replay, which is as
     # far as pg_rewind looks for changed blocks.
-    await server.sql.value("CHECKPOINT", within_s=START_S)
-    checkpointed = await server.sql.value("SELECT timeline_id FROM pg_control_checkpoint()")
-    is_known = checkpointed == server.wal.history().timeline
+    if server.lacks_sql:
+        await server.stop()
+        await server.start()
+    else:
+        await server.sql.value("CHECKPOINT", within_s=START_S)
+    control = await server.programs.control_data(server.layout.pgdata)
+    is_known = int(control["Latest checkpoint's TimeLineID"]) == server.wal.history().timeline
     if not is_known and server.version < REWIND_READS_TIMELINE_VERSION:
         raise Conflict("its last timeline has no checkpoint", hint="The node will be copied.")
     await server.stop()

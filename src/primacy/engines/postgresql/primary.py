@@ -24,6 +24,7 @@ PROMOTE_S = 120.0
 CLOSE_S = 2.0
 """How long waiting commits may delay a switchover before it is refused."""
 
+_SESSIONS = f"{catalog.CLIENTS} AND backend_type IN ('client backend', 'walsender')"
 _WRITERS = (
     f"{catalog.CLIENTS} AND (backend_xid IS NOT NULL OR backend_type ~"
     " '^(client backend|autovacuum worker|walsender|logical replication .*worker)$')"
@@ -48,8 +49,9 @@ class Primary:
         server = self._server
         await server.configure(is_primary=True, epoch=epoch)
         if not server.lacks_sql:
-            await self._disconnect(_WRITERS)
-            with suppress(Unavailable):  # Standbys create theirs later, or stream without one.
+            # A replayed lock on a catalog can block these, and only the promotion releases it.
+            with suppress(Unavailable):
+                await self._disconnect(_SESSIONS)
                 await slots.create_slots(self._sql, sorted(self._settings.slots_for("")))
                 if server.version >= SLOT_SYNC_VERSION:
                     direct = frozenset(map(node_role, self._settings.direct_standbys))
@@ -79,6 +81,7 @@ class Primary:
                 f"Nothing is needed. Leave the role {AGENT_ROLE} and the database postgres alone.",
             )
             raise Conflict("the server was stopped for a repair", hint="An election follows.")
+        await self._disconnect(_SESSIONS)
 
     async def set_acks(self, acks: int, *, may_release: bool) -> None:
         server, most = self._server, len(self._settings.others)

@@ -132,26 +132,30 @@ class Standby:
         server = self._server
         end = await self.detach()
         if (await server.sample()).replayed < end:
-            await server.sql.value("SELECT pg_wal_replay_resume()")
             server.signal(signal.SIGHUP)  # This ends the pause between attempts to read WAL.
             await server.until(
                 lambda now: now.replayed >= end,
                 "replay its WAL",
                 None,
-                otherwise=self._end_conflicts,
+                otherwise=self._unblock,
             )
 
-    async def _end_conflicts(self, sample: Sample) -> None:
-        """End the transactions that hold up replay, whatever the standby delay settings are."""
-        if sample.startup.is_blocked:
-            await catalog.disconnect(self._server.sql, f"{catalog.CLIENTS} AND state <> 'idle'")
+    async def _unblock(self, sample: Sample) -> None:
+        """Resume replay, and end the transactions that hold it up whatever the delay settings."""
+        server = self._server
+        try:
+            if sample.startup.is_blocked:
+                await catalog.disconnect(server.sql, f"{catalog.CLIENTS} AND state <> 'idle'")
+            elif sample.startup.wait == "RecoveryPause":
+                await server.sql.value("SELECT pg_wal_replay_resume()")
+        except Unavailable:
+            await server.kill()  # A new server has neither sessions nor a pause.
+            raise
 
     async def _hurry(self, sample: Sample) -> None:
         """A standby connects only after it has replayed the WAL that it has."""
         if not self._server.settings.keeps_readers and sample.receiver is None:
-            await self._end_conflicts(sample)
-            if sample.startup.wait == "RecoveryPause":
-                await self._server.sql.value("SELECT pg_wal_replay_resume()")
+            await self._unblock(sample)
 
     async def follow(self, target: Target) -> None:
         server = self._server

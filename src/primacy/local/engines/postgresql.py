@@ -35,7 +35,7 @@ def url(config: Config, *, is_read: bool) -> str:
 
 @contextmanager
 def superuser(
-    config: Config, node: str, database: str = "postgres"
+    config: Config, node: str, database: str = "postgres", *, options: str = ""
 ) -> Iterator["psycopg.Connection[tuple[Any, ...]]"]:
     """Connect to a node over its Unix socket. Database errors are raised as `Unavailable`."""
     import psycopg
@@ -46,7 +46,11 @@ def superuser(
         with (
             socket_login(postgres_settings(config, NodeId(node))) as login,
             psycopg.connect(
-                conninfo(login), dbname=database, autocommit=True, connect_timeout=TIMEOUT_S
+                conninfo(login),
+                dbname=database,
+                options=options,
+                autocommit=True,
+                connect_timeout=TIMEOUT_S,
             ) as connection,
         ):
             yield connection
@@ -58,7 +62,10 @@ def prepare(config: Config, primary: str) -> None:
     import psycopg
     from psycopg.sql import SQL, Identifier
 
-    with superuser(config, primary) as admin:
+    from primacy.engines.postgresql.connection import SESSION
+
+    options = f"{SESSION['options']} -c synchronous_commit=on"
+    with superuser(config, primary, options=options) as admin:
         if not admin.execute("SELECT FROM pg_roles WHERE rolname = %s", [user(config)]).rowcount:
             create = SQL("CREATE ROLE {} LOGIN CREATEDB PASSWORD {}")
             admin.execute(create.format(Identifier(user(config)), password(config)))

@@ -196,3 +196,21 @@ def test_node_counts_as_donor_only_while_its_receiver_is_alive() -> None:
     assert not is_donor(view, FOUR, C)
     gone = replica(A, store=store(primary=record(), nodes=asking, silent_for_s={D: 60.0}))
     assert not is_donor(gone, POLICY, B)
+
+
+def failing_to_start(**more: Any) -> View:
+    engine = seen(A, state=ServerState.STOPPED, **more)
+    return replace(back(engine, Diverged()), failures={"Start": 10})
+
+
+def test_a_node_is_not_copied_for_an_error_that_a_copy_cannot_cure() -> None:
+    assert isinstance(plan(failing_to_start(is_copy_useless=True), FOUR).action, do.Start)
+    assert "could not start" in plan(failing_to_start(), FOUR).reason
+
+
+@pytest.mark.parametrize(
+    ("copies", "since_s", "is_due"), [(1, 0, True), (2, 29, False), (2, 31, True), (4, 100, False)]
+)
+def test_copies_that_do_not_help_back_off(copies: int, since_s: float, *, is_due: bool) -> None:
+    view = replace(failing_to_start(), futile_copies=copies, copied_for_s=since_s)
+    assert isinstance(plan(view, FOUR).action, do.Start) != is_due

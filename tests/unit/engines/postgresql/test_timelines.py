@@ -48,3 +48,20 @@ def test_a_log_forks_only_if_it_goes_beyond_the_shared_history():
 def test_segment_names_depend_on_the_segment_size():
     assert segment_name(10, parse_lsn("1/2F00028"), 16 << 20) == "0000000A0000000100000002"
     assert segment_name(10, parse_lsn("1/2F00028"), 1 << 20) == "0000000A000000010000002F"
+
+
+def test_imported_data_continues_its_numbering_and_later_epochs_get_distinct_timelines():
+    first = promoted(History(((1, 0), (4, 50)), {}), 1, 100)
+    assert first.timeline == 5
+    assert [first.next_timeline(epoch) for epoch in (2, 3, 4)] == [6, 7, 8]
+
+
+def test_a_cluster_of_release_0_2_keeps_its_numbering():
+    history = History(((1, 0), (4, 50), (258, 100)), {258: 1})
+    assert history.next_timeline(3) % 256 == 4
+
+
+def test_wal_on_a_foreign_timeline_does_not_advance_the_position():
+    own = promoted(FIRST, 1, 100)
+    foreign = History((*own.starts, (3, 500)), own.epochs)
+    assert foreign.position(900) == own.position(500)

@@ -1,0 +1,50 @@
+"""A modelled server that shuts down before a handover, as PostgreSQL does."""
+
+from dataclasses import replace
+
+from primacy.engines.api import Observation
+from primacy.model import NodeId
+from primacy.sim.engines.engine_model import POLL_S, ModelEngine
+
+SHUTDOWN_S = 0.1
+"""How long the server still sends its log after the shutdown checkpoint."""
+
+
+class StoppingModel(ModelEngine):
+    """Implements `StopsForHandover`. An agent that restarts knows nothing of the shutdown."""
+
+    has_handed_over = False
+
+    async def attach(self) -> bool:
+        self.has_handed_over = False
+        return await super().attach()
+
+    async def observe(self) -> Observation:
+        return replace(await super().observe(), has_handed_over=self.has_handed_over)
+
+    async def prepare_handover(self) -> None:
+        await self._pass(POLL_S)
+
+    async def stop_for_handover(self, target: NodeId) -> int:
+        del target
+        await self.close_doors()
+        checkpoint = await self.write_marker()
+        await self._pass(SHUTDOWN_S)
+        self.crash()
+        self.has_handed_over = True
+        self.world.trace.sometimes("shut down for a handover")
+        return checkpoint
+
+    async def start(self, *, as_primary: bool) -> None:
+        self.has_handed_over = False
+        await super().start(as_primary=as_primary)
+
+    async def kill(self) -> None:
+        self.has_handed_over = False
+        await super().kill()
+
+    async def demote(self) -> None:
+        if not self.has_handed_over:
+            return await super().demote()
+        await self.kill()
+        return await self.start(as_primary=True)

@@ -1,0 +1,97 @@
+"""WAL stays available to replicas and to `archive_command` across changes of primary."""
+
+import re
+import shutil
+import tempfile
+import time
+from pathlib import Path
+
+import pytest
+from tests.integration.postgresql.conftest import admin, command, eventually, query, start_cluster
+
+pytestmark = [pytest.mark.integration, pytest.mark.servers, pytest.mark.soak]
+
+
+@pytest.fixture
+def archive():
+    path = Path(tempfile.mkdtemp())
+    path.chmod(0o777)
+    yield path
+    shutil.rmtree(path)
+
+
+def write_segments(cluster, count):
+    """Return the name of the last one."""
+    for _ in range(count):
+        query(cluster.url, "SELECT pg_logical_emit_message(true, 'test', '')")
+        name = admin(cluster, cluster.primary, "SELECT pg_walfile_name(pg_switch_wal())")
+    return name
+
+
+def test_no_segment_or_timeline_is_missing_with_a_command_that_refuses_to_overwrite(archive):
+    copy = f"cp %p {archive}/%f.tmp && mv {archive}/%f.tmp {archive}/%f"
+    settings = {
+        "archive_mode": "on",
+        "archive_command": f"test ! -f {archive}/down && test ! -f {archive}/%f && {copy}",
+        "wal_keep_size": 0,
+    }
+    with start_cluster({"postgresql": {"settings": settings}}) as cluster:
+        first = write_segments(cluster, 1)
+        eventually((archive / write_segments(cluster, 3)).exists)
+        cluster.switchover()  # The successor queues segments that are already archived.
+        eventually((archive / write_segments(cluster, 1)).exists)
+        time.sleep(6)  # The standbys copy the primary's record.
+        (archive / "down").touch()
+        write_segments(cluster, 5)
+        for node in [cluster.primary, *cluster.replicas] * 2:
+            admin(cluster, node, "CHECKPOINT")
+        old = cluster.kill()
+        eventually(lambda: cluster.primary != old)
+        cluster.start(old)
+        cluster.switchover()
+        (archive / "down").unlink()
+        last = write_segments(cluster, 1)
+
+        def is_complete():
+            write_segments(cluster, 1)
+            names = {path.name for path in archive.iterdir()}
+            numbers = {int(name[8:], 16) for name in names if re.fullmatch("[0-9A-F]{24}", name)}
+            histories = {f"{each:08X}.history" for each in range(2, int(last[:8], 16) + 1)}
+            wanted = set(range(int(first[8:], 16), int(last[8:], 16) + 1))
+            return wanted <= numbers and histories <= names
+
+        eventually(is_complete)
+        waiting = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name ~ 'ready'"
+        eventually(lambda: admin(cluster, cluster.primary, waiting) == 0)
+
+
+def test_a_replica_that_is_down_during_a_switchover_needs_no_copy():
+    with start_cluster({"postgresql": {"settings": {"wal_keep_size": 0}}}, nodes=4) as cluster:
+        absent, successor, _ = cluster.replicas
+        slot = f"SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '_{absent}$'"
+        eventually(lambda: admin(cluster, successor, slot))
+        cluster.stop(absent)
+        for _ in range(3):
+            write_segments(cluster, 5)
+            for node in (cluster.primary, successor):
+                admin(cluster, node, "CHECKPOINT")
+        cluster.switchover(successor)
+        log = cluster.config.state_dir(absent) / "agent.log"
+        start = log.stat().st_size
+        cluster.start(absent)
+        assert "Clone" not in log.read_text()[start:]
+
+
+def test_a_setting_that_prevents_a_start_is_named_and_undone_without_a_copy():
+    with start_cluster() as cluster:
+        good, bad = (cluster.config_path.with_name(name) for name in ("good.toml", "bad.toml"))
+        good.write_text(text := cluster.config_path.read_text())
+        section = "[postgresql.settings]"
+        bad.write_text(text.replace(section, f'{section}\nhuge_pages = "on"\nhuge_page_size = 7'))
+        failed = command(cluster, "config", "apply", bad)
+        assert failed.returncode != 0
+        assert "shared memory" in failed.stderr
+        assert command(cluster, "config", "apply", good).returncode == 0
+        assert command(cluster, "status").returncode == 0
+        logs = [(cluster.config.state_dir(n) / "agent.log").read_text() for n in cluster.nodes]
+        assert not any("could not start" in log for log in logs)
