@@ -43,7 +43,7 @@ cloned, unless it is in the durability record.
 COPIES_WITHOUT_DELAY = 2
 COPY_DELAY_S, COPY_DELAY_MAX_S = 30.0, 6 * 3600.0
 
-TORN = "a rewind of its data was interrupted"
+TORN = "its data no longer matches its log position"
 
 
 def plan_rejoin(view: View, policy: Policy, record: PrimaryRecord) -> Plan:
