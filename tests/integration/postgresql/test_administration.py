@@ -261,7 +261,8 @@ def test_a_server_that_refuses_every_superuser_is_repaired(cluster):
 @soak
 def test_a_single_node_keeps_unlogged_tables_and_writes_csv_logs():
     settings = {"logging_collector": True, "log_destination": "csvlog,jsonlog"}
-    with start_cluster({"postgresql": {"settings": settings}}, nodes=1) as single:
+    lease = {"lease_ttl_s": 6.0, "failovers_before_back_off": 20}  # Each start waits for it to end.
+    with start_cluster({"postgresql": {"settings": settings}, "cluster": lease}, nodes=1) as single:
         query(single.url, "CREATE UNLOGGED TABLE cache (n serial PRIMARY KEY)")
         for expected in (1000, 2000):
             query(single.url, "INSERT INTO cache SELECT FROM generate_series(1, 1000)")

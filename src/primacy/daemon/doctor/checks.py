@@ -47,6 +47,9 @@ class Check:
 def results(evidence: Evidence) -> list[Finding]:
     """Run every check that applies. One that lacks its evidence is `unknown`, never `ok`."""
     found = cluster_findings(evidence.status)
+    if evidence.status.has_majority and not evidence.is_complete:
+        message = "the store stopped answering, so backups and links could not be checked"
+        found.append(Finding("availability", "warning", message, "Try again.", is_problem=True))
     for check in CHECKS:
         if check.is_about_data and evidence.config.store.only:
             continue

@@ -76,7 +76,8 @@ async def save_diverged(server: Server, branches: Sequence[Branch]) -> Diverged:
     fork = ours.fork_from(theirs, end)
     if fork is None or state.system != wal.system_identifier:
         return Diverged()
-    epoch = Epoch(min(each for _, _, each in theirs.branches - ours.branches))
+    # After `pg_promote()` on this node, only its own history has a further branch.
+    epoch = Epoch(min((e for _, _, e in theirs.branches - ours.branches), default=newest.epoch))
     digest = hashlib.sha256(f"{ours.timeline} {fork} {end}".encode()).hexdigest()[:8]
     ident = f"{server.settings.node}-{epoch}-{digest}"
     listing = server.layout.diverged / ident / LISTING_NAME
