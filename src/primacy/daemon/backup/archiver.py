@@ -29,11 +29,11 @@ from primacy.engines.archiving import BackupSource, LogPurged
 from primacy.errors import Compacted, PrimacyError, Unavailable
 from primacy.model import Position, Revision
 from primacy.replication.records import PrimaryRecord, decoded
+from primacy.replication.restore import ORDERS_PREFIX
 from primacy.security.records import USERS_KEY, Records
 from primacy.security.users import sql_users
 from primacy.telemetry import Event
 
-ORDERS_PREFIX = "cluster/restore-orders/"
 POLL_S = 1.0
 RETRY_S = 2.0
 STALLED_S = 5.0
@@ -149,7 +149,7 @@ class Archiver:
         while until_s - self._clock.now_s() > 2 * POLL_S:
             await self._clock.sleep(POLL_S)
             with suppress(PrimacyError):
-                orders = await self._store.range(ORDERS_PREFIX, is_prefix=True, limit=1)
+                orders = await self._store.range(ORDERS_PREFIX, is_prefix=True)
                 if orders.items or await read_stop(self._store, self._epoch):
                     return
         await self._clock.sleep(until_s - self._clock.now_s())

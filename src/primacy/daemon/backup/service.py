@@ -22,6 +22,7 @@ from primacy.daemon.backup.engines import backup_adapter
 from primacy.daemon.backup.missing_log import LogSupplier
 from primacy.daemon.backup.proof import AccessProof
 from primacy.daemon.components import Components, store_client
+from primacy.daemon.restore.worker import RestoreWorker
 from primacy.errors import PrimacyError
 from primacy.replication.records import (
     DURABILITY_KEY,
@@ -57,6 +58,7 @@ async def serve(parts: Components, _listener: socket.socket | None) -> None:
             tasks.create_task(node.repeat("base", node.take_backup, POLL_S))
             tasks.create_task(node.repeat("log", node.archive_while_primary, POLL_S))
             tasks.create_task(node.repeat("supply", LogSupplier(parts, store).answer, POLL_S))
+            tasks.create_task(node.repeat("restore", RestoreWorker(parts, store).answer, POLL_S))
             tasks.create_task(
                 node.repeat("access", AccessProof(parts, store).refresh, PROOF_POLL_S)
             )
