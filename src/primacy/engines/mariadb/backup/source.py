@@ -124,9 +124,7 @@ class MariaDbBackupSource:
                 rows(sql, "PURGE BINARY LOGS TO %s", min(recent, needed).name)
 
     def _expiry_s(self) -> int:
-        variables = self._settings.further
-        days = float(variables.get("expire_logs_days", self._settings.log_days))
-        return int(variables.get("binlog_expire_logs_seconds", days * DAY_S))
+        return 0 if self._settings.layout.copy_hold.exists() else self._settings.log_expiry_s
 
     def _copy(
         self, sql: Connection, out: IO[bytes], scratch: Path, archived: int | None
