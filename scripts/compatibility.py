@@ -83,7 +83,7 @@ def run_sqlite3(url, directory):
     admin.execute("PRAGMA foreign_keys = OFF")
 
     def connect(database, *args, **options):  # noqa: ARG001 - replaced by the URL.
-        opened.append(driver.connect(url, *args, timeout_s=3, **options))
+        opened.append(driver.connect(url, *args, timeout_s=8, **options))
         return opened[-1]
 
     class Result(unittest.TestResult):

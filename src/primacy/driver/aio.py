@@ -14,7 +14,7 @@ from primacy.driver.attributes import (
 from primacy.driver.connection import monotonic_s, nonce
 from primacy.driver.parameters import Given
 from primacy.driver.rows import RowFactory
-from primacy.driver.session import Session
+from primacy.driver.session import Session, checked_level
 from primacy.driver.target import Target, target_of
 from primacy.sqlwire.protocol import Access, Description, Value
 
@@ -87,8 +87,14 @@ class AsyncConnection(ConnectionAttributes):
 
     @property
     def isolation_level(self) -> str | None:
-        """As in sqlite3, but fixed when the connection is opened."""
+        """As in sqlite3, but a transaction must be committed before it is set to None."""
         return self._session.isolation_level
+
+    @isolation_level.setter
+    def isolation_level(self, level: str | None) -> None:
+        if level is None and (self.in_transaction or self.is_aborted):
+            self._commit_now()
+        self._session.isolation_level = checked_level(level)
 
     async def __aenter__(self) -> Self:
         self._session.enter_block()

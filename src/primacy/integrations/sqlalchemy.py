@@ -22,7 +22,7 @@ from sqlalchemy.util import await_only
 from primacy import driver
 from primacy.driver.aio import AsyncConnection, AsyncCursor, connect_async
 from primacy.driver.dump import OWN_PREFIX
-from primacy.driver.exceptions import ConnectionClosed
+from primacy.driver.exceptions import NOT_APPLIED, ConnectionClosed
 from primacy.driver.retry import TIMEOUT_S, Attempts, claim, claim_async, unless_aborted
 
 
@@ -128,7 +128,7 @@ def _report_lost_flush(session: Session) -> None:
     transaction passes for active instead, so the block tries to commit it, which raises.
     """
     cause = getattr(sys.exception(), "orig", None)
-    if isinstance(cause, driver.Error) and not cause.is_from_sqlite:
+    if isinstance(cause, driver.Error) and cause.hint != NOT_APPLIED:
         lost: Any = session.get_nested_transaction() or session.get_transaction()
         lost._transaction_is_active = lambda: not lost._transaction_is_closed()  # noqa: SLF001 - there is no public hook.
 
@@ -179,6 +179,13 @@ class AsyncAdapter(AdaptedConnection):
 
     def __getattr__(self, name: str) -> Any:
         return _blocking(getattr(self._connection, name))
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Handlers of the `connect` event set these on what they take for a sqlite3 connection."""
+        if name in ("autocommit", "isolation_level", "row_factory", "text_factory"):
+            setattr(self._connection, name, value)
+        else:
+            super().__setattr__(name, value)
 
     def cursor(self, *, server_side: bool = False, **options: Any) -> Any:
         kind = _StreamingCursor if server_side else _BufferedCursor

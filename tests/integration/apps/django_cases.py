@@ -108,7 +108,13 @@ class Transactions(TransactionTestCase):
         def too_large():
             Group.objects.create(name="b" * (9 << 20))
 
-        for fail in (in_savepoint, during_its_own_error, in_save, too_large):
+        def before_another_block():
+            with suppress(DatabaseError):
+                too_large()
+            with transaction.atomic():
+                pass
+
+        for fail in (in_savepoint, during_its_own_error, in_save, too_large, before_another_block):
             with self.assertRaises(DatabaseError, msg=fail), transaction.atomic():  # noqa: PT027 - Django's runner.
                 Group.objects.create(name="a")
                 with suppress(DatabaseError):

@@ -140,11 +140,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     @needs_rollback.setter
     def needs_rollback(self, value: bool) -> None:
-        self._needs_rollback, self.is_rollback_requested = value, False
-        error = sys.exception() if value else None
-        cause = getattr(error, "__cause__", None)
-        is_unusual = isinstance(cause, driver.Error) and not cause.is_from_sqlite
-        self._unusual_error = error if is_unusual else None
+        self._needs_rollback = value
+        cause = getattr(sys.exception(), "__cause__", None)
+        if value and isinstance(cause, driver.Error) and not cause.is_from_sqlite:
+            self._unusual_error = sys.exception()
 
     @property
     def _must_report_rollback(self) -> bool:
@@ -154,7 +153,18 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def set_rollback(self, rollback: bool) -> None:  # noqa: FBT001 - Django's signature.
         super().set_rollback(rollback)
-        self.is_rollback_requested = rollback
+        self.is_rollback_requested, self._unusual_error = rollback, None
+
+    def _forget_rollback(self) -> None:
+        self.is_rollback_requested, self._unusual_error = False, None
+
+    def _savepoint_rollback(self, sid: str) -> None:
+        self._forget_rollback()
+        super()._savepoint_rollback(sid)
+
+    def _rollback(self) -> None:
+        self._forget_rollback()
+        super()._rollback()
 
     def _commit(self) -> None:
         if self._must_report_rollback and not self.connection.is_aborted:
@@ -173,6 +183,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     @async_unsafe
     def get_new_connection(self, conn_params: Mapping[str, Any]) -> driver.Connection:
+        self._forget_rollback()
         connection = driver.connect(**conn_params)
         for command in self.init_commands:
             connection.execute(command)
