@@ -365,6 +365,8 @@ class Shown(msgspec.Struct, frozen=True, kw_only=True, tag="shown"):
     """The number of the newest heartbeat applied since the server started, or 0."""
     heartbeat_age_s: float = 0.0
     """The time since that heartbeat was applied."""
+    is_held: bool = False
+    """A client's transaction has the writer, and no other client is waiting for it."""
     disk_stuck_s: float = 0.0
     """How long an operation on the log's disk has been pending, or 0."""
 

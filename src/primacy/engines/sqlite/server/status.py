@@ -36,7 +36,7 @@ class StatusReporter:
         asked = primary_role.requirement if primary_role is not None else None
         leading = primary_role.leading if primary_role is not None else None
         now_s = self._clock.now_s()
-        durable = log.durable
+        durable, pipeline = log.durable, state.pipeline
         return Shown(
             cluster=self._spec.cluster,
             node=NodeId(self._spec.node),
@@ -65,6 +65,7 @@ class StatusReporter:
             log_damage=pull_server.counts.damage if pull_server is not None else "",
             heartbeat=state.heartbeat,
             heartbeat_age_s=now_s - state.heartbeat_at_s if state.heartbeat else 0.0,
+            is_held=pipeline is not None and pipeline.is_held and not pipeline.inbox.is_wanted,
             disk_stuck_s=self._stuck_s(now_s),
         )
 
