@@ -308,6 +308,9 @@ class Server:
         guarded = self.process.guarded
         if guarded and backends.is_suspended(guarded.database.name.pid):
             raise Unavailable("the postmaster is suspended", hint="Resume it with SIGCONT.")
+        if self.layout.status == "stopping":  # A smart shutdown would wait for the agent for ever.
+            self.close_connections()
+            raise Unavailable("the server is shutting down", hint="It is started again.")
         try:
             sample = await self._read_sample(within_s)
         except Unavailable as error:
