@@ -23,6 +23,7 @@ from primacy.engines.mariadb.accounts import (
     agent_user,
     node_of_account,
     replication_account,
+    tidying_statements,
 )
 from primacy.engines.mariadb.connection import Connection, Row, Session, Target, is_mariadb, rows
 from primacy.engines.mariadb.errors import LOCKED, code_of, translated
@@ -46,7 +47,8 @@ TABLES_SETTLED_AFTER_S = 10.0
 _OWN = f"(User IN ('{ADMIN}', '{MAINTENANCE}') OR User LIKE 'primacy\\_repl\\_%')"
 _IN_MARIADB = (
     "SELECT User, Host, JSON_REMOVE(Priv, '$.password_last_changed', '$.account_locked',"
-    " '$.version_id') AS settings, IF(JSON_VALUE(Priv, '$.account_locked') = 1, 'Y', 'N')"
+    " '$.version_id') AS settings, JSON_VALUE(Priv, '$.password_last_changed') = 0 AS is_expired,"
+    " IF(JSON_VALUE(Priv, '$.account_locked') = 1, 'Y', 'N')"
     f" AS account_locked FROM mysql.global_priv WHERE {_OWN}",
     f"SELECT User, Host, Db, Select_priv FROM mysql.db WHERE {_OWN}",
 )
@@ -244,7 +246,7 @@ def _restore(
         if not connection.open or code_of(error) in LOCKED:
             raise
         # The tables were edited directly, and the server still has the former accounts in memory.
-        for statement in ("FLUSH LOCAL PRIVILEGES", *account_statements(settings)):
+        for statement in (*tidying_statements(settings), *account_statements(settings)):
             rows(connection, statement)
     for node in sorted(nodes_with_accounts(connection) - (settings.peers.keys() - barred)):
         rows(connection, "ALTER USER %s@'%%' ACCOUNT LOCK", replication_account(node))

@@ -74,7 +74,24 @@ def start_sql(settings: MariaDbSettings) -> str:
 
     It is not logged, because each server runs its own.
     """
-    return "\n".join(["SET SESSION sql_log_bin = 0;", *_accounts(settings)]) + "\n"
+    statements = ["SET SESSION sql_log_bin = 0", *tidying_statements(settings)]
+    return "\n".join([*(f"{each};" for each in statements), *_accounts(settings)]) + "\n"
+
+
+def tidying_statements(settings: MariaDbSettings) -> list[str]:
+    """Return statements that remove what is left of accounts whose rows were deleted by hand.
+
+    As long as such an account has a grant, it can be neither created nor altered.
+    """
+    tables = ["db", "tables_priv"]
+    if settings.dialect.engine == "mysql":
+        tables.append("global_grants")
+    condition = (
+        "LEFT(User, 8) = 'primacy_' AND (User, Host) NOT IN"
+        f" (SELECT User, Host FROM {settings.dialect.accounts_table})"
+    )
+    deletions = [f"DELETE FROM mysql.{table} WHERE {condition}" for table in tables]
+    return [*deletions, "FLUSH LOCAL PRIVILEGES"]
 
 
 def configured_start_sql(settings: MariaDbSettings) -> bytes:

@@ -53,6 +53,7 @@ def required_variables(connection: Connection, settings: MariaDbSettings) -> dic
         required.pop("require_secure_transport", None)  # Replicas connect either way.
     known = {str(row["Variable_name"]) for row in rows(connection, "SHOW GLOBAL VARIABLES")}
     required = {name: value for name, value in required.items() if name in known}
+    required["sql_select_limit"] = options.get("sql_select_limit", str(2**64 - 1))
     return {**required, "server_id": options.get("server_id", "0")}
 
 
@@ -75,6 +76,7 @@ def repair_drift(connection: Connection, required: Mapping[str, str], ack_switch
     for name, wanted in required.items():
         found = "" if actual[name] is None else str(actual[name])
         is_exempt = name == "sync_relay_log" and not actual[ack_switch]
+        is_exempt |= name == "sql_select_limit" and found != "0"  # At 0, no replica can connect.
         if is_exempt or found in (wanted, _AS_SELECTED.get(wanted)):
             continue
         outcome = f"it was reset to {wanted!r}"

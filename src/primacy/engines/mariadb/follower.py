@@ -7,7 +7,7 @@ reports the divergence.
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import msgspec
 from pymysql.converters import escape_string
@@ -110,7 +110,6 @@ class Follower:
         """Why the last `attach` was refused, or None."""
         self.primary: NodeId | None = None
         """The primary of the last `attach`."""
-        self._epoch = Epoch(0)
         self.unserved_by: NodeId | None = None
         """The replica that could not serve as the upstream in the last `attach`."""
 
@@ -149,10 +148,10 @@ class Follower:
         self._check_own(primary, status)  # Nothing can be applied after an errant transaction.
         await self._receiver.settle()
         status = await self._server.exact_status()
-        self._epoch = epoch
-        if status.position_of(status.log_end).epoch < epoch:  # Otherwise its primary repairs them.
+        has_epoch_row = status.position_of(status.applied_sequence).epoch == epoch
+        if not has_epoch_row:  # Otherwise its primary repairs them through the log.
             await self._server.restore_tables(status)
-        theirs = await self._check(primary, status)
+        theirs = await self._check(primary, status, has_epoch_row=has_epoch_row)
         if source != primary:
             await self._check_relaying(source, status)
         await self._point(source, status, acknowledge=acknowledge)
@@ -236,9 +235,13 @@ class Follower:
         finally:
             session.reset()
 
-    async def _check(self, primary: NodeId, status: Status) -> History:
+    async def _check(
+        self, primary: NodeId, status: Status, *, has_epoch_row: bool = False
+    ) -> History:
         self._check_own(primary, status)
         theirs = await self.history_of(primary)
+        if has_epoch_row:  # The logs are equal up to that row, whatever the primary's table says.
+            theirs = replace(theirs, epochs=status.epochs)
         why = self._parting(status, theirs)
         if why is not None:
             self.refusal = Refusal(primary, f"this log has diverged from {primary}'s: {why}")
@@ -249,15 +252,12 @@ class Follower:
         return _read_history(connection)
 
     def _parting(self, status: Status, theirs: History) -> str | None:
-        own = status.position_of(status.applied_sequence)
-        if own.epoch == self._epoch:  # Logs that share an epoch row are equal up to it.
-            theirs = History(status.epochs, theirs.end)
-        elif not theirs.epochs and theirs.end:
+        if not theirs.epochs and theirs.end:
             raise Unavailable(
                 "the table primacy.epochs of the upstream is locked or damaged",
                 hint="The node tries again.",
             )
-        return parting(status.epochs, own, theirs)
+        return parting(status.epochs, status.position_of(status.applied_sequence), theirs)
 
     def _connection_clauses(self, upstream: NodeId) -> str:
         address, word = self._settings.peer(upstream), self._settings.dialect.source.upper()

@@ -103,6 +103,14 @@ def restore_tables(
         f"SET SESSION sql_log_bin = {int(is_logged)}, binlog_format = STATEMENT,"
         " foreign_key_checks = 0",
     )
+    try:
+        _restore(connection, damage, history)
+    finally:
+        if connection.open:
+            rows(connection, "SET sql_log_bin = 1, binlog_format = ROW, foreign_key_checks = 1")
+
+
+def _restore(connection: Connection, damage: Damage, history: Collection[EpochRow]) -> None:
     if "" in damage:
         rows(connection, "ALTER DATABASE primacy READ ONLY = 0")
     rows(connection, CREATE_DATABASE)
@@ -116,7 +124,6 @@ def restore_tables(
                 _restore_history(connection, history)
             else:
                 rows(connection, first_row(name))
-    rows(connection, "SET SESSION sql_log_bin = 1, binlog_format = ROW, foreign_key_checks = 1")
 
 
 def _restore_history(connection: Connection, history: Collection[EpochRow]) -> None:

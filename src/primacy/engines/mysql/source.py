@@ -35,7 +35,9 @@ class MySqlSource(Source):
             rows(connection, "SET SESSION lock_wait_timeout = 1")
             rows(connection, "FLUSH LOCAL TABLES WITH READ LOCK")  # No GTID may be in use.
             missing = parse_set(skipped) - read_logged(connection)
+            GtidNotes.update(self._settings.layout, base=skipped)  # No log file records the gap.
             rows(connection, "SET GLOBAL gtid_purged = %s", f"+{missing}")
+            rows(connection, "FLUSH LOCAL BINARY LOGS")
 
         await run_as_maintenance(self._settings, ask)
 
