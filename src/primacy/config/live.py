@@ -1,13 +1,14 @@
-"""The part of a configuration that changes while a process runs: its nodes.
+"""The part of a configuration that changes while a process runs: its nodes and backups.
 
 When nodes are added, removed or moved, agents and routers call `adopt_nodes` on the `Config` that
 they started with. Long-lived code must therefore not copy the node list. It reads `config.nodes`
 when it needs it, or holds a `NodeMap`.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
+from primacy.config.changes import Changed, changes
 from primacy.config.node import Node
 from primacy.config.sections import Config
 from primacy.model import NodeId
@@ -51,3 +52,14 @@ def adopt_sites(config: Config, newer: Config) -> None:
         name: node.model_copy(update={"site": newer.nodes.get(name, node).site})
         for name, node in config.nodes.items()
     }
+
+
+def adopt_backup(config: Config, newer: Config) -> bool:
+    """Give `config` the backup settings of `newer` if nothing else differs, and say whether so."""
+    if is_backup_only := is_about_backups(changes(config, newer)):
+        vars(config)["backup"] = newer.backup
+    return is_backup_only
+
+
+def is_about_backups(changed: Sequence[Changed]) -> bool:
+    return bool(changed) and all(each.key.startswith("backup.") for each in changed)

@@ -129,7 +129,7 @@ async def _node(parts: Components, instance: ProcessLifecycle) -> None:
             events=parts.events,
         )
         nodes = NodeFollower(parts, instance, store, server)
-        files.follow = nodes.follow
+        files.follow, files.config = nodes.follow, parts.config
         tasks.create_task(nodes.run(), name="nodes")
         tasks.create_task(files.run(), name="config-keeper")
         tasks.create_task(sync_feature_level(parts, store, instance.name), name="feature-level")

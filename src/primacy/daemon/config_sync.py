@@ -1,30 +1,34 @@
 """Keeps this host's configuration file equal to the one published in the store.
 
 The file is replaced only if the change was made from it, or has a newer node list, and only by a
-valid file that a running cluster can apply. The old file is kept with the suffix `.previous`. Each
-node reports its file in a `ConfigSeen` record and retries after a problem. Nothing is restarted
-here.
+valid file that a running cluster can apply and that passes this host's checks. The old file is kept
+with the suffix `.previous`. Each node reports its file in a `ConfigSeen` record and retries after a
+problem. Nothing is restarted here.
 """
 
 import asyncio
 import contextlib
 import errno
 import fcntl
+import math
 import os
 import shutil
 import threading
 import tomllib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from primacy.clock import Clock
 from primacy.config import Config, Problem, parse
-from primacy.config.changes import digest, is_moved, refusals
-from primacy.config.live import adopt_nodes, adopt_sites
+from primacy.config.changes import changes, digest, is_moved, refusals
+from primacy.config.live import adopt_backup, adopt_nodes, adopt_sites
 from primacy.config.loader import syntax_problem
 from primacy.coordination.api import Put, Store, Txn
+from primacy.daemon.config_check.exchange import Checker
+from primacy.daemon.config_check.records import UNFIT, needs_check
 from primacy.errors import PrimacyError, Rejected
 from primacy.model import NodeId, Revision
 from primacy.replication.records import (
@@ -43,6 +47,7 @@ from primacy.textfile import read_text
 AGAIN_AFTER_S = 1.0
 LOOK_AGAIN_AFTER_S = 2.0
 """The retry interval while this host cannot apply the published file."""
+CHECK_AGAIN_AFTER_S = 10.0
 FILE_POLL_S = 0.5
 PREVIOUS = ".previous"
 LOCK_TRIES, LOCK_PAUSE_S = 100, 0.02
@@ -66,8 +71,18 @@ class ConfigSync:
         self._said: ConfigSeen | None = None
         self.follow: Callable[[ConfigRecord], Awaitable[bool]] | None = None
         """Applies a change of nodes, and says whether the agent now runs with the stored file."""
+        self.config: Config | None = None
+        """The agent's configuration, which takes over new backup settings at once."""
+        self._checker = Checker(path, node, store, clock, partial(_needs_check, path))
+        self._unfit = ("", -math.inf, "")
+        """The digest of the last file that failed the checks, when, and why."""
 
     async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._checker.run())
+            await self._follow_file()
+
+    async def _follow_file(self) -> None:
         while True:
             try:
                 found = await self._store.range(CONFIG_KEY)
@@ -102,7 +117,9 @@ class ConfigSync:
         try:
             if self.follow is not None and await self.follow(record):
                 self._running = record.digest
-            is_new, problem = await asyncio.to_thread(take_over, self._path, record)
+            is_new, problem = False, await self._host_problem(record)
+            if not problem:
+                is_new, problem = await asyncio.to_thread(take_over, self._path, record)
         except OSError as error:
             is_new, problem = False, f"{self._path} cannot be written: {error.strerror}"
         fields: dict[str, Value] = {"version": record.version, "path": str(self._path)}
@@ -110,7 +127,24 @@ class ConfigSync:
             self._events(Event("config-not-applied", fields | {"reason": problem}))
         elif is_new:
             self._events(Event("config-applied", fields))
+        if not problem and self.config is not None and self._running != record.digest:
+            newer = parsed(record.text, self.config.directory)[0]
+            if newer is not None and adopt_backup(self.config, newer):
+                self._running = record.digest
         return problem
+
+    async def _host_problem(self, record: ConfigRecord) -> str:
+        """Run the checks that this node missed, because it was away when the file was applied."""
+        unfit, at_s, reason = self._unfit
+        if unfit == record.digest and self._clock.now_s() - at_s < CHECK_AGAIN_AFTER_S:
+            return reason
+        is_due = await asyncio.to_thread(_digest_at, self._path) in (record.base, *record.earlier)
+        if not is_due or not await asyncio.to_thread(_needs_check, self._path, record.text):
+            return ""
+        if not (problems := await self._checker.problems_of(record.text)):
+            return ""
+        self._unfit = record.digest, self._clock.now_s(), UNFIT + "; ".join(map(str, problems))
+        return self._unfit[2]
 
     async def _say(self, problem: str, *, version: int) -> None:
         seen = ConfigSeen(
@@ -125,6 +159,17 @@ class ConfigSync:
             key = node_key(CONFIG_SEEN_PREFIX, self._node)
             await self._store.txn(Txn(then=(Put(key, encoded(seen)),)))
             self._said = seen
+
+
+def _needs_check(path: Path, text: str) -> bool:
+    """Unreadable files and changes of nodes are left to `take_over`."""
+    with contextlib.suppress(Rejected):
+        before, after = (parsed(each, path.parent)[0] for each in (read_text(path), text))
+        if before is not None and after is not None:
+            if after.cluster.nodes_version != before.cluster.nodes_version:
+                return False
+            return needs_check(changes(before, after))
+    return False
 
 
 def take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
@@ -168,7 +213,7 @@ def _take_over(path: Path, record: ConfigRecord) -> tuple[bool, str]:
         return False, ""
     before, after = parsed(here, path.parent)[0], parsed(record.text, path.parent)
     has_nodes = before is not None and is_node_change(before, record)
-    if digest(here) != record.base and not has_nodes:
+    if digest(here) not in (record.base, *record.earlier) and not has_nodes:
         return False, (
             f"{path} is not the file that the change was made from, so it was not replaced."
             " Compare it with the other hosts' files and apply again"

@@ -56,10 +56,10 @@ def _port_problems(config: Config, node: str, keys: Collection[str]) -> Iterator
     host = config.node(node).listen or config.node(node).host
     for key, port in config.ports(node).items():
         if key in keys:
-            yield from _port_problem(f"nodes.{node}.{key}", host, port)
+            yield from port_problem(f"nodes.{node}.{key}", host, port)
 
 
-def _port_problem(key: str, host: str, port: int) -> Iterator[Problem]:
+def port_problem(key: str, host: str, port: int) -> Iterator[Problem]:
     reason = _refusal(host, port)
     if reason is not None:
         yield Problem(key, str(port), f"{host}:{port}: {reason}")
@@ -69,7 +69,7 @@ def _api_problems(config: Config, node: str) -> Iterator[Problem]:
     if not config.api.enabled:
         return
     address = config.api_address(node)
-    yield from _port_problem(f"nodes.{node}.api_port", address.host, address.port)
+    yield from port_problem(f"nodes.{node}.api_port", address.host, address.port)
     try:
         config.api_token()
     except ConfigRejected as error:

@@ -28,16 +28,26 @@ from primacy.telemetry import Event
 RESTART_MIN_S = 0.25
 RESTART_MAX_S = 30.0
 STOP_WITHIN_S = 10.0
+SETTINGS_POLL_S = 1.0
 
 
 async def supervise_services(parts: Components, store: Store | None = None) -> None:
     """Supervise all services of this node until cancelled. Those with a `key` need `store`."""
     prefix = _command(parts)[1:]
-    found = await asyncio.to_thread(find_processes, lambda words: words[1:-2] == prefix)
     async with asyncio.TaskGroup() as tasks:
-        for name, service in SERVICES.items():
-            running = [each for each in found if arguments_of(each.pid)[-2:-1] == [name]]
-            tasks.create_task(_Supervisor(parts, name, service).run(running, store), name=name)
+        supervisors, names = {}, list(SERVICES)
+        while True:
+            settings = parts.config.backup
+            found = await asyncio.to_thread(find_processes, lambda words: words[1:-2] == prefix)
+            for name in names:
+                running = [each for each in found if arguments_of(each.pid)[-2:-1] == [name]]
+                supervisor = _Supervisor(parts, name, SERVICES[name])
+                supervisors[name] = tasks.create_task(supervisor.run(running, store), name=name)
+            while parts.config.backup is settings:  # These change without a restart of the agent.
+                await parts.clock.sleep(SETTINGS_POLL_S)
+            supervisors["backup"].cancel()
+            await asyncio.wait([supervisors["backup"]])
+            names = ["backup"]
 
 
 def _command(parts: Components) -> list[str]:

@@ -323,6 +323,8 @@ class ConfigRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The digest of the file on which it is based. A node replaces only that file."""
     digest: str
     wall_s: float = 0.0
+    earlier: tuple[str, ...] = ()
+    """The digests of older applied files that absent nodes still have, which are replaced too."""
 
 
 class ConfigSeen(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,8 +1,8 @@
 """`primacy config`: validate a configuration file and apply it to a running cluster.
 
-`apply` reports all errors and unsupported changes before it changes anything, and requires every
-host to have the same current file. It then restarts one node at a time and stops at the first
-failure.
+`apply` reports all errors and unsupported changes, including those that the nodes find on their own
+hosts, before it changes anything. It requires every host to have the same current file. It then
+restarts one node at a time and stops at the first failure.
 """
 
 import asyncio
@@ -27,6 +27,7 @@ from primacy.cluster.control import rolling_restart, tasks
 from primacy.cluster.control.answers import as_json
 from primacy.cluster.control.requests import ControlContext, Tell, ignore_progress
 from primacy.cluster.control.rolling_restart import Progress
+from primacy.cluster.features import cluster_level
 from primacy.config import Config, ConfigRejected, Problem, path_of, warnings
 from primacy.config.changes import (
     changes,
@@ -35,10 +36,13 @@ from primacy.config.changes import (
     needs_server_restart,
     refusals,
 )
+from primacy.config.live import is_about_backups
 from primacy.config.loader import read_config_text
 from primacy.config.sections import PROFILES
 from primacy.coordination.api import Put, Store, Txn, unchanged
 from primacy.daemon.adapter import server_setting_problems
+from primacy.daemon.config_check.exchange import ask
+from primacy.daemon.config_check.records import UNFIT, verdict
 from primacy.daemon.config_sync import PREVIOUS, parsed, take_over
 from primacy.daemon.links.control import check_site, is_site
 from primacy.daemon.store_access import roster, singles_of, store_of
@@ -55,6 +59,7 @@ from primacy.replication.records import (
     decoded,
     encoded,
 )
+from primacy.runtime.features import Level
 
 TEXT_BYTES_MAX = 1 << 18
 WRITTEN_WITHIN_S = 30.0
@@ -116,26 +121,34 @@ def apply(
     for each in shown:
         tell(each)
     try:
-        base = digest(read_config_text(path))
-        if changed:
-            run_to_end(_distribute(before, after, ConfigChange(text, base, path), tell))
-            parts = _parts(needs_server_restart(changed))
-        else:
-            parts = run_to_end(_unfinished(before, path, base, tell))
-        if parts and not no_restart:
+        change = ConfigChange(text, digest(read_config_text(path)), path)
+        parts, absent = run_to_end(_publish(before, after, change, str(file), tell))
+        if parts and not no_restart and not absent:
             # A shorter lease would expire while the primary's agent restarts.
             in_place = is_reload(changed) and after.lease_ttl_s >= PROFILES["default"]
             run_to_end(_restart(after, parts, progress, timeout_s, tell, in_place=in_place))
     except PrimacyError as error:
-        if is_json:
+        if is_json and not isinstance(error, ConfigRejected):
             ended = progress.answer(is_done=False, detail=str(error))
             say_json({"changed": shown, **as_json(ended)})
         raise
-    detail = "nothing is different" if not parts else "written" if no_restart else "in force"
+    notes = _absence_warnings(absent, is_pending=bool(parts) and not no_restart)
+    for each in notes:
+        complain(f"warning: {each}")
+    detail = "written" if parts and (no_restart or absent) else "in force"
+    detail = detail if changed or parts else "nothing is different"
     if is_json:
-        say_json({"changed": shown, **as_json(progress.answer(is_done=True, detail=detail))})
+        ended = progress.answer(is_done=True, detail=detail)
+        say_json({"changed": shown, **as_json(ended), "warnings": notes})
         return
     say(f"done: {detail}")
+
+
+def _absence_warnings(absent: Sequence[NodeId], *, is_pending: bool) -> list[str]:
+    notes = [f"{n} cannot be reached; it checks and takes the file when it returns" for n in absent]
+    if absent and is_pending:
+        notes.append("nothing was restarted; run this command again when all nodes are back")
+    return notes
 
 
 def _line(line: str) -> None:
@@ -166,13 +179,39 @@ class ConfigChange:
     """That file. On an administrator's machine there is no agent to replace it."""
 
 
-async def _distribute(config: Config, after: Config, change: ConfigChange, tell: Tell) -> None:
-    async with store_of(config) as store:
-        if await is_site(store, config):
+async def _publish(
+    before: Config, after: Config, change: ConfigChange, source: str, tell: Tell
+) -> tuple[Parts, list[NodeId]]:
+    """Return the processes that have yet to be restarted, and the nodes that cannot be reached."""
+    changed, path = changes(before, after), change.path or Path()
+    async with store_of(before) as store:
+        absent = await _checked_by_nodes(store, before, change.text, source)
+        present = [each for each in before.members if each not in absent]
+        if not changed:
+            return await unfinished(store, before, path, change.base, absent, tell=tell), absent
+        if await is_site(store, before):
             check_site(after, (await read(store, POLICY_KEY, DurabilityPolicy))[0])
-        await distribute(store, config.members, change, SystemClock(), tell=tell)
+        await distribute(store, present, change, SystemClock(), tell=tell)
         if (await store.range(POLICY_KEY)).items:
             tell("[durability] is overridden by `primacy durability set` until you reset it")
+        seen = await _seen(store)
+    is_loaded = all(seen[each].running == digest(change.text) for each in present)
+    if is_loaded and is_about_backups(changed):
+        return (), absent
+    return _parts(needs_server_restart(changed)), absent
+
+
+async def _checked_by_nodes(store: Store, config: Config, text: str, source: str) -> list[NodeId]:
+    """Return the nodes that cannot be reached. Raises `ConfigRejected` if another objects."""
+    if await cluster_level(store) < Level.V4:
+        complain("warning: the nodes do not check the file until all of them are upgraded")
+        return []
+    answers = await ask(store, config.members, text, SystemClock())
+    if problems := verdict(answers):
+        raise ConfigRejected(source, tuple(problems))
+    if not answers:
+        raise Unavailable("no node answers", hint="Nothing was changed. See `primacy status`.")
+    return [each for each in config.members if each not in {answer.node for answer in answers}]
 
 
 async def distribute(
@@ -191,14 +230,17 @@ async def distribute(
     """
     seen, found = await _seen(store), await store.range(CONFIG_KEY)
     # After an incomplete earlier attempt, some hosts already have the new file.
-    _check_same(seen, members, (change.base, digest(change.text)))
     known = decoded(ConfigRecord, found.items[0].value) if found.items else None
+    applied = () if known is None or known.digest != change.base else (known.base, *known.earlier)
+    unfit = [each.file for each in seen.values() if each.problem.startswith(UNFIT)]
+    _check_same(seen, members, (change.base, digest(change.text), *set(unfit) & set(applied)))
     record = ConfigRecord(
         version=1 if known is None else known.version + 1,
         text=change.text,
         base=change.base,
         digest=digest(change.text),
         wall_s=clock.wall_s(),
+        earlier=tuple({each.file for each in seen.values()}.intersection(applied)),
     )
     mod = found.items[0].mod if found.items else Revision(0)
     put = Put(CONFIG_KEY, encoded(record))
@@ -224,6 +266,10 @@ def _check_same(
     seen: Mapping[NodeId, ConfigSeen], members: Sequence[NodeId], files: Sequence[str]
 ) -> None:
     others = [name for name in members if name not in seen or seen[name].file not in files]
+    for name in others:
+        if name in seen and seen[name].problem.startswith(UNFIT):
+            hint = "Correct that on its host, or apply another file."
+            raise Conflict(f"{name}: {seen[name].problem}", hint=hint)
     if others:
         raise Conflict(
             f"these nodes have a different file or have not reported: {', '.join(others)}",
@@ -282,21 +328,23 @@ async def _seen(store: Store) -> dict[NodeId, ConfigSeen]:
 # ---- Restarts
 
 
-async def _unfinished(config: Config, path: Path, own: str, tell: Tell) -> Parts:
-    async with store_of(config) as store:
-        return await unfinished(store, config, path, own, tell=tell)
-
-
 async def unfinished(
-    store: Store, config: Config, path: Path, own: str, *, tell: Tell = ignore_progress
+    store: Store,
+    config: Config,
+    path: Path,
+    own: str,
+    absent: Sequence[NodeId] = (),
+    *,
+    tell: Tell = ignore_progress,
 ) -> Parts:
     """Return the processes that an interrupted or failed `apply` has yet to restart.
 
     Raises `Conflict` unless every host has the file whose digest is `own`.
     """
     seen = await _seen(store)
-    _check_same(seen, config.members, (own,))
-    late = [name for name in config.members if seen[name].running != own]
+    present = [each for each in config.members if each not in absent]
+    _check_same(seen, present, (own,))
+    late = [name for name in present if seen[name].running != own]
     if not late:
         return ()
     tell(f"already distributed, but not yet loaded by {', '.join(late)}")

@@ -33,10 +33,7 @@ def use_archive(cluster: Cluster, url: str | Path | None) -> None:
     check_unused(cluster.config.model_copy(update={"backup": settings}))
     document = tomlkit.parse(read_text(cluster.config_path))
     document.setdefault("backup", {})["url"] = url
-    is_single = len(cluster.config.data_nodes) == 1  # It cannot have a rolling restart.
     with tempfile.NamedTemporaryFile(suffix=".toml") as file, redirect_stdout(sys.stderr):
         Path(file.name).write_bytes(tomlkit.dumps(document).encode())
-        apply(file=Path(file.name), config=cluster.config_path, no_restart=is_single)
-    if is_single:
-        cluster.stop()
+        apply(file=Path(file.name), config=cluster.config_path)
     cluster.start()

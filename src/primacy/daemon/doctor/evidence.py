@@ -1,9 +1,9 @@
 """Reads from the store everything that the doctor's checks examine."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from primacy.backup.state import BackupState, NodeAccess, read_access, read_state
 from primacy.clock import Clock
@@ -12,11 +12,13 @@ from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.diagnostics import VITALS_PREFIX, Drill, Vitals, read_drills
 from primacy.config import Config
 from primacy.coordination.api import Store
+from primacy.daemon.membership.records import files_seen
 from primacy.daemon.store_access import roster, singles_of
 from primacy.errors import OutcomeUnknown, Unavailable
+from primacy.model import NodeId
 from primacy.multiprimary.records import LinkStatus
 from primacy.multiprimary.status import site_status
-from primacy.replication.records import decoded
+from primacy.replication.records import ConfigSeen, decoded
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +32,7 @@ class Evidence:
     drills: Sequence[Drill] = ()
     backup: BackupState | None = None
     archive_access: Sequence[NodeAccess] = ()
+    files: Mapping[NodeId, ConfigSeen] = field(default_factory=dict)
     links: Sequence[LinkStatus] = ()
 
     @property
@@ -63,5 +66,6 @@ async def _read(config: Config, store: Store, status: ClusterStatus) -> Evidence
         drills=await read_drills(store),
         backup=await read_state(store) if config.backup.url else None,
         archive_access=await read_access(store) if config.backup.url else (),
+        files=await files_seen(store),
         links=(await site_status(store, status.read_at_s)).links,
     )

@@ -1,0 +1,1 @@
+"""Has every node check the files and addresses that a new configuration names."""

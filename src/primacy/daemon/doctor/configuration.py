@@ -1,0 +1,26 @@
+"""The check `configuration`: whether every node could take the last applied file and runs it."""
+
+from collections.abc import Iterator
+
+from primacy.daemon.config_check.records import UNFIT
+from primacy.daemon.doctor.evidence import Evidence
+from primacy.daemon.doctor.results import critical, ok, warning
+from primacy.model import Finding
+
+
+def check_configuration(evidence: Evidence) -> Iterator[Finding]:
+    files = [evidence.files[each] for each in evidence.config.members if each in evidence.files]
+    unfit = [each for each in files if each.problem.startswith(UNFIT)]
+    for each in unfit:
+        remedy = f"Correct that on {each.node}, which keeps checking, or apply another file."
+        yield critical(f"{each.node}: {each.problem}", remedy, is_problem=True)
+    late = [
+        each.node
+        for each in files
+        if each.version and not each.problem and each.file != each.running
+    ]
+    if late:
+        message = f"the applied configuration has not been loaded by {', '.join(late)}"
+        yield warning(message, "Run `primacy config apply` with the same file again.")
+    if not unfit and not late:
+        yield ok("no node is waiting for a configuration")
