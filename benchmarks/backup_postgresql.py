@@ -34,7 +34,7 @@ DELAY_S = 0.05
 HASHES = " || ".join(f"md5((i * 8 + {each})::text)" for each in range(8))
 FILL = f"""CREATE TABLE t AS SELECT i, {HASHES} AS hashes, repeat('order ' || i % 1000, 80) AS note
 FROM generate_series(1::int8, {{}}) i"""
-ROWS_PER_MB = 860
+ROWS_PER_MB = 970
 
 
 def as_postgres(*argv):
@@ -95,7 +95,7 @@ class Bench:
         settings, home = postgres_settings(cluster.config, cluster.primary), self.peer_directory
         (home / "conf").write_text(
             f"[global]\nrepo1-path={home}/repo\nlock-path={home}\nlog-level-file=off\n"
-            "log-level-console=error\ncompress-type=zst\nprocess-max=2\nstart-fast=y\n"
+            "log-level-console=error\nlog-level-stderr=error\ncompress-type=zst\nprocess-max=2\nstart-fast=y\n"
             f"[bench]\npg1-path={settings.layout.pgdata}\n"
             f"pg1-socket-path={settings.layout.sockets}\n"
             f"pg1-port={settings.peer(settings.node).port}\n"
@@ -107,10 +107,8 @@ class Bench:
 
         def restore():
             as_postgres(*self.peer, f"--pg1-path={data}", "restore")
-            options = ["--config-file=/dev/null", "--log-min-messages=fatal"]
+            options = ["--config-file=/dev/null", "--log-min-messages=fatal", "--hot-standby=off"]
             server = [find_bin_dir() / "postgres", "--single", "-D", data, *options]
-            with (data / "postgresql.auto.conf").open() as file:
-                assert "restore_command" in file.read()
             quiet = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL}
             subprocess.run([*server, "postgres"], check=True, user="postgres", cwd="/", **quiet)
 

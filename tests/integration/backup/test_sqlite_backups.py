@@ -232,3 +232,43 @@ def test_short_disk_leaves_a_gap_and_a_lost_archive_can_be_restarted(run):
         up = ["up", "--dir", cluster.directory, "--backup", "second"]
         subprocess.run([sys.executable, "-m", "primacy.cli.main", *up], check=True)
         assert len(run("backup", "list", "second")["ranges"]) == 1
+
+
+@pytest.mark.soak
+def test_backups_start_without_an_absent_node_and_their_remedies_work(run, capsys):
+    def problems():
+        exit_code_of(["status", "--config", str(cluster.config_path), "--json"])
+        return " ".join(json.loads(capsys.readouterr().out)["problems"])
+
+    key = Path("key").absolute()
+    with cluster_of() as cluster:
+        archive, absent = Path("archive").absolute(), cluster.stop(cluster.replicas[0])
+        settings = f'[backup]\nurl = "{archive}"\nkey_file = "{key}"'
+        Path("new.toml").write_text(cluster.config_path.read_text().replace("[backup]", settings))
+        assert "No such file" in run("config", "apply", "new.toml", on=cluster, code=2)
+        key.touch(mode=0o600)
+        key.write_text("k" * 32)
+        applied = run("config", "apply", "new.toml", on=cluster)
+        assert (applied["detail"], applied["restarted"]) == ("in force", [])
+        assert applied["warnings"][0].startswith(f"{absent} cannot be reached")
+        first = run("backup", "create", on=cluster)
+        cluster.start(absent)
+        until(lambda: not problems())
+
+        key.write_text("x" * 32)  # The primary still has the right key in memory.
+        until(lambda: all(f"{n} cannot continue the backups" in problems() for n in cluster.nodes))
+        key.write_text("k" * 32)
+        until(lambda: not problems())
+
+        (archive / f"parts/{first['id']}/part.000000").write_bytes(b"damaged")
+        run("backup", "verify", "--backup", first["id"], on=cluster, code=2)
+        until(lambda: "part.000000 was found damaged" in problems())
+        run("backup", "create", on=cluster)
+        run("backup", "prune", "--retention-days", 0, on=cluster)
+        until(lambda: not problems())
+
+        (archive / "archive.json").unlink()
+        until(lambda: "--new-archive" in problems())
+        run("backup", "create", "--new-archive", on=cluster)
+        until(lambda: not problems())
+        run("backup", "verify", on=cluster)

@@ -22,3 +22,10 @@ def primary(archive):
     made.backup()
     made.write(3, 3, 3)
     return made
+
+
+@pytest.fixture
+def small_parts(monkeypatch):
+    """Give each base backup about 20 parts."""
+    monkeypatch.setattr("primacy.backup.uploading.PART_BYTES", 64)
+    monkeypatch.setattr(Primary, "padding", bytes(20 * 64))

@@ -29,6 +29,19 @@ TIMES = {
     "March 1, 2:30pm": "01T13:30:00",
     "20260301T143005Z": "01T14:30:05",
     "@1772375405": "01T14:30:05",
+    "1772375405250": "01T14:30:05.250000",
+    "1772375405123456789": "01T14:30:05.123456",
+    "[01/Mar/2026 14:30:05]": "01T13:30:05",
+    "2026-03-01 14:30:05,250": "01T13:30:05.250000",
+    "March 1, 2026, 2:30 p.m.": "01T13:30:00",
+    "Mar. 1, 2026, noon": "01T11:00:00",
+    "01/Mar/2026:14:30:05 +0200": "01T12:30:05",
+    "2026/03/01 14:30:05": "01T13:30:05",
+    "2026-03-01 14:30:05 +0000 UTC": "01T14:30:05",
+    "2026-03-01 14:30:05.5 -0800 PST m=+0.000012": "01T22:30:05.500000",
+    "2026-03-01 14:30:05 +0400 +04": "01T10:30:05",
+    "Sun Mar  1 14:30:05 +0200 2026": "01T12:30:05",
+    "March 1st 2026 02:30:05PM": "01T13:30:05",
     "10 minutes ago": "02T14:50:00",
     "an hour and 5 min ago": "02T13:55:00",
     "-1h30m": "02T13:30:00",
@@ -96,8 +109,8 @@ def test_mangled_input_is_parsed_or_refused():
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_credentials_file(tmp_path, encoding):
     path = tmp_path / "credentials"
-    path.write_text('# S3\r\nexport A_B = "x/y=="  # note\r\n\r\nC=d#e', encoding)
-    assert read_credentials(path) == {"a_b": "x/y==", "c": "d#e"}
+    path.write_text('# S3\r\nexport A_B = "x/y=="  # note\r\n\r\nEMPTY=\r\nS3=d#e', encoding)
+    assert read_credentials(path) == {"a_b": "x/y==", "s3": "d#e"}
     path.write_text("# To be filled in.\n", encoding)
     with pytest.raises(Rejected, match="no credentials"):
         read_credentials(path)

@@ -1,0 +1,171 @@
+"""Transfers to MinIO through a proxy that adds errors and hangs."""
+
+import io
+import itertools
+import os
+import random
+import signal
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+
+import pytest
+from tests.integration.backup.faulty_proxy import proxied
+from tests.integration.backup.object_stores import minio
+from tests.integration.backup.test_server_engines import admin, cli, sql, start
+from tests.integration.postgresql.conftest import eventually
+
+from primacy.backup.restoring import partial_directory
+from primacy.backup.workspace import read_progress
+from primacy.config.backup import Backup
+from primacy.daemon.backup.access import storage_of
+from primacy.errors import Unavailable
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.servers,
+    pytest.mark.filterwarnings("ignore:.*not taken over"),
+]
+_PREFIXES = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with minio(tmp_path_factory.mktemp("minio")) as found:
+        yield found
+
+
+@pytest.fixture
+def bucket(server, tmp_path):
+    """The proxy, with the URL, credentials and storage of a new prefix behind it."""
+    with proxied(server[0].replace("shop", f"shop{next(_PREFIXES)}")) as (proxy, url):
+        proxy.url, proxy.credentials = url, str(server[1])
+        proxy.storage = storage_of(Backup(url=url, credentials_file=proxy.credentials), tmp_path)
+        yield proxy
+
+
+def fail_with(proxy, *faults):
+    waiting = list(faults)
+    proxy.fault = lambda *_: waiting.pop(0) if waiting else None
+    return waiting
+
+
+@pytest.mark.parametrize("fault", [503, 429, "drop", "lose-reply", "cut", "hang"])
+def test_every_request_outlasts_passing_faults(bucket, fault, monkeypatch):
+    monkeypatch.setattr("primacy.backup.storage.SMALL_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("primacy.backup.storage.PAUSE_MIN_S", 0.01)
+    monkeypatch.setattr("primacy.backup.bucket._RETRIES", {"max_retries": 0})
+    storage, data, found = bucket.storage, random.randbytes(100_000), io.BytesIO()
+    for request in (
+        lambda: storage.put("log/x", io.BytesIO(data), replace=False),
+        lambda: storage.download("log/x", found),
+        lambda: storage.list("log/")["log/x"],
+        lambda: storage.delete("log/x"),
+    ):
+        fail_with(bucket, *[fault] * (1 if fault == "hang" else 3))
+        request()
+    assert (found.getvalue(), storage.list()) == (data, {})
+
+
+def test_refusal_is_not_retried_and_an_outage_ends_with_its_reason(bucket):
+    left = fail_with(bucket, 403, 403)
+    with pytest.raises(Unavailable, match="403"):
+        bucket.storage.list()
+    assert left
+    bucket.fault, bucket.storage.retry_for_s = (lambda *_: 503), 0.1
+    with pytest.raises(Unavailable, match="503 Service Unavailable: SlowDown"):
+        bucket.storage.list()
+
+
+def test_objects_are_deleted_in_bulk(bucket):
+    for name in (names := [f"parts/id/{each}" for each in range(20)]):
+        bucket.storage.put(name, io.BytesIO())
+    assert bucket.storage.folders("parts/") == ["id"]
+    bucket.requests.clear()
+    bucket.storage.delete_all([*names, "parts/id/absent"])
+    assert len(bucket.requests) == 1
+    assert not bucket.storage.list()
+
+
+def test_credentials_file_replaces_the_environment_and_the_url_wins(server, tmp_path, monkeypatch):
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "of-another-account")
+    lines = server[1].read_text() + "AWS_REGION=eu-west-1\nAWS_S3_EXPRESS=false\n"
+    (tmp_path / "file").write_text(lines)
+    settings = Backup(url=server[0] + "&region=us-east-1", credentials_file="file")
+    assert not storage_of(settings, tmp_path).list("absent/")
+    assert os.environ["AWS_SESSION_TOKEN"] == "of-another-account"
+
+
+def fill(cluster, table, megabytes):
+    rows = "SELECT repeat(md5(a.x + 10 * b.x), 3125) AS body FROM digits a, digits b"
+    if cluster.config.cluster.engine == "postgresql":
+        rows = "SELECT repeat(md5(i::text), 30) AS body FROM generate_series(1, 10000) i"
+    sql(cluster, f"CREATE TABLE IF NOT EXISTS {table} (body text)".replace("text", column(cluster)))
+    sql(cluster, *[f"INSERT INTO {table} {rows}"] * (megabytes // 10))
+
+
+def column(cluster):
+    return "text" if cluster.config.cluster.engine == "postgresql" else "longtext"
+
+
+def cluster_on(bucket, engine, variables=None):
+    more = {"backup": {"credentials_file": bucket.credentials}}
+    return start(engine, variables, more, backup=bucket.url, nodes=1)
+
+
+@pytest.mark.soak
+def test_backup_outlasts_a_stall_with_much_log_and_a_killed_restore_continues(
+    engine, bucket, tmp_path
+):
+    variables = {
+        "postgresql": {"max_slot_wal_keep_size": "64MB", "wal_keep_size": 0},
+        "mariadb": {"innodb_log_file_size": "48M"},
+    }.get(engine)
+    output, parts = tmp_path / "restored", lambda: [p for _, p in bucket.requests if "/part." in p]
+    with cluster_on(bucket, engine, variables) as cluster, ExitStack() as stack:
+        sql(
+            cluster,
+            "CREATE TABLE digits (x int)",
+            *(f"INSERT INTO digits VALUES ({x})" for x in range(10)),
+        )
+        fill(cluster, "early", 100)
+        bucket.requests.clear()
+        bucket.fault = lambda method, path: 503 if "/part." in path and method == "PUT" else None
+        command = [sys.executable, "-m", "primacy.cli.main"]
+        argv = [*command, "backup", "create", "--config", cluster.config_path]
+        backup = stack.enter_context(subprocess.Popen(argv))
+        stack.callback(backup.kill)
+        eventually(parts)
+        for _ in range(8):
+            fill(cluster, "late", 20)
+            cluster.wait_until_archived()
+        if engine == "postgresql":
+            admin(cluster, "CHECKPOINT", "SELECT pg_switch_wal()", "CHECKPOINT")
+        fail_with(bucket)
+        assert backup.wait() == 0
+        counts = "SELECT count(*) FROM early UNION ALL SELECT count(*) FROM late"
+        expected = sorted(sql(cluster, counts))
+        cluster.wait_until_archived()
+
+    restore = ["restore", bucket.url, "--credentials-file", bucket.credentials, "-o", output]
+    bucket.fault = lambda _, path: "hang" if path.endswith("part.000010") else None
+    with subprocess.Popen([*command, *map(str, restore)]) as first:
+        try:
+            eventually(lambda: read_progress(partial_directory(output)).mark.done.number >= 8)
+        finally:
+            first.kill()
+    fail_with(bucket)
+    bucket.requests.clear()
+    with subprocess.Popen([*command, *map(str, restore)]) as second:
+        while not read_progress(partial_directory(output)).replay:
+            assert second.poll() is None
+            time.sleep(0.01)
+        assert sum(int(each[-6:]) < 8 for each in parts()) <= 2
+        time.sleep(random.uniform(0, 1.5))
+        second.send_signal(signal.SIGKILL)
+    if not output.exists():
+        cli(*restore)
+    assert not partial_directory(output).exists()
+    with start(engine, source=output, nodes=1) as restored:
+        assert sorted(sql(restored, counts)) == expected
