@@ -34,10 +34,13 @@ else:
     Connection = pymysql.connections.Connection
 Ask = Callable[[Connection], T]
 
+LOCK_WAIT_S = 86400
+"""A statement waits for a lock until its caller's deadline, so that it is seen to be waiting."""
 _UNLIMITED = 2**64 - 1
 _SESSION = (
     f"sql_mode = 'STRICT_TRANS_TABLES', sql_select_limit = {_UNLIMITED}, sql_big_selects = 1,"
-    " sql_safe_updates = 0, completion_type = 'NO_CHAIN', wait_timeout = 31536000"
+    " sql_safe_updates = 0, completion_type = 'NO_CHAIN', wait_timeout = 31536000,"
+    f" lock_wait_timeout = {LOCK_WAIT_S}, innodb_lock_wait_timeout = 50"
 )
 _MARIADB_SESSION = (
     f"max_statement_time = 0, max_session_mem_used = {_UNLIMITED // 2}, query_cache_type = OFF"

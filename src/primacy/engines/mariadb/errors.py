@@ -70,9 +70,12 @@ def is_about_an_object(error: pymysql.MySQLError) -> bool:
 
 def is_about_the_account(error: PrimacyError) -> bool:
     """Return whether the server refused a login or a privilege."""
-    cause = error.__cause__
-    codes = _A_PERSON | {ACCOUNT_LOCKED, 1130, 3118}
-    return isinstance(cause, pymysql.MySQLError) and code_of(cause) in codes
+    return server_code(error) in _A_PERSON | {ACCOUNT_LOCKED, 1130, 3118}
+
+
+def server_code(error: PrimacyError) -> int:
+    """Return the number of the server error that was translated, or 0."""
+    return code_of(error.__cause__) if isinstance(error.__cause__, pymysql.MySQLError) else 0
 
 
 def translated(error: pymysql.MySQLError) -> PrimacyError:

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from primacy.engines.mariadb.account_repair import nodes_with_accounts
 from primacy.engines.mariadb.accounts import is_own_account, replication_account
 from primacy.engines.mariadb.blockers import kill
-from primacy.engines.mariadb.connection import Connection, rows, value
+from primacy.engines.mariadb.connection import LOCK_WAIT_S, Connection, rows, value
 from primacy.engines.mariadb.event_scheduler import Scheduler
 from primacy.engines.mariadb.gtid import sequence_of
 from primacy.engines.mariadb.heartbeat import Heartbeat
@@ -173,6 +173,7 @@ class Source:
                 await self._server.execute(
                     f"SET SESSION lock_wait_timeout = {LOCK_TIMEOUT_S:.0f}",
                     "SET GLOBAL read_only = 1",
+                    f"SET SESSION lock_wait_timeout = {LOCK_WAIT_S}",
                 )
                 return await self._quiet_end()
             except Unavailable as error:

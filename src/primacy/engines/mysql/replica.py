@@ -6,13 +6,16 @@ accepts a diverged replica without an error, so the GTID sets are compared befor
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
 
 from primacy.engines.mariadb.blockers import kill
 from primacy.engines.mariadb.connection import Connection, rows
+from primacy.engines.mariadb.errors import server_code
 from primacy.engines.mariadb.follower import Follower, History, unlocking
 from primacy.engines.mariadb.logs import Reading, relay_logs
 from primacy.engines.mariadb.observe import Status, Upstream, available_epochs
 from primacy.engines.mariadb.replica import Receiver, are_threads_down
+from primacy.engines.mariadb.server import run_as_maintenance
 from primacy.engines.mysql.gtids import GtidNotes, parse_set, sequence_of, written_by
 from primacy.engines.mysql.logs import read_log
 from primacy.engines.mysql.server import read_logged, read_upstream
@@ -22,6 +25,7 @@ from primacy.model import NodeId
 from primacy.runtime.threads import to_its_end
 
 STOP_WAIT_S = 0.1
+LOCKED_FOR_BACKUP = 3857
 _NO_FILTERS = ", ".join(
     f"REPLICATE_{each} = ()"
     for each in (
@@ -73,7 +77,24 @@ class MySqlReceiver(Receiver):
                 raise
             # The applier is at work on a long backlog, which is no reason to give the data up.
 
+    async def settle(self) -> None:
+        await self._despite_backup_lock(super().settle)
+
     async def detach(self) -> None:
+        await self._despite_backup_lock(self._detach)
+
+    async def _despite_backup_lock(self, step: Callable[[], Awaitable[None]]) -> None:
+        """`LOCK INSTANCE FOR BACKUP` makes STOP REPLICA fail instead of wait. Waiting for the lock
+        here lets the agent see that a client is in the way."""
+        try:
+            await step()
+        except Conflict as error:
+            if server_code(error) != LOCKED_FOR_BACKUP:
+                raise
+            await run_as_maintenance(self._settings, _wait_for_backup_lock)
+            await step()
+
+    async def _detach(self) -> None:
         if await self._server.run(read_upstream) is None:
             return
         await self.settle()
@@ -128,6 +149,11 @@ class MySqlFollower(Follower):
             " SOURCE_AUTO_POSITION = 1, SOURCE_RETRY_COUNT = 0, GET_SOURCE_PUBLIC_KEY = 1",
             "START REPLICA",
         )
+
+
+def _wait_for_backup_lock(connection: Connection) -> None:
+    rows(connection, "SET SESSION sql_log_bin = 0")
+    rows(connection, "DROP TABLE IF EXISTS primacy.no_such_table")
 
 
 def _kill_workers(connection: Connection) -> None:
