@@ -165,7 +165,7 @@ for name, scope in (("role", "ROLE demo"), ("database", "DATABASE primacy_demo")
     change(
         f"{name}-weakens-commits",
         f"ALTER {scope} SET synchronous_commit = off",
-        reports="weak-commits",
+        reports="writers",
     )
 
 # ---- maintenance and schema changes
