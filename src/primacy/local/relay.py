@@ -101,6 +101,7 @@ class Side(asyncio.Protocol):
         self._in_transit: deque[Callable[[], None]] = deque()
         self.has_ended = False
         """Whether this end has finished sending."""
+        self.is_end_forwarded = False
         self.is_lost = False
         self.unheard = 0
         """The number of segments forwarded while the reverse direction was cut."""
@@ -177,6 +178,10 @@ class Pair:
             return
         for side in (self.client, self.server):
             self._pass_on(side, self.other(side))
+        if self.client.is_end_forwarded and self.server.is_end_forwarded:
+            for side in (self.client, self.server):  # asyncio keeps a half-closed socket open.
+                if side.transport is not None:
+                    side.transport.close()
         if self.client.is_lost and self.server.is_lost:
             self._relay.pairs.discard(self)
 
@@ -229,6 +234,7 @@ class Pair:
         if side.is_lost:
             other.transport.close()
         elif side.has_ended:
+            side.is_end_forwarded = True
             try:
                 other.transport.write_eof()
             except OSError:  # It was reset, and asyncio does not know yet.

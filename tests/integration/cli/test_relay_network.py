@@ -3,9 +3,11 @@
 import random
 import select
 import socket
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 from tests.ports import free_ports
@@ -99,6 +101,20 @@ def test_close_propagates_in_both_directions(wire: Wire) -> None:
     assert near.recv(100) == b"still there"
     far.close()
     assert near.recv(100) == b""
+
+
+def test_connections_that_both_ends_have_closed_keep_no_file_open(wire: Wire) -> None:
+    files = Path(f"/proc/{wire.network._process.pid}/fd")  # noqa: SLF001 - not visible otherwise.
+    before = len(list(files.iterdir()))
+    for _ in range(20):
+        near, far = wire.joined()
+        near.close()
+        assert is_over(far)
+        far.close()
+    deadline_s = time.monotonic() + WITHIN_S
+    while (count := len(list(files.iterdir()))) > before and time.monotonic() < deadline_s:
+        time.sleep(0.01)
+    assert count == before
 
 
 def test_data_larger_than_buffers_arrives_intact(wire: Wire) -> None:
