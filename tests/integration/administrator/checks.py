@@ -86,11 +86,12 @@ def _heals(admin: Administrator, holds: Callable[[], bool], symptom: str) -> Non
     if holds():
         return
     answer = status(admin)
+    problems = [each for each in _findings(answer) if each["is_problem"]]
     report = (
         f"{symptom} after up to {WITHIN_S} s\n  last error: {admin.ledger.last_error}\n"
-        f"  problems: {answer['problems']}\n  findings: {_findings(answer)}"
+        f"  problems: {answer['problems']}\n  findings: {problems}"
     )
-    followed = [each["name"] for each in _findings(answer) if _follow(admin, each)]
+    followed = [each["name"] for each in problems if _follow(admin, each)]
     assert followed, f"{report}\n  No remedy has a command to follow."
     assert holds(), f"{report}\n  Following the remedies of {followed} did not help."
 

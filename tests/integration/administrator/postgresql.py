@@ -65,7 +65,8 @@ class PostgresAdministrator(Administrator):
 
     def tool(self, name, *arguments, database="app"):
         """Run a client program against the primary."""
-        return self.program(self.path(name), "-d", self.login(database=database), *arguments)
+        argv = [self.path(name), "-d", self.login(database=database), *arguments]
+        return self.program(*argv, env={"PGPASSWORD": self.password})
 
 
 ADMINISTRATOR = PostgresAdministrator
