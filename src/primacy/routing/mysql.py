@@ -1,14 +1,21 @@
-"""Encode a router's refusal as a MySQL ERR_Packet.
+"""What the router knows about the MySQL protocol: how to refuse, and when a login is over.
 
-It replaces the server's greeting, as when a server has too many connections, so every driver shows
-its text.
+A refusal replaces the server's greeting, as when a server has too many connections, so every driver
+shows its text.
 """
 
+import asyncio
+
+from primacy.routing.pipe import ServerOwner, ServerSide
 from primacy.routing.refusals import Refusal
+from primacy.routing.route import Destination
+from primacy.routing.session import Session
 
 MESSAGE_BYTES_MAX = 480
 """Servers truncate messages at 512 bytes, and some drivers keep no more than that."""
 
+_TLS_HANDSHAKE = b"\x16\x03"
+_MORE_DATA, _SWITCH_METHOD, _FAST_LOGIN = b"\x01", b"\xfe", b"\x01\x03"
 
 _CODES = {
     Refusal.NO_DATABASE: (1053, b"08S01"),  # ER_SERVER_SHUTDOWN. Never sent for a statement.
@@ -22,3 +29,39 @@ def error_packet(refusal: Refusal, message: str) -> bytes:
     text = message.encode()[:MESSAGE_BYTES_MAX].decode(errors="ignore").encode()
     payload = b"\xff" + code.to_bytes(2, "little") + b"#" + sql_state + text
     return len(payload).to_bytes(3, "little") + b"\x00" + payload
+
+
+def continues_login(reply: bytes) -> bool:
+    """Whether a reply between the greeting and the end of a login asks the client for more."""
+    payload = reply[4:6]
+    asks = payload.startswith((_MORE_DATA, _SWITCH_METHOD)) and payload != _FAST_LOGIN
+    return asks or reply.startswith(_TLS_HANDSHAKE)
+
+
+class LoginWatcher(ServerSide):
+    """Sets `is_over` at the end of the login, or once the rest of it is encrypted."""
+
+    def __init__(self, owner: ServerOwner, *, is_replica: bool) -> None:
+        super().__init__(owner, is_replica=is_replica)
+        self.is_over = asyncio.Event()
+
+    def data_received(self, data: bytes) -> None:
+        if self.has_answered and not self.is_over.is_set() and not continues_login(data):
+            self.is_over.set()
+        super().data_received(data)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.is_over.set()
+        super().connection_lost(exc)
+
+
+class MySqlSession(Session):
+    """Keeps its turn during the login. The greeting costs the server little, but a new primary has
+    no passwords cached, and thousands of logins at once would run into its `connect_timeout`."""
+
+    def _server_side(self, found: Destination) -> ServerSide:
+        return LoginWatcher(self, is_replica=found.epoch is None)
+
+    async def _until_turn_ends(self, server: ServerSide) -> None:
+        if isinstance(server, LoginWatcher):
+            await server.is_over.wait()

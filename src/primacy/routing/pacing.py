@@ -9,7 +9,7 @@ import asyncio
 import math
 
 UNANSWERED_MAX = 64
-"""Connections that a router has opened to one server and that still wait for its first byte."""
+"""Connections to one server that wait for its first byte or, on MySQL, for their login."""
 EXTENSION_MAX_S = 300.0
 """How much longer than usual a client waits while the server answers other clients."""
 

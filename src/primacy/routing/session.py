@@ -260,7 +260,10 @@ class Session:
             if server.is_open:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                        await self._answered.wait()
+                        await self._until_turn_ends(server)
+
+    async def _until_turn_ends(self, _server: ServerSide) -> None:
+        await self._answered.wait()
 
     async def _connect(self, server: ServerSide, found: Destination) -> None:
         address = self._address_of(found)

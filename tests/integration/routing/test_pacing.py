@@ -6,6 +6,7 @@ import pytest
 from tests.integration.routing.conftest import A, B
 
 from primacy.routing import pacing, session
+from primacy.routing.mysql import MySqlSession, continues_login
 
 pytestmark = pytest.mark.integration
 
@@ -38,3 +39,39 @@ def test_a_deadline_moves_only_while_the_server_answers_and_not_for_ever():
         assert pacer.extended(now_s - 500, 10) == now_s - 500 + pacing.EXTENSION_MAX_S
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("reply", "continues"),
+    [
+        (b"\x02\0\0\x02\x01\x04", True),  # The password is not cached.
+        (b"\x2c\0\0\x02\xfemysql_native_password", True),
+        (b"\x16\x03\x03\0\x7a\x02", True),
+        (b"\x02\0\0\x02\x01\x03", False),
+        (b"\x07\0\0\x02\0\0\0\x02\0\0\0", False),
+        (b"\x48\0\0\x02\xff\x15\x04", False),
+        (b"\x17\x03\x03\0\x1c\x01", False),
+    ],
+)
+def test_the_end_of_a_mysql_login_is_recognized(reply, continues):
+    assert continues_login(reply) is continues
+
+
+def test_a_mysql_client_keeps_its_turn_until_it_has_logged_in(world, told, monkeypatch):
+    monkeypatch.setattr(pacing, "UNANSWERED_MAX", 1)
+    monkeypatch.setattr(session, "ANSWER_TIMEOUT_S", 60.0)
+
+    async def scenario():
+        async with world:
+            await world.lead(A, 1)
+            await world.start(A, session_type=MySqlSession)
+            first, second, third = [await world.connect(A) for _ in range(3)]
+            assert await first.line() == b"i am a\n"
+            await asyncio.sleep(0.1)
+            assert world.databases[A].accepted == 1
+            await first.ask("login")
+            assert await second.line() == b"i am a\n"
+            second.writer.close()
+            assert await third.line() == b"i am a\n"
+
+    told(scenario())
