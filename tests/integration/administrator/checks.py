@@ -106,7 +106,7 @@ def _follow(admin: Administrator, finding: Finding) -> bool:
     if admin.follow(finding):
         return True
     quoted = re.findall(r"`((?:primacy|[A-Z]{3,}) [^`]+)`", finding["remedy"])
-    quoted += re.findall(r"Run: ([A-Z]{3,} .+)", finding["remedy"])
+    quoted += re.findall(r"[Rr]un: ([A-Z]{3,} .+)", finding["remedy"])
     for command in quoted:
         if command.startswith("primacy "):
             admin.primacy(*shlex.split(command)[1:])

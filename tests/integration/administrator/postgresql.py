@@ -1,17 +1,21 @@
 """A PostgreSQL administrator, who logs in with a superuser role of their own."""
 
+import re
 import secrets
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 
 import psycopg
 from tests.integration.administrator import postgresql_actions, postgresql_statements
-from tests.integration.administrator.administrator import WITHIN_S, Administrator
+from tests.integration.administrator.administrator import WITHIN_S, Administrator, becomes_true
+from tests.integration.administrator.checks import status
 
 from primacy.engines.postgresql.programs import find_bin_dir
 from primacy.local.engines.postgresql import superuser
 
 ROLE = "dba"
+HEARTBEAT = "SELECT number FROM primacy.heartbeat WHERE id = 1"
+REPAIR_S = 20
 OPTIONS = (
     f"-c statement_timeout={WITHIN_S}s -c lock_timeout=0 -c idle_session_timeout=0"
     " -c idle_in_transaction_session_timeout=0 -c default_transaction_read_only=off"
@@ -59,6 +63,26 @@ class PostgresAdministrator(Administrator):
                 cursor = connection.execute(statement)
                 rows = cursor.fetchall() if cursor.description else []
         return rows
+
+    def follow(self, finding):
+        found = re.fullmatch(r"In the database (\w+), run: (.+)", finding["remedy"])
+        if found:
+            self.sql(found[2], database=found[1])
+        return bool(found)
+
+    def check_heartbeat(self):
+        """The heartbeat advances again by itself, or after the remedy that `status` gives."""
+        numbers = set()
+
+        def has_advanced():
+            with suppress(psycopg.Error):
+                numbers.update(self.sql(HEARTBEAT, database="postgres"))
+            return len(numbers) > 1
+
+        if not becomes_true(has_advanced, REPAIR_S):
+            findings = status(self)["findings"]
+            assert any(map(self.follow, findings)), f"the heartbeat stands still: {findings}"
+            assert becomes_true(has_advanced), f"the remedy does not work: {findings}"
 
     def path(self, name):
         return find_bin_dir() / name

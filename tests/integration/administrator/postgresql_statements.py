@@ -21,7 +21,11 @@ def change(name, *statements, undo=(), database="app", **traits):
 
 
 def damage(name, *statements, **traits):
-    change(name, *statements, database="postgres", **traits)
+    @actions.add(name, **traits)
+    def run(admin):
+        admin.sql(*statements, database="postgres")
+        yield
+        admin.check_heartbeat()
 
 
 def for_each(query, template):

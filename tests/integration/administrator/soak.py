@@ -31,7 +31,7 @@ from tests.integration.administrator.ledger import Ledger
 
 import primacy
 from primacy.demo.database import database_of
-from primacy.local.options import merged
+from primacy.local.options import Settings, merged
 from primacy.model import NodeId
 
 ENGINES = ("postgresql", "mysql", "mariadb")
@@ -56,7 +56,9 @@ def draw_steps(engine: str, seed: int, faults: Sequence[str] = tuple(FAULTS)) ->
 
 
 @contextmanager
-def administered(engine: str, seed: int, *, server: str = "") -> Iterator[Administrator]:
+def administered(
+    engine: str, seed: int, *, server: str = "", settings: Settings | None = None
+) -> Iterator[Administrator]:
     """Start a cluster and its writers. Its files are kept if the block fails."""
     kind = administrator_of(engine)
     path = f"{servers.directory(server or engine) / 'bin'}{os.pathsep}{os.environ['PATH']}"
@@ -68,7 +70,7 @@ def administered(engine: str, seed: int, *, server: str = "") -> Iterator[Admini
             engine=engine,
             directory=directory,
             partitions=False,
-            settings=merged(SETTINGS, kind.settings),
+            settings=merged(SETTINGS, kind.settings, settings or {}),
         ) as cluster,
     ):
         cluster.timeout_s = WITHIN_S
