@@ -52,6 +52,7 @@ nav:
       - runbooks/README.md
   - Backups and disaster recovery:
       - guides/backups.md
+      - guides/restore-in-place.md
       - guides/purpose-replicas.md
       - guides/regions.md
       - guides/objectives.md
@@ -91,6 +92,7 @@ nav:
       - protocols/postgresql.md
       - protocols/pull.md
       - protocols/raft.md
+      - protocols/restore.md
       - protocols/router.md
       - protocols/sql.md
       - protocols/two-phase-commit.md
