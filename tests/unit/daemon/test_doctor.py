@@ -15,6 +15,7 @@ from primacy.cluster.control.status import answer_of
 from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.cluster.diagnostics import Drill, Vitals
 from primacy.config import parse
+from primacy.daemon.config_check.records import UNFIT
 from primacy.daemon.doctor.checks import CHECKS, GIB, examine, findings, results
 from primacy.daemon.doctor.evidence import Evidence
 from primacy.daemon.doctor.results import DAY_S
@@ -24,7 +25,7 @@ from primacy.errors import Rejected
 from primacy.local.options import merged
 from primacy.model import Finding
 from primacy.multiprimary.records import LinkStatus
-from primacy.replication.records import DivergedRecord, HistoryRecord, Pause
+from primacy.replication.records import ConfigSeen, DivergedRecord, HistoryRecord, Pause
 from primacy.web.dashboard.verdicts import is_data_safe
 
 NOW_S = 1000 * DAY_S
@@ -48,6 +49,9 @@ def reports(**of_b):
 
 def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=NOW_S, **snapshot):
     link = LinkStatus(name="east", state=snapshot.pop("link", "running"))
+    files = {
+        B: ConfigSeen(node=B, file="new", version=1, **snapshot.pop("file", {"running": "new"}))
+    }
     tree = {
         "cluster": {"name": "shop", "engine": "sqlite"},
         "tls": {"mode": "require"},
@@ -76,6 +80,7 @@ def evidence(settings=(), vitals=(), drill=DRILL, verified_s=NOW_S, archived_s=N
         vitals=[good, changed(good, node=B, **dict(vitals))],
         drills=[drill],
         links=[link],
+        files=files,
         backup=BackupState(current_at_s=archived_s, last_verified_s=verified_s),
     )
 
@@ -106,6 +111,9 @@ CASES = [
     ("backup", {"verified_s": None}),
     ("backup", {"archived_s": NOW_S - 600}),
     ("backup", {"verified_s": NOW_S - 9 * DAY_S}),
+    ("configuration", {"file": {"running": "old"}}),
+    ("configuration", {"file": {"running": "new", "problem": UNFIT + "no key"}}),
+    ("", {"file": {"running": "old", "problem": "it was edited by hand"}}),
     ("drill", {"drill": changed(DRILL, at_s=NOW_S - 91 * DAY_S)}),
     ("drill", {"drill": changed(DRILL, problems=["too slow"])}),
     ("disk-space", {"vitals": {"free_bytes": 5 * GIB}}),

@@ -19,6 +19,7 @@ from primacy.cluster.control.status_snapshot import ClusterStatus
 from primacy.config import Config, is_loopback
 from primacy.coordination.api import Store
 from primacy.daemon.doctor.backups import check_backups
+from primacy.daemon.doctor.configuration import check_configuration
 from primacy.daemon.doctor.evidence import Evidence, evidence_for
 from primacy.daemon.doctor.results import DAY_S, HOUR_S, NO_STORE, critical, ok, unknown, warning
 from primacy.model import Finding
@@ -300,6 +301,7 @@ CHECKS = (
     Check("elections", _elections, is_about_data=False),
     Check("tls", _tls, "configuration", is_about_data=False),
     Check("backup", check_backups, "configuration"),
+    Check("configuration", check_configuration, is_about_data=False),
     Check("drill", _drill),
     Check("disk-space", _disk_space, "vitals", is_about_data=False),
 )

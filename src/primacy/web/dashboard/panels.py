@@ -12,7 +12,7 @@ from urllib.parse import unquote
 import msgspec
 from rich import filesize
 
-from primacy.backup.state import read_state
+from primacy.backup.state import read_access, read_state
 from primacy.cluster.control.requests import ControlContext
 from primacy.coordination.api import KeyValue, Store
 from primacy.coordination.jobs import RECORDS_PREFIX, Job
@@ -169,6 +169,14 @@ async def backups(context: ControlContext) -> list[Table]:
         lag_s = state.lag_s(context.clock.wall_s())
         is_late = lag_s > ARCHIVE_LATE_S
         health = Badge("behind", "warn") if is_late else Badge("archiving", "ok")
+        health = health if state.backups else Badge("no base backup yet", "warn")
+        proofs = [each for each in await read_access(context.store) if each.url == state.url]
+        errors = [
+            f"{p.node}: {p.error}"
+            for p in proofs
+            if p.error and p.node in context.roster.data_nodes
+        ]
+        errors = [state.error] if state.error else errors
         times = {
             "Recoverable from": state.recoverable_from_s,
             "Recoverable to": state.recoverable_to_s,
@@ -177,9 +185,9 @@ async def backups(context: ControlContext) -> list[Table]:
         }
         rows = [
             ["Archive", state.url],
-            ["State", Badge("failing", "bad") if state.error else health],
+            ["State", Badge("failing", "bad") if errors else health],
         ]
-        rows += [["Error", state.error]] if state.error else []
+        rows += [["Error", each] for each in errors]
         rows += [[name, Time(at_s) if at_s else "none"] for name, at_s in times.items()]
         rows += [["Archive lag", f"{lag_s:.0f} s"], ["Base backups", str(state.backups)]]
         rows += [["Size", filesize.decimal(state.stored_bytes)]]

@@ -5,6 +5,7 @@ from typing import Literal
 import msgspec
 
 from primacy.cluster.control.answers import ClusterAnswer, NodeAnswer
+from primacy.model import Finding
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -76,14 +77,19 @@ def is_data_safe(status: ClusterAnswer) -> Verdict:
     if status.diverged:
         reason = "A node had transactions that the primary lacks. They were saved."
         return Verdict("warn", "Review needed", reason, "Run `primacy diverged list`.")
-    if writer := next((each for each in status.findings if each.name == "writers"), None):
-        return Verdict("warn", "Not every write", _sentence(writer.message), writer.remedy)
+    if risk := next(filter(_is_risk_to_data, status.findings), None):
+        answer = "Not every write" if risk.name == "writers" else "Not fully backed up"
+        return Verdict("warn", answer, _sentence(risk.message), risk.remedy)
     reason = f"Every acknowledged write was stored on at least {record.acks + 1} nodes."
     unhealthy = [node.node for node in status.nodes if not node.is_healthy]
     if unhealthy:
         advice = f"Start or repair {', '.join(unhealthy)} before another node fails."
         return Verdict("warn", "Yes, with less redundancy", reason, advice)
     return Verdict("ok", "Yes", reason)
+
+
+def _is_risk_to_data(finding: Finding) -> bool:
+    return finding.name == "writers" or (finding.name, finding.status) == ("backup", "critical")
 
 
 def _sentence(text: str) -> str:

@@ -1,0 +1,50 @@
+"""The status, the doctor and the overview agree about backups."""
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+from tests.unit.daemon.test_doctor import NOW_S, evidence
+
+from primacy.backup.state import BackupState, NodeAccess
+from primacy.cluster.control.status import answer_of
+from primacy.daemon.doctor.checks import findings, results
+from primacy.web.dashboard.verdicts import is_data_safe
+
+URL, DAY_S = "s3://bucket/shop", 86_400
+HEALTHY = BackupState(
+    url=URL,
+    archived=evidence().status.nodes["a"].applied,
+    current_at_s=NOW_S,
+    enabled_s=NOW_S - 60,
+    every_s=DAY_S,
+    last_backup_s=NOW_S - 30,
+    last_verified_s=NOW_S,
+)
+
+
+@pytest.mark.parametrize(
+    ("fields", "error_of_b", "tone", "text"),
+    [
+        ({}, "", "ok", ""),
+        ({"error": "no primary", "failing_since_s": NOW_S - 1}, "", "ok", ""),
+        ({"error": "denied", "failing_since_s": NOW_S - 9}, "", "bad", "failing: denied"),
+        ({"current_at_s": NOW_S - 121}, "", "bad", "121 s behind"),
+        ({"last_backup_s": None}, "", "warn", "no base backup"),
+        ({"last_backup_s": None, "enabled_s": NOW_S - 3 * DAY_S}, "", "bad", "no base backup"),
+        ({"last_backup_s": NOW_S - 3 * DAY_S}, "", "bad", "newest base backup"),
+        ({"last_gap_s": NOW_S - 10}, "", "bad", "gap"),
+        ({"last_gap_s": NOW_S - 40}, "", "warn", "gap"),
+        ({"url": "s3://bucket/old"}, "", "warn", "not started"),
+        ({}, "another key", "bad", "b cannot continue the backups: another key"),
+    ],
+)
+def test_displays_agree(fields, error_of_b, tone, text):
+    access = [NodeAccess(node=n, url=URL, error=error_of_b * (n == "b")) for n in "abc"]
+    state = msgspec.structs.replace(HEALTHY, **fields)
+    given = replace(evidence(), backup=state, archive_access=access)
+    found = findings(results(given))
+    status = answer_of(given.status, found)
+    assert [text in each.message for each in found] == [True] * bool(text)
+    assert is_data_safe(status).tone == tone
+    assert (bool(status.problems), bool(status.notes)) == (tone == "bad", tone == "warn")
