@@ -188,7 +188,7 @@ def _limit_problems(config: Config) -> Iterator[Problem]:
     sqlite = config.sqlite
     for kind in ("transaction", "read"):
         idle_s, total_s = getattr(sqlite, f"{kind}_idle_s"), getattr(sqlite, f"{kind}_total_s")
-        if idle_s > total_s:
+        if idle_s > total_s and f"{kind}_idle_s" in sqlite.model_fields_set:
             rule = f"more than sqlite.{kind}_total_s, {total_s}: it would never be reached"
             yield Problem(f"sqlite.{kind}_idle_s", str(idle_s), rule)
 

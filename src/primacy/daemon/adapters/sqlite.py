@@ -172,8 +172,8 @@ def _settings(config: Config, node: NodeId, *, secret: bytes) -> SqliteSettings:
         limits=Limits(
             connections_max=sqlite.connections_max,
             readers=sqlite.readers,
-            transaction_idle_s=sqlite.transaction_idle_s,
-            transaction_total_s=sqlite.transaction_total_s,
+            transaction_idle_s=sqlite.if_set("transaction_idle_s"),
+            transaction_total_s=sqlite.if_set("transaction_total_s"),
             read_idle_s=sqlite.read_idle_s,
             read_total_s=sqlite.read_total_s,
             statement_s=sqlite.statement_s,
